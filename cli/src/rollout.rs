@@ -29,13 +29,19 @@ pub(crate) fn run(command: RolloutCommand, globals: &GlobalArgs) -> Result<Exit,
     match command {
         RolloutCommand::List(args) => globals.block_on(list::run(args, globals)),
         RolloutCommand::Status(args) => globals.block_on(status::run(args, globals)),
-        RolloutCommand::Pause(args) => globals.block_on(control::run(args.target, Word::Pause, globals)),
-        RolloutCommand::Resume(args) => globals.block_on(control::run(args.target, Word::Resume, globals)),
+        RolloutCommand::Pause(args) => {
+            globals.block_on(control::run(args.target, Word::Pause, false, globals))
+        }
+        RolloutCommand::Resume(args) => {
+            globals.block_on(control::run(args.target, Word::Resume, false, globals))
+        }
         RolloutCommand::Promote(args) => {
             let action = if args.full { Word::PromoteInFull } else { Word::Promote };
-            globals.block_on(control::run(args.target, action, globals))
+            globals.block_on(control::run(args.target, action, false, globals))
         }
-        RolloutCommand::Abort(args) => globals.block_on(control::run(args.target, Word::Abort, globals)),
+        RolloutCommand::Abort(args) => {
+            globals.block_on(control::run(args.target, Word::Abort, args.force, globals))
+        }
         RolloutCommand::Events(args) => globals.block_on(events::run_for_app(args, globals)),
     }
 }

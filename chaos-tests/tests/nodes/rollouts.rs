@@ -156,6 +156,25 @@ async fn after_a_failed_apply_every_view_shows_the_serving_version() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn an_abort_that_would_stop_one_pool_needs_force() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    let (main, side) = (origin::Echo::start("main"), origin::Echo::start("side"));
+    let with_side = |side: SocketAddr| {
+        canary(main.address()).replace("[8080]", "[8080, { port = 8081, pool = \"side\" }]")
+            + &format!("[app.pool.side]\ntargets = [\"{side}\"]\n")
+    };
+    fleet.apply(&with_side(side.address())).await.assert_exit(0);
+    let file = fleet.file("web.toml", &with_side(main.address()));
+    fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
+    wait_for_canary(&fleet).await;
+    fleet.cli(["target", "drain", "web", &side.address().to_string(), "--yes"]).await.assert_exit(0);
+
+    fleet.cli(["rollout", "abort", "web"]).await.assert_exit(1).assert_contains("pool `side`");
+    fleet.cli(["rollout", "abort", "web", "--force"]).await.assert_exit(0);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn an_abort_is_refused_while_the_stable_version_has_no_node() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let (blue, green) = (origin::Echo::start("blue"), origin::Echo::start("green"));

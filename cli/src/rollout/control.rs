@@ -58,11 +58,15 @@ pub(crate) struct PromoteArgs {
 pub(crate) struct AbortArgs {
     #[command(flatten)]
     pub(super) target: RolloutSelector,
+    /// Abort even if some routes of the previous version have no usable target
+    #[arg(long)]
+    pub(super) force: bool,
 }
 
 pub(super) async fn run(
     selector: RolloutSelector,
     action: Word,
+    is_forced: bool,
     globals: &GlobalArgs,
 ) -> Result<Exit, Failure> {
     let client = globals.client();
@@ -72,10 +76,14 @@ pub(super) async fn run(
         if_version: selector.if_version,
         word: action.into(),
     };
-    let result = client
-        .write(globals.request_timeout(), async |channel| fleet(channel).steer_rollout(request.clone()).await)
-        .await;
-    let rollout = match result {
+    let steer = async |channel| {
+        let mut request = tonic::Request::new(request.clone());
+        if is_forced {
+            request.metadata_mut().insert(flotilla_api::FORCE_KEY, 1.into());
+        }
+        fleet(channel).steer_rollout(request).await
+    };
+    let rollout = match client.write(globals.request_timeout(), steer).await {
         Ok(rollout) => rollout,
         Err(failure) => return Err(with_suggestion(&client, &selector.app, failure).await),
     };

@@ -68,6 +68,8 @@ pub const WARNING_KEY: &str = "flotilla-warning";
 
 /// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
 pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
+/// The request metadata key with which a caller of `SteerRollout` aborts although a route of the stable version is down.
+pub const FORCE_KEY: &str = "flotilla-force";
 
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";

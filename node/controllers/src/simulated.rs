@@ -298,7 +298,7 @@ impl Member {
 
     /// Says why this leader would refuse `rollout abort`, as the API does before it proposes the change.
     pub fn rollback_obstacle(&self, app: &AppName) -> Option<String> {
-        coordinator::plan::rollback_obstacle(&self.fleet(), &self.reports.observed_if_leader()?, app)
+        coordinator::plan::abort_obstacle(&self.fleet(), &self.reports.observed_if_leader()?, app, false)
     }
 
     /// Builds the cluster state change that `app apply` would propose for an app spec if it ran on this simulated node.

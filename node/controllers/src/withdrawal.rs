@@ -5,7 +5,7 @@
 //! applies the rule to each shift on its node, the leader to a rollback and to the drain of a target, and
 //! `balancer::leaving` to a move between nodes.
 
-use flotilla_raft_store::{App, Fleet, GenerationId};
+use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId};
 use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
 
 use crate::cluster::observed::{
@@ -71,6 +71,12 @@ impl<'a> Targets<'a> {
     /// Grades a pool, from worst to best.
     fn grade(&self, pool: &PoolSettings<'_>) -> [bool; 3] {
         [self.has_endpoint(pool), self.works(pool), self.works_and_passes(pool)]
+    }
+
+    /// Returns a pool with traffic that answers no request.
+    pub(crate) fn failing_pool(&self) -> Option<&'a str> {
+        let mut pools = pools_with_traffic(self.spec, &without_root_prefixes(self.spec)).into_iter();
+        pools.find(|pool| !self.reports.is_empty() && !self.works(pool)).map(|pool| pool.name)
     }
 
     fn coverage(&self) -> Coverage {
@@ -166,10 +172,18 @@ pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &Generatio
     (is_newer && to_match >= Coverage::MainInPanic) || coverage(fleet, key, successor) < to_match
 }
 
-/// Returns the pools of an app that lose their last usable or healthy endpoint on some node if its drains and weights change to
-/// those of `after`.
-pub fn emptied_pools<'a>(fleet: &'a Fleet, observed: &ObservedState, after: &App) -> Vec<&'a str> {
-    let name: &AppName = &after.spec.name;
+/// Returns the pools of an app that lose their last usable or healthy endpoint on some node through `change`, which
+/// drains or weighs a target.
+pub fn emptied_pools<'a>(
+    fleet: &'a Fleet,
+    observed: &ObservedState,
+    name: &AppName,
+    change: &Change,
+) -> Vec<&'a str> {
+    let mut after = fleet.clone();
+    // If this is rejected, so is the proposal.
+    drop(after.apply(fleet.index + 1, &Command { request: None, time: fleet.time, change: change.clone() }));
+    let Some(after) = after.apps.get(name) else { return Vec::new() };
     let nodes = observed.reports.keys().filter_map(|node| observed.recent_report(*node));
     let in_use = |id: GenerationId, report: &GenerationReport| {
         report.readiness == Readiness::Serving || (id == after.wanted && report.readiness == Readiness::Ready)
@@ -189,13 +203,19 @@ pub fn emptied_pools<'a>(fleet: &'a Fleet, observed: &ObservedState, after: &App
 
 /// Returns the pools for the traffic that no route singles out, or if there are none, all pools with traffic.
 fn main_pools(spec: &AppSpec) -> Vec<PoolSettings<'_>> {
-    let mut unrouted = spec.clone();
-    unrouted.route.retain_mut(|route| {
-        route.matches.path_prefix.take_if(|prefix| prefix == "/");
-        route.matches == Match::default()
-    });
+    let mut unrouted = without_root_prefixes(spec);
+    unrouted.route.retain(|route| route.matches == Match::default());
     let main = pools_with_traffic(spec, &unrouted);
     if main.is_empty() { pools_with_traffic(spec, spec) } else { main }
+}
+
+/// The prefix `/` singles out no request.
+fn without_root_prefixes(spec: &AppSpec) -> AppSpec {
+    let mut spec = spec.clone();
+    for route in &mut spec.route {
+        route.matches.path_prefix.take_if(|prefix| prefix == "/");
+    }
+    spec
 }
 
 /// Returns the pools of `spec` to which the listeners and routes of `routing` send clients.

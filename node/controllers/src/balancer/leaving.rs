@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{Desired, Fleet, NodeId};
+use flotilla_raft_store::{Availability, Desired, Fleet, NodeId};
 use flotilla_spec::AppName;
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
     readiness::{Health, NodeReadiness, fixed_ports, has_risen, is_restricted, ports_of},
 };
 use crate::{
-    cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route},
+    cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route, app_range},
     withdrawal::served_coverage,
 };
 
@@ -101,6 +101,36 @@ impl LeavingNode<'_> {
         } else {
             Some(format!("no balancer checks or uses another node of `{app}`"))
         }
+    }
+
+    /// Returns an app that only this node can answer for, after its drain has taken it out of the balancers.
+    pub(crate) fn orphaned_app(&self) -> Option<&AppName> {
+        let member = self.fleet.members.get(&self.node)?;
+        if !member.is_out_of_rotation() || member.is_releasing_apps() || !self.observed.grace_period_elapsed()
+        {
+            return None;
+        }
+        let present = |node: NodeId| self.observed.recent_report(node).filter(|report| !report.stopping);
+        let others = self.fleet.members.iter().filter(|(_, member)| !member.is_out_of_rotation());
+        let (own, others) =
+            (present(self.node)?, Vec::from_iter(others.filter_map(|(node, _)| present(*node))));
+        let answers = |node: &ObservedNode, app: &AppName| {
+            node.generations.range(app_range(app)).any(|(_, one)| one.percent > 0 && one.can_respond)
+        };
+        let has_successor = |app| others.iter().any(|other| answers(other, app) && has_risen(other, app));
+        self.apps()
+            .into_iter()
+            .find(|app| !has_successor(*app) && answers(own, app) && self.is_placeable(app))
+    }
+
+    /// Whether another member matches the app's placement. It may be down, draining or cordoned, none of which lasts.
+    pub(crate) fn is_placeable(&self, app: &AppName) -> bool {
+        let Some(record) = self.fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
+        self.fleet.members.iter().any(|(other, member)| {
+            *other != self.node
+                && member.availability != Availability::Left
+                && member.matches(&self.fleet.current_spec(record).placement)
+        })
     }
 
     /// Returns what a successor must match. A node without a target still has error pages, and recovers with it.

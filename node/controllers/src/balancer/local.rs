@@ -161,7 +161,8 @@ impl LocalReadiness {
     }
 
     pub(crate) fn is_catching_up(&self) -> bool {
-        self.snapshot().is_catching_up
+        let applied = self.running.borrow().applied;
+        self.history().is_catching_up(applied, Instant::now())
     }
 
     pub fn record_check(&self, source: IpAddr, subject: Subject, check: Check) {
@@ -239,10 +240,7 @@ impl LocalReadiness {
     /// The fleet is read after `running`, so it has every generation of the report that is still assigned.
     fn snapshot_of(&self, running: RunningState) -> Snapshot {
         let (history, now) = (self.history(), Instant::now());
-        let is_catching_up = history.started_at.is_some_and(|at| match history.leader_index {
-            Some(index) => running.applied < index && now - at < CATCH_UP_WAIT,
-            None => now - at < LEADER_WAIT,
-        });
+        let is_catching_up = history.is_catching_up(running.applied, now);
         let outranked = history.outranked.as_ref().filter(|(_, until)| now < *until);
         Snapshot {
             served: self.served.borrow().clone(),
@@ -258,6 +256,15 @@ impl LocalReadiness {
     }
 }
 
+impl History {
+    fn is_catching_up(&self, applied: u64, now: Instant) -> bool {
+        self.started_at.is_some_and(|at| match self.leader_index {
+            Some(index) => applied < index && now - at < CATCH_UP_WAIT,
+            None => now - at < LEADER_WAIT,
+        })
+    }
+}
+
 impl Snapshot {
     /// Returns `None` until the node has loaded its apps.
     pub(super) fn status(&self) -> Option<NodeStatus<'_>> {
@@ -270,6 +277,7 @@ impl Snapshot {
             applied: *applied,
             is_catching_up,
             is_stopping,
+            is_needed: self.outranked.as_ref().is_some_and(|outranked| outranked.is_needed),
         };
         (*applied > 0).then_some(status)
     }

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps, Replicas};
 
+use super::leaving::LeavingNode;
 use crate::{
     certificates::challenge,
     cluster::observed::{
@@ -44,6 +45,8 @@ pub(crate) struct NodeStatus<'a> {
     pub applied: u64,
     pub is_catching_up: bool,
     pub is_stopping: bool,
+    /// See [`Outranked::is_needed`].
+    pub is_needed: bool,
 }
 
 /// One entry of an app's `listen` on a node.
@@ -75,6 +78,7 @@ impl<'a> From<&'a ObservedNode> for NodeStatus<'a> {
             applied: report.applied_index,
             is_catching_up: report.rotation.is_catching_up,
             is_stopping: report.stopping,
+            is_needed: false,
         }
     }
 }
@@ -118,38 +122,47 @@ pub(super) fn has_risen(report: &ObservedNode, app: &AppName) -> bool {
 pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Outranked {
     let Some(report) = observed.recent_report(node) else { return Outranked::default() };
     let ImpairedApps { down, outdated } = &report.rotation.impaired;
+    let is_needed = LeavingNode { fleet, observed, node }.orphaned_app().is_some();
     if down.is_empty() && outdated.is_empty() {
-        return Outranked::default();
+        return Outranked { is_needed, ..Outranked::default() };
     }
     // The result must be there when the node has finished starting.
-    let status = NodeStatus { incomplete_ports: &BTreeSet::new(), is_catching_up: false, ..report.into() };
+    let status =
+        NodeStatus { incomplete_ports: &BTreeSet::new(), is_catching_up: false, is_needed, ..report.into() };
     let own = NodeReadiness { fleet, node, status: Some(status) };
     let others = observed.reports.keys().filter_map(|&other| {
         let theirs = observed.recent_report(other)?;
         // This also skips `node`, and keeps a fleet-wide outage from costing the leader apps times nodes per report.
-        let may_be_better = theirs.rotation.impaired != report.rotation.impaired
-            && (theirs.rotation.is_polled || !report.rotation.is_polled);
+        let may_be_better = theirs.rotation.impaired != report.rotation.impaired;
         may_be_better.then(|| (theirs, NodeReadiness { fleet, node: other, status: Some(theirs.into()) }))
     });
     let others: Vec<_> = others.collect();
-    let is_up = |theirs: &ObservedNode, app: &AppName| {
-        let mut ports = fleet.apps.get(app).into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app)));
-        let is_needed = |port| report.rotation.checks.is_some() && report.rotation.is_checked_on(port);
-        has_risen(theirs, app) && ports.all(|port| !is_needed(port) || theirs.rotation.is_checked_on(port))
+    let is_balanced = |theirs: &ObservedNode, app: Option<&AppName>| {
+        let app = app.and_then(|app| fleet.apps.get(app));
+        let mut ports = app.into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app)));
+        let is_checked = |port| report.rotation.checks.is_some() && report.rotation.is_checked_on(port);
+        (theirs.rotation.is_polled || !report.rotation.is_polled)
+            && ports.all(|port| !is_checked(port) || theirs.rotation.is_checked_on(port))
     };
     // An app that cannot start has no listener here.
     let of_app =
         |on: &NodeReadiness<'_>, app: &AppName| on.of_app(app).or((on.node == node).then_some(Health::Down));
-    let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>, app: Option<&AppName>| {
-        let mut risen = others.iter().filter(|(theirs, _)| app.is_none_or(|app| is_up(theirs, app)));
-        health_of(&own)
-            .filter(|own| own.is_relative())
-            .is_some_and(|own| risen.any(|(_, other)| health_of(other).is_some_and(|theirs| theirs < own)))
+    let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>,
+                        app: Option<&AppName>,
+                        is_whole_node: bool| {
+        let Some(health) = health_of(&own).filter(|own| own.is_relative()) else { return false };
+        // What still answers gives way only to a node that the balancers are seen to have.
+        let needs_proof = health != Health::Down || is_whole_node;
+        others.iter().any(|(theirs, other)| {
+            app.is_none_or(|app| has_risen(theirs, app))
+                && (!needs_proof || is_balanced(theirs, app))
+                && health_of(other).is_some_and(|theirs| theirs < health)
+        })
     };
     let apps = down
         .iter()
         .chain(outdated)
-        .filter(|app| !others.is_empty() && is_outranked(&|on| of_app(on, app), Some(app)));
+        .filter(|app| !others.is_empty() && is_outranked(&|on| of_app(on, app), Some(app), false));
     let apps: BTreeSet<AppName> = apps.cloned().collect();
     let listeners = apps.iter().flat_map(|app| own.listeners(app));
     let mut ports: BTreeSet<PortId> = listeners.flat_map(|one| ports_of(one.listen(), one.port)).collect();
@@ -158,8 +171,13 @@ pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         let mut listeners = own.apps_on(port).take(1).flat_map(|app| own.listeners(app));
         listeners.any(|listener| listener.port == port.number && listener.listen().port == 0)
     };
-    ports.retain(|port| is_allocated(*port) || is_outranked(&|on| on.of_port(*port), None));
-    Outranked { node: !apps.is_empty() && is_outranked(&|on| Some(on.of_node()), None), apps, ports }
+    ports.retain(|port| is_allocated(*port) || is_outranked(&|on| on.of_port(*port), None, false));
+    Outranked {
+        node: !apps.is_empty() && is_outranked(&|on| Some(on.of_node()), None, true),
+        apps,
+        ports,
+        is_needed,
+    }
 }
 
 impl Health {
@@ -241,7 +259,9 @@ impl<'a> NodeReadiness<'a> {
             || member.is_some_and(|one| one.is_releasing_apps())
         {
             Some(Health::Closing)
-        } else if member.is_some_and(|member| member.is_out_of_rotation()) {
+        } else if member.is_some_and(|member| member.is_out_of_rotation())
+            && !self.status.is_some_and(|status| status.is_needed)
+        {
             Some(Health::Drain)
         } else {
             self.status.filter(|status| status.is_catching_up).map(|_| Health::Starting)

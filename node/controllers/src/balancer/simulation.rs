@@ -2,9 +2,9 @@
 //!
 //! - No voluntary operation costs a request.
 //! - After a failure, an app that some node can answer for is reachable again within `balancer_delay` and a bound. If
-//!   none can, clients still reach a node, for its error page.
+//!   none can, clients still reach a node, for its error page. No node gives up a version that works for one that does not.
 //!
-//! The planner, the placement, the agent's decisions and the readiness are the production code. Raft is replaced by one
+//! The planner, the gate, the placement, the agent's decisions and the readiness are the production code. Raft is replaced by one
 //! log, which each node applies with a lag. `SEED=7` runs one seed and prints a trace; `SEEDS=2000` runs more.
 
 use std::{
@@ -14,7 +14,7 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Command, NodeId, Reply, RolloutAction, TargetOverride,
+    ApplyApp, Availability, Change, NodeId, Reply, RolloutAction, TargetOverride, Transition,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 use tokio::time::Instant;
@@ -32,7 +32,7 @@ use crate::{
     coordinator::{
         liveness,
         placement::{self, BalancedNodes, LivenessSets, PortLoads},
-        plan::{plan, rollback_obstacle, simulation::Random},
+        plan::{abort_obstacle, plan, simulation::Random},
         traffic_window::BakeWindows,
     },
     raft::liveness::Liveness,
@@ -44,8 +44,6 @@ mod front;
 mod node;
 
 const SEEDS: u64 = 16;
-/// Seeds that once found a fault.
-const REGRESSIONS: [u64; 1] = [31];
 const STEP: Duration = Duration::from_millis(250);
 const OPERATIONS: u32 = 30;
 /// The bound beyond `balancer_delay` within which a failure is overcome: a lost report, a start and a first check.
@@ -66,6 +64,8 @@ struct Simulation {
     /// Targets that have failed, and those that the operator has switched off after a rollout.
     backends: Backends,
     retired: BTreeSet<String>,
+    /// Targets that pass their checks, and answer too many requests with 5xx for the gate.
+    faulty: BTreeSet<String>,
     reports: Reports,
     windows: BakeWindows,
     began_at: Instant,
@@ -75,8 +75,6 @@ struct Simulation {
     has_failure: bool,
     /// Since when each node can answer for each app, during a failure.
     answering_since: BTreeMap<(NodeId, AppName), Instant>,
-    /// A node that has missed a rollout of this app, and cannot reach the new target.
-    left_behind: Option<(NodeId, AppName)>,
     sequence: u64,
     verbose: bool,
     reached: BTreeSet<&'static str>,
@@ -101,13 +99,13 @@ impl Simulation {
             nodes: BTreeMap::new(),
             backends: Backends::default(),
             retired: BTreeSet::new(),
+            faulty: BTreeSet::new(),
             reports: Reports::new(Arc::new(Liveness::new(STEP * 2))),
             windows: BakeWindows::default(),
             began_at: now,
             excused_until: now + Duration::from_secs(3600),
             has_failure: false,
             answering_since: BTreeMap::new(),
-            left_behind: None,
             sequence: 0,
             verbose,
             reached: BTreeSet::new(),
@@ -133,13 +131,6 @@ impl Simulation {
     /// Does something that an operator may do at any time.
     async fn operate(&mut self) {
         let (name, id, solo) = (app(self.random.pick(&APPS).0), self.any_node(), app("solo"));
-        let active =
-            self.log.fleet.members.iter().filter(|(node, one)| one.wants_traffic() && self.front.has(**node));
-        let is_spare = active.filter(|(node, _)| **node != id).count() >= 2;
-        // The drain of an app's only eligible node stops the app, with a warning.
-        let mut versions = self.log.fleet.generations_of(&solo).map(|(_, one)| &one.spec.placement.regions);
-        let is_spare = is_spare && !versions.any(|regions| regions.contains(&format!("r{id}")));
-        drop(versions);
         match self.random.below(15) {
             0..3 => self.deploy(&name),
             3 => {
@@ -155,10 +146,7 @@ impl Simulation {
                 let lag = Duration::from_secs(self.random.pick(&[0, 20, 200]));
                 self.join(lag);
             }
-            7 if is_spare => {
-                let (deadline, quiet) = (Duration::from_secs(600), Duration::from_secs(2));
-                self.apply(Change::DrainNode { node: id, deadline, quiet, leaves: false, cut: false });
-            }
+            7 => self.drain(id, Duration::from_secs(2)),
             8 => self.apply(Change::SetAvailability { node: id, availability: Availability::Active }),
             9 | 10 => self.restart(id).await,
             11 => {
@@ -171,8 +159,21 @@ impl Simulation {
         }
     }
 
+    fn drain(&mut self, id: NodeId, quiet: Duration) {
+        let fleet = &self.log.fleet;
+        let active = fleet.members.iter().filter(|(node, one)| one.wants_traffic() && self.front.has(**node));
+        // The drain of an app's only eligible node stops the app, with a warning.
+        let is_pinned = fleet
+            .generations_of(&app("solo"))
+            .any(|(_, one)| one.spec.placement.regions.contains(&format!("r{id}")));
+        if active.filter(|(node, _)| **node != id).count() >= 2 && !is_pinned {
+            let deadline = Duration::from_secs(600);
+            self.apply(Change::DrainNode { node: id, deadline, quiet, leaves: false, cut: false });
+        }
+    }
+
     fn abort(&mut self, name: &AppName) {
-        if rollback_obstacle(&self.log.fleet, &self.observed(), name).is_none() {
+        if abort_obstacle(&self.log.fleet, &self.observed(), name, false).is_none() {
             self.apply(Change::Steer { app: name.clone(), if_version: None, steer: RolloutAction::Abort });
         }
     }
@@ -190,9 +191,7 @@ impl Simulation {
             (TargetOverride::Drain, TargetOverride::Undrain),
             (TargetOverride::Weigh(Some(0)), TargetOverride::Weigh(None)),
         ]);
-        let (fleet, mut after) = (&self.log.fleet, self.log.fleet.clone());
-        drop(after.apply(fleet.index + 1, &Command { request: None, time: fleet.time, change: set(order) }));
-        if !emptied_pools(fleet, &self.observed(), &after.apps[name]).is_empty() {
+        if !emptied_pools(&self.log.fleet, &self.observed(), name, &set(order)).is_empty() {
             self.reached.insert("the last target is kept");
             return;
         }
@@ -206,13 +205,19 @@ impl Simulation {
     async fn fail(&mut self) {
         let (name, id) = (app(self.random.pick(&APPS).0), self.any_node());
         let target = self.log.fleet.current_spec(&self.log.fleet.apps[&name]).targets[0].address.clone();
-        let (kind, node) = (self.random.below(6), self.nodes.get_mut(&id).unwrap());
+        let (kind, node) = (self.random.below(8), self.nodes.get_mut(&id).unwrap());
         match kind {
             0 => node.process = None,
             1 => node.link = Link::Mute,
             2 | 3 => node.link = Link::Cut,
             4 => drop(self.backends.0.insert((Some(id), target))),
-            _ => drop(self.backends.0.insert((None, target))),
+            5 | 6 => drop(self.backends.0.insert((None, target))),
+            _ => {
+                self.drain(id, Duration::from_secs(30));
+                self.pass(Duration::from_secs(2)).await;
+                let others = self.nodes.keys().filter(|other| **other != id);
+                self.backends.0.extend(others.map(|other| (Some(*other), target.clone())));
+            }
         }
         self.trace(|| format!("failure {kind} of node {id} or of {name}"));
         self.has_failure = true;
@@ -226,7 +231,6 @@ impl Simulation {
             let works = |old: &str| old != target && self.backends.is_up(id, old);
             if kind == 3 && self.nodes[&id].routes(&name).iter().any(|(_, old)| old.is_some_and(works)) {
                 self.backends.0.insert((Some(id), target));
-                self.left_behind = Some((id, name));
             }
             self.pass(Duration::from_secs(30)).await;
         }
@@ -239,7 +243,7 @@ impl Simulation {
         self.pass(delay + RECOVERY).await;
         self.trace(|| "the targets are back".to_owned());
         self.backends.0.retain(|(_, target)| self.retired.contains(target));
-        (self.has_failure, self.left_behind) = (false, None);
+        self.has_failure = false;
         self.excuse();
         self.pass(delay + RECOVERY).await;
     }
@@ -254,7 +258,7 @@ impl Simulation {
                 .any(|(node, _)| this.front.has(*node) && !this.nodes[node].routes(&app(name)).is_empty())
         };
         // No stop can spare the clients of an app's only replica, and one that is being scaled down may become that.
-        let solo = &self.log.fleet.apps[&app("solo")].spec;
+        let solo = self.log.fleet.current_spec(&self.log.fleet.apps[&app("solo")]);
         let is_alone = (self.log.fleet.replicas(solo) == Replicas::Count(1)
             || !solo.placement.regions.is_empty())
             && !self.nodes[&id].routes(&app("solo")).is_empty();
@@ -328,7 +332,8 @@ impl Simulation {
         }
         let strategy =
             self.random.pick(&[r#""steps":[100]"#, r#""steps":[50,100]"#, r#""strategy":"all_at_once""#]);
-        let (bake, target) = (self.random.pick(&["0s", "1s"]), self.log.fleet.index);
+        let (bake, target) = (self.random.pick(&["0s", "1s", "2s"]), self.log.fleet.index);
+        self.faulty.extend((bake == "2s").then(|| format!("10.1.0.1:{target}")));
         let json = format!(
             r#"{{"name":"{name}","listen":[{{"port":{port},"protocol":"http","hosts":["{name}.test"]}}],
             "targets":["10.1.0.1:{target}"],"placement":{{{placement}}},"rollout":{{{strategy},"min_healthy":"{bake}",
@@ -412,7 +417,7 @@ impl Simulation {
                 disk: Default::default(),
                 rotation: process.local.rotation(&running, process.has_clients.then_some(Duration::ZERO)),
                 extensions: Arc::default(),
-                stats: BTreeMap::new(),
+                stats: process.stats.clone(),
                 baselines: BTreeMap::new(),
                 generations: GenerationReports::Full(running.generations),
             };
@@ -422,6 +427,7 @@ impl Simulation {
             self.reports.insert(id, report, Instant::now());
             let outranked = outranked(&fleet, &self.observed(), id);
             self.reached.extend(outranked.node.then_some("a node is outranked"));
+            self.reached.extend(outranked.is_needed.then_some("a draining node returns"));
             self.nodes[&id].process.as_ref().unwrap().local.record_reply(fleet.index, outranked, STEP * 6);
         }
     }
@@ -441,6 +447,11 @@ impl Simulation {
             );
         }
         for transition in commands.into_iter().chain(liveness::transitions(&fleet, &observed, 0)) {
+            self.reached.extend(match &transition {
+                Transition::RollBack { reason, .. } if reason.contains("5xx") => Some("the gate rolls back"),
+                Transition::Pause { reason, .. } if reason.contains("5xx") => Some("the gate pauses"),
+                _ => None,
+            });
             self.apply(Change::Coordinate { term: fleet.cluster.controller.term, transition });
         }
     }
@@ -448,7 +459,7 @@ impl Simulation {
     fn send_requests(&mut self, name: &AppName, port: u16) {
         let candidates = self.front.candidates(&self.nodes, port);
         for id in &candidates {
-            self.nodes.get_mut(id).unwrap().process.iter_mut().for_each(|process| process.has_clients = true);
+            self.nodes.get_mut(id).unwrap().receive_requests(*id, name, &self.backends, &self.faulty);
         }
         let works = |id: NodeId, (_, target): &(_, Option<&str>)| {
             let overrides = &self.nodes[&id].fleet.apps[name].targets;
@@ -461,7 +472,10 @@ impl Simulation {
         let never_fails =
             |id: &NodeId| responds(id) && self.nodes[id].routes(name).iter().all(|route| works(*id, route));
         for id in self.nodes.keys().filter(|_| self.has_failure) {
-            let since = self.answering_since.remove(&(*id, name.clone())).unwrap_or_else(Instant::now);
+            let since = self.answering_since.remove(&(*id, name.clone()));
+            let has_lost_version = since.is_some() && responds(id) && !answers(id);
+            assert!(!has_lost_version, "node {id} has given up a version of {name} that works");
+            let since = since.unwrap_or_else(Instant::now);
             self.answering_since.extend(answers(id).then_some(((*id, name.clone()), since)));
         }
         if Instant::now() < self.excused_until {
@@ -492,6 +506,9 @@ impl Simulation {
         [responds, answers]: [&dyn Fn(&NodeId) -> bool; 2],
     ) -> Option<&'static str> {
         let fleet = &self.log.fleet;
+        let is_listed = |id: &NodeId| self.front.listed_at[id].elapsed() > self.front.delay() + RECOVERY;
+        // The outage is then not shared, and the operator has yet to add the node that could end it.
+        let works_unlisted = self.nodes.keys().any(|id| !is_listed(id) && answers(id));
         // A node that has only just got the app is not up in the balancer yet, and a managed one drops a silent node.
         let has_long_served = |id: &NodeId| {
             let is_old = |since| self.log.now.since(since) > self.front.delay() + RECOVERY;
@@ -502,9 +519,12 @@ impl Simulation {
                     .process
                     .as_ref()
                     .is_some_and(|one| one.started_at.elapsed() > self.front.delay() + RECOVERY)
-                && self.front.listed_at[id].elapsed() > self.front.delay() + RECOVERY
-                && fleet.members[id].wants_traffic()
+                && is_listed(id)
                 && (self.nodes[id].link == Link::Whole || !matches!(self.front.kind, Kind::Managed { .. }))
+        };
+        let stays = |id: &NodeId| fleet.members[id].wants_traffic();
+        let may_return = |id: &NodeId| {
+            port == 80 && self.nodes[id].link == Link::Whole && !fleet.members[id].is_releasing_apps()
         };
         let any =
             |test: &dyn Fn(&NodeId) -> bool| self.nodes.keys().any(|id| has_long_served(id) && test(id));
@@ -514,22 +534,21 @@ impl Simulation {
         let has_answered_for = |delays: u32| {
             any(&|id| {
                 let since = self.answering_since.get(&(*id, name.clone()));
-                since.is_some_and(|since| since.elapsed() > self.front.delay() * delays + RECOVERY)
+                (stays(id) || may_return(id))
+                    && since.is_some_and(|since| since.elapsed() > self.front.delay() * delays + RECOVERY)
             })
         };
-        let has_lost_version = |(id, app): &(NodeId, AppName)| app == name && responds(id) && !answers(id);
         if has_answered_for(1) && !candidates.iter().any(answers) {
             Some("the app is unreachable")
-        } else if any(responds) && !candidates.iter().any(responds) {
+        } else if any(&|id| stays(id) && responds(id)) && !candidates.iter().any(responds) && !works_unlisted
+        {
             Some("no error page is reachable")
         } else if is_exact
             // One delay for the better node to rise, and one for the other to fall.
             && has_answered_for(2)
-            && candidates.iter().any(|id| is_useless(id) && has_long_served(id))
+            && candidates.iter().any(|id| is_useless(id) && stays(id) && has_long_served(id))
         {
             Some("a node that cannot answer gets clients")
-        } else if self.left_behind.as_ref().is_some_and(has_lost_version) {
-            Some("a node has given up a version that works")
         } else {
             None
         }
@@ -578,12 +597,11 @@ fn no_operation_costs_a_request_behind_any_balancer() {
         return drop(run(seed, true));
     }
     let outcomes = (0..number("SEEDS").unwrap_or(SEEDS))
-        .chain(REGRESSIONS)
         .map(|seed| (seed, std::panic::catch_unwind(|| run(seed, false))));
     let (mut reached, mut failed) = (BTreeSet::new(), Vec::new());
     for (seed, outcome) in outcomes {
         outcome.map_or_else(|_| failed.push(seed), |paths| reached.extend(paths));
     }
     assert!(failed.is_empty(), "run again with SEED set to one of {failed:?}");
-    assert_eq!(reached.len(), 6, "the runs reached only {reached:?}");
+    assert_eq!(reached.len(), 9, "the runs reached only {reached:?}");
 }

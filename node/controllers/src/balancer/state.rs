@@ -112,12 +112,14 @@ impl Balancers {
         truncate_reasons(blockers)
     }
 
-    /// Returns what another node serves better than `node`, which has reported `rotation`.
+    /// Compares `node`, which has reported `rotation`, with the others.
     pub fn outranked(&self, node: NodeId, rotation: &Rotation) -> Outranked {
         let is_impaired = !(rotation.impaired.down.is_empty() && rotation.impaired.outdated.is_empty());
-        let observed = is_impaired.then(|| self.reports.observed_if_leader()).flatten();
-        observed
-            .map_or_else(Outranked::default, |all| readiness::outranked(&self.replica.fleet(), &all, node))
+        let fleet = self.replica.fleet();
+        let drains =
+            fleet.members.get(&node).and_then(|one| one.drain).is_some_and(|one| !one.phase.is_over());
+        let observed = (is_impaired || drains).then(|| self.reports.observed_if_leader()).flatten();
+        observed.map_or_else(Outranked::default, |all| readiness::outranked(&fleet, &all, node))
     }
 
     /// Whether all managed balancers have stopped sending new sessions to `node`. Always false on a Raft follower.

@@ -34,7 +34,7 @@ mod rollback;
 mod waiting;
 
 pub use drain::stranded_apps;
-pub use rollback::rollback_obstacle;
+pub use rollback::abort_obstacle;
 pub(crate) use waiting::WaitReason;
 pub use waiting::WaitStatus;
 

@@ -30,10 +30,8 @@ pub(crate) fn targets(states: &str) -> Vec<TargetReport> {
     states.split(' ').map(|entry| target(entry.split_once(':').unwrap())).collect()
 }
 
-fn drain(scenario: &mut Scenario) {
-    let change =
-        Change::SetTarget { app: app("web"), target: DRAINED.to_owned(), order: TargetOverride::Drain };
-    scenario.log.apply(change).unwrap();
+fn drain() -> Change {
+    Change::SetTarget { app: app("web"), target: DRAINED.to_owned(), order: TargetOverride::Drain }
 }
 
 #[test]
@@ -55,7 +53,7 @@ fn a_generation_takes_over_only_if_it_can_answer_at_least_as_well() {
         let old = scenario.apply("web", "80", "", &NODES);
         scenario.roll_out("web");
         let new = scenario.apply("web", "80", r#","description":"new""#, &NODES);
-        drain(&mut scenario);
+        scenario.log.apply(drain()).unwrap();
         scenario.report_assignments();
         let found = [[old, new], [new, old]].map(|[from, to]| {
             let mut reports = scenario.report(ME).generations.clone();
@@ -96,9 +94,7 @@ fn a_drain_empties_a_pool_if_it_takes_the_last_usable_endpoint_of_any_node() {
             Arc::make_mut(&mut scenario.report(node).generations[&(app("web"), generation)]).targets =
                 targets(states);
         }
-        let before = scenario.log.fleet.clone();
-        drain(&mut scenario);
-        let emptied = emptied_pools(&before, &scenario.observed, &scenario.log.fleet.apps[&app("web")]);
+        let emptied = emptied_pools(&scenario.log.fleet, &scenario.observed, &app("web"), &drain());
         assert_eq!(emptied == ["default"], expected, "{on_one_node}");
     }
 }

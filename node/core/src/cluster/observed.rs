@@ -196,13 +196,15 @@ pub struct ImpairedApps {
     pub outdated: OrdSet<AppName>,
 }
 
-/// What another node is known to serve better.
+/// How a node compares with the others: what one of them is known to serve better.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outranked {
     pub apps: BTreeSet<AppName>,
     pub ports: BTreeSet<PortId>,
     /// Whether another node is better as a whole.
     pub node: bool,
+    /// Whether the node drains, and must return to the load balancers because its successors have failed.
+    pub is_needed: bool,
 }
 
 /// A node's last status report to the leader, with its age.

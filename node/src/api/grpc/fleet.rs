@@ -28,7 +28,7 @@ use crate::{
     },
     balancer::{self, validate},
     cluster::admission,
-    coordinator::{pace, plan::rollback_obstacle},
+    coordinator::{pace, plan::abort_obstacle},
     error::{ApiError, rejected},
     health::ExpiredCertificates,
     host::clock,
@@ -175,13 +175,14 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn steer_rollout(&self, request: Request<v1::SteerRolloutRequest>) -> RpcResult<v1::Rollout> {
+        let is_forced = request.metadata().contains_key(flotilla_api::FORCE_KEY);
         let (caller, request) = on_leader!(self, request, client, steer_rollout);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
         let action = convert::rollout_action(request.word).map_err(ApiError::from)?;
         if action == RolloutAction::Abort
             && let Some(observed) = caller.control.reports.observed_if_leader()
-            && let Some(why) = rollback_obstacle(&caller.fleet(), &observed, &app)
+            && let Some(why) = abort_obstacle(&caller.fleet(), &observed, &app, is_forced)
         {
             return Err(rejected(&Rejection::CannotSteer { app, why }));
         }

@@ -13,7 +13,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::info;
 
 use self::plan::{Clocks, Plan, RestoreIssue};
-use super::{apply::Placer, caller_context::CallerContext, modules};
+use super::{apply::Placer, caller_context::CallerContext, modules, targets};
 use crate::{
     api::{context::ControlPlane, convert},
     error::{ApiError, status},
@@ -147,6 +147,8 @@ pub(super) async fn restore(
         modules::restore(caller, &saved).await;
     }
     let control = caller.control.clone();
+    let has_overrides = !dry_run && saved.apps.values().any(|app| !app.targets.is_empty());
+    let _turn = if has_overrides { Some(targets::take_turn(&caller.control).await) } else { None };
     let mut plan = run_blocking(move || Ok(build_plan(&control, &saved, &keyring, dry_run))).await?;
     let has_changes = !plan.changes.is_empty();
     if !dry_run {

@@ -44,7 +44,7 @@ fn an_app_is_ready_while_it_serves_can_respond_and_stays() {
 }
 
 #[test]
-fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
+fn a_node_is_outranked_only_by_one_that_stays_and_does_better() {
     const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
     let fail = |it: &mut Scenario, nodes: &[NodeId], names: &[&str]| {
         names.iter().for_each(|name| nodes.iter().for_each(|node| it.fail_targets(*node, name)));
@@ -53,7 +53,7 @@ fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
         |it: &mut Scenario, node, name| drop(it.report(node).rotation.impaired.outdated.insert(app(name)));
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
     // The number of apps that are outranked, and whether the port is.
-    let cases: [(Setup<'_>, (usize, bool)); 9] = [
+    let cases: [(Setup<'_>, (usize, bool)); 10] = [
         (&|it| fail(it, &[ME], &["web"]), (1, false)),
         (&|it| fail(it, &[ME], &["web", "blog"]), (2, true)),
         (&|it| fail(it, &NODES, &["web", "blog"]), (0, false)),
@@ -82,10 +82,17 @@ fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
         ),
         (
             &|it| {
-                fail(it, &[ME], &["web", "blog"]);
+                outdate(it, ME, "web");
                 it.report(ME).rotation.is_polled = true;
             },
             (0, false),
+        ),
+        (
+            &|it| {
+                fail(it, &[ME], &["web"]);
+                it.report(ME).rotation.is_polled = true;
+            },
+            (1, false),
         ),
         (
             &|it| {
@@ -100,7 +107,7 @@ fn a_node_is_outranked_only_by_one_that_stays_is_checked_and_does_better() {
         scenario.deploy("web", &shared(80, "web.example"), "");
         scenario.deploy("blog", &shared(80, "blog.example"), "");
         change(&mut scenario);
-        let Outranked { apps, ports, node } = outranked(&scenario.log.fleet, &scenario.observed, ME);
+        let Outranked { apps, ports, node, .. } = outranked(&scenario.log.fleet, &scenario.observed, ME);
         assert_eq!(((apps.len(), !ports.is_empty()), node), (expected, expected.1), "case {number}");
     }
 }

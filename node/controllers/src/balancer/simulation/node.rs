@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, Resolution, TargetStatus};
+use flotilla_proxy::{EndpointStatus, GenerationStats, GenerationStatus, Phase, Resolution, TargetStatus};
 use flotilla_raft_store::{Fleet, GenerationId, Identity, LastKnownGood, NodeId, PortId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
@@ -55,6 +55,7 @@ pub(super) struct Process {
     pub stopping: CancellationToken,
     pub started_at: Instant,
     pub has_clients: bool,
+    pub stats: BTreeMap<GenerationKey, GenerationStats>,
     served: watch::Sender<LastKnownGood>,
     horizon: Duration,
     generations: BTreeMap<GenerationKey, Generation>,
@@ -91,6 +92,7 @@ impl Node {
             stopping,
             started_at: Instant::now(),
             has_clients: false,
+            stats: BTreeMap::new(),
             served,
             horizon: CLOSE_HORIZON.max(delay),
             generations: BTreeMap::new(),
@@ -104,6 +106,28 @@ impl Node {
 
     pub(super) fn accepts(&self, port: u16) -> bool {
         self.process.as_ref().is_some_and(|process| process.listening.contains(&port))
+    }
+
+    /// Counts the requests of one step, for the gate.
+    pub(super) fn receive_requests(
+        &mut self,
+        me: NodeId,
+        name: &AppName,
+        backends: &Backends,
+        faulty: &BTreeSet<String>,
+    ) {
+        let Some(process) = &mut self.process else { return };
+        process.has_clients = true;
+        for &id in process.routes.get(name).into_iter().flat_map(|(ids, _)| ids) {
+            let key = (name.clone(), id);
+            let (target, stats) = (&process.generations[&key].target, process.stats.entry(key).or_default());
+            stats.requests += 30;
+            if !backends.is_up(me, target) {
+                stats.unreached += 30;
+            } else if faulty.contains(target) {
+                stats.errors += 6;
+            }
+        }
     }
 
     /// Returns the generations that get an app's clients, each with its target if that has had its first check.
@@ -254,6 +278,7 @@ impl Process {
         let is_routed =
             |(name, id): &GenerationKey| self.routes.get(name).is_some_and(|(ids, _)| ids.contains(id));
         self.generations.retain(|key, generation| generation.phase != Phase::Removing || is_routed(key));
+        self.stats.retain(|key, _| self.generations.contains_key(key));
     }
 
     fn report(

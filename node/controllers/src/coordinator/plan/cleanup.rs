@@ -187,7 +187,7 @@ fn failed_replacements(view: &AppView<'_>, generation: GenerationId) -> BTreeSet
     let reports = || {
         placed().filter(stays).filter_map(|entry| Some((entry.node, view.report(entry.node, generation)?)))
     };
-    if reports().any(|(_, report)| report.can_respond) || placed().all(|entry| stays(&entry)) {
+    if placed().all(|entry| stays(&entry)) || reports().any(|(_, report)| report.can_respond) {
         return BTreeSet::new();
     }
     let failed = reports().filter(|(_, report)| has_failed(report));

@@ -2,11 +2,12 @@
 //!
 //! The node first stays in the load balancers until another node can take each of its apps, however long that takes. Its
 //! traffic then counts as moved once no balancer is observed to send it any, and the node is idle. The second half of
-//! the timeout is for open sessions to finish. The node keeps serving until the drain has finished.
+//! the timeout is for open sessions to finish. The node keeps serving until the drain has finished, and returns to the
+//! balancers if its successors fail meanwhile.
 
 use std::time::Duration;
 
-use flotilla_raft_store::{Availability, Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
+use flotilla_raft_store::{Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
 use flotilla_spec::AppName;
 
 use super::{Plan, waiting::ceil_seconds};
@@ -46,6 +47,11 @@ pub(super) fn plan_drains(fleet: &Fleet, observed: &ObservedState, now: Timestam
 
 impl DrainingNode<'_> {
     fn next_action(&self) -> DrainAction {
+        if let Some(app) = self.leaving().orphaned_app() {
+            return DrainAction::Wait(vec![format!(
+                "it is back in the balancers, because no other node can take `{app}`"
+            )]);
+        }
         if self.drain.phase != DrainPhase::LameDuck && self.now >= self.cut_at() {
             let left = match self.observed.live(self.node) {
                 Some(node_report) => describe_connections(node_report.connections),
@@ -62,7 +68,7 @@ impl DrainingNode<'_> {
 
     fn await_replacement(&self) -> DrainAction {
         let leaving = self.leaving();
-        let movable = leaving.apps().into_iter().filter(|app| is_placeable(&leaving, app));
+        let movable = leaving.apps().into_iter().filter(|app| leaving.is_placeable(app));
         let mut missing: Vec<_> =
             movable.filter_map(|app| leaving.missing_successor(app, |_| true)).collect();
         missing.dedup();
@@ -70,7 +76,7 @@ impl DrainingNode<'_> {
             return DrainAction::Wait(truncate_reasons(missing));
         }
         // A managed balancer that does not respond must not hold the drain for ever.
-        let blockers = leaving.drain_blockers(|app| is_placeable(&leaving, app));
+        let blockers = leaving.drain_blockers(|app| leaving.is_placeable(app));
         if !blockers.is_empty() {
             return self.wait_for_share(("a quarter", 1), DrainPhase::Quiet, blockers);
         }
@@ -169,17 +175,7 @@ pub fn stranded_apps(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> V
     let leaving = LeavingNode { fleet, observed, node };
     let exists = |app: &&AppName| fleet.apps.get(*app).is_some_and(|record| !record.deleted);
     let apps = leaving.apps().into_iter().filter(exists);
-    apps.filter(|app| !leaving.is_served_elsewhere(app) && !is_placeable(&leaving, app)).cloned().collect()
-}
-
-/// Whether another member matches the app's placement. It may be down, draining or cordoned, none of which lasts.
-fn is_placeable(&LeavingNode { fleet, node, .. }: &LeavingNode<'_>, app: &AppName) -> bool {
-    let Some(record) = fleet.apps.get(app).filter(|record| !record.deleted) else { return false };
-    fleet.members.iter().any(|(other, member)| {
-        *other != node
-            && member.availability != Availability::Left
-            && member.matches(&fleet.current_spec(record).placement)
-    })
+    apps.filter(|app| !leaving.is_served_elsewhere(app) && !leaving.is_placeable(app)).cloned().collect()
 }
 
 fn describe_connections(count: u64) -> String {

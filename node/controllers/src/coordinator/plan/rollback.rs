@@ -5,36 +5,65 @@ use flotilla_spec::AppName;
 
 use super::{AppView, NodeLiveness, Plan, WaitReason};
 use crate::{
-    cluster::observed::{GenerationReport, ObservedState, Readiness},
-    withdrawal::{Coverage, coverage},
+    cluster::observed::{GenerationKey, GenerationReport, ObservedState, Readiness},
+    withdrawal::{Coverage, coverage, targets},
 };
 
 /// Says why the unfinished rollout of `app` must not be rolled back: a new generation serves, and can answer more than
 /// the stable one can on any node. `None` if it may.
-pub fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Option<String> {
+pub(super) fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Option<String> {
+    let best = |reports: Vec<_>| reports.iter().map(|(key, report)| coverage(fleet, key, *report)).max();
+    let [of_stable, of_new] = stable_and_new(fleet, observed, app)?.map(best);
+    let cause = match of_stable {
+        Some(_) => "the targets of the stable version are down or drained",
+        None => "all nodes of the stable version are down",
+    };
+    (Some(of_stable.unwrap_or(Coverage::Nothing)) < of_new).then(|| {
+        format!("a rollback would stop the app, because {cause}; `flotilla app rollback {app}` waits until it is ready")
+    })
+}
+
+/// The same for `rollout abort`. Unlike the gate, it has no evidence against the new generation, so unless it is forced,
+/// it does not give up a single route either.
+pub fn abort_obstacle(
+    fleet: &Fleet,
+    observed: &ObservedState,
+    app: &AppName,
+    is_forced: bool,
+) -> Option<String> {
+    rollback_obstacle(fleet, observed, app).or_else(|| {
+        let failing = |(key, report): &(_, _)| targets(fleet, key, *report)?.failing_pool().map(str::to_owned);
+        let [stable, new] = stable_and_new(fleet, observed, app).filter(|_| !is_forced)?;
+        let pool = stable.iter().map(failing).min()??;
+        new.iter().any(|one| failing(one).is_none()).then(|| {
+            format!("pool `{pool}` of the stable version has no usable target; `flotilla rollout abort {app} --force` accepts that")
+        })
+    })
+}
+
+/// Returns the reports of an unfinished rollout's stable generation, and those of newer ones that serve.
+fn stable_and_new<'a>(
+    fleet: &Fleet,
+    observed: &'a ObservedState,
+    app: &AppName,
+) -> Option<[Vec<(GenerationKey, &'a GenerationReport)>; 2]> {
     let (_, rollout) = fleet.newest_rollout(app)?;
-    let stable = rollout.from.filter(|_| !rollout.state.is_finished())?;
-    let (mut of_stable, mut of_new) = (None, Coverage::Nothing);
+    let from = rollout.from.filter(|_| !rollout.state.is_finished())?;
+    let (mut stable, mut new) = (Vec::new(), Vec::new());
     for &node in fleet.assignments.keys() {
         let Some(status) = observed.live(node).filter(|status| !status.stopping) else { continue };
         for (generation, assignment) in fleet.assignments_of(node, app) {
             let key = (app.clone(), generation);
             let report = status.generations.get(&key);
             let Some(report) = report.filter(|_| assignment.desired == Desired::Serve) else { continue };
-            if generation == stable {
-                of_stable = of_stable.max(Some(coverage(fleet, &key, report)));
+            if generation == from {
+                stable.push((key, &**report));
             } else if report.readiness == Readiness::Serving {
-                of_new = of_new.max(coverage(fleet, &key, report));
+                new.push((key, &**report));
             }
         }
     }
-    let cause = match of_stable {
-        Some(_) => "the targets of the stable version are down or drained",
-        None => "all nodes of the stable version are down",
-    };
-    (of_stable.unwrap_or(Coverage::Nothing) < of_new).then(|| {
-        format!("a rollback would stop the app, because {cause}; `flotilla app rollback {app}` waits until it is ready")
-    })
+    Some([stable, new])
 }
 
 /// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
@@ -101,8 +130,8 @@ mod tests {
 
     const NODE: NodeId = NodeId(1);
 
-    /// Whether a rollback is held. Each version has its settings and the state of its targets.
-    fn is_held(stable: (&str, &str), new: (&str, &str)) -> bool {
+    /// Whether a rollback is held, and whether an abort is. Each version has its settings and the state of its targets.
+    fn is_held(stable: (&str, &str), new: (&str, &str)) -> [bool; 2] {
         let tables = |more: &str| format!(r#","pool":{{"other":{{"targets":["10.0.0.3:80"]}}}}{more}"#);
         let (mut scenario, listen, web) = (Scenario::default(), r#""http:80""#, app("web"));
         let from = scenario.apply("web", listen, &tables(stable.0), &[NODE]);
@@ -118,11 +147,14 @@ mod tests {
             // A generation that fails its rollout may still serve.
             (report.targets, report.detail) = (targets(states), "a probe fails".to_owned());
         }
-        rollback_obstacle(&scenario.log.fleet, &scenario.observed, &web).is_some()
+        let (fleet, observed) = (&scenario.log.fleet, &scenario.observed);
+        let obstacle = rollback_obstacle(fleet, observed, &web);
+        assert_eq!(abort_obstacle(fleet, observed, &web, true), obstacle);
+        [obstacle.is_some(), abort_obstacle(fleet, observed, &web, false).is_some()]
     }
 
     #[test]
-    fn a_rollback_is_held_only_if_it_would_stop_the_main_traffic() {
+    fn a_rollback_is_held_for_the_main_traffic_and_an_abort_for_any_route() {
         let routed = r#","route":[{"match":{"path_prefix":"/static"},"pool":"other"}]"#;
         let moved = r#","route":[{"pool":"other"}]"#;
         let moved_by_prefix = r#","route":[{"match":{"path_prefix":"/"},"pool":"other"}]"#;
@@ -131,17 +163,20 @@ mod tests {
         let (up, main_down, other_down) =
             ("default:up other:up", "default:down other:up", "default:up other:down");
         for (stable, new, expected) in [
-            ((routed, main_down), (routed, up), true),
-            ((routed, "default:drained other:up"), (routed, up), true),
-            ((routed, "default:failing other:up"), (routed, up), true),
-            (("", main_down), (moved, main_down), true),
-            ((moved_by_prefix, other_down), ("", up), true),
-            ((moved_by_prefix, main_down), ("", up), false),
-            ((routed, other_down), ("", up), false),
-            ((split, main_down), ("", up), false),
-            ((fails_open, main_down), ("", up), true),
-            ((fails_open, main_down), (fails_open, main_down), false),
-            (("", main_down), ("", "default:failing other:up"), false),
+            ((routed, main_down), (routed, up), [true; 2]),
+            ((routed, "default:drained other:up"), (routed, up), [true; 2]),
+            ((routed, "default:failing other:up"), (routed, up), [true; 2]),
+            (("", main_down), (moved, main_down), [true; 2]),
+            ((moved_by_prefix, other_down), ("", up), [true; 2]),
+            ((moved_by_prefix, main_down), ("", up), [false; 2]),
+            ((routed, other_down), ("", up), [false, true]),
+            ((routed, other_down), (routed, other_down), [false; 2]),
+            ((routed, other_down), ("", "default:failing other:up"), [false; 2]),
+            (("", other_down), ("", up), [false; 2]),
+            ((split, main_down), ("", up), [false, true]),
+            ((fails_open, main_down), ("", up), [true; 2]),
+            ((fails_open, main_down), (fails_open, main_down), [false; 2]),
+            (("", main_down), ("", "default:failing other:up"), [false; 2]),
         ] {
             assert_eq!(is_held(stable, new), expected, "{stable:?} {new:?}");
         }

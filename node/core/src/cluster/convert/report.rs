@@ -256,6 +256,7 @@ pub fn outranked_to_pb(outranked: &Outranked) -> v1::Outranked {
         tcp_ports,
         udp_ports,
         node: outranked.node,
+        is_needed: outranked.is_needed,
     }
 }
 
@@ -264,6 +265,7 @@ pub fn outranked(outranked: v1::Outranked) -> Result<Outranked, MalformedMessage
         apps: apps(&outranked.apps)?,
         ports: ports(outranked.tcp_ports, outranked.udp_ports)?,
         node: outranked.node,
+        is_needed: outranked.is_needed,
     })
 }
 

@@ -17,8 +17,8 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
 use crate::{
-    api::grpc::targets::overrides::pools_emptied_by, cluster::observed::ObservedState, coordinator::pace,
-    security::recovery::Keyring,
+    cluster::observed::ObservedState, coordinator::pace, security::recovery::Keyring,
+    withdrawal::emptied_pools,
 };
 
 mod balancers;
@@ -277,7 +277,7 @@ impl RestorePlanner<'_> {
             for (item, order) in drain.into_iter().chain(weigh) {
                 let change = Change::SetTarget { app: app.clone(), target: target.clone(), order };
                 let item = format!("{item} of target {target} of app {app}");
-                if pools_emptied_by(&self.fleet, self.observed, app, &change).is_empty() {
+                if self.observed.is_none_or(|all| emptied_pools(&self.fleet, all, app, &change).is_empty()) {
                     self.restore_override(item, change);
                 } else {
                     let reason = "it is the last usable target of its pool; undrain or repair another one";

@@ -1,11 +1,10 @@
 //! Handles requests that drain, undrain or reweight a single target of an app.
 
 use flotilla_api::v1::{SetTargetRequest, set_target_request::Action};
-use flotilla_raft_store::{App, Change, Command, Fleet, TargetOverride, pools_emptied};
-use flotilla_spec::AppName;
+use flotilla_raft_store::{App, Change, Fleet, TargetOverride, pools_emptied};
 use tonic::Status;
 
-use crate::{cluster::observed::ObservedState, error::ApiError, withdrawal};
+use crate::{cluster::observed::ObservedState, error::ApiError, withdrawal::emptied_pools};
 
 /// Builds the cluster state change for a request to drain an upstream target or override its weight. The target may be
 /// in the app's latest spec or in the spec that currently serves traffic. Fails if a pool of either would be left without
@@ -34,7 +33,7 @@ pub(in crate::api::grpc) fn prepare_change(
     if request.even_the_last {
         return Ok(change);
     }
-    let mut emptied = pools_emptied_by(fleet, observed, &app, &change);
+    let mut emptied = observed.map_or(Vec::new(), |observed| emptied_pools(fleet, observed, &app, &change));
     // The specs also count, because no node may have reported them, and a target that is down may return.
     if matches!(order, TargetOverride::Drain | TargetOverride::Weigh(Some(0))) {
         let latest = Some(stored).filter(|_| serving.is_none() || !fleet.has_failed_apply(stored));
@@ -48,18 +47,4 @@ pub(in crate::api::grpc) fn prepare_change(
         pools if pools.is_empty() => Ok(change),
         pools => Err(ApiError::LastTarget { app, target, pools }.into()),
     }
-}
-
-/// Returns the pools of an app that an override would leave without a usable endpoint on some node.
-pub(in crate::api::grpc) fn pools_emptied_by<'a>(
-    fleet: &'a Fleet,
-    observed: Option<&ObservedState>,
-    app: &AppName,
-    change: &Change,
-) -> Vec<&'a str> {
-    let mut after = fleet.clone();
-    // If this is rejected, so is the proposal.
-    drop(after.apply(fleet.index + 1, &Command { request: None, time: fleet.time, change: change.clone() }));
-    let reported = observed.zip(after.apps.get(app));
-    reported.map_or(Vec::new(), |(observed, after)| withdrawal::emptied_pools(fleet, observed, after))
 }
