@@ -13,9 +13,8 @@ use flotilla_raft_store::{Availability, Fleet, GenerationId, Member, NodeId, Por
 use flotilla_spec::{AppName, AppSpec, Listen, Protocol, ProxyMode};
 
 use super::{
-    leaving::LeavingNode,
     names,
-    readiness::{Health, Listener, NodeReadiness, NodeStatus, outranked, ports_of},
+    readiness::{Health, Listener, NodeReadiness, NodeStatus, observed_status, outranked, ports_of},
     status::Server,
 };
 use crate::cluster::observed::{ImpairedApps, ObservedState};
@@ -179,15 +178,14 @@ pub fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
         (node, ImpairedApps { outdated, ..ImpairedApps::default() })
     });
     let impaired: BTreeMap<NodeId, ImpairedApps> = outdated.collect();
-    let is_needed = |&node: &NodeId| LeavingNode { fleet, observed, node }.orphaned_app().is_some();
-    let needed: Vec<NodeId> = observed.reports.keys().copied().filter(is_needed).collect();
     // A node whose store is not writable still serves traffic, so its report counts.
     let status_of = |node| {
-        let status = NodeStatus::from(observed.recent_report(node)?);
-        let is_needed = needed.contains(&node);
-        Some(NodeStatus { impaired: impaired.get(&node).unwrap_or(status.impaired), is_needed, ..status })
+        let status = observed_status(fleet, observed, node)?;
+        Some(NodeStatus { impaired: impaired.get(&node).unwrap_or(status.impaired), ..status })
     };
-    compute(fleet, status_of, unreported)
+    let statuses: BTreeMap<_, _> =
+        observed.reports.keys().filter_map(|&node| Some((node, status_of(node)?))).collect();
+    compute(fleet, |node| statuses.get(&node).copied(), unreported)
 }
 
 /// Computes the services. `unreported` is the state of the endpoints of nodes without a status.

@@ -117,24 +117,37 @@ pub(super) fn has_risen(report: &ObservedNode, app: &AppName) -> bool {
     !report.rotation.is_rising && report.generations.range(app_range(app)).all(|(_, one)| !one.is_rising)
 }
 
+/// Returns the status of a node as the leader sees it; `None` if it has not reported recently.
+pub(super) fn observed_status<'a>(
+    fleet: &Fleet,
+    observed: &'a ObservedState,
+    node: NodeId,
+) -> Option<NodeStatus<'a>> {
+    let is_needed = LeavingNode { fleet, observed, node }.orphaned_app().is_some();
+    Some(NodeStatus { is_needed, ..observed.recent_report(node)?.into() })
+}
+
 /// Returns what `node` serves worse than another node that is up in the balancers. The best node is never outranked, so
 /// an outage that all nodes share leaves them in the balancers.
 pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Outranked {
-    let Some(report) = observed.recent_report(node) else { return Outranked::default() };
-    let ImpairedApps { down, outdated } = &report.rotation.impaired;
-    let is_needed = LeavingNode { fleet, observed, node }.orphaned_app().is_some();
+    let Some((report, status)) = observed.recent_report(node).zip(observed_status(fleet, observed, node))
+    else {
+        return Outranked::default();
+    };
+    let (ImpairedApps { down, outdated }, is_needed) = (status.impaired, status.is_needed);
     if down.is_empty() && outdated.is_empty() {
         return Outranked { is_needed, ..Outranked::default() };
     }
     // The result must be there when the node has finished starting.
-    let status =
-        NodeStatus { incomplete_ports: &BTreeSet::new(), is_catching_up: false, is_needed, ..report.into() };
+    let status = NodeStatus { incomplete_ports: &BTreeSet::new(), is_catching_up: false, ..status };
     let own = NodeReadiness { fleet, node, status: Some(status) };
     let others = observed.reports.keys().filter_map(|&other| {
         let theirs = observed.recent_report(other)?;
         // This also skips `node`, and keeps a fleet-wide outage from costing the leader apps times nodes per report.
         let may_be_better = theirs.rotation.impaired != report.rotation.impaired;
-        may_be_better.then(|| (theirs, NodeReadiness { fleet, node: other, status: Some(theirs.into()) }))
+        may_be_better.then(|| {
+            (theirs, NodeReadiness { fleet, node: other, status: observed_status(fleet, observed, other) })
+        })
     });
     let others: Vec<_> = others.collect();
     let is_balanced = |theirs: &ObservedNode, app: Option<&AppName>| {

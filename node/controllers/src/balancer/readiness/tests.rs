@@ -53,11 +53,19 @@ fn a_node_is_outranked_only_by_one_that_stays_and_does_better() {
         |it: &mut Scenario, node, name| drop(it.report(node).rotation.impaired.outdated.insert(app(name)));
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
     // The number of apps that are outranked, and whether the port is.
-    let cases: [(Setup<'_>, (usize, bool)); 10] = [
+    let cases: [(Setup<'_>, (usize, bool)); 11] = [
         (&|it| fail(it, &[ME], &["web"]), (1, false)),
         (&|it| fail(it, &[ME], &["web", "blog"]), (2, true)),
         (&|it| fail(it, &NODES, &["web", "blog"]), (0, false)),
         (&|it| outdate(it, ME, "web"), (1, true)),
+        // The only node that can answer returns from its drain.
+        (
+            &|it| {
+                fail(it, &[ME, OTHERS[0]], &["web", "blog"]);
+                it.drain(OTHERS[1], DrainPhase::Quiet);
+            },
+            (2, true),
+        ),
         (
             &|it| {
                 outdate(it, ME, "web");
