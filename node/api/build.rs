@@ -32,7 +32,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("methods.rs"), methods(&descriptors))?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure().skip_debug([".flotilla.v1.TicketKey"]).compile_fds(descriptors)?;
+    tonic_prost_build::configure()
+        .skip_debug([".flotilla.v1.TicketKey"])
+        // Version 0.4 offered these for `Rotation`. prost omits them around a repeated message.
+        .type_attribute(".flotilla.v1.Rotation", "#[derive(Eq, Hash)]")
+        .type_attribute(".flotilla.v1.Checks", "#[derive(Eq, Hash)]")
+        .compile_fds(descriptors)?;
     let generated = out.join("flotilla.v1.rs");
     fs::write(&generated, erase_unary_calls(&fs::read_to_string(&generated)?))?;
     println!("cargo:rerun-if-changed=proto");

@@ -12,7 +12,9 @@ use crate::{
 /// Says why the unfinished rollout of `app` must not be rolled back: a new generation serves, and can answer more than
 /// the stable one can on any node. `None` if it may.
 pub(super) fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Option<String> {
-    let best = |reports: Vec<_>| reports.iter().map(|(key, report)| coverage(fleet, key, *report)).max();
+    let best = |reports: Vec<(_, &GenerationReport)>| {
+        reports.iter().map(|(key, report)| coverage(fleet, key, report)).max()
+    };
     let [of_stable, of_new] = stable_and_new(fleet, observed, app)?.map(best);
     let cause = match of_stable {
         Some(_) => "the targets of the stable version are down or drained",
@@ -32,7 +34,7 @@ pub fn abort_obstacle(
     is_forced: bool,
 ) -> Option<String> {
     rollback_obstacle(fleet, observed, app).or_else(|| {
-        let failing = |(key, report): &(_, _)| targets(fleet, key, *report)?.failing_pool().map(str::to_owned);
+        let failing = |(key, report): &(_, &GenerationReport)| targets(fleet, key, report)?.failing_pool().map(str::to_owned);
         let [stable, new] = stable_and_new(fleet, observed, app).filter(|_| !is_forced)?;
         let pool = stable.iter().map(failing).min()??;
         new.iter().any(|one| failing(one).is_none()).then(|| {
