@@ -50,6 +50,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     client.discover_nodes().await;
     loop {
+        // A node without a leader gets no entries. The read reports any error.
+        drop(client.find_leader().await);
         let mut stream = client.read(async |channel| cluster(channel).watch_audit(request).await).await?;
         // An interrupted stream is reopened after the last index received.
         while let Some(reply) = crate::exit::next_message(&mut stream).await? {

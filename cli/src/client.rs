@@ -183,6 +183,21 @@ impl Client {
         }
     }
 
+    /// Chooses a node with a confirmed leader, for a watch or a read that may feed a later write. Returns whether there is one.
+    pub(crate) async fn find_leader(&self) -> Result<bool, Failure> {
+        let ask = async |channel| {
+            let mut request = tonic::Request::new(ClusterStatusRequest {});
+            request.metadata_mut().insert(flotilla_api::CONFIRM_KEY, 1.into());
+            fleet(channel).cluster_status(request).await
+        };
+        match self.read(ask).await {
+            Ok(reply) => Ok(reply.leader != 0),
+            Err(failure @ Failure { exit: Exit::Unreachable, .. }) => Err(failure),
+            // The read itself reports any other error.
+            Err(failure) => Ok(failure.exit != Exit::NoLeader),
+        }
+    }
+
     /// Sends a read request to each node in turn, until one responds.
     pub(crate) async fn read<T>(
         &self,

@@ -715,6 +715,12 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          meant. The warning ends two minutes after the last such check.",
     ),
     explanation(
+        "W0729",
+        "something on a node needs attention",
+        "A file has failed to reload, a log cannot be written, or a setting is on disk but not in effect. The message has \
+         the cause. The warning ends when the node finds it repaired.",
+    ),
+    explanation(
         "W0730",
         "the node's configuration file is invalid",
         "`flotilla check --pre -f FILE` shows every error in the file, with its location.",

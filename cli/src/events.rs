@@ -105,6 +105,8 @@ async fn follow(mut request: WatchEventsRequest, globals: &GlobalArgs) -> Result
     let mut event_table = EventTable::new(globals.output);
     let mut has_received = false;
     loop {
+        // A node without a leader gets no events. The read reports any error.
+        drop(client.find_leader().await);
         let opened = client.read(async |channel| fleet(channel).watch_events(request.clone()).await).await;
         match opened {
             Ok(mut stream) => {

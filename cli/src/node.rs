@@ -220,8 +220,9 @@ fn run_node(args: RunArgs) -> Result<Exit, Failure> {
         None => ConfigFile::default(),
     };
     let start = if args.take_over { flotilla_node::take_over } else { flotilla_node::run };
+    let path = args.file.clone();
     let config = merge(file, args).resolve().map_err(invalid)?;
-    start(config)?;
+    start(flotilla_node::config::Config { file: path, ..config })?;
     Ok(Exit::Done)
 }
 

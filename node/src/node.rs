@@ -53,10 +53,12 @@ use crate::{
         consistency, disk, elections, leader_status, membership,
         peer::Connector,
         replica::{self, FIRST_NODE, Replica},
+        watchdog,
     },
     restrictions::{self, Restrictions},
     security::{self, BootstrapAdmin, BootstrapResult, Credentials, DecryptedSecrets},
     telemetry::{
+        log_queue::FlushOnDrop,
         logging,
         metrics::{self, Exporter},
     },
@@ -64,6 +66,7 @@ use crate::{
 
 mod leave;
 mod restart;
+mod self_check;
 mod start;
 mod systemd;
 pub(crate) mod upgrade;
@@ -87,23 +90,27 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a node until SIGTERM or SIGINT. A second signal aborts the drain.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    init_logging(&config)?;
+    let _log = init_logging(&config)?;
     run_node(config, None)
 }
 
 /// Runs a node like `run`, as the new process of a binary upgrade that a running node has started.
 pub fn take_over(config: Config) -> anyhow::Result<()> {
-    init_logging(&config)?;
-    let old_process = OldProcess::handshake()?;
+    let _log = init_logging(&config)?;
+    let old_process = OldProcess::handshake(&config)?;
+    let workers = flotilla_proxy::Concern::default();
+    if config.workers != old_process.workers() {
+        workers.raise(upgrade::NEEDS_RESTART);
+    }
     run_node(Config { workers: old_process.workers(), ..config }, Some(old_process))
 }
 
-fn init_logging(config: &Config) -> anyhow::Result<()> {
+fn init_logging(config: &Config) -> anyhow::Result<FlushOnDrop> {
     logging::init(config)?;
     crate::telemetry::panics::install_hook();
     #[cfg(feature = "test-hooks")]
     crate::failpoints::wrap_panic_hook();
-    Ok(())
+    Ok(FlushOnDrop)
 }
 
 fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<()> {
@@ -196,6 +203,8 @@ struct Node {
     /// The tasks that coordinate fleet-wide limits and OpenID Connect sessions with other nodes. They are stopped after
     /// all other tasks, because the requests that this process serves while it drains its connections still need them.
     draining_tasks: JoinSet<()>,
+    /// Tasks that run as long as the process, whether it is a member or drains.
+    process_tasks: JoinSet<()>,
 }
 
 impl Node {
@@ -239,8 +248,11 @@ impl Node {
             traffic: Arc::default(),
             exporter,
         };
+        let (shared, mut process_tasks) = (NodeContext::new(components), JoinSet::new());
+        process_tasks.spawn(supervisor::share_memory_budget(upgrades.supervisor, shared.proxy.clone()));
+        process_tasks.spawn(self_check::run(shared.clone()));
         Self {
-            shared: NodeContext::new(components),
+            shared,
             replica,
             control_plane,
             requests,
@@ -254,6 +266,7 @@ impl Node {
             closing: CancellationToken::new(),
             upgrades,
             draining_tasks: JoinSet::new(),
+            process_tasks,
         }
     }
 
@@ -280,14 +293,17 @@ impl Node {
                 },
                 Some(ended) = self.tasks.join_next() => task_result(ended),
                 Some(ended) = self.draining_tasks.join_next() => ended.context("fleet-wide limits or OIDC sessions"),
+                Some(ended) = self.process_tasks.join_next() => ended.context("a check of the process"),
                 Some(ended) = next_member_task(&mut self.member_tasks) => self.handle_member_task_exit(task_result(ended)).await,
             };
             if let Err(err) = handled {
                 break Err(err);
             }
         };
-        if let Ok(Some(_)) = &outcome {
-            return self.drain_after_upgrade(supervisor::StopSignals { terminate, interrupt }).await;
+        if let Ok(Some(new_process)) = &outcome {
+            return self
+                .drain_after_upgrade(new_process, supervisor::StopSignals { terminate, interrupt })
+                .await;
         }
         if let Err(err) = &outcome {
             error!(error = format!("{err:#}"), "stopping the node because a task failed");
@@ -427,13 +443,16 @@ impl Node {
             self.shared.secrets.clone(),
             CrashJournal::open(&config.data_dir),
         );
-        let readiness = Arc::new(LocalReadiness::new(
-            desired.subscribe(),
-            running.clone(),
-            self.shared.stopping.clone(),
-            self.shared.checks.clone(),
-            start,
-        ));
+        let readiness = Arc::new(
+            LocalReadiness::new(
+                desired.subscribe(),
+                running.clone(),
+                self.shared.stopping.clone(),
+                self.shared.checks.clone(),
+                start,
+            )
+            .with_workers(self.shared.proxy.clone()),
+        );
         let agent = agent.with_readiness(readiness.clone());
         self.spawn("balancer addresses", addresses::run(self.shared.proxy.clone(), readiness.clone()));
         self.spawn(
@@ -545,7 +564,7 @@ impl Node {
             LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() },
             Start::Cold,
         );
-        let control = Arc::new(ControlPlane::new(replica.clone(), serving.readiness.clone(), config.clone()));
+        let control = Arc::new(ControlPlane::new(replica.clone(), serving.readiness.clone(), &config));
         let ControlPlane { reports, balancers, .. } = &*control;
         let mut tasks = MemberTasks { tasks: JoinSet::new(), stop: self.stop.child_token() };
 
@@ -559,6 +578,7 @@ impl Node {
         let send_pre_vote = move |node, last| elections::send_pre_vote(voter.clone(), node, last);
         tasks.spawn("elections", elections::run(replica.clone(), send_pre_vote));
         tasks.spawn("progress", consistency::progress::persist(replica.clone(), config.data_dir.clone()));
+        tasks.spawn("watchdog", watchdog::run(replica.clone()));
         tasks.spawn("leader status", leader_status::watch(replica.clone()));
         tasks.spawn("leadership transfer", elections::transfer_when_ineligible(replica.clone()));
         tasks.spawn("membership", membership::run(replica.clone(), config.lost_after));

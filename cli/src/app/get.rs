@@ -7,7 +7,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{describe, failed_apply};
 use crate::{
-    client::fleet,
+    client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
     output::OutputArg,
@@ -37,8 +37,12 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let Some(app) = &args.app else { return print_all(globals).await };
-    let description = describe(&globals.client(), app).await?;
+    let client = globals.client();
+    if !client.find_leader().await? {
+        globals.output.eprint("! no leader is reachable: the latest changes may be missing");
+    }
+    let Some(app) = &args.app else { return print_all(&client, globals).await };
+    let description = describe(&client, app).await?;
     let canonical = match args.version {
         None => current_spec(globals, &description),
         Some(version) => {
@@ -58,12 +62,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 }
 
 /// Prints the specs of all apps, sorted by name. An app that is deleted in the meantime is skipped.
-async fn print_all(globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let client = globals.client();
+async fn print_all(client: &Client, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
     let not_deleting = listed.apps.iter().filter(|app| app.state != "deleting");
     let described =
-        stream::iter(not_deleting.map(|app| describe(&client, &app.name))).buffered(CONCURRENT_REQUESTS_MAX);
+        stream::iter(not_deleting.map(|app| describe(client, &app.name))).buffered(CONCURRENT_REQUESTS_MAX);
     let parse_spec = async |described: Result<AppDescription, Failure>| match described {
         Ok(description) => {
             let spec = AppSpec::from_json(current_spec(globals, &description));

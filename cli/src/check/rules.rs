@@ -201,6 +201,7 @@ fn check_node_problem(problem: &HealthProblem) -> Option<Check> {
         }
         ProblemKind::NodeOverloaded => Some(Check::problem("W0725", message, &problem.hint)),
         ProblemKind::NodePanicked => Some(Check::warning("W0726", message, &problem.hint)),
+        ProblemKind::NodeFault => Some(Check::warning("W0729", message, &problem.hint)),
         ProblemKind::QuorumAtRisk => Some(Check::warning("W0721", message, &problem.hint)),
         _ => None,
     }

@@ -39,9 +39,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     let client = globals.client();
     // This only chooses a node that has a leader. The backup reports its own errors.
-    if let Err(failure @ Failure { exit: Exit::Unreachable, .. }) = client.cluster_status().await {
-        return Err(failure);
-    }
+    client.find_leader().await?;
     let fetch = async |channel| {
         // Older nodes always send a stale backup, so the file is checked below.
         let mut request = tonic::Request::new(BackupRequest {});

@@ -98,6 +98,8 @@ problem_kinds! {
     NodePanicked = "node_panicked" of "node",
     /// Fleet-wide limits may allow more than they state, because their aggregator is slow or lacks some nodes.
     LimitsInexact = "limits_inexact" of "cluster",
+    /// Something on a node needs a person, such as a file that fails to reload.
+    NodeFault = "node_fault" of "node",
 }
 
 impl HealthProblem {

@@ -70,6 +70,9 @@ pub const WARNING_KEY: &str = "flotilla-warning";
 pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
 /// The request metadata key with which a caller of `SteerRollout` aborts although a route of the stable version is down.
 pub const FORCE_KEY: &str = "flotilla-force";
+/// The request metadata key with which `ClusterStatus` only names a leader that a majority confirms, or fails. Nodes
+/// before version 0.5 ignore it.
+pub const CONFIRM_KEY: &str = "flotilla-confirm-leader";
 
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";

@@ -740,6 +740,7 @@ impl Agent {
                 "worker thread stalled while a new generation was activating; aborting to restart"
             );
             // A graceful shutdown would hang, because it waits for the stalled thread.
+            crate::telemetry::log_queue::flush();
             std::process::abort();
         }
     }

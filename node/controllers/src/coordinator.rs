@@ -127,7 +127,10 @@ pub async fn run(context: CoordinatorContext) -> anyhow::Result<()> {
                 None
             }
             (Some(term), Some(coordinator)) if coordinator.term == term => Some(coordinator),
-            (Some(term), _) => Some(Coordinator::new(term, replica.liveness.leader_since(term))),
+            (Some(term), _) => {
+                context.reports.inherit_absences(&replica.fleet(), replica.now());
+                Some(Coordinator::new(term, replica.liveness.leader_since(term)))
+            }
         };
         context.reports.set_leader_since(coordinator.as_ref().map(|coordinator| coordinator.since));
         let mut next_round_at = Instant::now() + TICK;

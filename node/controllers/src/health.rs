@@ -41,11 +41,11 @@ pub struct HealthInput<'a> {
     pub me: NodeId,
     /// How long the node that computes the health has been without a Raft leader; zero while it has one.
     pub without_leader_for: Duration,
-    /// Whether the node that computes the health is the Raft leader, with or without a quorum.
-    pub is_leader: bool,
+    /// Why the node that computes the health has no quorum, if it is the leader or has stepped down.
+    pub quorum_fault: Option<&'a str>,
     /// What is wrong with the disk or the store of this node; empty if nothing is.
     pub own_disk_problem: &'a str,
-    /// Whether the caller may see the certificates that nodes read from files and secrets.
+    /// Whether the caller may see the nodes' files, and the certificates that they read from files and secrets.
     pub shows_files: bool,
     pub voters: &'a BTreeSet<NodeId>,
     /// The current time on the fleet's monotonic clock, which the timestamps of rollouts use.
@@ -81,6 +81,9 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
     };
     problems.extend(node::panic_problems(fleet, observed));
     problems.extend(observed.and_then(|observed| node::inexact_limits(fleet, observed)));
+    problems.extend(
+        observed.filter(|_| input.shows_files).into_iter().flat_map(|all| node::fault_problems(fleet, all)),
+    );
     problems.extend(targets::problems(&apps));
     problems.extend(app_problems::problems(input, &apps));
     problems.extend(certificate_problems(input.certificates, fleet.wall_time(input.now)));
@@ -102,10 +105,11 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
 fn no_leader(input: &HealthInput<'_>) -> HealthProblem {
     let name = input.fleet.node_name(input.me);
     let elapsed = humantime::format_duration(Duration::from_secs(input.without_leader_for.as_secs()));
-    let missing = if input.is_leader { "quorum" } else { "leader" };
-    let message = format!(
+    let missing = if input.quorum_fault.is_some() { "quorum" } else { "leader" };
+    let mut message = format!(
         "node {name} has had no {missing} for {elapsed}: traffic continues, but changes are blocked and health is unknown"
     );
+    message.extend(input.quorum_fault.filter(|fault| !fault.is_empty()).map(|fault| format!("; {fault}")));
     let (message, hint) = match input.own_disk_problem {
         "" => (message, "start the nodes that are down, or check the network between the nodes"),
         problem => (format!("{message}; {problem}"), "flotilla check"),

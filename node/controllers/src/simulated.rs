@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{CanvassReply, Reached, RecallReply, RecallRequest, Rejoining};
+use flotilla_api::v1::{CanvassReply, ListCertificatesReply, Reached, RecallReply, RecallRequest, Rejoining};
 use flotilla_raft_store::{
     ApplyApp, ApplyResult, Change, ClusterId, Fleet, Identity, LogEnd, NodeId, RequestId, StoreOptions,
     StoreStatus, Timestamp,
@@ -33,13 +33,15 @@ use crate::{
     },
     config::{Config, ConfigFile},
     coordinator::{self, CoordinatorContext, placement},
+    health::{self, HealthInput},
     host::clock::FleetClock,
     raft::{
         consistency::{self, Action, log_check::SentAppend, poll},
         disk::DiskStatus,
         elections, membership,
-        peer::{Connector, Peers, entries::Encoding},
+        peer::{Connector, Peers, PendingAppends, entries::Encoding},
         replica::{Replica, StoreParts},
+        watchdog,
     },
 };
 
@@ -135,6 +137,7 @@ pub struct Store {
 }
 
 /// A status report that a simulated cluster member sends to the leader.
+#[derive(Clone)]
 pub struct NodeReport(Report);
 
 /// Builds the configuration of a simulated node with the given name and zone.
@@ -190,7 +193,9 @@ impl Member {
         replica.progress.merge(progress);
         let verdict = watch::Sender::default();
         Self {
-            reports: Arc::new(Reports::new(replica.liveness.clone())),
+            reports: Arc::new(
+                Reports::new(replica.liveness.clone()).watching(replica.peers.pending_appends.clone()),
+            ),
             lost_after: config.lost_after,
             replica,
             proxy: Mutex::default(),
@@ -235,6 +240,7 @@ impl Member {
     {
         let (replica, verdict) = (self.replica.clone(), self.verdict.clone());
         self.tasks.spawn(elections::run(replica.clone(), pre_vote));
+        self.tasks.spawn(watchdog::run(replica.clone()));
         let balancers = watch::Sender::default();
         let context = CoordinatorContext {
             replica: replica.clone(),
@@ -290,6 +296,34 @@ impl Member {
         self.replica.leader_term()
     }
 
+    /// Whether `flotilla status` would list no problem of a node or of the cluster, if this member answered it.
+    pub fn reports_health(&self) -> bool {
+        let (replica, observed) = (&self.replica, self.reports.observed_if_leader());
+        let voters = replica.raft.metrics().borrow().membership_config.membership().voter_ids().collect();
+        let input = HealthInput {
+            fleet: &self.fleet(),
+            observed: observed.as_ref().filter(|_| replica.is_leading()),
+            me: replica.me(),
+            without_leader_for: Duration::ZERO,
+            quorum_fault: None,
+            own_disk_problem: "",
+            shows_files: true,
+            voters: &voters,
+            now: replica.now(),
+            waiting: &[],
+            alarms: &[],
+            balancers: &[],
+            certificates: &ListCertificatesReply::default(),
+            suspension: &|_| None,
+            includes_app: &|_| false,
+        };
+        health::evaluate(&input).problems.is_empty()
+    }
+
+    pub fn pending_appends(&self) -> &PendingAppends {
+        &self.replica.peers.pending_appends
+    }
+
     /// Proposes a Raft command through this simulated cluster member. Returns `None` if it is unknown whether the
     /// command was applied.
     pub async fn propose(&self, request: RequestId, change: Change) -> Option<ApplyResult> {
@@ -337,7 +371,7 @@ impl Member {
             store_bytes: 0,
             load: Arc::default(),
             stopping: false,
-            disk: DiskStatus::default(),
+            disk: if self.replica.is_hung() { DiskStatus::hung() } else { DiskStatus::default() },
             rotation: Rotation {
                 is_polled: self.fleet().members.get(&self.replica.me()).is_some_and(|me| me.wants_traffic()),
                 ..Rotation::default()
@@ -366,7 +400,7 @@ impl Member {
     /// saves these indexes, so that it can later detect a voter that has lost log entries.
     pub fn handle_report(&self, from: NodeId, report: NodeReport) -> Option<Vec<Reached>> {
         self.reports.insert(from, report.0, Instant::now());
-        (self.leader_term().is_some() && self.replica.has_quorum()).then(|| self.replica.share_progress())
+        self.replica.is_leading().then(|| self.replica.share_progress())
     }
 
     /// Handles the leader's response to this simulated member's status report.

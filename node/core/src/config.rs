@@ -125,6 +125,9 @@ pub struct TrafficSection {
     /// How long a stopping node waits for open connections to drain. Default: 30 seconds.
     #[serde(with = "duration")]
     pub drain: Option<Duration>,
+    /// How long open sessions may stay in the old process after a reload. Default: `drain`.
+    #[serde(with = "duration")]
+    pub reload_drain: Option<Duration>,
     /// How long the slowest load balancer needs to notice that the node is ready, or no longer is. Default: 5 seconds.
     #[serde(with = "duration")]
     pub balancer_delay: Option<Duration>,
@@ -263,9 +266,17 @@ pub enum LogFormat {
     Json,
 }
 
+/// Reads `node.toml` without its comments and layout, for comparisons; `None` unless it is a valid, regular file.
+pub fn read_table(path: &Path) -> Option<toml::Table> {
+    let bytes = path.is_file().then(|| std::fs::read(path))?.ok()?;
+    decode_text(&bytes).ok()?.parse().ok()
+}
+
 /// A node's settings with every default filled in and every rule checked.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
+    /// The file that the settings were read from. The node warns while it differs from what it was at the start.
+    pub file: Option<PathBuf>,
     pub name: String,
     pub region: String,
     pub zone: String,
@@ -298,6 +309,7 @@ pub struct Config {
     pub is_traffic_advertise_derived: bool,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,
+    pub reload_drain: Option<Duration>,
     pub balancer_delay: Duration,
     pub port_pool: (u16, u16),
     pub reserved_ports: Vec<u16>,
@@ -402,6 +414,7 @@ impl ConfigFile {
             .context("invalid [log] level");
 
         Config {
+            file: None,
             name,
             region: self.region.unwrap_or_else(|| "default".to_owned()),
             zone: self.zone.unwrap_or_else(|| "default".to_owned()),
@@ -431,6 +444,7 @@ impl ConfigFile {
                 pid: nginx.pid.unwrap_or_else(|| PathBuf::from("/run/nginx.pid")),
             }),
             drain: self.traffic.drain.unwrap_or(Duration::from_secs(30)),
+            reload_drain: self.traffic.reload_drain,
             balancer_delay: self.traffic.balancer_delay.unwrap_or(Duration::from_secs(5)),
             port_pool: problems.value_or(port_pool, (20_000, 29_999)),
             reserved_ports: self.ports.reserved.unwrap_or_else(|| vec![22]),

@@ -10,3 +10,4 @@ pub mod liveness;
 pub mod membership;
 pub mod peer;
 pub mod replica;
+pub mod watchdog;

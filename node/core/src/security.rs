@@ -82,7 +82,7 @@ pub(crate) fn public_keys(config: &Config) -> anyhow::Result<v1::NodePublicKey> 
 /// Reads the token in `[join] token_file`. Returns `None` if no file is configured.
 pub(crate) fn join_token(config: &Config) -> anyhow::Result<Option<Token>> {
     let Some(path) = &config.join_token_file else { return Ok(None) };
-    let read = || crate::host::token_file::parse(&std::fs::read(path)?);
+    let read = || crate::host::token_file::parse(&crate::host::blocking::read_file(path)?);
     read().map(Some).with_context(|| format!("failed to read the join token from {}", path.display()))
 }
 

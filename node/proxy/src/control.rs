@@ -1050,7 +1050,7 @@ impl ControlState {
         let PortKey { address, port, transport } = key;
         let at = |address: IpAddr| PortKey { address, ..key };
         let mut same = self.ports.range(at([0; 4].into())..=at([u8::MAX; 16].into()));
-        let is_ours = same.any(|(_, of)| !of.sockets.is_empty());
+        let is_ours = same.any(|(_, of)| !of.sockets.is_empty()) || self.source.has_port_of(key);
         let bind = if is_ours { PortSockets::bind_overlapping } else { PortSockets::bind };
         bind(key, workers).map_err(|source| PrepareError::Bind {
             address,

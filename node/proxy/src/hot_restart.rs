@@ -75,7 +75,7 @@ impl Proxy {
 
     /// Closes all inherited sockets that no config generation uses.
     pub fn close_unused_inherited_sockets(&self) {
-        self.state().source = SocketSource::Bind;
+        self.state().source.close_unused();
     }
 
     /// Returns the client certificate policies of all serving ports that have a client CA.

@@ -22,6 +22,7 @@ pub mod config;
 mod app_group;
 mod bans;
 mod cache;
+mod concern;
 mod limit;
 pub mod metrics;
 mod net;
@@ -66,6 +67,8 @@ pub mod bench_support;
 pub mod fuzz;
 mod traffic_shift;
 
+#[doc(hidden)]
+pub use concern::Concern;
 pub use config::{AppConfig, ProxyConfig};
 pub use control::{
     Compiled, Drift, DriftKind, GenerationStatus, LimitKind, LimitUsage, PermitUsage, Phase, PortState,

@@ -732,6 +732,8 @@ pub(crate) fn certificates_reloaded(result: &'static str) {
 pub(crate) fn set_serving_generation(app: &Arc<str>, generation: u64) {
     #[allow(clippy::cast_precision_loss, reason = "a gauge is a float; generations stay far below 2^53")]
     gauge!("flotilla_listener_generation", "app" => app.clone()).set(generation as f64);
+    // An alert on the increase of a counter would miss its first sample.
+    counter!("flotilla_listener_drain_forced_total", "app" => app.clone()).increment(0);
 }
 
 /// Records how long a listening port took to drain and close after the last config generation stopped using it.

@@ -597,6 +597,14 @@ impl Proxy {
         self.0.shared.overload.is_shedding()
     }
 
+    /// Sets the ids of other processes whose memory counts against this one's budget, such as those of a hot restart.
+    pub fn set_sibling_processes(&self, ids: Vec<u32>) {
+        let (overload, ids) = (&self.0.shared.overload, Arc::new(ids));
+        if overload.siblings.swap(Arc::clone(&ids)) != ids {
+            overload.sample(&self.0.caches);
+        }
+    }
+
     /// Returns the duration of the longest ongoing worker stall, with a resolution of one second.
     pub fn stalled_for(&self) -> Duration {
         Duration::from_millis(self.0.stalled_millis.load(Relaxed))
@@ -696,9 +704,15 @@ impl Proxy {
     /// Shuts down gracefully: accepts the queued connections, closes the ports, and signals HTTP clients to close after
     /// their next response. Waits for sessions until `deadline` has passed, then force-closes the rest.
     pub async fn shutdown(self, deadline: Duration) {
+        self.shutdown_with_idle_timeout(deadline, deadline / 2).await;
+    }
+
+    /// Like [`Proxy::shutdown`], but closes HTTP connections that have been idle for `idle`, not for half of `deadline`.
+    pub async fn shutdown_with_idle_timeout(self, deadline: Duration, idle: Duration) {
         let inner = Arc::clone(&self.0);
         // The work runs on the control runtime, so that the caller needs no runtime of its own.
-        let stopped = self.0.tasks.spawn_on(async move { inner.shutdown(deadline).await }, &self.0.control);
+        let stopped =
+            self.0.tasks.spawn_on(async move { inner.shutdown(deadline, idle).await }, &self.0.control);
         // This fails only if the control thread has ended, and then everything else has ended too.
         let _closed = stopped.await;
     }
@@ -840,9 +854,9 @@ impl Inner {
         }
     }
 
-    async fn shutdown(self: Arc<Self>, deadline: Duration) {
+    async fn shutdown(self: Arc<Self>, deadline: Duration, idle: Duration) {
         let end = Instant::now() + deadline;
-        let idle = u64::try_from(deadline.as_millis() / 2).unwrap_or(u64::MAX).max(1);
+        let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX).max(1);
         self.shared.shutdown_idle_millis.store(idle, Relaxed);
         self.close_all_ports();
         self.command_all(|| WorkerCommand::Stop);

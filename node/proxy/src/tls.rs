@@ -53,6 +53,7 @@ pub(crate) struct Tls {
     /// stopped reloading the files. That happens while it drains after a binary upgrade, when the new process sends it
     /// the client CAs and CRLs instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
+    failed_reload: crate::Concern,
 }
 
 /// The server config, certificates and client policy loaded from the TLS files of a port.
@@ -79,6 +80,7 @@ impl Tls {
             policy_id: AtomicU64::new(current.policy.id),
             current: ArcSwap::from_pointee(current),
             file_stamps: Mutex::new(Some(stamps)),
+            failed_reload: crate::Concern::default(),
         })
     }
 
@@ -107,6 +109,7 @@ impl Tls {
         }
         // Stored even if the files are invalid, so that a bad file is reported only once.
         *stamps = latest;
+        self.failed_reload.clear();
         match Settings::load(&self.config, &self.tickets, Some(&self.current())) {
             Ok(current) => {
                 self.publish(current);
@@ -115,7 +118,8 @@ impl Tls {
             }
             Err(error) => {
                 metrics::certificates_reloaded("failed");
-                tracing::error!(error, "failed to reload certificates; keeping the previous ones");
+                self.failed_reload
+                    .raise(&format!("failed to reload certificates; keeping the previous ones: {error}"));
             }
         }
     }

@@ -26,6 +26,8 @@ use crate::{
 
 mod listener;
 
+pub(crate) use listener::certified_key;
+
 pub(crate) use listener::AdminListener;
 
 pub(crate) async fn serve(

@@ -75,7 +75,6 @@ pub(crate) struct Components {
 /// Raft store is reopened.
 pub(crate) struct ControlPlane {
     pub(crate) replica: Arc<Replica>,
-    pub(crate) config: Arc<Config>,
     pub(crate) reports: Arc<Reports>,
     /// Detects when two processes send status reports to this leader under the same node id.
     pub(crate) duplicates: DuplicateDetector,
@@ -89,18 +88,17 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub(crate) fn new(replica: Arc<Replica>, readiness: Arc<LocalReadiness>, config: Arc<Config>) -> Self {
+    pub(crate) fn new(replica: Arc<Replica>, readiness: Arc<LocalReadiness>, config: &Config) -> Self {
         let reports =
             Arc::new(Reports::new(replica.liveness.clone()).watching(replica.peers.pending_appends.clone()));
         Self {
             duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             coordinator: Arc::default(),
-            balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), readiness, &config)),
+            balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), readiness, config)),
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
             target_changes: tokio::sync::Mutex::default(),
             replica,
-            config,
             reports,
         }
     }

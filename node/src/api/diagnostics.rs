@@ -117,7 +117,9 @@ fn add_traffic(shared: &NodeContext, survey: &mut v1::NodeSurvey) {
 
 fn add_health(shared: &NodeContext, fleet: &Fleet, me: Option<NodeId>, survey: &mut v1::NodeSurvey) {
     let now = clock::now();
-    let facts = HostInfo::read(&shared.config.data_dir, shared.config.free_space_min_bytes);
+    let facts = crate::host::blocking::in_place(|| {
+        HostInfo::read(&shared.config.data_dir, shared.config.free_space_min_bytes)
+    });
     let mut findings = preflight::check_host(&facts);
     for entry in shared.proxy.certificates() {
         #[allow(clippy::cast_precision_loss, reason = "seconds stay far below 2^53")]

@@ -32,18 +32,15 @@ pub(crate) struct CertificateCache(Mutex<Option<(u64, Instant, v1::ListCertifica
 /// Returns the status reports that the nodes have sent to the leader; `None` unless this node is the leader and has a
 /// quorum.
 pub(crate) fn current_reports(control: &ControlPlane) -> Option<ObservedState> {
-    let replica = &control.replica;
-    let is_leader = replica.leader_term().is_some() && replica.has_quorum();
     // A node that has just been elected has not started to coordinate yet.
-    is_leader.then(|| {
+    control.replica.is_leading().then(|| {
         control.reports.observed_if_leader().unwrap_or_else(|| control.reports.observed(Duration::ZERO))
     })
 }
 
 /// Returns what the rollouts are waiting for, sorted by app; `None` unless this node is the leader and has a quorum.
 pub(crate) fn current_waits(control: &ControlPlane) -> Option<Arc<Vec<WaitStatus>>> {
-    let is_leader = control.replica.leader_term().is_some() && control.replica.has_quorum();
-    is_leader.then(|| control.coordinator.waiting.borrow().clone())
+    control.replica.is_leading().then(|| control.coordinator.waiting.borrow().clone())
 }
 
 /// Computes the health of the fleet as far as this node knows it. If `app` is not empty, only the app with that name is
@@ -69,7 +66,7 @@ pub(crate) fn compute(
         observed: observed.as_ref(),
         me: replica.me(),
         without_leader_for: if leader.leader.is_some() { Duration::ZERO } else { leader.since.elapsed() },
-        is_leader: replica.leader_term().is_some(),
+        quorum_fault: replica.quorum_fault().as_deref(),
         own_disk_problem: &replica.disk().problem,
         shows_files: visibility.team().is_none(),
         voters: &voters,

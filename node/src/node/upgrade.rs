@@ -26,6 +26,7 @@ use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{Fleet, LastKnownGood, codec::encode_fleet};
 use nix::unistd::Pid;
 use tokio::{
+    signal::unix::{SignalKind, signal},
     sync::mpsc,
     time::{Instant, timeout},
 };
@@ -57,6 +58,8 @@ pub(crate) mod supervisor;
 /// does not support it prints an error and exits.
 pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
+pub(super) const NEEDS_RESTART: &str = "`[limits] workers` has changed, and takes effect only at a restart";
+
 /// How long the new process of a binary upgrade may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
@@ -80,7 +83,7 @@ pub(super) struct UpgradeState {
     program: PathBuf,
     /// Process id of the supervisor: the node's first process, which keeps running across binary upgrades regardless of
     /// which process serves traffic.
-    supervisor: Pid,
+    pub(super) supervisor: Pid,
     is_in_progress: bool,
     /// Whether this process is the new process of a binary upgrade, and is taking over from the old one. If it then
     /// fails to open the Raft store, the old process opens the store again.
@@ -101,6 +104,8 @@ pub(super) struct NewProcess {
     channel: IpcChannel,
     program: PathBuf,
     version: String,
+    reload_drain: Option<Duration>,
+    needs_restart: bool,
 }
 
 impl UpgradeState {
@@ -191,9 +196,11 @@ impl Node {
                 let sessions = self.shared.proxy.connections();
                 let pid = new_process.process.id();
                 info!(version = new_process.version, pid, sessions, "the new process has taken over");
-                let NewProcess { version, .. } = &new_process;
+                let NewProcess { version, reload_drain, needs_restart, .. } = &new_process;
+                let deadline = humantime::format_duration(reload_drain.unwrap_or(self.shared.config.drain));
+                let note = if *needs_restart { format!("; {NEEDS_RESTART}") } else { String::new() };
                 request.respond(Ok(format!(
-                    "node {} runs {version} (process {pid}); {sessions} sessions are draining in the old process",
+                    "node {} runs {version} (process {pid}); {sessions} sessions are draining in the old process, for up to {deadline}{note}",
                     self.shared.config.name
                 )));
                 Ok(Some(new_process))
@@ -228,7 +235,14 @@ impl Node {
         let running = serving.map(|serving| serving.running.borrow().clone()).unwrap_or_default();
         let node = served.as_ref().map_or(0, |served| served.identity.node.0);
         let hello = Hello { node, disk_fails, ..self.upgrades.hello(&running, self.shared.proxy.workers()) };
-        let new_process = NewProcess { process, channel, program, version: String::new() };
+        let new_process = NewProcess {
+            process,
+            channel,
+            program,
+            version: String::new(),
+            reload_drain: None,
+            needs_restart: false,
+        };
         Ok(move || {
             let fleet = served.map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
             new_process.prepare(&Hello { fleet_bytes: fleet.len(), ..hello }, &fleet)
@@ -313,32 +327,45 @@ impl Node {
     /// processes. `signals` is then returned for the supervisor to listen on. Any other process gets `None`.
     pub(super) async fn drain_after_upgrade(
         self,
+        new_process: &NewProcess,
         mut signals: StopSignals,
     ) -> anyhow::Result<Option<StopSignals>> {
         let is_supervisor = self.upgrades.supervisor == Pid::this();
         if is_supervisor {
             supervisor::become_subreaper().context("failed to become a child subreaper")?;
         }
-        let finished = self.shared.proxy.clone().shutdown(self.shared.config.drain);
+        let drain = self.shared.config.drain;
+        let deadline = new_process.reload_drain.unwrap_or(drain);
+        // An idle connection would get its next response from an outdated configuration.
+        let finished =
+            self.shared.proxy.clone().shutdown_with_idle_timeout(deadline, drain.min(deadline) / 2);
+        let (mut hangup, mut stopped_at) = (signal(SignalKind::hangup())?, None::<Instant>);
         let policies = client_ca_sync::follow(&self.shared.config.data_dir, &self.shared.proxy);
         let restrictions = self.follow_restrictions();
         let activity = draining_activity::serve(&self.shared.config.data_dir, &self.shared.proxy);
         tokio::pin!(finished, policies, restrictions, activity);
-        let mut relay = supervisor::SignalRelay::default();
-        while relay.count() < 2 {
+        let (mut relay, mut successors) =
+            (supervisor::SignalRelay::default(), supervisor::Successors::of(&new_process.process));
+        while relay.count() < 2 && stopped_at.is_none_or(|at| at.elapsed() < drain) {
+            // The service manager restarts the node only when this process has ended.
+            successors.reap()?;
             // Cancel-safe: no signal is lost, and the other futures are pinned outside.
             tokio::select! {
                 () = &mut finished => break,
                 never = &mut policies => match never {},
                 never = &mut restrictions => match never {},
                 never = &mut activity => match never {},
-                signal = signals.recv() => relay.receive(signal),
+                signal = signals.recv() => {
+                    relay.receive(signal);
+                    stopped_at.get_or_insert_with(Instant::now);
+                }
+                _ = hangup.recv() => supervisor::request_reload()?,
                 () = tokio::time::sleep(supervisor::REAP_INTERVAL) => {}
             }
             relay.flush().context("failed to forward a signal")?;
         }
         match relay.count() {
-            0 | 1 => info!("the last session has ended"),
+            0 | 1 => info!(open = self.shared.proxy.connections(), "the drain has ended"),
             _ => warn!("received a second signal; aborting open sessions"),
         }
         if relay.count() > 0 {
@@ -383,7 +410,10 @@ impl NewProcess {
             .and_then(|()| self.channel.send_bytes(fleet))
             .and_then(|()| self.channel.receive::<ChildMessage>());
         match handshake {
-            Ok(ChildMessage::Understands { version }) => self.version = version,
+            Ok(ChildMessage::Understands { version, reload_drain, workers }) => {
+                (self.version, self.reload_drain) = (version, reload_drain);
+                self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
+            }
             Ok(ChildMessage::Fails { why: reason }) => return Err(self.abort(&reason)),
             Ok(message) => {
                 return Err(

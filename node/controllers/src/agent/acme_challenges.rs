@@ -45,8 +45,7 @@ struct ChallengePorts {
     /// cannot start out empty, because such listeners may still be open from before a restart of the node's control
     /// plane, during which the proxy keeps running.
     open: Option<Vec<Listen>>,
-    /// The last logged error from opening the ACME challenge ports.
-    error: String,
+    failure: flotilla_proxy::Concern,
 }
 
 impl ChallengeResponder {
@@ -72,17 +71,13 @@ impl ChallengeResponder {
         {
             let wanted = challenge::ports(fleet, me, kind);
             if ports.open.as_ref() == Some(&wanted) {
+                ports.failure.clear();
                 continue;
             }
-            match open_ports(name, kind, &wanted, proxy, settings, secrets)
-                .await
-                .map_err(|error| format!("{error:#}"))
-            {
-                Ok(()) => *ports = ChallengePorts { open: Some(wanted), error: String::new() },
-                Err(error) if error == ports.error => {}
+            match open_ports(name, kind, &wanted, proxy, settings, secrets).await {
+                Ok(()) => *ports = ChallengePorts { open: Some(wanted), ..ChallengePorts::default() },
                 Err(error) => {
-                    warn!(error, "failed to open the port for ACME challenges");
-                    ports.error = error;
+                    ports.failure.raise(&format!("failed to open the port for ACME challenges: {error:#}"));
                 }
             }
         }

@@ -33,6 +33,7 @@ use flotilla_spec::AppName;
 use tokio::task::JoinSet;
 
 use super::GenerationKey;
+use crate::host::blocking::in_place;
 
 const FILE_NAME: &str = "trials";
 /// File with the boot id, which is random and new whenever the kernel starts (random(4)).
@@ -112,7 +113,7 @@ impl CrashJournal {
     /// against that generation. If the disk is not writable, the current process keeps its own records only in memory.
     pub fn open(directory: &Path) -> Self {
         let boot = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
-        Self::open_with_boot_id(boot.trim(), directory)
+        in_place(|| Self::open_with_boot_id(boot.trim(), directory))
     }
 
     /// Opens the crash journal, the file that records which config generations this node activated without crashing.
@@ -208,7 +209,7 @@ impl CrashJournal {
 
     fn write(&mut self, lines: &str) -> io::Result<()> {
         let Some(writer) = self.writer.as_mut().filter(|_| !lines.is_empty()) else { return Ok(()) };
-        writer.file.write_all(lines.as_bytes())?;
+        in_place(|| writer.file.write_all(lines.as_bytes()))?;
         while writer.syncing.try_join_next().is_some() {}
         let file = writer.file.try_clone()?;
         writer.syncing.spawn_blocking(move || {

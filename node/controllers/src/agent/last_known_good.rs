@@ -8,10 +8,11 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use flotilla_proxy::Concern;
 use flotilla_raft_store::{Fleet, Identity, LastKnownGood, LastKnownGoodFile};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{
     balancer::local::LocalReadiness, cluster::observed::RunningState, host::blocking, raft::replica::Replica,
@@ -71,7 +72,7 @@ pub async fn persist(
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut written: Option<LastKnownGood> = None;
-    let mut last_write_ok = true;
+    let (concern, mut last_write_ok) = (Concern::default(), true);
     loop {
         // After cancellation, the latest state is written one last time.
         let is_last = stop.is_cancelled();
@@ -88,19 +89,16 @@ pub async fn persist(
             });
             let (returned_file, current, result) =
                 task.await.context("failed to write the last known good state")?;
-            file = returned_file;
+            (file, last_write_ok) = (returned_file, result.is_ok());
             match result {
                 Ok(()) => {
-                    if !last_write_ok {
+                    if concern.clear() {
                         info!("writing the last known good state succeeded again");
                     }
-                    (written, last_write_ok) = (Some(current), true);
+                    written = Some(current);
                 }
                 Err(error) => {
-                    if last_write_ok {
-                        warn!(%error, "failed to write the last known good state: the node may start with an older state after a restart");
-                    }
-                    last_write_ok = false;
+                    concern.raise(&format!("failed to write the last known good state, so a restart may serve an older one: {error}"));
                 }
             }
         }

@@ -61,7 +61,8 @@ pub async fn report(
         let rotation =
             balancers.local.rotation(&state, (proxy.sessions_started() > 0).then_some(load.quiet_for));
         let RunningState { applied, generations, .. } = state;
-        let leader = metrics.borrow_and_update().current_leader;
+        let known = metrics.borrow_and_update().current_leader;
+        let leader = replica.leader().or(known);
         // The leader must not rely on a node that rejects its log entries.
         if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
             sequence += 1;
@@ -88,7 +89,7 @@ pub async fn report(
                 biased;
                 ack = send(&replica, &reports, &balancers, leader, report) => ack?,
                 // Abandon the report: the new leader needs a full one immediately.
-                changed = leader_changed(&mut metrics, Some(leader)) => changed.map(|()| None)?,
+                changed = leader_changed(&mut metrics, known) => changed.map(|()| None)?,
             };
             last_ack = ack.map(|ReportAck { accepts_deltas }| AckedReport {
                 acked_by: leader,
@@ -100,7 +101,7 @@ pub async fn report(
         // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
             changed = running.changed() => changed?,
-            changed = leader_changed(&mut metrics, leader) => changed?,
+            changed = leader_changed(&mut metrics, known) => changed?,
             () = stopping.cancelled(), if !reported_stopping => {}
             () = balancers.local.wants_to_stop.cancelled(), if !reported_wish => reported_wish = true,
             // Expensive measurements are taken only once per heartbeat.

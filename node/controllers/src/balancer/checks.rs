@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_proxy::Concern;
 use flotilla_raft_store::{Balancer, BalancerKind, Fleet};
 use flotilla_spec::AppName;
 use tokio::{
@@ -17,7 +18,7 @@ use tokio::{
     sync::Semaphore,
     task::{AbortHandle, JoinSet},
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{
     Balancers, envoy,
@@ -63,12 +64,20 @@ pub async fn run(state: Arc<Balancers>, config: Arc<Config>) -> anyhow::Result<(
 #[derive(Default)]
 struct Ports {
     open: BTreeMap<String, (Arc<Balancer>, AbortHandle)>,
-    tasks: JoinSet<()>,
+    /// Each ends with its error, if any.
+    tasks: JoinSet<Option<String>>,
+    /// The errors of the last attempts.
+    failures: BTreeMap<String, Concern>,
 }
 
 impl Ports {
     fn open(&mut self, state: &Arc<Balancers>, config: &Config, balancers: &BTreeMap<String, Arc<Balancer>>) {
-        while self.tasks.try_join_next().is_some() {}
+        let mut earlier = std::mem::take(&mut self.failures);
+        for error in std::iter::from_fn(|| self.tasks.try_join_next()).flatten().flatten() {
+            let concern = earlier.remove(&error).unwrap_or_default();
+            concern.raise(&error);
+            self.failures.insert(error, concern);
+        }
         self.open.retain(|name, (settings, task)| {
             let same =
                 balancers.get(name).is_some_and(|wanted| Arc::ptr_eq(wanted, settings) || wanted == settings);
@@ -98,25 +107,27 @@ fn traffic_address(traffic: Option<IpAddr>, port: u16) -> SocketAddr {
     (traffic.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port).into()
 }
 
-async fn serve(state: Arc<Balancers>, name: String, settings: Arc<Balancer>, address: SocketAddr) {
+async fn serve(
+    state: Arc<Balancers>,
+    name: String,
+    settings: Arc<Balancer>,
+    address: SocketAddr,
+) -> Option<String> {
     let result = match &settings.kind {
         BalancerKind::AgentCheck { .. } => serve_agent_checks(&state, &settings, address).await,
-        BalancerKind::TcpCheck { closes_on_drain, .. } => match settings.apps.first() {
-            Some(app) => listen_while_healthy(&state, app, *closes_on_drain, address).await,
-            None => return,
-        },
-        BalancerKind::Envoy { .. } => match sockets::listen(address).await {
+        BalancerKind::TcpCheck { closes_on_drain, .. } => {
+            listen_while_healthy(&state, settings.apps.first()?, *closes_on_drain, address).await
+        }
+        BalancerKind::Envoy { .. } => match sockets::listen(address) {
             Ok((listener, is_open)) => {
                 let serving = envoy::serve::run(listener, state, name.clone());
                 is_open.hold_during(serving).await.map_err(std::io::Error::other)
             }
             Err(err) => Err(err),
         },
-        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } => return,
+        BalancerKind::Haproxy(_) | BalancerKind::Nginx { .. } => return None,
     };
-    if let Err(err) = result {
-        warn!(balancer = name, %address, error = %err, "failed to serve the balancer port; retrying");
-    }
+    result.err().map(|error| format!("failed to serve the port of balancer {name} on {address}: {error}"))
 }
 
 /// Keeps the port for a load balancer's TCP health checks open while the app is serving. Otherwise the port is closed,
@@ -130,7 +141,7 @@ async fn listen_while_healthy(
     let subject = Subject::App(app.clone());
     loop {
         state.local.wait_for(&subject, |health| should_listen(health, closes_on_drain)).await;
-        let (listener, _is_open) = sockets::listen(address).await?;
+        let (listener, _is_open) = sockets::listen(address)?;
         info!(%app, %address, "check port is open");
         let closed = state.local.wait_for(&subject, |health| !should_listen(health, closes_on_drain));
         tokio::pin!(closed);
@@ -160,7 +171,7 @@ async fn serve_agent_checks(
     settings: &Arc<Balancer>,
     address: SocketAddr,
 ) -> std::io::Result<()> {
-    let (listener, _is_open) = sockets::listen(address).await?;
+    let (listener, _is_open) = sockets::listen(address)?;
     let permits = Arc::new(Semaphore::new(CHECKS_MAX));
     let mut checks = JoinSet::new();
     loop {

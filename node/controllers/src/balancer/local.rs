@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_proxy::Proxy;
 use flotilla_raft_store::{LastKnownGood, PortId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
@@ -27,7 +28,11 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 /// How often a check port follows the changes that come with time or with the leader's replies.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How long a worker thread may make no progress before the node is unready.
+pub const WORKER_STALL_MAX: Duration = Duration::from_secs(5);
+
 pub struct LocalReadiness {
+    proxy: Option<Proxy>,
     pub(super) served: watch::Receiver<LastKnownGood>,
     running: watch::Receiver<RunningState>,
     /// Cancelled when the node is about to stop, and waits for other nodes to be up in the balancers.
@@ -145,6 +150,7 @@ impl LocalReadiness {
             changed_at: started_at,
         };
         Self {
+            proxy: None,
             served,
             running,
             wants_to_stop: CancellationToken::new(),
@@ -156,8 +162,20 @@ impl LocalReadiness {
         }
     }
 
+    #[must_use]
+    pub fn with_workers(self, proxy: Proxy) -> Self {
+        Self { proxy: Some(proxy), ..self }
+    }
+
     pub fn evaluate(&self, subject: &Subject) -> Verdict {
+        if self.is_stalled() {
+            return Verdict::absent("a worker thread has stalled".to_owned());
+        }
         self.snapshot().evaluate(subject)
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.proxy.as_ref().is_some_and(|proxy| proxy.stalled_for() >= WORKER_STALL_MAX)
     }
 
     pub(crate) fn is_catching_up(&self) -> bool {
@@ -223,7 +241,8 @@ impl LocalReadiness {
         Rotation {
             incomplete_ports: running.incomplete_ports.clone(),
             impaired: running.impaired.clone(),
-            is_catching_up: snapshot.is_catching_up,
+            // Either takes the node out of the managed balancers.
+            is_catching_up: snapshot.is_catching_up || self.is_stalled(),
             has_clients: checks.has_clients(),
             is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
             is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),

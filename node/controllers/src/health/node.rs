@@ -1,6 +1,6 @@
 //! The health of each node, and the problems of nodes and of the quorum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::health::UNREACHABLE_REASON;
 use flotilla_api::{
@@ -83,7 +83,7 @@ pub(super) fn problems(
     if lost.is_empty() || left > voters / 2 + 1 {
         return problems;
     }
-    // The leader counts its quorum by status reports, which also arrive from voters that cannot accept a change.
+    // The leader counts a voter toward its quorum for longer than its report is current.
     let (severity, risk) = match left > voters / 2 {
         true => (
             Severity::Warning,
@@ -122,6 +122,27 @@ pub(super) fn panic_problems(fleet: &Fleet, observed: Option<&ObservedState>) ->
         })
     };
     fleet.current_members().filter_map(problem).collect()
+}
+
+/// Returns a problem for each message that nodes report. A disk's problem explains those of its node.
+pub(super) fn fault_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<HealthProblem> {
+    let mut nodes_by_message = BTreeMap::<&str, Vec<String>>::new();
+    for (node, member) in fleet.current_members() {
+        let report = observed.recent_report(node).filter(|report| report.disk.problem.is_empty());
+        for message in report.into_iter().flat_map(|report| &report.load.concerns) {
+            nodes_by_message.entry(message).or_default().push(member.name.clone());
+        }
+    }
+    let problem = |(message, nodes): (&str, Vec<String>)| {
+        let message = format!("{}: {message}", list_names("node", &nodes));
+        let problem = HealthProblem::new(ProblemKind::NodeFault, Severity::Warning, &nodes[0], message);
+        HealthProblem {
+            hint: "repair the cause on the node; the problem then ends by itself".to_owned(),
+            nodes,
+            ..problem
+        }
+    };
+    nodes_by_message.into_iter().map(problem).collect()
 }
 
 pub(super) fn inexact_limits(fleet: &Fleet, observed: &ObservedState) -> Option<HealthProblem> {

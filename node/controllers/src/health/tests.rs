@@ -131,7 +131,7 @@ impl Scenario {
             observed,
             me: NODES[0],
             without_leader_for: std::time::Duration::from_millis(61_500),
-            is_leader: true,
+            quorum_fault: Some(""),
             own_disk_problem: "",
             shows_files: true,
             voters: &NODES.into(),

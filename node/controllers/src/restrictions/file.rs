@@ -111,7 +111,7 @@ pub(crate) async fn persist_with<F: Future<Output = io::Result<()>>>(
     stop: CancellationToken,
 ) {
     let mut changes = restrictions.changes.subscribe();
-    let (mut on_disk, mut is_failing) = (0, false);
+    let (mut on_disk, concern) = (0, flotilla_proxy::Concern::default());
     loop {
         stop.run_until_cancelled(async { changes.wait_for(|changes| *changes != on_disk).await.is_ok() })
             .await;
@@ -120,13 +120,16 @@ pub(crate) async fn persist_with<F: Future<Output = io::Result<()>>>(
             let (saved, locked) = restrictions.transact(snapshot).await;
             let result = write(saved).await;
             match &result {
-                Ok(()) => (on_disk, pause) = (current, (locked * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)),
-                Err(_) if is_failing => {}
+                Ok(()) => {
+                    (on_disk, pause) = (current, (locked * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX));
+                    concern.clear();
+                }
                 Err(error) => {
-                    warn!(%error, "failed to save the bans, pauses and maintenance; they stay in effect")
+                    concern.raise(&format!(
+                        "failed to save the bans, pauses and maintenance; they stay in effect: {error}"
+                    ));
                 }
             }
-            is_failing = result.is_err();
             restrictions.saved.send_replace(current);
         }
         if is_last {

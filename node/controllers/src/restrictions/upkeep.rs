@@ -148,7 +148,7 @@ pub struct KnownApps {
 
 impl KnownApps {
     pub fn of(replica: &Replica) -> Self {
-        let is_leader = replica.leader_term().is_some() && replica.has_quorum();
+        let is_leader = replica.is_leading();
         Self { fleet: replica.store_error.is_none().then(|| replica.fleet()), is_leader }
     }
 

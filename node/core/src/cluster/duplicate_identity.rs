@@ -45,7 +45,7 @@ impl DuplicateDetector {
     /// process.
     ///
     /// Returns whether the process duplicates an older one with the same node id. That is the case if the older process
-    /// has reported again since this process's first report, which shows that both are running.
+    /// still reports `report_timeout` after this process's first report. Until then, its reports may only be late.
     pub fn is_duplicate(&self, node: NodeId, incarnation: u64, now: Instant) -> bool {
         let mut tracked = self.processes.lock().unwrap_or_else(PoisonError::into_inner);
         let tracked = tracked.entry(node).or_default();
@@ -57,7 +57,7 @@ impl DuplicateDetector {
             });
         tracked[index].last_report = now;
         let first_report = tracked[index].first_report;
-        tracked[..index].iter().any(|earlier| earlier.last_report > first_report)
+        tracked[..index].iter().any(|earlier| earlier.last_report > first_report + self.report_timeout)
     }
 
     fn is_fresh(&self, tracked: &ProcessRecord, now: Instant) -> bool {
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     /// Tests the detection of processes that share a node id. Each letter of `reports` is a report from the process
-    /// with that letter, one millisecond after the previous one; `.` is a long pause. `expected` lists the reports that
+    /// with that letter, one millisecond after the previous one; `-` is a short pause and `.` a long one. `expected` lists the reports that
     /// are flagged as duplicates.
     #[track_caller]
     fn check(reports: &str, expected: &str) {
@@ -78,8 +78,12 @@ mod tests {
         let mut now = Instant::now();
         let mut duplicates = String::new();
         for report in reports.chars() {
-            now += Duration::from_millis(if report == '.' { 200 } else { 1 });
-            if report != '.' && detector.is_duplicate(NodeId(2), u64::from(report), now) {
+            now += Duration::from_millis(match report {
+                '.' => 200,
+                '-' => 60,
+                _ => 1,
+            });
+            if report.is_alphabetic() && detector.is_duplicate(NodeId(2), u64::from(report), now) {
                 duplicates.push(report);
             }
         }
@@ -91,11 +95,13 @@ mod tests {
         check("AAA", "");
         check("AABBB", "");
         check("AAB.BAB", "");
-        check("AABAB", "B");
-        check("AABABAB", "BB");
+        // The last reports of a process that has been killed arrive late.
+        check("AB-AAB-B-B", "");
+        check("AB-AB-AB", "B");
+        check("AB-AB-AB-AB", "BB");
         // The duplicate restarts.
-        check("AABABACAC", "BC");
+        check("AB-AB-ABC-AC-AC", "BC");
         // A process that has just restarted is not mistaken for the duplicate.
-        check("AABCBC.BCBC", "CC");
+        check("A-B-B-BC-BC-BC", "C");
     }
 }

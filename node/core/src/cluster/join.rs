@@ -21,6 +21,7 @@ use crate::{
         rejoin::Rejoin,
     },
     error::ApiError,
+    host::blocking,
     raft::peer::Connector,
     security,
 };
@@ -173,24 +174,19 @@ fn is_unknown_ca(status: &Status) -> bool {
 /// Removes the stored id of the join request, so that the next attempt to join a cluster is not deduplicated against an
 /// earlier one.
 pub(crate) fn remove_request_id(data_dir: &Path) -> anyhow::Result<()> {
-    let path = data_dir.join(REQUEST_FILE);
-    match std::fs::remove_file(&path) {
-        Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
-            Err(err).with_context(|| format!("failed to remove {}", path.display()))
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    blocking::remove_file(&data_dir.join(REQUEST_FILE))
 }
 
 fn request_id(data_dir: &Path) -> anyhow::Result<String> {
     let path = data_dir.join(REQUEST_FILE);
-    match std::fs::read_to_string(&path) {
-        Ok(id) if !id.is_empty() => Ok(id),
+    match blocking::read_file(&path).map(String::from_utf8) {
+        Ok(Ok(id)) if !id.is_empty() => Ok(id),
         Ok(_) | Err(_) => {
             let id = format!("join-{:032x}", rand::random::<u128>());
-            std::fs::create_dir_all(data_dir)
+            blocking::in_place(|| std::fs::create_dir_all(data_dir))
                 .with_context(|| format!("failed to create {}", data_dir.display()))?;
-            std::fs::write(&path, &id).with_context(|| format!("failed to write {}", path.display()))?;
+            blocking::in_place(|| std::fs::write(&path, &id))
+                .with_context(|| format!("failed to write {}", path.display()))?;
             Ok(id)
         }
     }

@@ -63,6 +63,8 @@ pub struct ObservedState {
     /// How long a node may go without reporting to the leader before it counts as lost and its app replicas are moved
     /// to other nodes; `None` means never.
     pub lost_after: Option<Duration>,
+    /// How long nodes had been absent when this node became the leader.
+    pub absent_before: Arc<BTreeMap<NodeId, Duration>>,
     /// For each app and node, the traffic statistics of the old and the new configuration version, counted since the
     /// rollout began to monitor the new version on that node.
     pub windows: BTreeMap<(AppName, NodeId), BakeWindow>,
@@ -283,6 +285,8 @@ pub struct NodeLoad {
     pub has_inexact_limits: bool,
     /// The certificates in use that are not renewed automatically, and have expired or soon will.
     pub expiring: Vec<ExpiringCertificate>,
+    /// Faults that need a person, such as a file that fails to reload.
+    pub concerns: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -421,7 +425,8 @@ impl ObservedState {
 
     /// How long a node has not reported, or has been unable to apply the log.
     pub fn down_for(&self, node: NodeId) -> Duration {
-        self.reports.get(&node).map_or(self.leader_for, |report| report.age.max(report.stuck_for))
+        let unseen_for = self.leader_for + self.absent_before.get(&node).copied().unwrap_or_default();
+        self.reports.get(&node).map_or(unseen_for, |report| report.age.max(report.stuck_for))
     }
 
     pub fn is_lost(&self, node: NodeId) -> bool {

@@ -23,7 +23,7 @@ use crate::{
         handle::{MembershipHandle, MembershipRequest},
         join,
     },
-    host::data_dir,
+    host::{blocking, data_dir},
     raft::{
         consistency,
         peer::{self, Connector},
@@ -60,7 +60,7 @@ pub struct Rejoin {
 impl Rejoin {
     pub fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let path = data_dir.join(FILE);
-        match std::fs::read(&path) {
+        match blocking::read_file(&path) {
             Ok(text) => {
                 let rejoin = serde_json::from_slice(&text);
                 rejoin.map(Some).with_context(|| format!("failed to parse {}", path.display()))
@@ -184,8 +184,7 @@ pub async fn until_rejoined(
 }
 
 fn finish(data_dir: &Path) -> anyhow::Result<()> {
-    let path = data_dir.join(FILE);
-    std::fs::remove_file(&path).with_context(|| format!("failed to remove {}", path.display()))
+    blocking::remove_file(&data_dir.join(FILE))
 }
 
 async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {

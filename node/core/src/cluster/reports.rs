@@ -11,7 +11,7 @@ use std::{
 };
 
 use flotilla_proxy::GenerationStats;
-use flotilla_raft_store::{GenerationId, NodeId, Transition};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, Timestamp, Transition};
 use flotilla_spec::AppName;
 use imbl::ordmap::DiffItem;
 use tokio::{sync::watch, time::Instant};
@@ -22,7 +22,7 @@ use crate::{
     },
     raft::{
         disk::DiskStatus,
-        liveness::{Heartbeat, Liveness},
+        liveness::{Heartbeat, Liveness, STUCK_AFTER},
         peer::PendingAppends,
     },
 };
@@ -30,9 +30,6 @@ use crate::{
 mod events;
 
 use events::EventDetector;
-
-/// How long a follower may fail to respond to the leader's Raft messages before it counts as unreachable.
-const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
 /// A node's periodic status report, as it is sent to the leader.
 #[derive(Clone, Debug, PartialEq)]
@@ -100,6 +97,7 @@ pub struct Reports {
     events: Mutex<EventDetector>,
     /// When this node became the leader; `None` if it is not the leader.
     leader_since: Mutex<Option<Instant>>,
+    absent_before: Mutex<Arc<BTreeMap<NodeId, Duration>>>,
     changed: watch::Sender<()>,
 }
 
@@ -124,6 +122,7 @@ impl Reports {
             latest: Mutex::default(),
             events: Mutex::default(),
             leader_since: Mutex::default(),
+            absent_before: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
@@ -146,8 +145,9 @@ impl Reports {
         let mut live_since = still_live.map_or(now, |previous| previous.live_since);
         let leader_since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
         // The requests may be from an earlier term, or from before the node was started again.
-        let is_unreachable = self.pending_appends.since(node).zip(leader_since).is_some_and(|(sent, led)| {
-            now - sent.max(led).max(live_since) > self.liveness.timeout.max(UNREACHABLE_AFTER)
+        let is_unreachable = self.pending_appends.get(node).zip(leader_since).is_some_and(|(sent, led)| {
+            now - sent.since.max(led).max(live_since)
+                > self.liveness.timeout.max(STUCK_AFTER) + sent.transfer_time
         });
         let was_stuck = still_live.and_then(|previous| previous.stuck_since);
         let stuck_since = (is_unreachable || report.disk.is_unwritable).then(|| was_stuck.unwrap_or(now));
@@ -172,7 +172,7 @@ impl Reports {
             received_at: now,
             applied: report.applied,
             is_stopping: report.stopping,
-            is_disk_unwritable: report.disk.is_unwritable,
+            stuck_since,
             is_disk_degraded: report.disk.is_degraded,
         };
         self.liveness.record(node, heartbeat);
@@ -234,6 +234,12 @@ impl Reports {
         *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
     }
 
+    /// Takes over what earlier leaders have recorded about absent nodes, at the start of a term.
+    pub fn inherit_absences(&self, fleet: &Fleet, now: Timestamp) {
+        let absences = fleet.absences.iter().map(|(node, absence)| (*node, now.since(absence.since)));
+        *self.absent_before.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(absences.collect());
+    }
+
     /// Returns the state of all nodes according to their status reports; `None` if this node is not the leader, because
     /// only the leader receives those reports.
     pub fn observed_if_leader(&self) -> Option<ObservedState> {
@@ -267,6 +273,7 @@ impl Reports {
             leader_for,
             report_timeout: self.liveness.timeout,
             lost_after: None,
+            absent_before: self.absent_before.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             windows: BTreeMap::new(),
             balancers: Arc::default(),
         }

@@ -1,6 +1,6 @@
-//! Long computations on a control thread.
+//! Long computations and disk access on a control thread.
 
-use std::time::Duration;
+use std::{fs, io, path::Path, time::Duration};
 
 use tokio::{
     runtime::{Handle, RuntimeFlavor},
@@ -16,9 +16,23 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// include Raft's heartbeats: a second runtime thread is not enough, because it may sleep without polling the sockets.
 /// A simulation has only one thread, and runs `work` directly.
 pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
+    }
+}
+
+pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    in_place(|| fs::read(path))
+}
+
+/// Succeeds if there is no such file.
+pub fn remove_file(path: &Path) -> anyhow::Result<()> {
+    match in_place(|| fs::remove_file(path)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(anyhow::Error::from(error).context(format!("failed to remove {}", path.display())))
+        }
+        Ok(()) | Err(_) => Ok(()),
     }
 }
 

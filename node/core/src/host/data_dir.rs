@@ -22,10 +22,12 @@ pub fn prepare(dir: &Path) -> anyhow::Result<()> {
 pub fn replace_file(dir: &Path, name: &str, contents: &[u8]) -> io::Result<()> {
     let path = dir.join(name);
     let new = path.with_extension("new");
-    fs::write(&new, contents)?;
-    fs::File::open(&new)?.sync_all()?;
-    fs::rename(&new, &path)?;
-    fs::File::open(dir)?.sync_all()
+    super::blocking::in_place(|| {
+        fs::write(&new, contents)?;
+        fs::File::open(&new)?.sync_all()?;
+        fs::rename(&new, &path)?;
+        fs::File::open(dir)?.sync_all()
+    })
 }
 
 /// Describes the data directory for error messages: its path, and the settings that change it.

@@ -12,8 +12,11 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use tokio::net::TcpListener;
+use nix::sys::socket::{setsockopt, sockopt::ReusePort};
+use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::server::TcpIncoming;
+
+const BACKLOG: u32 = 1024;
 
 /// The node's own listening sockets, such as the cluster and admin ports, keyed by bind address.
 #[derive(Default)]
@@ -49,7 +52,7 @@ impl Drop for SocketGuard {
 }
 
 /// Listens on `address`, reusing the socket inherited from the old process in a hot restart if there is one.
-pub async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
+pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
     let inherited = sockets().inherited.remove(&address);
     let listener = match inherited {
         Some(socket) => {
@@ -57,11 +60,28 @@ pub async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard
             listener.set_nonblocking(true)?;
             TcpListener::from_std(listener)?
         }
-        None => TcpListener::bind(address).await?,
+        None => bind_beside_inherited(address)?,
     };
     let duplicate = listener.as_fd().try_clone_to_owned()?;
     sockets().open.insert(address, duplicate);
     Ok((listener, SocketGuard(address)))
+}
+
+/// Binds a new socket. A wildcard overlaps every address of its port, so an inherited socket on that port allows the
+/// overlap for a moment. Left on, that would let a second node bind the port unnoticed.
+fn bind_beside_inherited(address: SocketAddr) -> io::Result<TcpListener> {
+    let sockets = sockets();
+    let previous =
+        Vec::from_iter(sockets.inherited.iter().filter(|(other, _)| other.port() == address.port()));
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.set_reuseaddr(true)?;
+    socket.set_reuseport(!previous.is_empty())?;
+    previous.iter().try_for_each(|(_, other)| setsockopt(other, ReusePort, &true))?;
+    let listener = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
+    previous.iter().try_for_each(|(_, other)| setsockopt(other, ReusePort, &false))?;
+    let listener = listener?;
+    setsockopt(&listener, ReusePort, &false)?;
+    Ok(listener)
 }
 
 /// Duplicates all open sockets for the new process of a hot restart.
@@ -99,13 +119,18 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = free.local_addr().unwrap();
         drop(free);
-        let (listener, guard) = listen(address).await.unwrap();
+        let (listener, guard) = listen(address).unwrap();
         let passed: Vec<_> = duplicate_all().unwrap().into_iter().filter(|(at, _)| *at == address).collect();
         drop((listener, guard));
         let _client = TcpStream::connect(address).await.unwrap();
         inherit(passed);
-        let (listener, guard) = listen(address).await.unwrap();
+        let (listener, guard) = listen(address).unwrap();
         listener.accept().await.unwrap();
+        let wildcard = SocketAddr::from(([0; 4], address.port()));
+        assert!(listen(wildcard).is_err());
+        inherit(duplicate_all().unwrap().into_iter().filter(|(at, _)| *at == address).collect());
+        drop(listen(wildcard).expect("a reload may change the address to a wildcard"));
+        close_inherited();
         drop((listener, guard));
         TcpStream::connect(address).await.unwrap_err();
     }

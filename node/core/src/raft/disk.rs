@@ -4,6 +4,7 @@
 //! |---|---|
 //! | below `[limits] free_space_min_bytes` | proposes no changes, and transfers leadership to a node with free space |
 //! | almost no free space | also stops accepting log entries, and resumes when space is available |
+//! | no response for 5 s | does not count as a leader or toward the quorum, until it responds |
 //! | read or write errors | closes its store, serves the last known good state, and reopens the store when it can |
 
 use std::{sync::Arc, time::Duration};
@@ -43,6 +44,11 @@ impl DiskStatus {
             return Self { problem, is_unwritable: false, is_degraded: true };
         }
         Self::default()
+    }
+
+    pub fn hung() -> Self {
+        let problem = "the disk hangs: the node keeps serving but cannot apply changes".to_owned();
+        Self { problem, is_unwritable: true, is_degraded: true }
     }
 
     /// Builds the disk status of a node whose Raft store is not open.

@@ -55,8 +55,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub struct LeadershipState {
     timings: Timings,
     started: Instant,
-    /// When this node last received a message from a Raft leader; `None` if it has received none since it started.
-    last_leader_contact: Mutex<Option<Instant>>,
+    /// The leader from which this node last received a message, and when; `None` if there has been none since it started.
+    last_leader_contact: Mutex<Option<(NodeId, Instant)>>,
     /// The candidate that this node last voted for in a Raft election, which may be itself, and the time of that vote.
     last_vote: Mutex<Option<(NodeId, Instant)>>,
     /// Held exclusively during a Raft leadership transfer, and shared by proposals. The log must not grow during a
@@ -76,10 +76,18 @@ impl LeadershipState {
     }
 
     fn since_leader_contact(&self) -> Option<Duration> {
-        self.last_leader_contact
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .map(|contact| contact.elapsed())
+        self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner).map(|(_, at)| at.elapsed())
+    }
+
+    /// Returns the leader that is in contact with this node, even if its Raft has not processed that.
+    pub(super) fn recent_leader(&self) -> Option<NodeId> {
+        let contact = *self.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner);
+        contact.map(|(leader, _)| leader).filter(|_| self.has_recent_leader_contact())
+    }
+
+    /// How long an election may take, and so how long to wait for a lost leader or quorum.
+    pub(super) fn patience(&self) -> Duration {
+        2 * self.timings.election_max
     }
 
     fn record_vote(&self, candidate: NodeId) {
@@ -102,7 +110,7 @@ impl LeadershipState {
     /// Whether this node's last contact with the Raft leader is recent enough to report it to others as the current
     /// leader. After a longer gap, a new leader would have been elected.
     pub(crate) fn has_recent_leader_contact(&self) -> bool {
-        self.since_leader_contact().is_some_and(|idle| idle < 2 * self.timings.election_max)
+        self.since_leader_contact().is_some_and(|idle| idle < self.patience())
     }
 
     /// Whether the last leader contact was within the maximum election timeout (`election_max`), so that an
@@ -135,18 +143,16 @@ impl Replica {
     pub fn record_leader_contact(&self, leader: &Vote) {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some(Instant::now());
+                Some((leader.leader_id.node_id, Instant::now()));
         }
     }
 
     /// Whether this node is the leader and a quorum has acknowledged it within the maximum election timeout
     /// (`election_max`), during which those voters reject other candidates.
     pub(crate) fn leads_with_quorum(&self) -> bool {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow();
-        let idle = metrics.millis_since_quorum_ack.map(Duration::from_millis);
-        metrics.state == ServerState::Leader
-            && idle.is_some_and(|idle| idle < self.leadership.timings.election_max)
+        let idle = self.raft.metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
+        self.is_leading()
+            && idle.is_some_and(|idle| idle + self.metrics_age() < self.leadership.timings.election_max)
     }
 
     /// Whether this node has recent contact with a leader, or is itself a leader with a quorum.
@@ -170,8 +176,10 @@ impl Replica {
 
     /// Handles a pre-vote request from `candidate`, whose log ends at `last`.
     pub fn handle_pre_vote(&self, candidate: NodeId, last: Option<LogId>) -> v1::CanvassReply {
-        let would_vote =
-            self.store_error.is_none() && !self.has_left(candidate) && self.would_vote(candidate, last);
+        let would_vote = self.store_error.is_none()
+            && !self.is_hung()
+            && !self.has_left(candidate)
+            && self.would_vote(candidate, last);
         v1::CanvassReply { would_vote, leads: self.leads_with_quorum() }
     }
 
@@ -252,7 +260,7 @@ pub async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
             (metrics.state, metrics.membership_config.membership().get_joint_config().clone())
         };
         let can_vote = voters.iter().any(|voters| voters.contains(&replica.me()));
-        if state == ServerState::Leader || !can_vote {
+        if state == ServerState::Leader || !can_vote || replica.has_just_resigned() {
             (since, election_timeout, attempts) = (Instant::now(), base_timeout, 0);
             continue;
         }
@@ -442,7 +450,7 @@ pub fn pick_transferee(replica: &Replica) -> Option<NodeId> {
             && replica
                 .liveness
                 .current(*node)
-                .is_some_and(|last| !last.is_stopping && !last.is_disk_unwritable && !last.is_disk_degraded)
+                .is_some_and(|last| !last.is_stopping && last.stuck_since.is_none() && !last.is_disk_degraded)
     };
     voters.filter(may_lead).max_by_key(|node| (matched(node), std::cmp::Reverse(*node)))
 }

@@ -1,4 +1,7 @@
-//! What the leader knows about the liveness of the other members, from their periodic reports. This is soft state.
+//! What the leader knows about the liveness of the members. This is soft state.
+//!
+//! A member is alive while it reports and stores the entries that it is sent; a leader, while a majority of the voters
+//! is alive. The quorum, elections, placement, rollouts and the status all use this one definition.
 
 use std::{
     collections::BTreeMap,
@@ -12,6 +15,8 @@ use std::{
 use flotilla_raft_store::NodeId;
 use tokio::{sync::watch, time::Instant};
 
+/// How long a member may make no progress before it counts as stuck.
+pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// Heartbeats a node may miss before it counts as down.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 
@@ -25,7 +30,8 @@ pub struct Heartbeat {
     /// The Raft log index of the cluster state that the node has applied to its proxy.
     pub applied: u64,
     pub(crate) is_stopping: bool,
-    pub(crate) is_disk_unwritable: bool,
+    /// Since when the node has been unable to store entries, because of its disk or because they do not reach it.
+    pub(crate) stuck_since: Option<Instant>,
     pub(crate) is_disk_degraded: bool,
 }
 
@@ -116,14 +122,14 @@ impl Liveness {
         self.current(node).is_some()
     }
 
-    /// Whether `node` has recently sent a status report to the leader, and its disk is writable.
+    /// Whether `node` has recently sent a status report to the leader, and stores entries.
     pub fn is_healthy(&self, node: NodeId) -> bool {
-        self.current(node).is_some_and(|heartbeat| !heartbeat.is_disk_unwritable)
+        self.current(node).is_some_and(|heartbeat| heartbeat.stuck_since.is_none())
     }
 
-    /// Time since the leader last received a status report from a node; `None` if it has received none.
-    pub fn since_last_report(&self, node: NodeId) -> Option<Duration> {
-        Some(self.last(node)?.received_at.elapsed())
+    /// Time since a node was last known to be healthy; `None` if it has not reported to this leader.
+    pub(crate) fn since_healthy(&self, node: NodeId) -> Option<Duration> {
+        self.last(node).map(|last| last.stuck_since.unwrap_or(last.received_at).elapsed())
     }
 
     /// Whether this node has been the leader long enough to have received a periodic status report from every live
@@ -139,12 +145,12 @@ impl Liveness {
         since.get_or_insert_with(|| (term, Instant::now())).1
     }
 
-    /// Whether this node, as the Raft leader of `term`, must not count `node` toward its quorum: the disk of `node` is
-    /// not writable, or it has sent no heartbeat for `timeout`. Heartbeats from earlier terms are ignored.
+    /// Whether this node, as the Raft leader of `term`, must not count `node` toward its quorum: it is stuck,
+    /// or has sent no heartbeat for `timeout`. Heartbeats from earlier terms are ignored.
     pub(crate) fn is_unavailable(&self, node: NodeId, term: u64, timeout: Duration) -> bool {
         let leader_since = self.leader_since(term);
         match self.last(node).filter(|last| last.received_at >= leader_since) {
-            Some(last) => last.received_at.elapsed() > timeout || last.is_disk_unwritable,
+            Some(last) => last.received_at.elapsed() > timeout || last.stuck_since.is_some(),
             None => leader_since.elapsed() > timeout,
         }
     }
@@ -167,7 +173,7 @@ mod tests {
                 received_at,
                 applied,
                 is_stopping: false,
-                is_disk_unwritable: false,
+                stuck_since: None,
                 is_disk_degraded: false,
             };
             liveness.record(NodeId(node), heartbeat);
@@ -213,7 +219,7 @@ mod tests {
                 received_at,
                 applied: 0,
                 is_stopping: false,
-                is_disk_unwritable: false,
+                stuck_since: None,
                 is_disk_degraded: false,
             },
         );

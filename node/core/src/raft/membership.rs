@@ -310,13 +310,13 @@ fn candidates(
         .map(|(&node, member)| {
             let caught_up = matched(&node).is_some_and(|index| index + CAUGHT_UP_ENTRIES >= last);
             let live = node == metrics.id || liveness.is_healthy(node);
-            let since_report = liveness.since_last_report(node).unwrap_or(leader_for).min(leader_for);
+            let since_healthy = liveness.since_healthy(node).unwrap_or(leader_for).min(leader_for);
             let candidate = VoterCandidate {
                 zone: member.zone.clone(),
                 address: member.cluster_address.clone(),
                 live,
                 promotable: node == metrics.id || (caught_up && live),
-                lost: !live && since_report >= lost_after,
+                lost: !live && since_healthy >= lost_after,
                 leaving: member.drain.is_some_and(|drain| drain.leaves && drain.phase.is_over()),
                 preference: fleet.ballots.get(&node).copied().unwrap_or_default(),
             };

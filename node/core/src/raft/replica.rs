@@ -30,6 +30,7 @@ use crate::{
         leader_status::LeaderStatus,
         liveness::Liveness,
         peer::{Connector, Peers, network::Network},
+        watchdog::{QUORUM_TIMEOUT_HEARTBEATS, Watchdog},
     },
     security::{Credentials, caller::Clocks},
     telemetry::metrics,
@@ -37,8 +38,6 @@ use crate::{
 
 /// How often a node checks whether its Raft log has grown enough to need a snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of heartbeat intervals without contact after which a voter no longer counts toward the quorum.
-const QUORUM_TIMEOUT_HEARTBEATS: u32 = 10;
 /// How long the Raft store may take to flush and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -74,6 +73,7 @@ pub struct Replica {
     /// Tracks the end of the Raft log; `None` if the node's Raft store is not open.
     pub log_end: Option<LogEnd>,
     pub leadership: LeadershipState,
+    pub(super) watchdog: Watchdog,
     pub store: StoreStatus,
     /// Why the node's Raft store could not be opened. If set, the node keeps serving traffic and sending status
     /// reports, but does not take part in Raft.
@@ -174,6 +174,7 @@ impl Replica {
             was_leader,
             log_end,
             leadership: LeadershipState::new(config.raft),
+            watchdog: Watchdog::default(),
             store: status,
             store_error,
             member: config.member(),
@@ -195,7 +196,11 @@ impl Replica {
 
     /// Returns the status of the disk that holds the Raft store.
     pub fn disk(&self) -> DiskStatus {
-        self.store_error.as_deref().map_or_else(|| DiskStatus::from_store(&self.store), DiskStatus::failed)
+        match &self.store_error {
+            Some(reason) => DiskStatus::failed(reason),
+            None if self.is_hung() => DiskStatus::hung(),
+            None => DiskStatus::from_store(&self.store),
+        }
     }
 
     pub fn me(&self) -> NodeId {
@@ -237,6 +242,9 @@ impl Replica {
     /// Returns the Raft leader, if that is this node or a node that has recently been in contact. The check for contact
     /// is needed because openraft keeps reporting a failed leader until another one is elected.
     pub fn leader(&self) -> Option<NodeId> {
+        if self.is_hung() {
+            return self.leadership.recent_leader();
+        }
         let metrics = self.raft.metrics();
         let (leader, is_leader) = {
             let metrics = metrics.borrow();
@@ -267,18 +275,6 @@ impl Replica {
     /// Returns the index of the last Raft log entry that this node has, committed or not.
     pub fn last_index(&self) -> u64 {
         self.raft.metrics().borrow().last_log_index.unwrap_or(0)
-    }
-
-    /// On the leader, whether a majority of the voters is available. If not, nothing can be committed.
-    pub fn has_quorum(&self) -> bool {
-        let voters = self.raft.metrics().borrow().membership_config.clone();
-        let voters: Vec<NodeId> = voters.membership().voter_ids().collect();
-        // A voter that has not reported to a new leader yet may be up, and a busy one may miss a few heartbeats.
-        let timeout = self.heartbeat * QUORUM_TIMEOUT_HEARTBEATS;
-        let term = self.raft.metrics().borrow().current_term;
-        let is_unavailable =
-            |node: &&NodeId| **node != self.me() && self.liveness.is_unavailable(**node, term, timeout);
-        voters.iter().filter(is_unavailable).count() * 2 < voters.len()
     }
 
     /// Returns the current term if this node is the leader.

@@ -40,6 +40,7 @@ pub struct Credentials {
     /// This node's id in the cluster; `None` until its Raft replica has started.
     node: RwLock<Option<NodeId>>,
     pub members: KnownMembers,
+    failed_renewal: flotilla_proxy::Concern,
 }
 
 /// The TLS settings of this node's connections to other nodes.
@@ -252,9 +253,10 @@ impl Credentials {
         match renew() {
             Ok(renewed) => {
                 self.install(renewed, config);
+                self.failed_renewal.clear();
                 info!("issued a new node certificate");
             }
-            Err(err) => warn!(error = format!("{err:#}"), "failed to renew the node certificate"),
+            Err(err) => self.failed_renewal.raise(&format!("failed to renew the node certificate: {err:#}")),
         }
     }
 

@@ -25,6 +25,7 @@ use super::{
     members::KnownMembers,
     verify::{self, ChainVerifier, MemberVerifier, OptionalClientVerifier},
 };
+use crate::host::blocking;
 
 const DIRECTORY: &str = "trust";
 const KEY_FILE: &str = "node.key";
@@ -183,13 +184,7 @@ impl Identity {
     /// Deletes this node's cluster mTLS certificates from its data directory. The node's private key is kept, because
     /// it is not tied to a cluster.
     pub(crate) fn remove_certificates(data_dir: &Path) -> anyhow::Result<()> {
-        let path = path(data_dir, CERTIFICATES_FILE);
-        match fs::remove_file(&path) {
-            Err(err) if err.kind() != std::io::ErrorKind::NotFound => {
-                Err(err).with_context(|| format!("failed to remove {}", path.display()))
-            }
-            Ok(()) | Err(_) => Ok(()),
-        }
+        blocking::remove_file(&path(data_dir, CERTIFICATES_FILE))
     }
 
     pub(crate) fn save(&self, data_dir: &Path) -> anyhow::Result<()> {
@@ -203,7 +198,7 @@ fn path(data_dir: &Path, file: &str) -> PathBuf {
 
 pub(super) fn read(data_dir: &Path, file: &str) -> anyhow::Result<Option<Vec<u8>>> {
     let path = path(data_dir, file);
-    match fs::read(&path) {
+    match blocking::read_file(&path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(err) if err.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(err) => Err(err).with_context(|| format!("failed to read {}", path.display())),
@@ -225,5 +220,5 @@ pub(super) fn write(data_dir: &Path, file: &str, bytes: &[u8]) -> anyhow::Result
         fs::rename(&temp_path, &path)?;
         fs::File::open(&directory)?.sync_all()
     };
-    write().with_context(|| format!("failed to write {}", path.display()))
+    blocking::in_place(write).with_context(|| format!("failed to write {}", path.display()))
 }

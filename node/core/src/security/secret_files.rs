@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use flotilla_proxy::Concern;
 use flotilla_proxy::{
     certificate::store::{Entry, Store},
     config::StickyKey,
@@ -17,7 +18,7 @@ use flotilla_proxy::{
 };
 use flotilla_raft_store::{Blob, Certificate, Fleet, Trust};
 use imbl::{OrdMap, ordmap::DiffItem};
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{Credentials, DataKey, app_certificates, data_key};
 use crate::host::clock;
@@ -43,6 +44,7 @@ struct DecryptedState {
     secrets: Directory,
     /// The certificates that are currently loaded in the data plane's certificate store.
     certificates: Certificates,
+    failure: Concern,
 }
 
 /// An in-memory directory of decrypted secrets, keyed by name. Each secret is stored with the ciphertext that it was
@@ -63,6 +65,7 @@ impl DecryptedSecrets {
             source: None,
             secrets: Directory::create(directory),
             certificates: Certificates::new(),
+            failure: Concern::default(),
         };
         Self {
             credentials,
@@ -123,10 +126,12 @@ impl DecryptedSecrets {
         let key = || -> anyhow::Result<&DataKey> { key.as_ref().map_err(|error| anyhow::anyhow!("{error}")) };
 
         let secrets = trust.secrets.iter().map(|(name, sealed)| (name.clone(), sealed));
-        state.secrets.update(secrets.collect(), |sealed| Ok(key()?.open(sealed)?));
-        update_store(&self.store, &mut state.certificates, &fleet.certificates, |sealed| {
-            Ok(key()?.open(sealed)?)
-        });
+        let decrypt = |sealed: &Blob| Ok(key()?.open(sealed)?);
+        let mut errors = state.secrets.update(secrets.collect(), decrypt);
+        errors.extend(update_store(&self.store, &mut state.certificates, &fleet.certificates, decrypt));
+        state.failure.set(errors.first().map(|first| {
+            format!("failed to decrypt {} secrets or certificates, such as {first:#}", errors.len())
+        }));
     }
 
     /// Adds a file that this node has generated to the in-memory directory of decrypted secrets, and returns its path.
@@ -147,7 +152,7 @@ fn update_store(
     stored: &mut Certificates,
     desired: &Certificates,
     decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
-) {
+) -> Vec<anyhow::Error> {
     let (before, mut errors) = (std::mem::replace(stored, desired.clone()), Vec::new());
     for change in before.diff(desired) {
         let (name, certificate) = match change {
@@ -173,9 +178,7 @@ fn update_store(
             }
         }
     }
-    if let Some(first) = errors.first() {
-        warn!(count = errors.len(), error = format!("{first:#}"), "failed to decrypt certificates");
-    }
+    errors
 }
 
 /// Checks that the data plane can load a certificate chain and its private key from one combined file, which is how
@@ -212,8 +215,8 @@ impl Directory {
         &mut self,
         desired: BTreeMap<String, &Blob>,
         decrypt: impl Fn(&Blob) -> anyhow::Result<Vec<u8>>,
-    ) {
-        let (mut decrypted, mut failed, mut first_error) = (0, 0, None);
+    ) -> Vec<anyhow::Error> {
+        let (mut decrypted, mut errors) = (0, Vec::new());
         for (name, source) in &desired {
             if self.sources.get(name) == Some(*source) {
                 continue;
@@ -224,10 +227,7 @@ impl Directory {
                     self.sources.insert(name.clone(), Blob::clone(source));
                     decrypted += 1;
                 }
-                Err(error) => {
-                    failed += 1;
-                    first_error.get_or_insert(error);
-                }
+                Err(error) => errors.push(error),
             }
         }
         self.sources.retain(|name, _| {
@@ -241,9 +241,7 @@ impl Directory {
         if decrypted > 0 {
             info!(%directory, count = decrypted, "secrets decrypted");
         }
-        if let Some(error) = first_error {
-            warn!(%directory, count = failed, error = format!("{error:#}"), "failed to decrypt secrets");
-        }
+        errors
     }
 }
 

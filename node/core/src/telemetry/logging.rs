@@ -9,6 +9,7 @@ use std::{
 use tracing::{Level, Metadata};
 use tracing_subscriber::{EnvFilter, filter::filter_fn, prelude::*};
 
+use super::log_queue::{self, QueueWriter};
 use crate::config::{Config, LogFormat};
 
 /// Turns off openraft's logs, unless the filter names `openraft` or sets `debug` or `trace` globally. Those logs are
@@ -77,9 +78,11 @@ pub fn recent() -> String {
 
 pub fn init(config: &Config) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(without_raft(&for_all_node_crates(&config.log_level)))?;
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(io::stderr.and(|| RecentLinesWriter));
-    // A failed write would be reported with `eprintln!`, which panics if the standard error is a file on a full disk.
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer((|| QueueWriter).and(|| RecentLinesWriter));
+    log_queue::start()?;
+    // An error would be reported with `eprintln!`, which blocks, and panics if standard error is a file on a full disk.
     let builder = builder.log_internal_errors(false);
     let safe = filter_fn(is_safe_to_log);
     match config.log_format {

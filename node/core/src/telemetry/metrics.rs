@@ -122,6 +122,9 @@ pub fn install(series_max: usize) -> anyhow::Result<Exporter> {
     families::all().flat_map(|(_, families)| *families).for_each(Family::describe);
     let commit = option_env!("FLOTILLA_COMMIT").unwrap_or_default();
     gauge!("flotilla_build_info", "version" => env!("CARGO_PKG_VERSION"), "commit" => commit).set(1.0);
+    // An alert on the increase of a counter would miss its first sample.
+    counter!("flotilla_config_apply_failures_total").increment(0);
+    counter!("flotilla_raft_leader_changes_total").increment(0);
     Ok(Exporter(registry))
 }
 

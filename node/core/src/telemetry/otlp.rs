@@ -10,7 +10,7 @@ use flotilla_proxy::{Proxy, access_log::Batch};
 use metrics::counter;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{config::Config, telemetry::metrics::Samples};
 
@@ -55,12 +55,12 @@ pub async fn run(
         let mut otlp = OtlpExporter::new(destination, stop.clone());
         let mut interval = interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut failure_logged = FailureLogged::default();
+        let results = ExportResults::default();
         // Cancel-safe: waiting for a tick loses nothing.
         while otlp.stop.run_until_cancelled(interval.tick()).await.is_some() {
             let requests = metric::requests(&resource, &samples(), POINTS_MAX);
             for request in requests {
-                failure_logged.record("metrics", otlp.send(&OtlpRequest::Metrics(request)).await);
+                results.record("metrics", otlp.send(&OtlpRequest::Metrics(request)).await);
             }
         }
     };
@@ -68,7 +68,7 @@ pub async fn run(
         let Some(destination) = settings.traces else { return };
         let mut otlp = OtlpExporter::new(destination, stop.clone());
         let mut traces = proxy.traces();
-        let mut failure_logged = FailureLogged::default();
+        let results = ExportResults::default();
         loop {
             // Cancel-safe: a batch that was not returned stays queued.
             let first = match otlp.stop.run_until_cancelled(traces.next()).await {
@@ -93,8 +93,7 @@ pub async fn run(
             let sent = otlp.send(&OtlpRequest::Traces(span::request(&resource, spans.collect()))).await;
             let requests = requests as u64;
             // The collector counts rejected spans, and one request has several, so this is an upper bound.
-            let lost =
-                failure_logged.record("traces", sent).map_or(requests, |refused| refused.min(requests));
+            let lost = results.record("traces", sent).map_or(requests, |refused| refused.min(requests));
             counter!("flotilla_traces_total").increment(requests - lost);
             if lost > 0 {
                 counter!("flotilla_traces_lost_total", "reason" => "receiver").increment(lost);
@@ -165,14 +164,14 @@ impl OtlpExporter {
     }
 }
 
-/// Whether an OTLP export failure has been logged since the last successful export.
+/// Raised from a failed export until the next successful one.
 #[derive(Default)]
-struct FailureLogged(bool);
+struct ExportResults(flotilla_proxy::Concern);
 
-impl FailureLogged {
+impl ExportResults {
     /// Counts the result of an OTLP export in the metrics, and logs when exports start or stop failing. Returns how
     /// many spans or data points the collector rejected; `None` if the whole request failed.
-    fn record(&mut self, what: &'static str, sent: Result<PartialSuccess, String>) -> Option<u64> {
+    fn record(&self, what: &'static str, sent: Result<PartialSuccess, String>) -> Option<u64> {
         let result = if sent.is_ok() { "ok" } else { "failed" };
         counter!("flotilla_otlp_messages_total", "kind" => what, "result" => result).increment(1);
         let (refused, error) = match sent {
@@ -182,12 +181,11 @@ impl FailureLogged {
             }
             Err(error_message) => (None, Some(error_message)),
         };
-        match (&error, self.0) {
-            (None, true) => info!(what, "export to the OTLP collector has recovered"),
-            (Some(error), false) => warn!(what, error, "failed to export to the OTLP collector"),
-            (None, false) | (Some(_), true) => {}
+        match error {
+            Some(error) => self.0.raise(&format!("failed to export to the OTLP collector ({what}): {error}")),
+            None if self.0.clear() => info!(what, "export to the OTLP collector has recovered"),
+            None => {}
         }
-        self.0 = error.is_some();
         refused
     }
 }

@@ -15,7 +15,7 @@ use tokio::{
     sync::mpsc,
     time::{Instant, timeout},
 };
-use tracing::{info, warn};
+use tracing::info;
 
 use super::{Record, format};
 use crate::{
@@ -107,6 +107,7 @@ fn is_syslog_hostname(text: &str) -> bool {
 pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
     let mut sink = None;
     let mut failed_at: Option<Instant> = None;
+    let concern = crate::Concern::default();
     while let Some(lines) = queue.recv().await {
         if failed_at.is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY) {
             metrics::log_lines("receiver", lines.len());
@@ -120,17 +121,25 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
             Ok(open) => {
                 metrics::log_lines("", count);
                 sink = Some(open);
-                if failed_at.take().is_some() {
+                if failed_at.take().is_some() && concern.clear() {
                     info!(?to, "access log writes have resumed");
                 }
             }
             Err(error) => {
                 metrics::log_lines("receiver", count);
-                if failed_at.replace(Instant::now()).is_none() {
-                    warn!(?to, %error, "failed to write the access log");
-                }
+                failed_at = Some(Instant::now());
+                concern.raise(&format!("failed to write the access log to {}: {error}", destination(&to)));
             }
         }
+    }
+}
+
+fn destination(to: &LogTo) -> String {
+    match to {
+        LogTo::Nowhere | LogTo::Stdout => "standard output".to_owned(),
+        LogTo::Journal => "the journal".to_owned(),
+        LogTo::File(path) | LogTo::SyslogUnix(path) => path.display().to_string(),
+        LogTo::SyslogUdp(address) | LogTo::SyslogTcp(address) => address.clone(),
     }
 }
 

@@ -37,7 +37,10 @@ impl ApiKeyAuth {
         }
         match self.reload() {
             Ok(()) => tracing::info!(app, "API keys reloaded"),
-            Err(error) => tracing::error!(app, error, "failed to reload the API keys; keeping the old keys"),
+            Err(error) => self
+                .stamps
+                .concern
+                .raise(&format!("failed to reload the API keys; keeping the old keys: {error}")),
         }
     }
 

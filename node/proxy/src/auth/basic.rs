@@ -100,7 +100,9 @@ impl BasicAuth {
         match self.reload() {
             Ok(()) => tracing::info!(app, "password file reloaded"),
             Err(error) => {
-                tracing::error!(app, error, "failed to reload the password file; keeping the old passwords")
+                self.stamps.concern.raise(&format!(
+                    "failed to reload the password file; keeping the old passwords: {error}"
+                ));
             }
         }
     }

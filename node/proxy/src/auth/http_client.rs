@@ -47,11 +47,10 @@ impl RootCerts {
         match &result {
             Ok(()) => tracing::info!(app, "reloaded CA certificates for the {server}"),
             Err(error) => {
-                tracing::error!(
-                    app,
-                    error,
-                    "failed to reload CA certificates for the {server}, keeping the previous ones"
+                let message = format!(
+                    "failed to reload CA certificates for the {server}, keeping the previous ones: {error}"
                 );
+                self.stamps.concern.raise(&message);
             }
         }
         result.is_ok()

@@ -194,7 +194,7 @@ impl JwksCache {
         refresh: Duration,
         min_interval: Duration,
     ) {
-        let mut backoff = INITIAL_BACKOFF;
+        let (mut backoff, concern) = (INITIAL_BACKOFF, crate::Concern::default());
         // A JWKS file was already read by the constructor.
         if self.key_set.load().is_some() {
             self.wait_for_next_fetch(Instant::now(), refresh, min_interval).await;
@@ -204,12 +204,13 @@ impl JwksCache {
             let wait = match self.source.fetch(membership).await {
                 Ok((set, age)) => {
                     self.store(set, &app);
+                    concern.clear();
                     backoff = INITIAL_BACKOFF;
                     // Refresh before the key set becomes stale.
                     age.map_or(refresh, |age| age.min(AGE_MAX).mul_f64(0.8)).clamp(min_interval, AGE_MAX)
                 }
                 Err(error) => {
-                    tracing::warn!(%app, %error, "failed to fetch the JWKS");
+                    concern.raise(&format!("failed to fetch the JWKS of app {app}: {error}"));
                     crate::metrics::jwks_fetch_failed(&app);
                     let wait = backoff;
                     backoff = (backoff * 2).min(refresh.max(INITIAL_BACKOFF));

@@ -39,4 +39,17 @@ impl SocketSource {
             Self::Inherit(ports) => ports.remove(&key),
         }
     }
+
+    /// Whether the old process listens on the same port at another address, which may overlap that of `key`.
+    pub(crate) fn has_port_of(&self, key: PortKey) -> bool {
+        let is_same = |other: &PortKey| (other.port, other.transport) == (key.port, key.transport);
+        matches!(self, Self::Inherit(ports) if ports.keys().any(is_same))
+    }
+
+    /// Ends a hot restart.
+    pub(crate) fn close_unused(&mut self) {
+        if let Self::Inherit(ports) = std::mem::take(self) {
+            ports.values().for_each(PortSockets::stop_receiving);
+        }
+    }
 }

@@ -134,6 +134,13 @@ fn with_timeout<T: Send + 'static>(
     path: &Path,
     operation: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
+    debug_assert!(
+        thread::current()
+            .name()
+            .and_then(|name| name.strip_prefix("proxy-")?.parse::<usize>().ok())
+            .is_none(),
+        "a worker must not wait for a file"
+    );
     if IS_BATCH.get() {
         return tracked(path, operation);
     }

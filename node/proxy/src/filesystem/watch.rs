@@ -55,18 +55,25 @@ impl FileStamp {
 
 /// The metadata of a set of files at the last check, used to detect changes. Take the initial metadata before reading
 /// the files, so that the next check detects a change in between.
-pub(crate) struct ChangeDetector(Mutex<Vec<FileStamp>>);
+pub(crate) struct ChangeDetector {
+    stamps: Mutex<Vec<FileStamp>>,
+    /// Raised while the last change has failed to load.
+    pub(crate) concern: crate::Concern,
+}
 
 impl ChangeDetector {
     pub(crate) fn new(stamps: Vec<FileStamp>) -> ChangeDetector {
-        ChangeDetector(Mutex::new(stamps))
+        ChangeDetector { stamps: Mutex::new(stamps), concern: crate::Concern::default() }
     }
 
     /// Returns whether the watched files have changed since the last call. Their new metadata is stored before the
     /// content is validated, so that an invalid file is reported only once.
     pub(crate) fn detect_change(&self, current: Vec<FileStamp>) -> bool {
-        let mut previous = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut previous = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
         let has_changed = *previous != current;
+        if has_changed {
+            self.concern.clear();
+        }
         *previous = current;
         has_changed
     }

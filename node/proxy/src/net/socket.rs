@@ -182,6 +182,16 @@ impl PortSockets {
         }
     }
 
+    /// Makes the kernel pass datagrams to another socket of the port. The old process of a hot restart keeps these open
+    /// for its replies, but reads from them no more. A connected socket receives only from its peer (udp(7)).
+    pub(crate) fn stop_receiving(&self) {
+        for socket in self.sockets.iter().filter(|_| self.transport() == TransportProtocol::Udp) {
+            if let Err(error) = socket.local_addr().and_then(|itself| socket.connect(&itself)) {
+                tracing::warn!(%error, "failed to retire a UDP socket; datagrams may be lost until the old process exits");
+            }
+        }
+    }
+
     /// Clears the minimum IP TTL that an accepted connection may have inherited from its listening socket.
     /// [`PortSockets::reject_new_handshakes`] sets that minimum on a closing listener, so that the kernel drops new
     /// SYNs.

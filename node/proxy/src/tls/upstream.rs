@@ -126,10 +126,9 @@ impl UpstreamTransport {
             }
             Err(error) => {
                 metrics::certificates_reloaded("failed");
-                tracing::error!(
-                    error,
-                    "failed to reload upstream TLS certificates; keeping the previous ones"
-                );
+                let message =
+                    format!("failed to reload upstream TLS certificates; keeping the previous ones: {error}");
+                self.file_stamps.concern.raise(&message);
             }
         }
     }

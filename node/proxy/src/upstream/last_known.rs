@@ -27,7 +27,7 @@ use super::{
     life_cycle::{Answer, NameState, Publisher, Report},
     resolve::{Query, QueryKind, ResolvedAddress, SrvData},
 };
-use crate::{config::Family, limit::lock};
+use crate::{Concern, config::Family, limit::lock};
 
 /// How long after the start the files of unused targets are kept for apps that have yet to start. Later, their
 /// addresses may belong to other servers.
@@ -165,23 +165,26 @@ impl Entry {
         if is_late && publisher.has_addresses() {
             publisher.report(Report::Failed("the source has not responded yet".to_owned()));
         }
-        let mut is_failing = false;
+        let concern = Concern::default();
         loop {
             let state = publisher.sender.borrow().clone();
             let rows = self.rows(&state);
             if state.resolution == Resolution::Pending || rows == self.stored {
+                concern.clear();
                 publisher.changed.notified().await;
                 continue;
             }
             match self.write(&rows).await {
-                Ok(()) => (self.stored, is_failing) = (rows, false),
-                Err(_) if is_failing => {}
+                Ok(()) => {
+                    self.stored = rows;
+                    sleep(WRITE_INTERVAL).await;
+                }
                 Err(error) => {
-                    warn!(directory = %self.store.directory.display(), %error, "failed to store discovered endpoints");
-                    is_failing = true;
+                    let directory = self.store.directory.display();
+                    concern.raise(&format!("failed to store discovered endpoints in {directory}: {error}"));
+                    sleep(RETRY_DELAY).await;
                 }
             }
-            sleep(if is_failing { RETRY_DELAY } else { WRITE_INTERVAL }).await;
         }
     }
 

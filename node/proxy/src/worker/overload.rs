@@ -7,6 +7,7 @@
 //! Only anonymous memory counts: file-backed pages can be reclaimed.
 
 use std::{
+    fmt::Display,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -15,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use flotilla_http::window_budget::WindowBudget;
 
 use crate::{cache::Caches, limit::memory::MemoryBudget, runtime::descriptors::Ceiling};
@@ -46,6 +48,8 @@ pub(crate) struct Overload {
     pub(crate) descriptors: Ceiling,
     /// The last result of [`unreserved`].
     unreserved: AtomicU64,
+    /// The ids of the other processes that share the budget.
+    pub(crate) siblings: ArcSwap<Vec<u32>>,
 }
 
 impl Overload {
@@ -60,6 +64,7 @@ impl Overload {
             requests: Arc::new(MemoryBudget::unlimited()),
             descriptors: Ceiling::for_traffic(),
             unreserved: AtomicU64::new(0),
+            siblings: ArcSwap::default(),
         }
     }
 
@@ -69,10 +74,14 @@ impl Overload {
 
     /// Samples memory usage, and adapts the limits to it. Returns the time until the next sample is due.
     pub(crate) fn sample(&self, caches: &Caches) -> Duration {
-        let (Some(budget), Some(used)) = (self.budget, memory_used()) else { return SAMPLE_INTERVAL_MIN };
+        let (Some(budget), Some(used)) = (self.budget, memory_used("self")) else {
+            return SAMPLE_INTERVAL_MIN;
+        };
         let (before, reserved) = (self.unreserved.load(Relaxed), self.requests.reserved());
         let other = unreserved(before, used.saturating_sub(caches.evictable_bytes()), reserved);
         self.unreserved.store(other, Relaxed);
+        let of_siblings: u64 = self.siblings.load().iter().filter_map(memory_used).sum();
+        let (other, used) = (other + of_siblings, used + of_siblings);
         self.requests.set_available((budget / 100 * TRAFFIC_PERCENT).saturating_sub(other));
         caches.limit_capacity(cache_limit(self.requests.free()));
         let was_shedding = self.is_shedding();
@@ -113,9 +122,9 @@ fn should_shed(was_shedding: bool, used: u64, budget: u64) -> bool {
     u128::from(used) * 100 >= u128::from(budget) * u128::from(percent)
 }
 
-/// Returns the anonymous memory of this process, in bytes; `None` if the system does not report it.
-fn memory_used() -> Option<u64> {
-    parse_kb_field(&std::fs::read_to_string("/proc/self/status").ok()?, "RssAnon:")
+/// Returns the anonymous memory of a process, in bytes; `None` if the system does not report it.
+fn memory_used(process: impl Display) -> Option<u64> {
+    parse_kb_field(&std::fs::read_to_string(format!("/proc/{process}/status")).ok()?, "RssAnon:")
 }
 
 /// Returns the memory that this process may use, in bytes: the smallest of the machine's memory and the limits of its
@@ -195,6 +204,17 @@ mod tests {
     }
 
     #[test]
+    fn the_memory_of_sibling_processes_counts_against_the_budget() {
+        let (budget, caches) = (memory_used("self").unwrap() * 100, Caches::new(None, None));
+        let overload = Overload::new(Some(budget));
+        for (siblings, is_shedding) in [(0, false), (1_000, true), (0, false)] {
+            overload.siblings.store(Arc::new(vec![std::process::id(); siblings]));
+            overload.sample(&caches);
+            assert_eq!((overload.is_shedding(), overload.requests.free() == 0), (is_shedding, is_shedding));
+        }
+    }
+
+    #[test]
     fn sizes_are_read_in_bytes() {
         let status = "Name:\tx\nVmRSS:\t   9 kB\nRssAnon:\t    1234 kB\nRssFile:\t 5 kB\n";
         assert_eq!(parse_kb_field(status, "RssAnon:"), Some(1234 * 1024));
@@ -221,8 +241,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn this_process_uses_less_than_its_memory_limit() {
-        assert!(memory_used().unwrap() > 0);
-        assert!(memory_used().unwrap() < memory_limit().unwrap());
+        assert!(memory_used("self").unwrap() > 0);
+        assert!(memory_used("self").unwrap() < memory_limit().unwrap());
         assert_eq!(Overload::new(Some(0)).budget, None);
         assert_eq!(Overload::new(Some(7)).budget, Some(7));
     }

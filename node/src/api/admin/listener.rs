@@ -7,10 +7,7 @@ use std::{
     fmt, io,
     net::SocketAddr,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -34,7 +31,6 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
-use tracing::warn;
 
 use crate::api::context::NodeContext;
 
@@ -63,20 +59,15 @@ pub(crate) struct AdminStream {
 
 /// Resolves the admin listener's TLS certificate by name among the cluster's certificates. The lookup runs on each
 /// handshake, so that an import or a renewal takes effect immediately.
-struct FleetCertificate {
-    shared: NodeContext,
-    name: String,
-    is_missing: AtomicBool,
-}
+struct FleetCertificate(NodeContext);
 
 impl AdminListener {
     pub(super) fn new(listener: TcpListener, shared: &NodeContext) -> Result<Self, rustls::Error> {
-        let tls = shared.config.admin_certificate.clone().map(|name| {
-            let resolver = FleetCertificate { shared: shared.clone(), name, is_missing: false.into() };
+        let tls = shared.config.admin_certificate.is_some().then(|| {
             let mut config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
                 .with_safe_default_protocol_versions()?
                 .with_no_client_auth()
-                .with_cert_resolver(Arc::new(resolver));
+                .with_cert_resolver(Arc::new(FleetCertificate(shared.clone())));
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             Ok::<_, rustls::Error>(TlsAcceptor::from(Arc::new(config)))
         });
@@ -130,27 +121,23 @@ async fn detect_protocol(mut stream: TcpStream, tls: Option<TlsAcceptor>) -> io:
 
 impl fmt::Debug for FleetCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "certificate {}", self.name)
+        f.write_str("FleetCertificate")
     }
 }
 
 impl ResolvesServerCert for FleetCertificate {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        // Reject team-owned certificates: the private key exposes admin tokens, and any team can import a certificate
-        // under an unused name.
-        let object = Object::Certificate(self.name.clone());
-        let is_team_owned = self.shared.fleet().is_some_and(|fleet| fleet.teams.owner(&object).is_some());
-        let entry = self.shared.secrets.certificates().get(&self.name).filter(|_| !is_team_owned);
-        let key = entry.and_then(|entry| entry.key().cloned());
-        let was_missing = self.is_missing.swap(key.is_none(), Ordering::Relaxed);
-        if key.is_none() && !was_missing {
-            warn!(
-                certificate = self.name,
-                "failed to serve TLS on the admin port: `[admin] certificate` is not in the fleet or is owned by a team; see `flotilla cert import`"
-            );
-        }
-        key
+        certified_key(&self.0)
     }
+}
+
+/// Returns `[admin] certificate`, unless a team owns it: the private key exposes admin tokens, and any team can import a
+/// certificate under an unused name.
+pub(crate) fn certified_key(shared: &NodeContext) -> Option<Arc<CertifiedKey>> {
+    let name = shared.config.admin_certificate.as_ref()?;
+    let object = Object::Certificate(name.clone());
+    let is_team_owned = shared.fleet().is_some_and(|fleet| fleet.teams.owner(&object).is_some());
+    shared.secrets.certificates().get(name).filter(|_| !is_team_owned)?.key().cloned()
 }
 
 impl AdminStream {

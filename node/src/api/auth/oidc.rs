@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fmt, fs,
+    fmt,
     path::PathBuf,
     sync::{Arc, OnceLock},
     time::Duration,
@@ -195,7 +195,9 @@ impl ClientSecret {
             (ClientSecretSource::File(_), Some(secret)) => Ok(secret.clone()),
             (ClientSecretSource::File(path), None) => {
                 // Unauthenticated clients see this error, so it does not name the path.
-                let secret = parse_secret(&fs::read(path).context("failed to read its file")?)?;
+                let secret = parse_secret(
+                    &crate::host::blocking::read_file(path).context("failed to read its file")?,
+                )?;
                 Ok(self.from_file.get_or_init(|| secret).clone())
             }
         }

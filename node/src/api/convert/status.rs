@@ -149,12 +149,7 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
     let metrics = replica.raft.metrics().borrow().clone();
     let voters: BTreeSet<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let is_leader = metrics.state == ServerState::Leader;
-    let reports = current_reports(control).unwrap_or_default().reports;
-    let is_reachable = |node| reports.get(&node).is_none_or(|report| !report.is_unreachable);
-    let live = voters
-        .iter()
-        .filter(|&&node| is_leader && replica.liveness.is_healthy(node) && is_reachable(node))
-        .count();
+    let live = voters.iter().filter(|&&node| is_leader && replica.liveness.is_healthy(node)).count();
     let majority = voters.len() / 2 + 1;
     let leader = replica.leader();
     let alarms = replica.alarms();

@@ -237,16 +237,11 @@ impl<'a> Placer<'a> {
     pub(super) fn new(control: &ControlPlane, fleet: &'a Fleet) -> Self {
         let replica = &control.replica;
         let members = || fleet.members.keys().copied();
-        let lost = |node: &NodeId| {
-            replica
-                .liveness
-                .since_last_report(*node)
-                .is_some_and(|silence| silence >= control.config.lost_after)
-        };
+        let observed = control.balancers.observed_if_leader();
         Self {
             fleet,
             live: members().filter(|node| replica.liveness.is_healthy(*node)).collect(),
-            lost: members().filter(lost).collect(),
+            lost: observed.map(|observed| observed.lost_members(fleet)).unwrap_or_default(),
             balanced: balanced_nodes(control),
             loads: PortLoads::of(fleet),
         }

@@ -177,7 +177,7 @@ impl Cluster for Service {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request);
-        let is_leader = matches!(leader, Ok(Leader::Me));
+        let is_leader = matches!(leader, Ok(Leader::Me)) && replica.confirm_leadership().await;
         let allows_stale = request.metadata().contains_key(flotilla_api::ALLOW_STALE_KEY);
         if let Ok(Leader::Other(channel)) = leader {
             let response = forward::until_leader_changes(
@@ -381,9 +381,11 @@ impl Cluster for Service {
         &self,
         request: Request<v1::WatchAuditRequest>,
     ) -> Result<Response<Self::WatchAuditStream>, Status> {
-        let fleet = self.shared.replica()?.fleet.clone();
-        let stream = AuditStream { fleet, request: request.into_inner(), is_first: true };
-        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(stream), AuditStream::next))))
+        let replica = self.shared.replica()?;
+        let stream =
+            AuditStream { fleet: replica.fleet.clone(), request: request.into_inner(), is_first: true };
+        let stream = futures_util::stream::unfold(Some(stream), AuditStream::next);
+        Ok(Response::new(Box::pin(forward::relay(replica, stream))))
     }
 
     async fn put_secret(

@@ -309,7 +309,7 @@ impl fleet_server::Fleet for Service {
             )
             .await?
             .into_inner();
-            return Ok(Response::new(Box::pin(stream)));
+            return Ok(Response::new(Box::pin(forward::relay(replica, stream))));
         }
         let visibility = Visibility::of_request(&request);
         let v1::WatchRolloutRequest { app, generation } = request.into_inner();
@@ -337,11 +337,12 @@ impl fleet_server::Fleet for Service {
             {
                 // The leader has just become unreachable.
                 Err(status) if is_unreachable(&status) => {}
-                stream => return Ok(Response::new(Box::pin(stream?.into_inner()))),
+                stream => return Ok(Response::new(Box::pin(forward::relay(replica, stream?.into_inner())))),
             }
         }
         let events = EventWatch::new(&replica, Visibility::of_request(&request), request.into_inner())?;
-        Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(events), EventWatch::next))))
+        let events = futures_util::stream::unfold(Some(events), EventWatch::next);
+        Ok(Response::new(Box::pin(forward::relay(replica, events))))
     }
 
     type WatchLogsStream = Pin<Box<dyn Stream<Item = Result<v1::LogsReply, Status>> + Send>>;
@@ -465,7 +466,7 @@ impl fleet_server::Fleet for Service {
                 forward::until_leader_changes(&replica, client(channel).export(forward::mark(request)))
                     .await?
                     .into_inner();
-            return Ok(Response::new(Box::pin(stream)));
+            return Ok(Response::new(Box::pin(forward::relay(replica, stream))));
         }
         let exports = ExportWatch::new(&*self.shared.control_plane()?, request.into_inner())?;
         Ok(Response::new(Box::pin(futures_util::stream::unfold(Some(exports), ExportWatch::next))))
@@ -630,6 +631,15 @@ impl fleet_server::Fleet for Service {
         &self,
         request: Request<v1::ClusterStatusRequest>,
     ) -> RpcResult<v1::ClusterStatusReply> {
+        if request.metadata().contains_key(flotilla_api::CONFIRM_KEY) {
+            let (caller, _) = on_leader!(self, request, client, cluster_status);
+            let reply = v1::ClusterStatusReply { leader: caller.me().0, ..v1::ClusterStatusReply::default() };
+            return caller
+                .confirm_leadership()
+                .await
+                .then(|| Response::new(reply))
+                .ok_or(ApiError::NoLeader.into());
+        }
         let (caller, _) = on_leader_or_here!(self, request, cluster_status);
         // This visits every app on every node, which must not delay heartbeats.
         let control = caller.control.clone();

@@ -1,8 +1,9 @@
 //! Forwards requests that only the leader can handle, so that clients can use any node. A request is forwarded at most
 //! once.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
+use futures_util::{Stream, StreamExt as _, stream};
 use tonic::{Request, Status, transport::Channel};
 
 use crate::{
@@ -92,6 +93,18 @@ pub(super) async fn until_leader_changes<T>(
         response = call => response,
         status = leader_changed(replica) => Err(status),
     }
+}
+
+/// Passes on a stream that follows the leader, and ends it with an error when the leader changes or is lost.
+pub(super) fn relay<T>(
+    replica: Arc<Replica>,
+    stream: impl Stream<Item = Result<T, Status>>,
+) -> impl Stream<Item = Result<T, Status>> {
+    let changed = Box::pin(async move { leader_changed(&replica).await });
+    let mut stream = Box::pin(stream).take_until(changed);
+    stream::poll_fn(move |cx| {
+        stream.poll_next_unpin(cx).map(|item| item.or_else(|| stream.take_result().map(Err)))
+    })
 }
 
 async fn leader_changed(replica: &Replica) -> Status {

@@ -274,6 +274,8 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
                     }
                 }
                 Ok(Reply::Done | Reply::Member { .. }) => {}
+                // The rollout has ended before it could be sped up.
+                Err(_) if matches!(change, Change::Steer { .. }) => {}
                 // Another client has changed the fleet since the plan was made.
                 Err(rejection) => {
                     plan.missing.push(RestoreIssue {

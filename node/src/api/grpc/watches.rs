@@ -55,12 +55,14 @@ impl ExportWatch {
     pub(super) async fn next(this: Option<Self>) -> Option<(Result<v1::ExportReply, Status>, Option<Self>)> {
         let mut this = this?;
         loop {
-            if this.replica.leader_term().is_none() {
+            if !this.replica.is_leading() {
                 return Some((Err(ApiError::NoLeader.into()), None));
             }
             let services = this.services.borrow_and_update().clone();
-            // Index 0 means that this leader has not computed the services yet.
+            // Index 0 means that this leader has not computed the services yet. One that is being cut off would mark the
+            // healthy majority as down.
             if services.index > 0
+                && this.replica.has_quorum_within(this.replica.liveness.timeout)
                 && let Some(export) = this.export(&services)
                 && this.last.as_ref() != Some(&export)
             {
@@ -182,7 +184,7 @@ impl RolloutWatch {
         loop {
             this.wait_for_change().await;
             let control = &this.control;
-            if control.replica.leader_term().is_none() {
+            if !control.replica.is_leading() {
                 return Some((Err(ApiError::NoLeader.into()), None));
             }
             this.reports.mark_unchanged();

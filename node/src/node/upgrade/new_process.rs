@@ -51,7 +51,7 @@ pub(crate) struct OldProcess {
 
 impl OldProcess {
     /// Reads the first message from the old process of a binary upgrade, and confirms that this process can take over.
-    pub(crate) fn handshake() -> anyhow::Result<Self> {
+    pub(crate) fn handshake(config: &Config) -> anyhow::Result<Self> {
         let stream =
             UnixStream::from(io::stdin().as_fd().try_clone_to_owned().context("failed to duplicate stdin")?);
         let mut channel = IpcChannel::new(stream);
@@ -72,7 +72,11 @@ impl OldProcess {
                 }
             }
         }
-        this.channel.send(&ChildMessage::Understands { version: env!("CARGO_PKG_VERSION").to_owned() })?;
+        this.channel.send(&ChildMessage::Understands {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            reload_drain: config.reload_drain,
+            workers: Some(config.workers),
+        })?;
         Ok(this)
     }
 

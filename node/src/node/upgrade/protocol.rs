@@ -56,7 +56,12 @@ pub(super) struct Hello {
 pub(super) enum ChildMessage {
     /// Message from the new process of a binary upgrade to the old one: it supports the Raft store's format, and is
     /// starting to load the app configurations that the old process serves.
-    Understands { version: String },
+    Understands {
+        version: String,
+        /// The new settings that concern the old process. Versions before 0.5 send neither.
+        reload_drain: Option<Duration>,
+        workers: Option<usize>,
+    },
     /// The new process of a binary upgrade has loaded all app configurations, and is ready to take over traffic from
     /// the old process.
     Ready,

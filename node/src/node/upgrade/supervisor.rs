@@ -8,11 +8,12 @@ use std::{
     collections::BTreeMap,
     fs, io,
     os::unix::process::{CommandExt as _, ExitStatusExt as _},
-    process::{Command, ExitStatus},
+    process::{Child, Command, ExitStatus},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail};
+use flotilla_proxy::Proxy;
 use nix::{
     errno::Errno,
     sys::{
@@ -27,6 +28,9 @@ use tokio::{
     signal::unix::{Signal as Signals, SignalKind, signal},
     time::timeout,
 };
+
+use super::TAKE_OVER_FLAG;
+use crate::telemetry::log_queue;
 
 /// How often to poll for exited children. When two exit at once, their SIGCHLD signals may be merged.
 pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
@@ -89,7 +93,7 @@ impl SignalRelay {
         if self.received.is_empty() {
             return Ok(());
         }
-        for child in children()? {
+        for child in children(Pid::this())? {
             let sent = self.sent.insert(child, self.received.len()).unwrap_or(0);
             for signal in &self.received[sent..] {
                 // The child may have exited meanwhile.
@@ -117,6 +121,7 @@ pub(in super::super) fn exec_supervisor(
         relay.receive(signal);
         return runtime.block_on(wait_for_children(stop_signals, relay));
     }
+    log_queue::flush();
     let error = Command::new("/proc/self/exe").arg0("flotilla").args(["node", "keep"]).exec();
     Err(error).context("failed to re-execute as the node's supervisor")
 }
@@ -127,7 +132,7 @@ fn forwarded_set() -> SigSet {
 
 /// Runs in the node's original process after a binary upgrade has replaced it, because service managers track the node
 /// by that process id. Forwards signals to its child processes, which now run the node, until none is left. Fails if
-/// the last child failed.
+/// the node does.
 pub fn supervise() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -139,55 +144,133 @@ pub fn supervise() -> anyhow::Result<()> {
     })
 }
 
-/// Forwards stop signals to the child processes until all have exited. Fails if the last one to exit failed.
+/// Forwards stop signals to the child processes until all have exited. Fails as soon as the one that serves has.
 pub(super) async fn wait_for_children(
     mut stop_signals: StopSignals,
     mut relay: SignalRelay,
 ) -> anyhow::Result<()> {
     let (mut hangup, mut child) = (signal(SignalKind::hangup())?, signal(SignalKind::child())?);
     forwarded_set().thread_unblock()?;
-    let mut last = None;
-    while !reap_children(&mut last)? {
-        relay.flush()?;
+    let (mut successors, mut failure) = (Successors::default(), None);
+    loop {
+        let mut exited = Vec::new();
+        let end = loop {
+            match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::StillAlive) => break Ok(()),
+                Ok(status) => exited.push(status),
+                Err(error) => break Err(error),
+            }
+        };
+        // A child may fail before it has been seen to be a successor.
+        failure = exited.iter().find_map(failure_of).or(failure);
+        successors.check(&exited)?;
+        match (end, failure) {
+            (Ok(()) | Err(Errno::EINTR), _) => relay.flush()?,
+            (Err(Errno::ECHILD), Some(status)) => bail!("the node exited: {status}"),
+            (Err(Errno::ECHILD), None) => return Ok(()),
+            (Err(error), _) => return Err(error).context("failed to wait for the node process"),
+        }
         // Cancel-safe: no signal is lost.
         tokio::select! {
             signal = stop_signals.recv() => relay.receive(signal),
-            _ = hangup.recv() => forward(Signal::SIGHUP)?,
+            _ = hangup.recv() => request_reload()?,
             _ = child.recv() => {}
             () = tokio::time::sleep(REAP_INTERVAL) => {}
         }
     }
-    match last {
-        Some(status) if !status.success() => bail!("the node exited: {status}"),
-        Some(_) | None => Ok(()),
-    }
 }
 
-/// Reaps exited child processes, and returns true if no child remains. `last` is set to the most recent exit status.
-fn reap_children(last: &mut Option<ExitStatus>) -> anyhow::Result<bool> {
-    loop {
-        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::Exited(_, code)) => *last = Some(ExitStatus::from_raw(code << 8)),
-            Ok(WaitStatus::Signaled(_, signal, _)) => *last = Some(ExitStatus::from_raw(signal as i32)),
-            Ok(WaitStatus::StillAlive) => return Ok(false),
-            Ok(_) | Err(Errno::EINTR) => {}
-            Err(Errno::ECHILD) => return Ok(true),
-            Err(err) => return Err(err).context("failed to wait for the node process"),
+/// The children that have taken over in an upgrade, with their start times. The newest one serves, or is an ancestor of
+/// the process that does.
+#[derive(Default)]
+pub(super) struct Successors(BTreeMap<Pid, u64>);
+
+impl Successors {
+    pub(super) fn of(child: &Child) -> Self {
+        let pid = Pid::from_raw(child.id().cast_signed());
+        Self([(pid, start_time(pid).unwrap_or(0))].into())
+    }
+
+    /// Fails if the newest has. Other children are left to their owners.
+    pub(super) fn reap(&mut self) -> anyhow::Result<()> {
+        let statuses = self.0.keys().filter_map(|pid| waitpid(*pid, Some(WaitPidFlag::WNOHANG)).ok());
+        self.check(&statuses.collect::<Vec<_>>())
+    }
+
+    fn check(&mut self, exited: &[WaitStatus]) -> anyhow::Result<()> {
+        let ended =
+            exited.iter().filter_map(|status| Some((self.0.remove(&status.pid()?)?, failure_of(status))));
+        let newest = ended.max_by_key(|(started_at, _)| *started_at);
+        // The successors of those that have ended are children by now.
+        self.0.extend(
+            children(Pid::this())?
+                .into_iter()
+                .filter(|pid| is_successor(*pid))
+                .filter_map(|pid| Some((pid, start_time(pid)?))),
+        );
+        match newest {
+            Some((at, Some(status))) if self.0.values().all(|other| *other < at) => {
+                bail!("the node exited: {status}")
+            }
+            Some(_) | None => Ok(()),
         }
     }
 }
 
-/// Sends a signal to all children of this process.
-fn forward(signal: Signal) -> io::Result<()> {
-    for child in children()? {
+fn failure_of(status: &WaitStatus) -> Option<ExitStatus> {
+    match *status {
+        WaitStatus::Exited(_, code) if code != 0 => Some(ExitStatus::from_raw(code << 8)),
+        WaitStatus::Signaled(_, signal, _) => Some(ExitStatus::from_raw(signal as i32)),
+        _ => None,
+    }
+}
+
+fn is_successor(pid: Pid) -> bool {
+    let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    arguments.split(|byte| *byte == 0).any(|argument| argument == TAKE_OVER_FLAG.as_bytes())
+}
+
+/// In clock ticks since the boot.
+fn start_time(pid: Pid) -> Option<u64> {
+    // Field 22 in proc_pid_stat(5). The second is the program's name, which may contain anything.
+    fs::read_to_string(format!("/proc/{pid}/stat"))
+        .ok()?
+        .rsplit_once(") ")?
+        .1
+        .split(' ')
+        .nth(19)?
+        .parse()
+        .ok()
+}
+
+/// Passes SIGHUP on toward the process that serves.
+pub(super) fn request_reload() -> io::Result<()> {
+    for child in children(Pid::this())? {
         // The child may have exited meanwhile.
-        let _ignored = kill(child, signal);
+        let _ignored = kill(child, Signal::SIGHUP);
     }
     Ok(())
 }
 
-fn children() -> io::Result<Vec<Pid>> {
-    let me = format!("PPid:\t{}\n", Pid::this());
+/// Keeps the old and new processes of upgrades within one memory budget.
+pub(in super::super) async fn share_memory_budget(supervisor: Pid, proxy: Proxy) {
+    loop {
+        let (mut found, mut unvisited) = (Vec::new(), vec![supervisor]);
+        while let Some(pid) = unvisited.pop() {
+            found.extend((pid != Pid::this()).then_some(pid.as_raw().cast_unsigned()));
+            unvisited.extend(children(pid).into_iter().flatten().filter(|child| is_successor(*child)));
+        }
+        proxy.set_sibling_processes(found);
+        tokio::time::sleep(REAP_INTERVAL).await;
+    }
+}
+
+fn children(parent: Pid) -> io::Result<Vec<Pid>> {
+    // The main thread starts the successors and adopts the orphans. Not every kernel lists them.
+    if let Ok(listed) = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children")) {
+        return Ok(listed.split_whitespace().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).collect());
+    }
+    let me = format!("PPid:\t{parent}\n");
     let mut children = Vec::new();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;

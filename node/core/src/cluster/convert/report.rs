@@ -38,6 +38,7 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         panics: load.panics,
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring.clone(),
+        concerns: load.concerns.clone(),
     }
 }
 
@@ -55,6 +56,7 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         panics: load.panics,
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring,
+        concerns: load.concerns,
     })
 }
 
@@ -458,6 +460,7 @@ mod tests {
             apps: [(AppName::parse("web").unwrap(), app_load)].into(),
             overloaded: true,
             panics: 7,
+            concerns: vec!["a file is missing".to_owned()],
             has_inexact_limits: true,
             expiring: vec![v1::ExpiringCertificate {
                 name: "shop".to_owned(),

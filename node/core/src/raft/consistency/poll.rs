@@ -336,7 +336,8 @@ impl Replica {
         })
     }
 
-    async fn confirm_leadership(&self) -> bool {
+    /// Whether a majority of the voters confirms now that this node is the leader.
+    pub async fn confirm_leadership(&self) -> bool {
         let confirmed = tokio::time::timeout(self.heartbeat + TIMEOUT, self.raft.get_read_log_id()).await;
         matches!(confirmed, Ok(Ok(_)))
     }

@@ -21,7 +21,10 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::Instant};
 use tracing::{debug, warn};
 
-use crate::{host::data_dir, raft::replica::Replica};
+use crate::{
+    host::{blocking, data_dir},
+    raft::replica::Replica,
+};
 
 const FILE: &str = "progress.json";
 /// Minimum interval between two writes of the file that records the highest committed Raft log index that each voter is
@@ -92,7 +95,7 @@ impl Replica {
 /// restarted. These indexes are used to detect a voter that has lost log entries. A corrupt file is ignored, because
 /// the other nodes keep the same indexes.
 pub fn load(replica: &Replica, data_dir: &Path) {
-    let Ok(text) = std::fs::read(data_dir.join(FILE)) else { return };
+    let Ok(text) = blocking::read_file(&data_dir.join(FILE)) else { return };
     match serde_json::from_slice::<ProgressFile>(&text) {
         Ok(record) if record.owner == owner(replica) => drop(replica.progress.0.send_replace(record.indexes)),
         Ok(_) => {}

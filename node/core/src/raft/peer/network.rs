@@ -142,6 +142,7 @@ impl PeerConnection {
         time_limit: Duration,
     ) -> impl Future<Output = Result<AppendResponse, Unreachable>> + use<> {
         let bytes = entries::plain_bytes(&request.entries);
+        self.peers.pending_appends.record_transfer(self.target, bytes as u64);
         let (client, target) = (self.client(PeerChannel::for_bytes(bytes)), self.target);
         let encoding = self.encoding.clone();
         async move {
@@ -296,10 +297,11 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         rpc: AppendRequest,
         option: RPCOption,
     ) -> Result<AppendResponse, RpcError> {
+        self.peers.pending_appends.check_term(&rpc)?;
         let sent = SentAppend::from_request(&rpc);
-        self.peers.pending_appends.record_request(self.target);
+        let last = self.peers.pending_appends.record_request(self.target, &rpc);
         let response = self.append(rpc, option.hard_ttl()).await?;
-        self.peers.pending_appends.record_response(self.target);
+        self.peers.pending_appends.record_response(self.target, last, &response);
         self.peers.acknowledged.check(self.target, sent, &response).map_err(|err| Unreachable::new(&err))?;
         Ok(response)
     }
@@ -342,6 +344,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         let head = v1::SnapshotChunk { part: Some(v1::snapshot_chunk::Part::Head(head)) };
         let chunks = futures_util::stream::unfold(*snapshot.snapshot, next_chunk);
         let mut client = self.client(PeerChannel::Bulk)?;
+        self.peers.pending_appends.record_snapshot(self.target, snapshot.meta.last_log_id, size_bytes);
         let install = client.install_snapshot(futures_util::stream::iter([head]).chain(chunks));
         let reply = tokio::select! {
             // Cancel-safe: the receiver installs only complete snapshots.
@@ -350,6 +353,7 @@ impl RaftNetwork<TypeConfig> for PeerConnection {
         };
         let vote =
             convert::vote(reply.vote).map_err(|err| StreamingError::Network(NetworkError::new(&err)))?;
+        self.peers.pending_appends.clear(self.target);
         Ok(SnapshotResponse { vote })
     }
 

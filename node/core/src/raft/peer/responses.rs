@@ -1,34 +1,110 @@
-//! Tracks which followers do not respond to the leader's Raft messages.
+//! Tracks which followers make no progress with the leader's Raft messages.
 //!
-//! The nodes' periodic status reports cannot reveal this, because they are sent from the follower to the leader. They
-//! still arrive from a follower whose firewall blocks incoming connections to the cluster port.
+//! The nodes' reports cannot reveal this: they still arrive from a follower whose cluster port is blocked. Nor can
+//! heartbeats, which pass a link that loses all larger packets.
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
 };
 
-use flotilla_raft_store::NodeId;
+use flotilla_raft_store::{
+    NodeId,
+    types::{LogId, TypeConfig},
+};
+use openraft::{
+    error::Unreachable,
+    raft::{AppendEntriesRequest, AppendEntriesResponse},
+};
 use tokio::time::Instant;
 
-/// For each follower, when the leader sent the oldest AppendEntries request that has had no response since.
+use super::channel::transfer_time;
+
 #[derive(Default)]
-pub struct PendingAppends(Mutex<BTreeMap<NodeId, Instant>>);
+pub struct PendingAppends {
+    by_node: Mutex<BTreeMap<NodeId, PendingAppend>>,
+    /// The last term in which this node has stepped down.
+    ended_term: AtomicU64,
+}
+
+/// What the leader has been waiting for since the follower last made progress.
+#[derive(Clone, Copy)]
+pub(crate) struct PendingAppend {
+    pub since: Instant,
+    /// The time that the largest message may take on the slowest supported link.
+    pub transfer_time: Duration,
+    /// The next entry that the follower lacks; `None` if any response will do.
+    index: Option<u64>,
+}
 
 impl PendingAppends {
-    pub(super) fn record_request(&self, node: NodeId) {
-        self.lock().entry(node).or_insert_with(Instant::now);
+    pub(crate) fn end_term(&self, term: u64) {
+        self.ended_term.fetch_max(term, Relaxed);
     }
 
-    pub(super) fn record_response(&self, node: NodeId) {
+    /// Fails after this node has stepped down. openraft goes on with entries that have not arrived, and the heartbeats
+    /// beside them would keep the follower from standing for election.
+    pub fn check_term(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Unreachable> {
+        match request.vote.leader_id.term > self.ended_term.load(Relaxed) {
+            true => Ok(()),
+            false => Err(Unreachable::new(&std::io::Error::other("this node has stepped down"))),
+        }
+    }
+
+    /// Returns the id up to which the follower's log matches if the request succeeds.
+    pub fn record_request(&self, node: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+        let first = request.entries.first().map(|entry| entry.log_id.index);
+        self.update(node, |pending| pending.index = first.or(pending.index));
+        request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
+    }
+
+    pub(super) fn record_transfer(&self, node: NodeId, bytes: u64) {
+        self.update(node, |pending| pending.transfer_time = pending.transfer_time.max(transfer_time(bytes)));
+    }
+
+    /// The follower makes progress when the snapshot is installed, whatever heartbeats it answers meanwhile.
+    pub fn record_snapshot(&self, node: NodeId, last: Option<LogId>, bytes: u64) {
+        self.update(node, |pending| pending.index = last.map(|id| id.index));
+        self.record_transfer(node, bytes);
+    }
+
+    pub fn record_response(
+        &self,
+        node: NodeId,
+        sent: Option<LogId>,
+        response: &AppendEntriesResponse<NodeId>,
+    ) {
+        let matched = match response {
+            AppendEntriesResponse::Success => sent,
+            AppendEntriesResponse::PartialSuccess(matched) => *matched,
+            // The leader then sends something else.
+            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => {
+                return self.clear(node);
+            }
+        };
+        if self.get(node).is_some_and(|pending| matched.map(|id| id.index) >= pending.index) {
+            self.clear(node);
+        }
+    }
+
+    pub(super) fn clear(&self, node: NodeId) {
         self.lock().remove(&node);
     }
 
-    pub(crate) fn since(&self, node: NodeId) -> Option<Instant> {
+    pub(crate) fn get(&self, node: NodeId) -> Option<PendingAppend> {
         self.lock().get(&node).copied()
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn update(&self, node: NodeId, change: impl FnOnce(&mut PendingAppend)) {
+        let new = || PendingAppend { since: Instant::now(), transfer_time: Duration::ZERO, index: None };
+        change(self.lock().entry(node).or_insert_with(new));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, PendingAppend>> {
+        self.by_node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -197,6 +197,11 @@ const FAMILIES: &[(&str, &[Family])] = &[
                 &[],
                 "Panics in any thread or task since the process started. Each is a bug, and is logged as an error",
             ),
+            counter(
+                "flotilla_node_log_dropped_total",
+                &[],
+                "Lines of the node's own log that were dropped, because standard error was not read",
+            ),
             gauge(
                 "flotilla_metrics_series",
                 &[],

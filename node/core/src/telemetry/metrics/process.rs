@@ -33,6 +33,7 @@ pub(super) fn observe(registry: &Registry, proxy: &Proxy) {
         value.into_iter().for_each(|value| gauge!(name).set(value as f64));
     }
     counter!("flotilla_panics_total").absolute(crate::telemetry::panics::count());
+    counter!("flotilla_node_log_dropped_total").absolute(crate::telemetry::log_queue::dropped());
     observe_runtimes(registry, "traffic", proxy.runtimes());
     observe_runtimes(registry, "control", &[Handle::current().metrics()]);
     #[allow(

@@ -7,10 +7,12 @@ use tokio::sync::watch;
 use tracing::info;
 
 use super::resolv_conf::{Hosts, ResolvConf, ResolverEnv, SystemConfig};
-use crate::filesystem::watch::FileStamp;
+use crate::filesystem::{disk, watch::FileStamp};
 
 const HOSTS: &str = "/etc/hosts";
 const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// Block lists in `/etc/hosts` have tens of megabytes.
+const BYTES_MAX: u64 = 1 << 30;
 /// How often `/etc/hosts` and `/etc/resolv.conf` are checked for changes, which takes two system calls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -23,7 +25,9 @@ fn file_stamps() -> [FileStamp; 2] {
 /// Reads `/etc/hosts` and `/etc/resolv.conf`, or only `/etc/hosts` if the caller supplies the DNS servers. A missing
 /// file counts as empty.
 fn read(servers: Option<&ResolvConf>) -> SystemConfig {
-    let text = |path: &str| String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()).into_owned();
+    let text = |path: &str| {
+        String::from_utf8_lossy(&disk::read(path.as_ref(), BYTES_MAX).unwrap_or_default()).into_owned()
+    };
     let servers = servers.cloned().unwrap_or_else(|| {
         let resolver_env = ResolverEnv {
             local_domain: env::var("LOCALDOMAIN").ok(),
