@@ -49,6 +49,8 @@ struct State {
     pending: Vec<Arc<Entry>>,
     /// No sync returns before this time.
     hangs_until: Option<Instant>,
+    /// What each sync takes in addition.
+    latency: Duration,
 }
 
 impl State {
@@ -179,6 +181,10 @@ impl Disk {
         }
     }
 
+    pub fn set_latency(&self, latency: Duration) {
+        self.state().latency = latency;
+    }
+
     pub fn hang(&self, duration: Duration) {
         self.state().hangs_until = Some(Instant::now() + duration);
     }
@@ -236,7 +242,8 @@ impl LogStore {
         }
         // Occasionally a sync is slow.
         let max_ms = if self.disk.random.chance(2) { 400 } else { 8 };
-        tokio::time::sleep(self.disk.random.duration_up_to(max_ms)).await;
+        let latency = self.disk.state().latency;
+        tokio::time::sleep(latency + self.disk.random.duration_up_to(max_ms)).await;
     }
 }
 

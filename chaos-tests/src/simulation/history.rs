@@ -246,6 +246,9 @@ impl HistoryState {
     }
 
     fn record_leader(&mut self, term: u64, node: NodeId) {
+        if !self.leaders.contains_key(&term) {
+            self.log(&format!("node {node} leads in term {term}"));
+        }
         let leader = *self.leaders.entry(term).or_insert(node);
         if leader != node {
             self.fail(format!("{leader} and {node} are both leaders in term {term}"));

@@ -107,6 +107,13 @@ impl Environment {
             if other.host != machine.host && network.is_deaf(other.host) {
                 continue;
             }
+            if other.host != machine.host && network.connects(machine.host, other.host) {
+                let from = machine.node;
+                let receive = move |member: Arc<Member>, report| async move {
+                    drop(member.handle_report(from, report))
+                };
+                network.duplicate(other.host, &report, receive);
+            }
             let delivers = |from, to| from == to || network.delivers(from, to);
             if let Some(leader_member) = other.member().filter(|_| delivers(machine.host, other.host))
                 && let Some(high_water_marks) = leader_member.handle_report(machine.node, report)

@@ -19,6 +19,7 @@ use openraft::{
     network::{Backoff, RPCOption},
     raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse},
 };
+use tokio::task::JoinSet;
 
 use super::{
     disk::{read_snapshot, snapshot_file},
@@ -53,8 +54,15 @@ struct State {
     isolated: BTreeSet<Host>,
     /// The machines that accept no connections, as behind a wrong firewall rule. Their own requests get responses.
     deaf: BTreeSet<Host>,
+    /// The machine whose link passes heartbeats but no entries, as with a wrong MTU.
+    narrow: Option<Host>,
     /// The percentage of messages that the simulated network drops.
     loss_percent: u64,
+    /// The additional delay from one machine to another.
+    distances: BTreeMap<(Host, Host), Duration>,
+    /// The percentage of requests that arrive a second time, seconds later.
+    duplicate_percent: u64,
+    duplicates: JoinSet<()>,
     traffic: Traffic,
 }
 
@@ -107,12 +115,47 @@ impl Network {
         self.state().deaf = deaf;
     }
 
+    pub fn set_narrow(&self, narrow: Option<Host>) {
+        self.state().narrow = narrow;
+    }
+
     pub fn is_deaf(&self, host: Host) -> bool {
         self.state().deaf.contains(&host)
     }
 
     pub fn set_loss(&self, percent: u64) {
         self.state().loss_percent = percent;
+    }
+
+    pub fn set_distance(&self, from: Host, to: Host, delay: Duration) {
+        self.state().distances.insert((from, to), delay);
+    }
+
+    pub fn set_duplicates(&self, percent: u64) {
+        self.state().duplicate_percent = percent;
+    }
+
+    /// Now and then, delivers a request again, to the process that runs on `to` by that time.
+    pub fn duplicate<R: Clone + Send + 'static, F: Future<Output = ()> + Send>(
+        &self,
+        to: Host,
+        request: &R,
+        receive: impl FnOnce(Arc<Member>, R) -> F + Send + 'static,
+    ) {
+        let percent = self.state().duplicate_percent;
+        if percent == 0 || !self.random.chance(percent) {
+            return;
+        }
+        let (network, request, delay) = (self.clone(), request.clone(), self.random.duration_up_to(4_000));
+        let duplicates = &mut self.state().duplicates;
+        while duplicates.try_join_next().is_some() {}
+        duplicates.spawn(async move {
+            tokio::time::sleep(delay).await;
+            let receiver = network.state().running.get(&to).cloned();
+            if let Some((_, member)) = receiver.filter(|_| !network.is_deaf(to)) {
+                drop(tokio::time::timeout(CALL_TIMEOUT, receive(member, request)).await);
+            }
+        });
     }
 
     /// Whether two machines are on the same side of the partition.
@@ -236,7 +279,8 @@ impl Transport {
         let network = &self.network;
         // One message in twenty is delayed enough to be reordered.
         let max_ms = if network.random.chance(5) { 250 } else { 10 };
-        let delay = network.random.duration_up_to(max_ms);
+        let distance = network.state().distances.get(&(from, to)).copied().unwrap_or_default();
+        let delay = distance + network.random.duration_up_to(max_ms);
         if !network.delivers(from, to) {
             return std::future::pending().await;
         }
@@ -278,6 +322,19 @@ impl PeerClient {
 type RpcError<E> = RPCError<NodeId, BasicNode, E>;
 
 impl PeerClient {
+    fn reachable_host(&self) -> Option<Host> {
+        let Transport { network, host, .. } = &self.transport;
+        self.transport.member()?;
+        self.transport.host_of(self.target).filter(|other| network.connects(*host, *other))
+    }
+
+    fn is_narrow(&self) -> bool {
+        let narrow = self.transport.network.state().narrow;
+        narrow.is_some_and(|host| {
+            host == self.transport.host || Some(host) == self.transport.host_of(self.target)
+        })
+    }
+
     /// As in production, every failure counts as unreachable, so that openraft backs off.
     fn unreachable(&self) -> Unreachable {
         self.transport.network.history.reach(RarePath::UnreachablePeer);
@@ -291,13 +348,32 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError<RaftError<NodeId>>> {
-        let request = rpc.clone();
+        let (mut request, mut sent) = (rpc.clone(), None);
         if let Some(me) = self.transport.member() {
+            me.pending_appends().check_term(&rpc)?;
             self.transport.network.count_request(me.encoded_len(self.target, &rpc));
+            sent = me.pending_appends().record_request(self.target, &rpc);
+        }
+        // As in production, heartbeats go on beside entries that do not arrive.
+        let is_lost = !rpc.entries.is_empty() && self.is_narrow();
+        if is_lost {
+            request.entries.clear();
+            tokio::time::sleep(option.hard_ttl() / 2).await;
+        }
+        if let Some(host) = self.reachable_host() {
+            let receive =
+                |member: Arc<Member>, request| async move { _ = member.append_entries(request).await };
+            self.transport.network.duplicate(host, &request, receive);
         }
         let response =
             self.call(option.hard_ttl(), |member| async move { member.append_entries(request).await });
-        let response = response.await.ok().flatten();
+        let response = response.await.ok().flatten().map(|response| match response.is_success() && is_lost {
+            true => AppendEntriesResponse::PartialSuccess(rpc.prev_log_id),
+            false => response,
+        });
+        if let Some((me, response)) = self.transport.member().zip(response.as_ref()) {
+            me.pending_appends().record_response(self.target, sent, response);
+        }
         let accepted =
             |response: &_| self.transport.member().is_some_and(|me| me.accepts(self.target, &rpc, response));
         response.filter(accepted).ok_or_else(|| self.unreachable().into())
@@ -309,6 +385,10 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, RpcError<RaftError<NodeId>>> {
         let me = self.transport.identity.node;
+        if let Some(host) = self.reachable_host() {
+            let receive = move |member: Arc<Member>, rpc| async move { drop(member.vote(me, rpc).await) };
+            self.transport.network.duplicate(host, &rpc, receive);
+        }
         match self.call(option.hard_ttl(), |member| async move { member.vote(me, rpc).await }).await {
             Ok(Some(Ok(response))) => Ok(response),
             Ok(Some(Err(_)) | None) | Err(MessageLost) => Err(self.unreachable().into()),
@@ -322,6 +402,13 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         _cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
+        let me = self.transport.member();
+        me.iter()
+            .for_each(|me| me.pending_appends().record_snapshot(self.target, snapshot.meta.last_log_id, 0));
+        if self.is_narrow() {
+            tokio::time::sleep(option.hard_ttl()).await;
+            return Err(self.unreachable().into());
+        }
         let (meta, body) = (snapshot.meta, read_snapshot(snapshot.snapshot).await);
         let install = |member: Arc<Member>| async move {
             member.install_snapshot(vote, Snapshot { meta, snapshot: snapshot_file(&body) }).await

@@ -1,5 +1,5 @@
 //! The main simulation scenario: random faults, then a fault-free period in which users keep writing, then a wait until
-//! the cluster converges.
+//! the cluster converges. Last, one member at a time is half dead.
 
 use std::{
     collections::BTreeSet,
@@ -8,8 +8,8 @@ use std::{
 };
 
 use flotilla_node::simulated::{Member, Verdict, convergence_error, profile};
-use flotilla_raft_store::{Availability, Change, NodeId, Reply, RequestId};
-use flotilla_spec::AppName;
+use flotilla_raft_store::{ApplyResult, Availability, Change, NodeId, Reply, RequestId};
+use flotilla_spec::{AppName, AppSpec};
 use tokio::{task::JoinSet, time::Instant};
 
 use super::{
@@ -34,6 +34,19 @@ const RECOVERY_TIME: Duration = Duration::from_secs(30);
 
 /// Time after the last injected fault in a simulation by which the leader must know the state of each node.
 const REPORT_TIME: Duration = Duration::from_secs(10);
+
+/// How long a half-dead member may pass for healthy: a leader notices it and steps down, and the next notices it again.
+const NOTICE_BOUND: Duration = Duration::from_secs(25);
+/// How long a rollout may take beside a half-dead member.
+const ROLLOUT_BOUND: Duration = Duration::from_secs(45);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum HalfDead {
+    HungDisk,
+    SlowDisk,
+    BlockedPort,
+    NarrowLink,
+}
 
 struct Simulation {
     env: Environment,
@@ -79,6 +92,11 @@ pub async fn run(seed: u64, verbose: bool) -> RunSummary {
     }
     users.shutdown().await;
     simulation.wait_for_convergence().await;
+    for fault in [HalfDead::HungDisk, HalfDead::SlowDisk, HalfDead::BlockedPort, HalfDead::NarrowLink] {
+        simulation.survive(fault).await;
+        simulation.clear_faults().await;
+        simulation.wait_for_convergence().await;
+    }
     simulation.env.history.summary()
 }
 
@@ -112,18 +130,23 @@ impl Simulation {
 
     /// Proposes a change to the fleet state as the simulated operator, and keeps the simulation running while waiting
     /// for the result.
-    async fn write(&mut self, change: Change) -> Option<flotilla_raft_store::ApplyResult> {
-        self.sequence += 1;
-        let request = RequestId { client: "operator".to_owned(), sequence: self.sequence };
-        let (running, history) = (self.running.clone(), self.env.history.clone());
-        let mut result = JoinSet::new();
-        result.spawn(async move { write(&running, &history, request, change, 40).await });
+    async fn write(&mut self, change: Change) -> Option<ApplyResult> {
+        let mut result = self.start_write(change, 40);
         loop {
             if let Some(ended) = result.try_join_next() {
                 return ended.unwrap();
             }
             self.step(Duration::from_millis(50)).await;
         }
+    }
+
+    fn start_write(&mut self, change: Change, attempts: u32) -> JoinSet<Option<ApplyResult>> {
+        self.sequence += 1;
+        let request = RequestId { client: "operator".to_owned(), sequence: self.sequence };
+        let (running, history) = (self.running.clone(), self.env.history.clone());
+        let mut result = JoinSet::new();
+        result.spawn(async move { write(&running, &history, request, change, attempts).await });
+        result
     }
 
     async fn inject_fault(&mut self) {
@@ -177,9 +200,65 @@ impl Simulation {
                 history.log(&format!("the disk of {} hangs", self.machines[index].name));
                 self.machines[index].disk.hang(random.duration_up_to(20_000));
             }
+            33 => network.set_duplicates(random.pick(&[0, 5])),
+            34..37 => {
+                let (from, to) = (self.machines[index].host, random.pick(&self.hosts()));
+                network.set_distance(from, to, random.duration_up_to(60));
+            }
             _ => {}
         }
         self.publish();
+    }
+
+    /// Checks that the healthy majority completes a rollout in time, and that the status shows the fault.
+    async fn survive(&mut self, fault: HalfDead) {
+        let (random, settled_by) = (self.env.random.clone(), Instant::now() + CONVERGENCE_TIMEOUT);
+        while !self.reports_health() {
+            assert!(Instant::now() < settled_by, "the status is not healthy without any fault");
+            self.step(Duration::from_millis(500)).await;
+        }
+        let is_leader = |machine: &&Machine| machine.member().is_some_and(|member| member.reports_health());
+        let leader = self.machines.iter().find(is_leader).unwrap();
+        let any = &self.machines[usize::try_from(random.below(self.machines.len() as u64)).unwrap()];
+        let victim = if random.chance(70) { leader } else { any };
+        self.env.history.log(&format!("node {} is half dead: {fault:?}", victim.node));
+        match fault {
+            HalfDead::HungDisk => victim.disk.hang(CONVERGENCE_TIMEOUT),
+            HalfDead::SlowDisk => victim.disk.set_latency(random.duration_up_to(6_000)),
+            HalfDead::BlockedPort => self.env.network.set_deaf([victim.host].into()),
+            HalfDead::NarrowLink => self.env.network.set_narrow(Some(victim.host)),
+        }
+        let (started, app) = (Instant::now(), AppName::parse("probe").unwrap());
+        self.last_fault = started + ROLLOUT_BOUND;
+        let spec = format!(
+            r#"{{"name":"{app}","listen":[99],"targets":["10.0.0.1:{}"],"rollout":{{"strategy":"all_at_once","min_healthy":"1s"}}}}"#,
+            self.sequence + 1
+        );
+        let change = leader.member().unwrap().place(AppSpec::from_json(spec.as_bytes()).unwrap());
+        let (mut writing, mut is_complete) = (self.start_write(change, u32::MAX), false);
+        while !is_complete || started.elapsed() < NOTICE_BOUND + REPORT_TIME {
+            self.step(Duration::from_millis(250)).await;
+            if let Some(result) = writing.try_join_next() {
+                result.unwrap().unwrap().unwrap();
+            }
+            let fleet =
+                self.members().iter().map(|member| member.fleet()).max_by_key(|fleet| fleet.index).unwrap();
+            is_complete = writing.is_empty()
+                && fleet.newest_rollout(&app).is_some_and(|(_, rollout)| rollout.state.is_finished());
+            assert!(
+                started.elapsed() < ROLLOUT_BOUND,
+                "a rollout is late with {fault:?}; written: {}; {:?}",
+                writing.is_empty(),
+                fleet.newest_rollout(&app)
+            );
+            // A slow disk is no fault as long as the rollout is in time.
+            let may_be_healthy = fault == HalfDead::SlowDisk || started.elapsed() < NOTICE_BOUND;
+            assert!(may_be_healthy || !self.reports_health(), "the status is healthy with {fault:?}");
+        }
+    }
+
+    fn reports_health(&self) -> bool {
+        self.members().iter().any(|member| member.reports_health())
     }
 
     /// Starts the simulated node if it is stopped.
@@ -269,6 +348,10 @@ impl Simulation {
         self.machines.iter().filter_map(Machine::member).cloned().collect()
     }
 
+    fn hosts(&self) -> Vec<Host> {
+        self.machines.iter().map(|machine| machine.host).collect()
+    }
+
     fn publish(&self) {
         *self.running.lock().unwrap_or_else(PoisonError::into_inner) = self.members();
     }
@@ -277,10 +360,10 @@ impl Simulation {
     /// and checks the invariants.
     async fn step(&mut self, duration: Duration) {
         tokio::time::sleep(duration).await;
-        // The fleet cannot tell these members from healthy ones, so it does not replace them.
+        // These faults last.
         if self.machines.iter().any(|machine| self.env.network.is_deaf(machine.host) || machine.disk.hangs())
         {
-            self.last_fault = Instant::now();
+            self.last_fault = self.last_fault.max(Instant::now());
         }
         self.env.exchange_reports(&self.machines);
         self.check();
@@ -341,8 +424,12 @@ impl Simulation {
         self.env.history.log("all faults cleared");
         self.env.network.partition(BTreeSet::new());
         self.env.network.set_deaf(BTreeSet::new());
+        self.env.network.set_narrow(None);
         self.env.network.set_loss(0);
-        self.machines.iter().for_each(|machine| machine.disk.hang(Duration::ZERO));
+        for machine in &self.machines {
+            machine.disk.hang(Duration::ZERO);
+            machine.disk.set_latency(Duration::ZERO);
+        }
         self.last_fault = Instant::now();
         for index in 0..self.machines.len() {
             self.restart(index).await;
