@@ -70,5 +70,18 @@ play 1 --limit n2
 [ "$(on 2 dpkg-query --show --showformat '${Version}' flotilla)" = 1 ]
 runs_installed_binary 2
 
+echo "== A setting that an interrupted play has written is applied."
+has_unapplied_setting() { { on 2 flotilla --addr 10.0.0.12 status || true; } | grep 'node.toml has changed'; }
+on 2 sed -i 's/^zone *= .*/zone = "other"/' /etc/flotilla/node.toml
+await has_unapplied_setting
+play 1 --limit n2 -e flotilla_zone=other
+grep -A1 'Write node.toml' "$dir/play.log" | grep '^ok:'
+on 2 flotilla --addr 10.0.0.12 node list | grep other
+
 stop_clients
 [ "$(each main_pid)" = "$mains" ]
+
+echo "== No node is touched while another is down."
+on 3 systemctl stop flotilla
+refute play 2 --limit n2 -e flotilla_health_retries=1
+refute grep 'Copy the package' "$dir/play.log"

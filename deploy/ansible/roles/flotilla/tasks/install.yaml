@@ -36,6 +36,14 @@
       register: flotilla_binary
       changed_when: false
 
+    # An interrupted play may have written node.toml without applying it.
+    - name: Ask whether node.toml is in effect
+      ansible.builtin.command: /usr/bin/flotilla --addr {{ flotilla_listen }} status -o json
+      register: flotilla_problems
+      changed_when: false
+      failed_when: false
+      when: flotilla_config is not changed and flotilla_install is not changed
+
     # Unlike `systemctl reload`, the command prints why it failed.
     - name: Hot-restart the node
       ansible.builtin.command: /usr/bin/flotilla node upgrade -f /etc/flotilla/node.toml
@@ -43,6 +51,8 @@
       when: >-
         'running' not in flotilla_binary.stdout_lines
         or (flotilla_config is changed and flotilla_install is not changed)
+        or (flotilla_problems.stdout | default('{}', true) | from_json).problems | default([])
+        | selectattr('message', 'contains', 'node.toml has changed') | selectattr('nodes', 'contains', inventory_hostname) | list | length > 0
 
   rescue:
     # Otherwise the next start would read a rejected file, and the next run would consider it applied.

@@ -4,6 +4,31 @@
     fail_msg: Set flotilla_package to the path of a .deb or .rpm.
     quiet: true
 
+# There is no output if this node is not installed, not running, or in no cluster.
+- name: Read the health of the other nodes
+  ansible.builtin.command: "{{ flotilla_status_command }}"
+  register: flotilla_before
+  when: not ansible_check_mode
+  changed_when: false
+  failed_when: false
+  retries: "{{ flotilla_health_retries }}"
+  delay: 1
+  until: >-
+    (flotilla_before.stdout | default('{}', true) | from_json).nodes | default([])
+    | rejectattr('name', 'eq', inventory_hostname)
+    | rejectattr('health.state', 'in', flotilla_good_states) | list | length == 0
+
+- name: Check that the other nodes are healthy
+  vars:
+    flotilla_sick: >-
+      {{ (flotilla_before.stdout | default('{}', true) | from_json).nodes | default([])
+      | rejectattr('name', 'eq', inventory_hostname)
+      | rejectattr('health.state', 'in', flotilla_good_states) | map(attribute='name') | join(', ') }}
+  ansible.builtin.assert:
+    that: flotilla_sick | length == 0
+    fail_msg: "This node was not touched, because these are not healthy: {{ flotilla_sick }}. Repair them first, with --limit."
+    quiet: true
+
 - name: Copy the package
   ansible.builtin.copy:
     src: "{{ flotilla_package }}"
@@ -55,4 +80,4 @@
           (flotilla_status.stdout | from_json).nodes
           | selectattr('name', 'eq', inventory_hostname)
           | selectattr('version', 'eq', flotilla_binary.stdout_lines[0].split()[1])
-          | selectattr('health.state', 'in', ['healthy', 'cordoned', 'draining', 'drained']) | list | length == 1
+          | selectattr('health.state', 'in', flotilla_good_states) | list | length == 1
