@@ -162,6 +162,75 @@ fn every_test_binary_with_tasks_or_threads_has_the_panic_guard() {
     }
 }
 
+/// Calls that may wait for a disk, a name server, or the reader of a pipe.
+const BLOCKING_CALLS: [&str; 12] = [
+    "fs::",
+    "File::",
+    ".exists()",
+    ".is_file()",
+    ".is_dir()",
+    ".canonicalize()",
+    ".to_socket_addrs()",
+    "stdout()",
+    "stderr()",
+    "println!",
+    "block_on(",
+    "thread::sleep",
+];
+/// A line with one of these hands the call to another thread, or reads from the kernel's memory.
+const NOT_BLOCKING: [&str; 6] = ["in_place(", "run_blocking(", ".await", "\"/proc", "\"/sys", "unix::fs::"];
+/// The files below `node` with such calls, by what keeps them off the workers and Raft's threads.
+const FILES_THAT_BLOCK: [(&str, &str); 5] = [
+    (
+        "a thread of their own",
+        "core/src/telemetry/log_queue proxy/src/access_log/sink proxy/src/access_log/writer proxy/src/event_loop
+         proxy/src/filesystem/disk proxy/src/filesystem/watch proxy/src/proxy src/node/upgrade",
+    ),
+    (
+        "`spawn_blocking`",
+        "controllers/src/agent/translate/shared_ports controllers/src/discovery/client controllers/src/discovery/consul
+         controllers/src/discovery/docker/address controllers/src/restrictions/file core/src/host/http_client
+         proxy/src/upstream/last_known",
+    ),
+    (
+        "`blocking::in_place`",
+        "controllers/src/agent/crash_journal core/src/host/data_dir core/src/security/identity src/api/diagnostics/preflight",
+    ),
+    (
+        "they run at the start or the end of the process, or in the CLI",
+        "core/src/config core/src/config/check core/src/config/paths core/src/host/local_socket
+         core/src/security/secret_files src/node/start src/node/upgrade/control_socket
+         src/node/upgrade/executable_path src/node/upgrade/supervisor src/standalone",
+    ),
+    (
+        "they read only /proc",
+        "core/src/security/peer_cred core/src/security/processes proxy/src/net/socket/owner proxy/src/worker/overload",
+    ),
+];
+
+#[test]
+fn no_worker_and_no_thread_of_raft_makes_a_blocking_call() {
+    let node = root().join("node");
+    let mut listed: BTreeSet<_> =
+        FILES_THAT_BLOCK.iter().flat_map(|(_, files)| files.split_whitespace()).collect();
+    let crates = ["", "controllers", "core", "filter", "http", "oidc", "proxy"];
+    let mut unlisted = Vec::new();
+    for (path, text) in crates.iter().flat_map(|name| sources(&node.join(name).join("src"))) {
+        let file = path.strip_prefix(&node).unwrap().with_extension("").display().to_string();
+        let is_test = ["test", "simulation", "transcript", "fuzz", "differential", "bench"]
+            .iter()
+            .any(|word| file.contains(word));
+        let code = text.lines().take_while(|line| !line.starts_with("mod tests {")).map(str::trim);
+        let is_import = |line: &str| line.starts_with("use ") || line.ends_with(',') && !line.contains('(');
+        let mut code = code.filter(|line| !is_test && !line.starts_with("//") && !is_import(line));
+        let has = |line: &str, words: &[&str]| words.iter().any(|word| line.contains(word));
+        let call = code.find(|line| has(line, &BLOCKING_CALLS) && !has(line, &NOT_BLOCKING));
+        unlisted.extend(call.filter(|_| !listed.remove(file.as_str())).map(|line| format!("{file}: {line}")));
+    }
+    assert!(unlisted.is_empty(), "move these to another thread, and list the file: {unlisted:#?}");
+    assert!(listed.is_empty(), "these files no longer block: {listed:?}");
+}
+
 #[test]
 fn the_cli_uses_the_node_crate_only_where_it_runs_node_code() {
     let cli = root().join("cli/src");

@@ -32,6 +32,7 @@ mod filters;
 mod fleet_limits;
 mod full_disk;
 mod generated;
+mod half_dead;
 mod health;
 mod http_api;
 mod https;

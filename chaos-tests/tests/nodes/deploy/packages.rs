@@ -97,6 +97,12 @@ fn the_tarball_matches_its_checksums_and_its_instructions_install_and_upgrade_a_
 
 #[test]
 #[ignore = "long scenario"]
+fn the_unit_reloads_within_one_memory_budget_and_restarts_after_a_crash() {
+    run_on_machines("unit.sh", &["dpkg-deb"]);
+}
+
+#[test]
+#[ignore = "long scenario"]
 fn the_ansible_role_forms_a_fleet_is_idempotent_and_upgrades_one_node_at_a_time() {
     run_on_machines("ansible.sh", &["ansible-playbook", "dpkg-deb", "rpm", "rpmbuild", "jq"]);
 }

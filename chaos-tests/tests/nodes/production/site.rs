@@ -97,6 +97,9 @@ impl Site {
 
         sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
             .await;
+        for node in 1..=4 {
+            edit(&format!("nodes/n{node}.toml"), r#"reload_drain = "1h""#, r#"reload_drain = "25s""#);
+        }
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
         let old = [("0.2", &site.released), ("previous", &site.previous)];

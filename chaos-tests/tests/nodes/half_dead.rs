@@ -1,0 +1,314 @@
+//! Nodes that only half work: they are treated as dead, and the status says what is wrong with them.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, SocketAddr},
+    path::PathBuf,
+};
+
+use flotilla_chaos_tests::{
+    client::get,
+    network,
+    origin::{Echo, Http},
+    poll::eventually,
+    process::{NodeSettings, Output, SOON, TestFleet, preload},
+    spec,
+};
+use flotilla_test_tls::Params;
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpStream, UdpSocket},
+    time::timeout,
+};
+
+use crate::PROGRAM;
+
+/// Blocks syncs while the file `$HANG.disk` exists, and a worker while `$HANG.worker` does.
+const HANG: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <unistd.h>
+static void hang(const char *what) {
+    char path[4096];
+    snprintf(path, sizeof path, "%s.%s", getenv("HANG"), what);
+    while (!access(path, F_OK)) usleep(50000);
+}
+#define SYNC(name) int name(int fd) { hang("disk"); return ((int (*)(int))dlsym(RTLD_NEXT, #name))(fd); }
+SYNC(fsync) SYNC(fdatasync)
+int epoll_wait(int fd, void *events, int count, int timeout) {
+    char thread[16];
+    prctl(PR_GET_NAME, thread);
+    if (!strcmp(thread, "proxy-0")) hang("worker");
+    return ((int (*)(int, void *, int, int))dlsym(RTLD_NEXT, "epoll_wait"))(fd, events, count, timeout);
+}
+"#;
+
+async fn start_with_hangs(nodes: usize) -> TestFleet {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let library = preload::compile(fleet.directory(), "hang", HANG);
+    for node in 0..nodes {
+        let environment =
+            [("LD_PRELOAD", library.clone()), ("HANG", fleet.directory().join(node.to_string()))];
+        let environment =
+            environment.map(|(name, path)| (name.to_owned(), path.display().to_string())).into();
+        fleet.add(NodeSettings { environment, ..NodeSettings::default() }).await;
+        if node == 0 { fleet.init(0).await } else { fleet.join(node, 0).await }
+    }
+    fleet.wait_until_settled().await;
+    fleet
+}
+
+fn web(origin: &Http) -> String {
+    spec::app("web", r#""http:8080""#, &[origin.address()], "")
+}
+
+async fn run(fleet: &TestFleet, nodes: &[usize], command: &str) -> Output {
+    fleet.cli_with_program(PROGRAM.as_ref(), nodes).run(command.split(' ')).await
+}
+
+fn is_up(line: &str, address: &str) -> bool {
+    line.contains(address) && !line.contains("down") && !line.contains("backup")
+}
+
+fn settings(fleet: &TestFleet) -> PathBuf {
+    fleet.directory().join(fleet.node(0).name()).join("node.toml")
+}
+
+fn edit_settings(fleet: &TestFleet, old: &str, new: &str) {
+    let text = fs::read_to_string(settings(fleet)).unwrap();
+    assert!(text.contains(old), "{text}");
+    fs::write(settings(fleet), text.replacen(old, new, 1)).unwrap();
+}
+
+async fn reload(fleet: &TestFleet) -> Output {
+    run(fleet, &[0], &format!("node upgrade -f {}", settings(fleet).display())).await.assert_exit(0)
+}
+
+async fn open_session(fleet: &TestFleet) -> TcpStream {
+    let mut session = TcpStream::connect(fleet.node(0).port(8080)).await.unwrap();
+    session.write_all(b"hello\n").await.unwrap();
+    session.read_u8().await.unwrap();
+    session
+}
+
+async fn wait_for_fault(fleet: &TestFleet, expected: Option<&str>) {
+    eventually(expected.unwrap_or("no fault"), 2 * SOON, async || {
+        let status = run(fleet, &[0], "status -o json").await.json();
+        let mut problems = status["problems"].as_array().into_iter().flatten();
+        let fault = problems
+            .find(|problem| problem["kind"] == "node_fault")
+            .and_then(|fault| fault["message"].as_str());
+        let is_expected =
+            expected.map_or(fault.is_none(), |text| fault.is_some_and(|fault| fault.contains(text)));
+        if is_expected { Ok(()) } else { Err(status.to_string()) }
+    })
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_file_that_is_not_in_effect_is_a_problem_until_it_is() {
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    let pem = Params::leaf(&["shop.test"]).self_signed().pem_with_key();
+    let file = fleet.file("shop.pem", &pem);
+    let tls = format!("tls.certificate = {{ cert = \"{file}\", key = \"{file}\" }}");
+    fleet.apply(&spec::app("web", r#""https:8443""#, &[origin.address()], &tls)).await.assert_exit(0);
+    fs::write(&file, "damaged").unwrap();
+    wait_for_fault(&fleet, Some("failed to reload certificates")).await;
+    run(&fleet, &[0], "check").await.assert_contains("W0729");
+    fs::write(&file, pem).unwrap();
+    wait_for_fault(&fleet, None).await;
+
+    edit_settings(&fleet, "name = ", "weight = 7\nname = ");
+    wait_for_fault(&fleet, Some("node.toml has changed")).await;
+    reload(&fleet).await;
+    wait_for_fault(&fleet, None).await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_crash_ends_the_main_process_with_an_error_while_an_older_one_drains() {
+    // The session keeps the main process draining, or one of its successors.
+    for reloads_before in [0, 1] {
+        let mut fleet = TestFleet::empty(PROGRAM);
+        fleet.add(NodeSettings { drain: "1h".to_owned(), ..NodeSettings::default() }).await;
+        fleet.init(0).await;
+        let origin = Echo::start("web");
+        fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
+        for _ in 0..reloads_before {
+            reload(&fleet).await;
+        }
+        let _session = open_session(&fleet).await;
+        let output = reload(&fleet).await.stdout;
+        let pid = output.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).expect(&output).0;
+        kill(Pid::from_raw(pid.parse().unwrap()), Signal::SIGKILL).unwrap();
+        assert_eq!(fleet.node_mut(0).wait_for_exit().await.code(), Some(1));
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn specs_from_a_node_without_a_leader_come_with_a_warning() {
+    let (mut fleet, origin) = (TestFleet::start(PROGRAM, 3).await, Http::start("web"));
+    fleet.apply(&web(&origin)).await.assert_exit(0);
+    let leader = fleet.leader().await;
+    assert_eq!(run(&fleet, &[leader], "app get --all").await.assert_exit(0).stderr, "");
+    (0..3).filter(|node| *node != leader).for_each(|node| fleet.node_mut(node).kill());
+    run(&fleet, &[leader], "app get --all")
+        .await
+        .assert_exit(0)
+        .assert_contains("the latest changes may be missing");
+    fleet.node(leader).wait_for_log("stepping down as the leader").await;
+    run(&fleet, &[leader], "status").await.assert_exit(4).assert_contains("no reports arrive from nodes");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_leader_whose_disk_hangs_is_replaced_and_its_watches_follow() {
+    let (fleet, origin) = (start_with_hangs(3).await, Http::start("web"));
+    fleet.apply(&web(&origin)).await.assert_exit(0);
+    let leader = fleet.leader().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    let cli = fleet.cli_with_program(PROGRAM.as_ref(), &[leader, others[0], others[1]]);
+    let _export =
+        cli.spawn(&["balancer", "export", "nginx", "--servers-only", "--file", "servers", "--watch"]);
+    let (_events, mut events) = cli.spawn(&["events", "--follow"]);
+    let wait_for_export = async |port: u16| {
+        eventually("the export lists the port", 3 * SOON, async || {
+            let text = fs::read_to_string(fleet.directory().join("servers")).unwrap_or_default();
+            let is_listed = |node: &usize| {
+                text.lines().any(|line| is_up(line, &fleet.node(*node).port(port).to_string()))
+            };
+            if others.iter().all(is_listed) { Ok(()) } else { Err(text) }
+        })
+        .await;
+    };
+    wait_for_export(8080).await;
+
+    fleet.file(&format!("{leader}.disk"), "");
+    let later = fleet.file("later.toml", &spec::app("later", "8081", &[origin.address()], ""));
+    run(&fleet, &others, &format!("app apply -f {later}")).await.assert_exit(0);
+    wait_for_export(8081).await;
+    let follow = async { while !events.next_line().await.unwrap().unwrap().contains("later") {} };
+    timeout(2 * SOON, follow).await.expect("the events of the new leader");
+    eventually("the status names the cause", SOON, async || {
+        let status = run(&fleet, &others, "status").await.stdout;
+        let is_cause =
+            |line: &str| line.contains(fleet.node(leader).name()) && line.contains("the disk hangs");
+        if status.lines().any(is_cause) { Ok(()) } else { Err(status) }
+    })
+    .await;
+    fs::remove_file(fleet.directory().join(format!("{leader}.disk"))).unwrap();
+    fleet.wait_until_settled().await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_node_with_a_stalled_worker_leaves_the_balancers_until_it_runs_again() {
+    let (fleet, origin) = (start_with_hangs(2).await, Http::start("web"));
+    fleet.apply(&web(&origin)).await.assert_exit(0);
+    let wait_for_readiness = async |is_ready: bool| {
+        eventually("the readiness changes", 2 * SOON, async || {
+            let (status, reason) = get(fleet.node(1).admin_address(), "/readyz").await?;
+            let export = run(&fleet, &[0], "balancer export nginx --servers-only").await.stdout;
+            let address = fleet.node(1).port(8080).to_string();
+            let is_listed = export.lines().any(|line| is_up(line, &address));
+            ([status == 200, is_listed] == [is_ready; 2]).then_some(()).ok_or(reason + &export)
+        })
+        .await;
+    };
+    wait_for_readiness(true).await;
+    let flag = fleet.file("1.worker", "");
+    wait_for_readiness(false).await;
+    wait_for_fault(&fleet, Some("a worker thread has stalled")).await;
+    fs::remove_file(flag).unwrap();
+    wait_for_readiness(true).await;
+    wait_for_fault(&fleet, None).await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn sessions_have_their_own_deadline_in_a_reload_but_not_in_a_stop() {
+    let (mut fleet, origin) = (TestFleet::empty(PROGRAM), Echo::start("web"));
+    fleet.add(NodeSettings { drain: "1s".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
+    let mut long = open_session(&fleet).await;
+    edit_settings(&fleet, "[traffic]", "[traffic]\nreload_drain = '1h'");
+    reload(&fleet).await.assert_contains("for up to 1h");
+
+    // The signal goes to the first process, which still drains.
+    let mut short = open_session(&fleet).await;
+    edit_settings(&fleet, "reload_drain = '1h'", "reload_drain = '3s'");
+    fleet.node(0).signal(Signal::SIGHUP);
+    drop(timeout(2 * SOON, short.read_to_end(&mut Vec::new())).await.expect("the deadline closes it"));
+    long.write_all(b"!").await.unwrap();
+    while long.read_u8().await.unwrap() != b'!' {}
+    assert!(fleet.node_mut(0).stop().await.success());
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_reload_moves_tcp_and_udp_ports_between_one_address_and_the_wildcard() {
+    if !network::enter_namespace("ip link set lo up") {
+        return;
+    }
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    let (target, client) =
+        (UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    let logs = spec::app(
+        "logs",
+        r#"{ port = 5140, protocol = "udp" }"#,
+        &[target.local_addr().unwrap()],
+        "check = 'none'",
+    );
+    fleet.apply(&(web(&origin) + &logs)).await.assert_exit(0);
+    edit_settings(&fleet, "[traffic]", "[traffic]\nreload_drain = '1h'");
+    let (node, elsewhere) = (fleet.node(0), SocketAddr::from((Ipv4Addr::new(127, 0, 0, 2), 8080)));
+    let one = format!("\naddress = \"{}\"", node.port(8080).ip());
+    let (all, mut buffer) = ("\naddress = '0.0.0.0'", [0; 64]);
+    client.send_to(b"first", node.port(5140)).await.unwrap();
+    target.recv(&mut buffer).await.unwrap();
+    for (old, new) in [(&*one, all), (all, &one)] {
+        edit_settings(&fleet, old, new);
+        reload(&fleet).await;
+        assert_eq!(get(node.port(8080), "/").await.unwrap().0, 200);
+        client.send_to(new.as_bytes(), node.port(5140)).await.unwrap();
+        let length = timeout(SOON, target.recv(&mut buffer)).await.expect("the datagram arrives").unwrap();
+        assert_eq!(&buffer[..length], new.as_bytes());
+        eventually("the old socket is closed", SOON, async || {
+            let response = get(elsewhere, "/").await;
+            (response.is_ok() == (new == all)).then_some(()).ok_or(format!("{response:?}"))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_restore_succeeds_although_its_rollouts_end_before_it_can_speed_them_up() {
+    let (fleet, origins) = (TestFleet::start(PROGRAM, 1).await, ["old", "new"].map(Http::start));
+    let [old, new] = origins.each_ref().map(|origin| {
+        let app = |number| {
+            spec::app(
+                &format!("a{number}"),
+                r#""http:8080""#,
+                &[origin.address()],
+                &format!("hosts = ['a{number}.test']"),
+            )
+        };
+        String::from_iter((0..100).map(app)).replace("100ms", "0s")
+    });
+    fleet.apply(&old).await.assert_exit(0);
+    run(&fleet, &[0], "cluster backup backup").await.assert_exit(0);
+    fleet.apply(&new).await.assert_exit(0);
+    run(&fleet, &[0], "cluster restore backup --yes").await.assert_exit(0);
+}
