@@ -53,6 +53,7 @@ impl Proxy {
     /// Duplicates the sockets of all ports that are not about to close, to pass them to the new process in a hot
     /// restart. After this call, a port that closes in this process stays open in the new one.
     pub fn hand_off_sockets(&self) -> io::Result<Vec<InheritedPort>> {
+        self.sample_memory();
         let (ports, channels) = self.state().hand_off_sockets()?;
         channels
             .into_iter()
@@ -69,6 +70,7 @@ impl Proxy {
     /// Takes over the listening sockets in `ports`, which the old process passed in a hot restart, and assigns them to
     /// the configured ports that are still unbound. Any such port without an inherited socket is bound now.
     pub fn inherit(&self, ports: Vec<InheritedPort>) -> Result<(), PrepareError> {
+        self.sample_memory();
         let workers = self.workers();
         self.state().inherit(ports, workers)
     }

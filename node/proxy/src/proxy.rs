@@ -599,10 +599,12 @@ impl Proxy {
 
     /// Sets the ids of other processes whose memory counts against this one's budget, such as those of a hot restart.
     pub fn set_sibling_processes(&self, ids: Vec<u32>) {
-        let (overload, ids) = (&self.0.shared.overload, Arc::new(ids));
-        if overload.siblings.swap(Arc::clone(&ids)) != ids {
-            overload.sample(&self.0.caches);
-        }
+        self.0.shared.overload.set_siblings(ids, &self.0.caches);
+    }
+
+    /// Brings this process's claim on the memory budget, and its view of the others', up to date.
+    pub(crate) fn sample_memory(&self) {
+        self.0.shared.overload.sample(&self.0.caches);
     }
 
     /// Returns the duration of the longest ongoing worker stall, with a resolution of one second.

@@ -54,6 +54,8 @@ pub(crate) struct Tls {
     /// the client CAs and CRLs instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
     failed_reload: crate::Concern,
+    /// The files in certificate directories that were already unusable when the port was first loaded.
+    ignored: Vec<std::path::PathBuf>,
 }
 
 /// The server config, certificates and client policy loaded from the TLS files of a port.
@@ -73,15 +75,32 @@ impl Tls {
     ) -> Result<Tls, String> {
         // Taken before the files are read, so that a change in between is detected by the next refresh.
         let stamps = files::file_stamps(config);
+        let unusable = files::unusable(config);
+        let ignored = match previous.filter(|previous| previous.config.certificates == config.certificates) {
+            Some(previous) => previous.ignored.clone(),
+            None => unusable.iter().map(|(path, _)| path.clone()).collect(),
+        };
         let current = Settings::load(config, tickets, previous.map(Tls::current).as_deref())?;
-        Ok(Tls {
+        let tls = Tls {
             config: config.clone(),
             tickets: tickets.clone(),
             policy_id: AtomicU64::new(current.policy.id),
             current: ArcSwap::from_pointee(current),
             file_stamps: Mutex::new(Some(stamps)),
             failed_reload: crate::Concern::default(),
-        })
+            ignored,
+        };
+        tls.check_unusable(&unusable).map(|()| tls)
+    }
+
+    /// Fails if a file has become unusable: without it, its clients would get the certificate of another host.
+    fn check_unusable(&self, unusable: &[(std::path::PathBuf, String)]) -> Result<(), String> {
+        if let Some((_, error)) = unusable.iter().find(|(path, _)| !self.ignored.contains(path)) {
+            return Err(error.clone());
+        }
+        self.failed_reload
+            .set(unusable.first().map(|(_, error)| format!("a certificate file is ignored: {error}")));
+        Ok(())
     }
 
     /// Returns the port's current TLS settings, to be used for a new handshake.
@@ -110,7 +129,8 @@ impl Tls {
         // Stored even if the files are invalid, so that a bad file is reported only once.
         *stamps = latest;
         self.failed_reload.clear();
-        match Settings::load(&self.config, &self.tickets, Some(&self.current())) {
+        let checked = self.check_unusable(&files::unusable(&self.config));
+        match checked.and_then(|()| Settings::load(&self.config, &self.tickets, Some(&self.current()))) {
             Ok(current) => {
                 self.publish(current);
                 metrics::certificates_reloaded("ok");

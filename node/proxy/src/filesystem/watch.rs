@@ -6,7 +6,6 @@ use std::{
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
-    time::SystemTime,
 };
 
 use super::{Entry, disk};
@@ -25,9 +24,9 @@ pub(crate) struct FileStamp {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum StampKind {
-    /// The metadata used to detect changes to a file on disk: device, inode, length, and modification time in
-    /// nanoseconds; `None` if the file does not exist.
-    Disk(Option<(u64, u64, u64, u128)>),
+    /// The metadata used to detect changes to a file on disk: device, inode, length, mode, and the time of the
+    /// last change, which includes one of its owner; `None` if the file does not exist.
+    Disk(Option<(u64, u64, u64, u32, [i64; 4])>),
     Memory(Entry),
     /// The version number of a certificate that is held in a certificate store instead of a file.
     Stored(u64),
@@ -43,11 +42,8 @@ impl FileStamp {
             return FileStamp { path, state: StampKind::Memory(entry) };
         }
         let state = disk::metadata(&path).ok().map(|metadata| {
-            let since_epoch = |time: SystemTime| {
-                time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_nanos())
-            };
-            let changed = metadata.modified().map_or(0, since_epoch);
-            (metadata.dev(), metadata.ino(), metadata.len(), changed)
+            let changed = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+            (metadata.dev(), metadata.ino(), metadata.len(), metadata.mode(), changed)
         });
         FileStamp { path, state: StampKind::Disk(state) }
     }

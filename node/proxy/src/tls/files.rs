@@ -122,9 +122,7 @@ fn strip_extension(name: &str) -> Option<&str> {
 /// not exist but `staff.pem` does, the latter is used.
 pub(super) fn ca_path(path: &Path) -> PathBuf {
     let stripped = path.with_extension("");
-    let has_double_extension =
-        stripped.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
-    if has_double_extension && !watch::exists(path) && watch::is_file(&stripped) {
+    if has_extension(&stripped) && !watch::exists(path) && watch::is_file(&stripped) {
         stripped
     } else {
         path.to_owned()
@@ -136,12 +134,10 @@ fn list_names(directory: &Path) -> Result<Vec<String>, String> {
     let with_path = |error| format!("{}: {error}", directory.display());
     let mut names = Vec::new();
     for path in watch::list(directory).map_err(with_path)? {
-        let is_chain =
-            path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known));
         // The directory may also hold certificates without a key, such as those of CAs.
         let has_key =
             || watch::is_file(&path.with_extension("key")) || Pem::read(&path).is_ok_and(|pem| pem.has_key());
-        if let (true, Some(name)) = (is_chain && has_key(), path.file_stem()) {
+        if let (true, Some(name)) = (has_extension(&path) && has_key(), path.file_stem()) {
             names.push(name.to_string_lossy().into_owned());
         }
         if names.len() > DIRECTORY_MAX {
@@ -151,6 +147,31 @@ fn list_names(directory: &Path) -> Result<Vec<String>, String> {
     names.sort();
     names.dedup();
     Ok(names)
+}
+
+fn has_extension(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
+}
+
+/// Returns the files that may be certificates in the directories of `source`.
+fn candidates(source: &CertificateSource) -> Vec<PathBuf> {
+    match source {
+        CertificateSource::Directory(directory) => {
+            watch::list(directory).into_iter().flatten().filter(|path| has_extension(path)).collect()
+        }
+        CertificateSource::FirstOf(sources) => sources.iter().flat_map(candidates).collect(),
+        CertificateSource::Files { .. }
+        | CertificateSource::Named { .. }
+        | CertificateSource::Stored { .. }
+        | CertificateSource::ByHost { .. } => Vec::new(),
+    }
+}
+
+/// Returns the files that [`find`] leaves out because they cannot be read or parsed, each with its error.
+pub(super) fn unusable(config: &TlsConfig) -> Vec<(PathBuf, String)> {
+    let files = config.certificates.iter().flat_map(candidates);
+    let files = files.filter(|path| watch::is_file(path) && !watch::is_file(&path.with_extension("key")));
+    files.filter_map(|path| Pem::read(&path).err().map(|error| (path.clone(), error))).collect()
 }
 
 /// Adds the files and directories to watch for changes of a certificate source.
@@ -170,6 +191,7 @@ pub(super) fn file_stamps(config: &TlsConfig) -> Vec<FileStamp> {
     let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(ca_path).into_iter().collect();
     paths.extend(config.client_crl.as_deref().map(ca_path));
     config.certificates.iter().for_each(|source| watched_paths(source, &mut paths));
+    paths.extend(config.certificates.iter().flat_map(candidates));
     // If a certificate is missing now, its creation is still detected as a change of its directory.
     let mut stored = Vec::new();
     for found in find(config).unwrap_or_default() {

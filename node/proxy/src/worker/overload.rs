@@ -10,7 +10,7 @@ use std::{
     fmt::Display,
     path::{Path, PathBuf},
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -20,6 +20,10 @@ use arc_swap::ArcSwap;
 use flotilla_http::window_budget::WindowBudget;
 
 use crate::{cache::Caches, limit::memory::MemoryBudget, runtime::descriptors::Ceiling};
+
+mod claims;
+
+use claims::Claims;
 
 /// Minimum interval between samples of the process's memory usage, which applies near the memory limit.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -49,7 +53,8 @@ pub(crate) struct Overload {
     /// The last result of [`unreserved`].
     unreserved: AtomicU64,
     /// The ids of the other processes that share the budget.
-    pub(crate) siblings: ArcSwap<Vec<u32>>,
+    siblings: ArcSwap<Vec<u32>>,
+    claims: OnceLock<Option<Claims>>,
 }
 
 impl Overload {
@@ -65,6 +70,7 @@ impl Overload {
             descriptors: Ceiling::for_traffic(),
             unreserved: AtomicU64::new(0),
             siblings: ArcSwap::default(),
+            claims: OnceLock::new(),
         }
     }
 
@@ -80,8 +86,12 @@ impl Overload {
         let (before, reserved) = (self.unreserved.load(Relaxed), self.requests.reserved());
         let other = unreserved(before, used.saturating_sub(caches.evictable_bytes()), reserved);
         self.unreserved.store(other, Relaxed);
-        let of_siblings: u64 = self.siblings.load().iter().filter_map(memory_used).sum();
-        let (other, used) = (other + of_siblings, used + of_siblings);
+        let (claims, siblings) = (self.claims.get().and_then(Option::as_ref), self.siblings.load());
+        claims.inspect(|claims| claims.set(std::process::id(), other + reserved + caches.evictable_bytes()));
+        let (other, used) = siblings.iter().fold((other, used), |(other, used), id| {
+            let Some(resident) = memory_used(id) else { return (other, used) };
+            (other + resident.max(claims.map_or(0, |claims| claims.get(*id))), used + resident)
+        });
         self.requests.set_available((budget / 100 * TRAFFIC_PERCENT).saturating_sub(other));
         caches.limit_capacity(cache_limit(self.requests.free()));
         let was_shedding = self.is_shedding();
@@ -95,7 +105,15 @@ impl Overload {
             (true, false) => tracing::info!(used, budget, "memory pressure ended: accepting new connections"),
             (false, false) | (true, true) => {}
         }
-        sample_interval(used, budget)
+        if siblings.is_empty() { sample_interval(used, budget) } else { SAMPLE_INTERVAL_MIN }
+    }
+
+    pub(crate) fn set_siblings(&self, ids: Vec<u32>, caches: &Caches) {
+        self.claims.get_or_init(Claims::open);
+        let ids = Arc::new(ids);
+        if self.siblings.swap(Arc::clone(&ids)) != ids {
+            self.sample(caches);
+        }
     }
 }
 
