@@ -50,7 +50,7 @@ use crate::{
     limits::FleetLimits,
     oidc_sessions::OidcSessions,
     raft::{
-        consistency, disk, elections, leader_status, membership,
+        consistency, disk, elections, leader_status, link_probe, membership,
         peer::Connector,
         replica::{self, FIRST_NODE, Replica},
         watchdog,
@@ -145,11 +145,14 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
         .enable_all()
         .build()
         .context("failed to start the control plane runtime")?;
-    let supervisor_signals = control
-        .block_on(async { Box::pin(Node::start(config, proxy, exporter, old_process)).await?.run().await })?;
-    match supervisor_signals {
-        Some(signals) => supervisor::exec_supervisor(control, signals),
-        None => Ok(()),
+    let run = async { Box::pin(Node::start(config, proxy, exporter, old_process)).await?.run().await };
+    match control.block_on(run) {
+        Ok(Some(signals)) => supervisor::exec_supervisor(control, signals),
+        ended => {
+            // A write to a hung disk never returns.
+            control.shutdown_timeout(STOP_TIMEOUT);
+            ended.map(drop)
+        }
     }
 }
 
@@ -356,9 +359,9 @@ impl Node {
             self.tasks.shutdown().await;
         }
         if let Some(replica) = self.replica.borrow().clone()
-            && let Err(err) = replica.raft.shutdown().await
+            && let Err(error) = replica.stop_raft().await
         {
-            warn!(error = %err, "Raft did not stop cleanly");
+            warn!("{error:#}");
         }
         info!("stopped");
     }
@@ -578,6 +581,7 @@ impl Node {
         let send_pre_vote = move |node, last| elections::send_pre_vote(voter.clone(), node, last);
         tasks.spawn("elections", elections::run(replica.clone(), send_pre_vote));
         tasks.spawn("progress", consistency::progress::persist(replica.clone(), config.data_dir.clone()));
+        tasks.spawn("link probes", link_probe::run(replica.clone()));
         tasks.spawn("watchdog", watchdog::run(replica.clone()));
         tasks.spawn("leader status", leader_status::watch(replica.clone()));
         tasks.spawn("leadership transfer", elections::transfer_when_ineligible(replica.clone()));

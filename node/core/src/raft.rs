@@ -6,6 +6,7 @@ pub mod convert;
 pub mod disk;
 pub mod elections;
 pub mod leader_status;
+pub mod link_probe;
 pub mod liveness;
 pub mod membership;
 pub mod peer;

@@ -29,8 +29,6 @@ use crate::{
 
 /// Delay between two attempts to open the Raft store.
 const REOPEN_INTERVAL: Duration = Duration::from_secs(2);
-/// How long Raft may take to shut down and release a failed store.
-const RAFT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The result of an attempt to open the node's Raft store.
 pub(super) enum StoreOpenResult {
@@ -204,10 +202,8 @@ impl Node {
         member_tasks.tasks.shutdown().await;
         let Some(replica) = self.replica.borrow().clone() else { return };
         replica.store.close();
-        match timeout(RAFT_SHUTDOWN_TIMEOUT, replica.raft.shutdown()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(err)) => warn!(error = %err, "Raft did not stop cleanly"),
-            Err(_) => warn!("timed out stopping Raft: it is blocked on the disk"),
+        if let Err(error) = replica.stop_raft().await {
+            warn!("{error:#}");
         }
     }
 

@@ -42,7 +42,8 @@ async fn watch_process(shared: &NodeContext) {
     let [workers, log, certificate] = [(); 3].map(|()| Concern::default());
     loop {
         sleep(INTERVAL).await;
-        let is_stalled = shared.proxy.stalled_for() >= WORKER_STALL_MAX;
+        // Workers that have exited send no heartbeats either.
+        let is_stalled = shared.proxy.stalled_for() >= WORKER_STALL_MAX && !shared.stopping.is_cancelled();
         workers.set(is_stalled.then_some("a worker thread has stalled, and its clients get no response"));
         log.set(
             log_queue::is_stalled()

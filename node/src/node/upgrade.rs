@@ -42,7 +42,7 @@ use super::Node;
 use crate::{
     balancer::check_history::SavedChecks,
     cluster::{observed::RunningState, ticket_keys::KeySet},
-    host::sockets,
+    host::{data_dir, sockets},
     restrictions::draining_activity,
 };
 
@@ -243,7 +243,12 @@ impl Node {
             reload_drain: None,
             needs_restart: false,
         };
+        let data_dir = self.shared.config.data_dir.clone();
         Ok(move || {
+            // Neither process could use the store, and this one would not get it back.
+            if data_dir::hangs(&data_dir) {
+                return Err(new_process.abort("the disk hangs, so the store cannot be handed over"));
+            }
             let fleet = served.map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
             new_process.prepare(&Hello { fleet_bytes: fleet.len(), ..hello }, &fleet)
         })
@@ -313,11 +318,7 @@ impl Node {
 
     async fn close_store(&mut self) -> anyhow::Result<()> {
         let Some(replica) = self.publish(None) else { return Ok(()) };
-        replica.store.close();
-        replica.raft.shutdown().await.context("failed to stop Raft")?;
-        let store = replica.store.clone();
-        drop(replica);
-        timeout(HANDOFF_TIMEOUT, store.closed()).await.context("failed to close the store")
+        replica.close().await
     }
 
     /// Drains this process's sessions after a binary upgrade, while the new process accepts all new sessions. Stop
@@ -371,6 +372,7 @@ impl Node {
         if relay.count() > 0 {
             return supervisor::wait_for_children(signals, relay).await.map(|()| None);
         }
+        successors.reap()?;
         Ok(is_supervisor.then_some(signals))
     }
 

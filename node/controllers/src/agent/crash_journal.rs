@@ -33,9 +33,11 @@ use flotilla_spec::AppName;
 use tokio::task::JoinSet;
 
 use super::GenerationKey;
-use crate::host::blocking::in_place;
+use crate::host::blocking::{in_place, with_deadline};
 
 const FILE_NAME: &str = "trials";
+/// Traffic waits for the journal at the start.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// File with the boot id, which is random and new whenever the kernel starts (random(4)).
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// Prefix of the line that holds the kernel's boot id in the crash journal, the file that records which config
@@ -113,7 +115,13 @@ impl CrashJournal {
     /// against that generation. If the disk is not writable, the current process keeps its own records only in memory.
     pub fn open(directory: &Path) -> Self {
         let boot = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
-        in_place(|| Self::open_with_boot_id(boot.trim(), directory))
+        let directory = directory.to_owned();
+        with_deadline(OPEN_TIMEOUT, move || Self::open_with_boot_id(boot.trim(), &directory)).unwrap_or_else(
+            || {
+                tracing::warn!("the disk hangs; continuing without the crash journal");
+                Self::default()
+            },
+        )
     }
 
     /// Opens the crash journal, the file that records which config generations this node activated without crashing.

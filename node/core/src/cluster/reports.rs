@@ -145,10 +145,9 @@ impl Reports {
         let mut live_since = still_live.map_or(now, |previous| previous.live_since);
         let leader_since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
         // The requests may be from an earlier term, or from before the node was started again.
-        let is_unreachable = self.pending_appends.get(node).zip(leader_since).is_some_and(|(sent, led)| {
-            now - sent.since.max(led).max(live_since)
-                > self.liveness.timeout.max(STUCK_AFTER) + sent.transfer_time
-        });
+        let limit = self.liveness.timeout.max(STUCK_AFTER);
+        let is_unreachable = leader_since
+            .is_some_and(|led| self.pending_appends.is_overdue(node, led.max(live_since), now, limit));
         let was_stuck = still_live.and_then(|previous| previous.stuck_since);
         let stuck_since = (is_unreachable || report.disk.is_unwritable).then(|| was_stuck.unwrap_or(now));
         if was_stuck.is_some() && stuck_since.is_none() {

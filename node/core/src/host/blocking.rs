@@ -22,6 +22,16 @@ pub fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
+/// Runs `work` on a thread of its own, and stops waiting for it after `limit`.
+pub fn with_deadline<T: Send + 'static>(
+    limit: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (done, result) = std::sync::mpsc::sync_channel(1);
+    std::thread::Builder::new().name("disk".to_owned()).spawn(move || drop(done.send(work()))).ok()?;
+    in_place(|| result.recv_timeout(limit).ok())
+}
+
 pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     in_place(|| fs::read(path))
 }

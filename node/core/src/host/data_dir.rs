@@ -1,11 +1,13 @@
 //! Checks at startup that the data directory is writable, before a Raft store exists in it. Without this check, a
 //! joining node would fail to create its store only after the cluster had admitted it, and would then retry forever.
 
-use std::{fs, io, path::Path};
+use std::{fs, io, path::Path, time::Duration};
 
 use anyhow::Context as _;
 
 const PROBE_FILE: &str = "writable";
+/// For two syncs.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates the data directory if it is missing, and checks that it is writable.
 pub fn prepare(dir: &Path) -> anyhow::Result<()> {
@@ -16,6 +18,14 @@ pub fn prepare(dir: &Path) -> anyhow::Result<()> {
         Err(io::ErrorKind::NotFound) => format!("failed to create {}", describe(dir)),
         Ok(_) | Err(_) => format!("failed to write to {}", describe(dir)),
     })
+}
+
+/// Whether a write neither succeeds nor fails in time.
+pub fn hangs(dir: &Path) -> bool {
+    let dir = dir.to_owned();
+    let probe =
+        move || drop((replace_file(&dir, PROBE_FILE, b"probe"), fs::remove_file(dir.join(PROBE_FILE))));
+    super::blocking::with_deadline(PROBE_TIMEOUT, probe).is_none()
 }
 
 /// Replaces a small file of the data directory, atomically and durably.

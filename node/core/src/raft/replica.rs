@@ -38,6 +38,7 @@ use crate::{
 
 /// How often a node checks whether its Raft log has grown enough to need a snapshot.
 const SNAPSHOT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the Raft store may take to flush and close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -188,10 +189,15 @@ impl Replica {
     /// first.
     pub async fn close(self: Arc<Self>) -> anyhow::Result<()> {
         self.store.close();
-        self.raft.shutdown().await.context("failed to stop Raft")?;
+        self.stop_raft().await?;
         let store = self.store.clone();
         drop(self);
         tokio::time::timeout(CLOSE_TIMEOUT, store.closed()).await.context("failed to close the store")
+    }
+
+    pub async fn stop_raft(&self) -> anyhow::Result<()> {
+        let stopped = tokio::time::timeout(STOP_TIMEOUT, self.raft.shutdown()).await;
+        stopped.context("failed to stop Raft: it is blocked on the disk")?.context("failed to stop Raft")
     }
 
     /// Returns the status of the disk that holds the Raft store.

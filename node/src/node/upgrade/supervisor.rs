@@ -153,6 +153,7 @@ pub(super) async fn wait_for_children(
     forwarded_set().thread_unblock()?;
     let (mut successors, mut failure) = (Successors::default(), None);
     loop {
+        successors.discover()?;
         let mut exited = Vec::new();
         let end = loop {
             match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -197,17 +198,18 @@ impl Successors {
         self.check(&statuses.collect::<Vec<_>>())
     }
 
+    fn discover(&mut self) -> io::Result<()> {
+        let successors = children(Pid::this())?.into_iter().filter(|pid| is_successor(*pid));
+        self.0.extend(successors.filter_map(|pid| Some((pid, start_time(pid)?))));
+        Ok(())
+    }
+
     fn check(&mut self, exited: &[WaitStatus]) -> anyhow::Result<()> {
         let ended =
             exited.iter().filter_map(|status| Some((self.0.remove(&status.pid()?)?, failure_of(status))));
         let newest = ended.max_by_key(|(started_at, _)| *started_at);
         // The successors of those that have ended are children by now.
-        self.0.extend(
-            children(Pid::this())?
-                .into_iter()
-                .filter(|pid| is_successor(*pid))
-                .filter_map(|pid| Some((pid, start_time(pid)?))),
-        );
+        self.discover()?;
         match newest {
             Some((at, Some(status))) if self.0.values().all(|other| *other < at) => {
                 bail!("the node exited: {status}")
@@ -227,7 +229,13 @@ fn failure_of(status: &WaitStatus) -> Option<ExitStatus> {
 
 fn is_successor(pid: Pid) -> bool {
     let arguments = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    arguments.split(|byte| *byte == 0).any(|argument| argument == TAKE_OVER_FLAG.as_bytes())
+    // One that crashed just before its parent exited has only its name left.
+    let name = |pid| fs::read(format!("/proc/{pid}/comm")).ok();
+    let is_zombie = || name(pid).is_some_and(|its| its == b"flotilla\n" || Some(its) == name(Pid::this()));
+    match arguments.is_empty() {
+        true => is_zombie(),
+        false => arguments.split(|byte| *byte == 0).any(|argument| argument == TAKE_OVER_FLAG.as_bytes()),
+    }
 }
 
 /// In clock ticks since the boot.

@@ -23,20 +23,23 @@ use openraft::{
 use tokio::time::Instant;
 
 use super::channel::transfer_time;
+use crate::raft::link_probe;
 
 #[derive(Default)]
 pub struct PendingAppends {
     by_node: Mutex<BTreeMap<NodeId, PendingAppend>>,
+    /// When the oldest link probe was sent that has had no response since.
+    probes: Mutex<BTreeMap<NodeId, Instant>>,
     /// The last term in which this node has stepped down.
     ended_term: AtomicU64,
 }
 
 /// What the leader has been waiting for since the follower last made progress.
 #[derive(Clone, Copy)]
-pub(crate) struct PendingAppend {
-    pub since: Instant,
+struct PendingAppend {
+    since: Instant,
     /// The time that the largest message may take on the slowest supported link.
-    pub transfer_time: Duration,
+    transfer_time: Duration,
     /// The next entry that the follower lacks; `None` if any response will do.
     index: Option<u64>,
 }
@@ -95,8 +98,29 @@ impl PendingAppends {
         self.lock().remove(&node);
     }
 
-    pub(crate) fn get(&self, node: NodeId) -> Option<PendingAppend> {
+    pub(crate) fn record_probe(&self, node: NodeId) {
+        self.probes().entry(node).or_insert_with(Instant::now);
+    }
+
+    pub(crate) fn clear_probe(&self, node: NodeId) {
+        self.probes().remove(&node);
+    }
+
+    /// Whether `node` has made no progress for `limit`, not counting the time before `from`.
+    pub(crate) fn is_overdue(&self, node: NodeId, from: Instant, now: Instant, limit: Duration) -> bool {
+        let append = self.get(node);
+        let limit = limit + append.map_or(Duration::ZERO, |append| append.transfer_time);
+        let waited = |since: Instant| now - since.max(from);
+        append.is_some_and(|append| waited(append.since) > limit)
+            || self.probes().get(&node).is_some_and(|since| waited(*since) > limit + link_probe::INTERVAL)
+    }
+
+    fn get(&self, node: NodeId) -> Option<PendingAppend> {
         self.lock().get(&node).copied()
+    }
+
+    fn probes(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
+        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn update(&self, node: NodeId, change: impl FnOnce(&mut PendingAppend)) {

@@ -1,0 +1,51 @@
+//! Tests whether the leader's links pass large packets. With a wrong MTU, heartbeats and reports arrive, while a change
+//! that a follower forwards does not. It then never becomes an entry whose loss the leader could notice.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_api::v1::CanvassRequest;
+use flotilla_raft_store::NodeId;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+use tonic::{Code, Request, metadata::MetadataValue};
+
+use super::{liveness::STUCK_AFTER, peer::channel::PeerChannel, replica::Replica};
+
+pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+/// More than an Ethernet frame holds. HPACK does not compress this letter (RFC 7541 Appendix B).
+const PADDING: [u8; 2_000] = [b'X'; 2_000];
+/// A lost packet blocks its connection, which must not be that of the heartbeats.
+const CHANNEL: PeerChannel = PeerChannel::Watch(u8::MAX);
+
+pub async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
+    let mut probes = JoinSet::new();
+    loop {
+        sleep(INTERVAL).await;
+        while probes.try_join_next().is_some() {}
+        let fleet = replica.fleet();
+        let nodes = fleet.current_members().map(|(node, _)| node).filter(|_| replica.leader_term().is_some());
+        for node in nodes.filter(|node| *node != replica.me() && replica.liveness.is_live(*node)) {
+            probes.spawn(timeout(STUCK_AFTER, probe(replica.clone(), node)));
+        }
+    }
+}
+
+/// Sends a pre-vote request, because that has no effect.
+async fn probe(replica: Arc<Replica>, node: NodeId) -> Option<()> {
+    let peers = &replica.peers;
+    let mut request = Request::new(CanvassRequest { envelope: peers.envelope(node), last_log_id: None });
+    let mut padding = MetadataValue::try_from(&PADDING[..]).ok()?;
+    // Keeps it out of HPACK's table.
+    padding.set_sensitive(true);
+    request.metadata_mut().insert("flotilla-padding", padding);
+    let mut client = peers.client_on(node, CHANNEL).ok()?;
+    peers.pending_appends.record_probe(node);
+    let response = client.canvass(request).await;
+    // Version 0.1 has no pre-vote.
+    response
+        .err()
+        .is_none_or(|status| status.code() == Code::Unimplemented)
+        .then(|| peers.pending_appends.clear_probe(node))
+}
