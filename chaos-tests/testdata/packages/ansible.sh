@@ -53,6 +53,8 @@ play 1
 
 echo "== A rejected node.toml is restored, and the play stops at the first node."
 each start_client
+# As if an interrupted play had written it.
+on 1 sh -c 'echo invalid >>/etc/flotilla/node.toml'
 refute play 1 -e flotilla_extra_config=invalid
 grep 'Failed to apply' "$dir/play.log"
 refute grep '\[n[23]\]' "$dir/play.log"

@@ -54,15 +54,18 @@
         or (flotilla_problems.stdout | default('{}', true) | from_json).problems | default([])
         | selectattr('message', 'contains', 'node.toml has changed') | selectattr('nodes', 'contains', inventory_hostname) | list | length > 0
 
+    - name: Keep a copy of the node.toml that is in effect
+      ansible.builtin.command: cp --preserve /etc/flotilla/node.toml {{ flotilla_applied_config }}
+      changed_when: false
+
   rescue:
-    # Otherwise the next start would read a rejected file, and the next run would consider it applied.
+    # Otherwise the next start would read a rejected file, which an interrupted play may have written.
     - name: Restore the previous node.toml
-      ansible.builtin.copy:
-        src: "{{ flotilla_config.backup_file }}"
-        dest: /etc/flotilla/node.toml
-        remote_src: true
-        mode: "0644"
-      when: flotilla_config.backup_file is defined
+      ansible.builtin.shell: |
+        for file in {{ flotilla_applied_config }} {{ flotilla_config.backup_file | default('') | quote }}; do
+          [ ! -f "$file" ] || exec cp "$file" /etc/flotilla/node.toml
+        done
+      changed_when: true
 
     - name: Stop the play
       ansible.builtin.fail:
