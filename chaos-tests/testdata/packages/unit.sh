@@ -31,7 +31,7 @@ edit() { on 1 sed -i "$1" /etc/flotilla/node.toml; }
 status_says() { { on 1 flotilla status || true; } | grep "$1"; }
 has_restarted() { on 1 systemctl show flotilla | grep --line-regexp "NRestarts=$1" && get 1; }
 
-# Starts uploads that lack their last byte until one is refused, and sets `admitted`.
+# Announces uploads until one is refused, and sets `admitted`. Their memory is reserved, but not in use yet.
 upload() {
   local size=$((8 << 20)) socket status
   for ((admitted = 0; admitted < 100; admitted++)); do
@@ -39,7 +39,6 @@ upload() {
     printf 'POST / HTTP/1.1\r\nHost: files\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n' $size >&$socket
     read -r -t 60 _ status _ <&$socket || break
     [ "$status" = 100 ] || break
-    head --bytes $((size - 1)) /dev/zero >&$socket
   done
 }
 

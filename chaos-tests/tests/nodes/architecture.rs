@@ -199,12 +199,13 @@ const FILES_THAT_BLOCK: [(&str, &str); 5] = [
     (
         "they run at the start or the end of the process, or in the CLI",
         "core/src/config core/src/config/check core/src/config/paths core/src/host/local_socket
-         core/src/security/secret_files src/node/start src/node/upgrade/control_socket
+         core/src/security/secret_files src/node src/node/start src/node/upgrade/control_socket
          src/node/upgrade/executable_path src/node/upgrade/supervisor src/standalone",
     ),
     (
         "they read only /proc",
-        "core/src/security/peer_cred core/src/security/processes proxy/src/net/socket/owner proxy/src/worker/overload",
+        "core/src/security/peer_cred core/src/security/processes proxy/src/net/socket/owner proxy/src/worker/overload
+         proxy/src/worker/overload/claims",
     ),
 ];
 

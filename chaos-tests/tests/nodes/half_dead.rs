@@ -3,13 +3,16 @@
 use std::{
     fs,
     net::{Ipv4Addr, SocketAddr},
+    os::unix::fs::PermissionsExt as _,
     path::PathBuf,
+    process::Command,
 };
 
 use flotilla_chaos_tests::{
     client::get,
     network,
     origin::{Echo, Http},
+    peers,
     poll::eventually,
     process::{NodeSettings, Output, SOON, TestFleet, preload},
     spec,
@@ -311,4 +314,73 @@ async fn a_restore_succeeds_although_its_rollouts_end_before_it_can_speed_them_u
     run(&fleet, &[0], "cluster backup backup").await.assert_exit(0);
     fleet.apply(&new).await.assert_exit(0);
     run(&fleet, &[0], "cluster restore backup --yes").await.assert_exit(0);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_node_whose_disk_hangs_refuses_a_reload_but_stops_starts_and_serves() {
+    let (mut fleet, origin) = (start_with_hangs(1).await, Http::start("web"));
+    fleet.apply(&web(&origin)).await.assert_exit(0);
+    fleet.node_mut(0).stop().await;
+    fleet.node_mut(0).start().await;
+    fleet.wait_until_settled().await;
+    fleet.file("0.disk", "");
+    let upgrade = format!("node upgrade -f {}", settings(&fleet).display());
+    // This blocks Raft.
+    let change = run(&fleet, &[0], "node cordon n1 --timeout 1s");
+    let (refused, _) = tokio::join!(run(&fleet, &[0], &upgrade), change);
+    refused.assert_exit(1).assert_contains("the disk hangs");
+    fleet.node_mut(0).stop().await;
+    fleet.node_mut(0).start().await;
+    eventually("the node serves", SOON, async || get(fleet.node(0).port(8080), "/").await).await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_certificate_that_becomes_unusable_in_the_directory_stays_in_use_and_is_reported() {
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    let directory = fleet.node(0).data_dir().join("certificates");
+    fs::create_dir_all(&directory).unwrap();
+    let [a, b] = ["a.test", "b.test"].map(|host| Params::leaf(&[host]).self_signed().pem_with_key());
+    fs::write(directory.join("a.pem"), a).unwrap();
+    fs::write(directory.join("b.pem"), &b).unwrap();
+    let hosts = "hosts = ['a.test', 'b.test']\ntls = {}";
+    fleet.apply(&spec::app("web", r#""https:8443""#, &[origin.address()], hosts)).await.assert_exit(0);
+    fs::write(directory.join("b.pem"), &b[..100]).unwrap();
+    wait_for_fault(&fleet, Some("keeping the previous ones")).await;
+    fs::write(directory.join("b.pem"), &b).unwrap();
+    wait_for_fault(&fleet, None).await;
+
+    // A file may be repaired with `chmod`.
+    let reloads = || fleet.node(0).log().matches("certificates reloaded").count();
+    eventually("the reload is logged", SOON, async || (reloads() > 0).then_some(()).ok_or("not yet")).await;
+    let before = reloads();
+    fs::set_permissions(directory.join("b.pem"), fs::Permissions::from_mode(0o640)).unwrap();
+    eventually("the file is read again", SOON, async || (reloads() > before).then_some(()).ok_or("not yet"))
+        .await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_leader_with_a_wrong_mtu_steps_down_although_no_change_reaches_it() {
+    let Some(nft) = peers::program("nft") else { return };
+    if !network::enter_namespace("ip link set lo up") {
+        return;
+    }
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 3).await, Http::start("web"));
+    let leader = fleet.leader().await;
+    let others = [(leader + 1) % 3, (leader + 2) % 3];
+    let [a, b, c] = [leader, others[0], others[1]].map(|node| fleet.node(node).cluster_address().ip());
+    let rules = format!(
+        "table ip mtu {{ chain input {{ type filter hook input priority 0
+           ip saddr {a} ip daddr {{ {b}, {c} }} meta length > 1400 drop
+           ip daddr {a} ip saddr {{ {b}, {c} }} meta length > 1400 drop
+         }}\n}}\n"
+    );
+    assert!(Command::new(nft).args(["-f", &fleet.file("mtu.nft", &rules)]).status().unwrap().success());
+    let hosts = Vec::from_iter((0..300).map(|number| format!("host-{number}.test")));
+    let large = spec::app("web", r#""http:8080""#, &[origin.address()], &format!("hosts = {hosts:?}"));
+    let apply = format!("app apply -f {} --timeout 90s", fleet.file("large.toml", &large));
+    run(&fleet, &others, &apply).await.assert_exit(0);
+    fleet.node(leader).wait_for_log("stepping down as the leader").await;
 }
