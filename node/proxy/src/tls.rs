@@ -15,6 +15,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
+use sha2::{Digest as _, Sha256};
 
 use crate::{
     certificate::{
@@ -24,13 +25,14 @@ use crate::{
     config::{TlsConfig, TlsVersion},
     filesystem::watch::FileStamp,
     metrics,
+    secret::Secret,
 };
 
 pub(crate) mod client_auth;
 mod client_verifier;
 pub(crate) mod error;
 pub(crate) mod failure;
-pub(crate) mod files;
+mod files;
 pub(crate) mod identity;
 mod load;
 mod no_verification;
@@ -56,6 +58,8 @@ pub(crate) struct Tls {
     failed_reload: crate::Concern,
     /// The files in certificate directories that were already unusable when the port was first loaded.
     ignored: Vec<std::path::PathBuf>,
+    /// A digest of the first key file: a secret that survives a restart, and that a worker gets without reading a file.
+    pub(crate) key_digest: Option<Secret<[u8; 32]>>,
 }
 
 /// The server config, certificates and client policy loaded from the TLS files of a port.
@@ -89,6 +93,7 @@ impl Tls {
             file_stamps: Mutex::new(Some(stamps)),
             failed_reload: crate::Concern::default(),
             ignored,
+            key_digest: files::first_key(config).map(|key| Secret::new(Sha256::digest(key).into())),
         };
         tls.check_unusable(&unusable).map(|()| tls)
     }

@@ -31,7 +31,7 @@ use crate::{
         h3::{self, error_code},
         worker::HttpWorker,
     },
-    net::{close::CloseReason, port_key::PortKey},
+    net::close::CloseReason,
     port::{ListenerState, ServerName},
     quic::{
         connection_id::{CidGenerator, Owner},
@@ -43,7 +43,7 @@ use crate::{
     rules::connection_info::TlsSession,
     runtime::{clock::Expiry, task::spawn_detached},
     tls::{
-        self, Tls,
+        Tls,
         failure::{FailureReason, HandshakeFailure},
     },
     worker::{
@@ -77,9 +77,7 @@ fn reset_key(worker: &Worker, listener: &ListenerState) -> hmac::Key {
     let port_private_key = || {
         let bindings = listener.bindings.load();
         let active = bindings.as_ref()?.first.active.load_full()?;
-        let mut ports = active.port_generation().config.ports.iter();
-        let port = ports.find(|port| PortKey::from_config(port) == listener.key())?;
-        tls::files::first_key(port.tls.as_ref()?)
+        Some(active.tls()?.key_digest.as_ref()?.reveal().to_vec())
     };
     let configured = worker.shared.reset_secret.get().map(|secret| secret.reveal().to_vec());
     let secret = configured

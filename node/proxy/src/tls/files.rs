@@ -31,7 +31,7 @@ pub(super) enum CertificateLocation {
 }
 
 /// Returns the raw content of the private key file of the first certificate in a TLS configuration.
-pub(crate) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
+pub(super) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
     match find(config).ok()?.into_iter().next()? {
         CertificateLocation::Files { chain, key, .. } => watch::read_raw(&key.unwrap_or(chain)).ok(),
         CertificateLocation::Stored(_) => None,

@@ -83,7 +83,8 @@ pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }
-    let resolver = Resolver::system();
+    // This reads files, and the caller may be a worker.
+    let resolver = tokio::task::spawn_blocking(Resolver::system).await?;
     let mut name = resolver.watch(Query::new(host, QueryKind::Host, &ResolveConfig::default()));
     let state = name.wait_for(|state| state.resolution != Resolution::Pending).await;
     let state = state.expect("the resolver is held here and keeps the sender while there are receivers");

@@ -3,7 +3,7 @@
 
 use std::{env, path::PathBuf, sync::Arc, time::Duration};
 
-use tokio::sync::watch;
+use tokio::{sync::watch, task::spawn_blocking};
 use tracing::info;
 
 use super::resolv_conf::{Hosts, ResolvConf, ResolverEnv, SystemConfig};
@@ -50,12 +50,13 @@ pub(super) fn watch_config(
     let task = async move {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            let now = file_stamps();
-            if now == last_stamps {
-                continue;
-            }
-            last_stamps = now;
-            let now = Arc::new(read(servers.as_ref()));
+            let (before, servers) = (last_stamps.clone(), servers.clone());
+            let read_if_changed = move || {
+                let stamps = file_stamps();
+                (stamps != before).then(|| (stamps, Arc::new(read(servers.as_ref()))))
+            };
+            let Ok(Some((stamps, now))) = spawn_blocking(read_if_changed).await else { continue };
+            last_stamps = stamps;
             let has_changed = publish.send_if_modified(|system| {
                 let has_changed = *system != now;
                 *system = Arc::clone(&now);
