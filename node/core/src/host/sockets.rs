@@ -52,7 +52,8 @@ impl Drop for SocketGuard {
 }
 
 /// Listens on `address`, reusing the socket inherited from the old process in a hot restart if there is one.
-pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
+#[allow(clippy::unused_async, reason = "programs for version 0.4 await it")]
+pub async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
     let inherited = sockets().inherited.remove(&address);
     let listener = match inherited {
         Some(socket) => {
@@ -119,17 +120,17 @@ mod tests {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = free.local_addr().unwrap();
         drop(free);
-        let (listener, guard) = listen(address).unwrap();
+        let (listener, guard) = listen(address).await.unwrap();
         let passed: Vec<_> = duplicate_all().unwrap().into_iter().filter(|(at, _)| *at == address).collect();
         drop((listener, guard));
         let _client = TcpStream::connect(address).await.unwrap();
         inherit(passed);
-        let (listener, guard) = listen(address).unwrap();
+        let (listener, guard) = listen(address).await.unwrap();
         listener.accept().await.unwrap();
         let wildcard = SocketAddr::from(([0; 4], address.port()));
-        assert!(listen(wildcard).is_err());
+        assert!(listen(wildcard).await.is_err());
         inherit(duplicate_all().unwrap().into_iter().filter(|(at, _)| *at == address).collect());
-        drop(listen(wildcard).expect("a reload may change the address to a wildcard"));
+        drop(listen(wildcard).await.expect("a reload may change the address to a wildcard"));
         close_inherited();
         drop((listener, guard));
         TcpStream::connect(address).await.unwrap_err();
