@@ -387,10 +387,14 @@ impl PortMetrics {
     }
 
     fn new_request_counter(&self, route: usize, class: usize) -> LocalCounter {
-        let class = ["1xx", "2xx", "3xx", "4xx", "5xx"][class];
         let route = self.routes.get(route).cloned().unwrap_or_default();
-        LocalCounter::new(counter!("flotilla_http_requests_total",
-            "app" => self.app.clone(), "port" => self.port.clone(), "code_class" => class, "route" => route))
+        let requests = |class: &'static str| {
+            counter!("flotilla_http_requests_total",
+                "app" => self.app.clone(), "port" => self.port.clone(), "code_class" => class, "route" => route.clone())
+        };
+        // An alert on the error rate would miss the first sample.
+        requests("5xx").increment(0);
+        LocalCounter::new(requests(["1xx", "2xx", "3xx", "4xx", "5xx"][class]))
     }
 }
 

@@ -134,6 +134,10 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
         format!(
             "flotilla_http_requests_total{{app=\"counted\",port=\"{port}\",code_class=\"4xx\",route=\"\"}} 1"
         ),
+        format!(
+            "flotilla_http_requests_total{{app=\"counted\",port=\"{port}\",code_class=\"5xx\",route=\"\"}} 0"
+        ),
+        "flotilla_connections_rejected_total{app=\"counted\",reason=\"paused\"} 0".to_owned(),
         "flotilla_http_response_bytes_total{app=\"counted\"} 50".to_owned(),
         "flotilla_upstream_pool_requests_total{app=\"counted\",result=\"hit\"} 9".to_owned(),
         "flotilla_upstream_pool_requests_total{app=\"counted\",result=\"new\"} 1".to_owned(),
