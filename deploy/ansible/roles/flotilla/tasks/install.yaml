@@ -47,12 +47,20 @@
     # Unlike `systemctl reload`, the command prints why it failed.
     - name: Hot-restart the node
       ansible.builtin.command: /usr/bin/flotilla node upgrade -f /etc/flotilla/node.toml
+      register: flotilla_reload
       changed_when: true
       when: >-
         'running' not in flotilla_binary.stdout_lines
         or (flotilla_config is changed and flotilla_install is not changed)
         or (flotilla_problems.stdout | default('{}', true) | from_json).problems | default([])
-        | selectattr('message', 'contains', 'node.toml has changed') | selectattr('nodes', 'contains', inventory_hostname) | list | length > 0
+        | selectattr('message', 'search', 'node.toml has changed|only at a restart')
+        | selectattr('nodes', 'contains', inventory_hostname) | list | length > 0
+
+    - name: Restart the node for a setting that needs it
+      ansible.builtin.systemd:
+        name: flotilla
+        state: restarted
+      when: "'only at a restart' in flotilla_reload.stdout | default('')"
 
     - name: Keep a copy of the node.toml that is in effect
       ansible.builtin.command: cp --preserve /etc/flotilla/node.toml {{ flotilla_applied_config }}
