@@ -6,6 +6,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::PathBuf,
     process::Command,
+    time::Duration,
 };
 
 use flotilla_chaos_tests::{
@@ -24,7 +25,7 @@ use nix::{
 };
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::{TcpStream, UdpSocket},
+    net::{TcpStream, UdpSocket, UnixDatagram},
     time::timeout,
 };
 
@@ -58,8 +59,12 @@ async fn start_with_hangs(nodes: usize) -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);
     let library = preload::compile(fleet.directory(), "hang", HANG);
     for node in 0..nodes {
-        let environment =
-            [("LD_PRELOAD", library.clone()), ("HANG", fleet.directory().join(node.to_string()))];
+        let environment = [
+            ("LD_PRELOAD", library.clone()),
+            ("HANG", fleet.directory().join(node.to_string())),
+            ("NOTIFY_SOCKET", fleet.directory().join(format!("{node}.notify"))),
+            ("WATCHDOG_USEC", "900000".into()),
+        ];
         let environment =
             environment.map(|(name, path)| (name.to_owned(), path.display().to_string())).into();
         fleet.add(NodeSettings { environment, ..NodeSettings::default() }).await;
@@ -102,7 +107,7 @@ async fn open_session(fleet: &TestFleet) -> TcpStream {
     session
 }
 
-async fn wait_for_fault(fleet: &TestFleet, expected: Option<&str>) {
+pub(crate) async fn wait_for_fault(fleet: &TestFleet, expected: Option<&str>) {
     eventually(expected.unwrap_or("no fault"), 2 * SOON, async || {
         let status = run(fleet, &[0], "status -o json").await.json();
         let mut problems = status["problems"].as_array().into_iter().flatten();
@@ -215,7 +220,7 @@ async fn a_leader_whose_disk_hangs_is_replaced_and_its_watches_follow() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_node_with_a_stalled_worker_leaves_the_balancers_until_it_runs_again() {
+async fn a_stalled_worker_fails_readiness_and_the_watchdog_until_it_runs_again() {
     let (fleet, origin) = (start_with_hangs(2).await, Http::start("web"));
     fleet.apply(&web(&origin)).await.assert_exit(0);
     let wait_for_readiness = async |is_ready: bool| {
@@ -232,7 +237,11 @@ async fn a_node_with_a_stalled_worker_leaves_the_balancers_until_it_runs_again()
     let flag = fleet.file("1.worker", "");
     wait_for_readiness(false).await;
     wait_for_fault(&fleet, Some("a worker thread has stalled")).await;
+    let (systemd, mut message) = (UnixDatagram::bind(fleet.directory().join("1.notify")).unwrap(), [0; 10]);
+    timeout(Duration::from_millis(900), systemd.recv(&mut message)).await.expect_err("the watchdog is fed");
     fs::remove_file(flag).unwrap();
+    timeout(SOON, systemd.recv(&mut message)).await.unwrap().unwrap();
+    assert_eq!(&message, b"WATCHDOG=1");
     wait_for_readiness(true).await;
     wait_for_fault(&fleet, None).await;
 }
@@ -356,7 +365,7 @@ async fn a_certificate_that_becomes_unusable_in_the_directory_stays_in_use_and_i
     eventually("the reload is logged", SOON, async || (reloads() > 0).then_some(()).ok_or("not yet")).await;
     let before = reloads();
     fs::set_permissions(directory.join("b.pem"), fs::Permissions::from_mode(0o640)).unwrap();
-    eventually("the file is read again", SOON, async || (reloads() > before).then_some(()).ok_or("not yet"))
+    eventually("the file is reloaded", SOON, async || (reloads() > before).then_some(()).ok_or("not yet"))
         .await;
 }
 

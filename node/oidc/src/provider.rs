@@ -64,6 +64,8 @@ pub(crate) struct Provider {
     /// When the last fetch of the OpenID provider's discovery document ended, successfully or not. This mutex is held
     /// for the duration of a fetch.
     last_discovery: Mutex<Option<Instant>>,
+    /// Why the last fetch failed; empty if it did not.
+    pub(crate) discovery_error: watch::Sender<String>,
     /// When a failed token refresh or UserInfo call was last logged.
     last_logged: Mutex<Option<Instant>>,
 }
@@ -99,6 +101,7 @@ impl Provider {
             needs_secret_in_body: AtomicBool::new(false),
             metadata: watch::Sender::default(),
             last_discovery: Mutex::default(),
+            discovery_error: watch::Sender::default(),
             last_logged: Mutex::default(),
         }
     }
@@ -263,8 +266,15 @@ impl Provider {
         let Settings { realm, issuer, .. } = &*self.settings;
         if last.is_none_or(|last| last.elapsed() >= DISCOVERY_INTERVAL_MIN) {
             match Metadata::fetch(&self.settings, &self.transport).await {
-                Ok(metadata) => drop(self.metadata.send_replace(Some((Arc::new(metadata), Instant::now())))),
-                Err(error) => warn!(app = realm, issuer, error, "OIDC discovery failed"),
+                Ok(metadata) => {
+                    self.metadata.send_replace(Some((Arc::new(metadata), Instant::now())));
+                    self.discovery_error.send_replace(String::new());
+                }
+                Err(error) => {
+                    if self.discovery_error.send_replace(error.clone()) != error {
+                        warn!(app = realm, issuer, error, "OIDC discovery failed");
+                    }
+                }
             }
             *last = Some(Instant::now());
         }

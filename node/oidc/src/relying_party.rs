@@ -119,6 +119,11 @@ impl RelyingParty {
         party
     }
 
+    /// Fetches the provider's discovery document, unless it is known. Nobody can log in without it.
+    pub async fn discover(&self) -> Result<(), String> {
+        self.provider.metadata().await.map(drop).map_err(|_| self.provider.discovery_error.borrow().clone())
+    }
+
     pub fn settings(&self) -> &Settings {
         &self.settings
     }

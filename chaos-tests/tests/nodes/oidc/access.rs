@@ -12,6 +12,7 @@ use super::{
     received,
     user_agent::NAVIGATION,
 };
+use crate::half_dead::wait_for_fault;
 
 /// The routes, cache and error page that this test adds to the app `wiki`.
 const WIKI_TABLES: &str = r#"
@@ -319,4 +320,10 @@ async fn check_provider_settings(site: &Site) {
         assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}: {log}");
     }
     assert!(!log.contains("another-secret"), "{log}");
+
+    wait_for_fault(&site.fleet, Some("nobody can log in to app missing-ca")).await;
+    for app in ["missing-ca", "wrong-issuer"] {
+        site.fleet.cli(["app", "delete", app, "--yes", "--wait=closed"]).await.assert_exit(0);
+    }
+    wait_for_fault(&site.fleet, None).await;
 }

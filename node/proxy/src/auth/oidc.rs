@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::Arc,
+    time::Duration,
 };
 
 use flotilla_http::head::Head;
@@ -25,10 +26,13 @@ use crate::{
     },
 };
 
+const DISCOVERY_RETRY: Duration = Duration::from_secs(5);
+
 /// The OpenID Connect clients of one config generation of an app. Routes with the same client settings share one.
 pub(crate) struct Logins {
     pub(crate) clients: Vec<Arc<RelyingParty>>,
     pub(crate) prefixes: PathPrefixes,
+    _discoveries: Vec<AbortOnDropHandle<()>>,
 }
 
 /// The (host name, path prefix) pairs of an app that serves only certain paths of a host, such as `shop.example/api`;
@@ -43,6 +47,18 @@ pub(crate) struct LoginRule {
     client_path: String,
     require: BTreeMap<String, Vec<String>>,
     headers: Vec<(String, Vec<OidcHeaderPart>)>,
+}
+
+/// Reports a provider that has never been reached, until it is.
+async fn discover(client: Arc<RelyingParty>) {
+    let concern = crate::Concern::default();
+    while let Err(error) = client.discover().await {
+        concern.raise(&format!(
+            "nobody can log in to app {}: OIDC discovery failed: {error}",
+            client.settings().realm
+        ));
+        tokio::time::sleep(DISCOVERY_RETRY).await;
+    }
 }
 
 impl Logins {
@@ -88,8 +104,12 @@ impl Logins {
                 environment(client, context).map_err(|error| format!("access: oidc: {error}"))?;
             Ok::<_, String>(RelyingParty::start(settings, environment))
         };
+        let clients: Vec<_> = by_path.into_values().map(start).collect::<Result<_, _>>()?;
+        let discover =
+            |client: &Arc<_>| AbortOnDropHandle::new(context.runtime.spawn(discover(Arc::clone(client))));
         Ok(Some(Logins {
-            clients: by_path.into_values().map(start).collect::<Result<_, _>>()?,
+            _discoveries: clients.iter().map(discover).collect(),
+            clients,
             prefixes: PathPrefixes::of(&config.ports),
         }))
     }
