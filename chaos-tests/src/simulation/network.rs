@@ -354,7 +354,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
             self.transport.network.count_request(me.encoded_len(self.target, &rpc));
             sent = me.pending_appends().record_request(self.target, &rpc);
         }
-        // As in production, heartbeats go on beside entries that do not arrive.
+        // As in production, heartbeats continue beside entries that do not arrive.
         let is_lost = !rpc.entries.is_empty() && self.is_narrow();
         if is_lost {
             request.entries.clear();

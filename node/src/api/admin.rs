@@ -26,9 +26,7 @@ use crate::{
 
 mod listener;
 
-pub(crate) use listener::certified_key;
-
-pub(crate) use listener::AdminListener;
+pub(crate) use listener::{AdminListener, certified_key};
 
 pub(crate) async fn serve(
     listener: TcpListener,

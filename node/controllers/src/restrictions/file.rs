@@ -26,7 +26,7 @@ use super::{
     Restrictions, Transaction,
     map::{self, VersionVector},
 };
-use crate::host::data_dir;
+use crate::host::{blocking, data_dir};
 
 const FILE: &str = "restrictions";
 /// Throttles saving the client bans to disk. The delay before the next save is this factor times how long the last save
@@ -81,10 +81,8 @@ pub fn restore(restrictions: &Restrictions, SavedRestrictions { saved_ms, mut ru
 /// Deletes the file of saved client bans, app pauses and maintenance periods, once the node no longer belongs to the
 /// cluster that they came from.
 pub fn remove(dir: &Path) {
-    if let Err(error) = fs::remove_file(dir.join(FILE))
-        && error.kind() != io::ErrorKind::NotFound
-    {
-        warn!(%error, "failed to remove the saved bans, pauses and maintenance");
+    if let Err(error) = blocking::remove_file(&dir.join(FILE)) {
+        warn!(error = format!("{error:#}"), "failed to remove the saved bans, pauses and maintenance");
     }
 }
 

@@ -49,7 +49,7 @@ impl PendingAppends {
         self.ended_term.fetch_max(term, Relaxed);
     }
 
-    /// Fails after this node has stepped down. openraft goes on with entries that have not arrived, and the heartbeats
+    /// Fails after this node has stepped down. openraft keeps sending entries that have not arrived, and the heartbeats
     /// beside them would keep the follower from standing for election.
     pub fn check_term(&self, request: &AppendEntriesRequest<TypeConfig>) -> Result<(), Unreachable> {
         match request.vote.leader_id.term > self.ended_term.load(Relaxed) {
