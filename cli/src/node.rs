@@ -124,7 +124,7 @@ enum LogFormatArg {
 
 pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     match command {
-        NodeCommand::Run(args) => run_node(*args),
+        NodeCommand::Run(args) => run_node(*args).inspect_err(exit_soon),
         NodeCommand::Check(args) => {
             let CheckReport { summary, problems, notes } = flotilla_node::check(&args.file);
             check::print_report(&args, &check::CheckReport { summary, problems, notes }, globals)
@@ -139,10 +139,18 @@ pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Fa
         NodeCommand::Remove(args) => globals.block_on(remove::run(args, globals)),
         NodeCommand::Upgrade(args) => upgrade::run(&args, globals),
         NodeCommand::Keep => {
-            flotilla_node::supervise()?;
-            Ok(Exit::Done)
+            flotilla_node::supervise().map(|()| Exit::Done).map_err(Failure::from).inspect_err(exit_soon)
         }
     }
+}
+
+/// Ends the process also if its error cannot be printed, because the service manager restarts a node only then.
+fn exit_soon(failure: &Failure) {
+    let code = failure.exit as i32;
+    drop(std::thread::Builder::new().spawn(move || {
+        std::thread::park_timeout(Duration::from_secs(2));
+        std::process::exit(code)
+    }));
 }
 
 /// Runs the preflight checks of `flotilla check --pre` on the local host.

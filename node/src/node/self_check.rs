@@ -8,7 +8,6 @@ use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
     api::{admin, context::NodeContext},
-    balancer::local::WORKER_STALL_MAX,
     telemetry::log_queue,
 };
 
@@ -39,16 +38,10 @@ async fn watch_settings(shared: &NodeContext) {
 }
 
 async fn watch_process(shared: &NodeContext) {
-    let [workers, log, certificate] = [(); 3].map(|()| Concern::default());
+    let [log, certificate] = [(); 2].map(|()| Concern::default());
     loop {
         sleep(INTERVAL).await;
-        // Workers that have exited send no heartbeats either.
-        let is_stalled = shared.proxy.stalled_for() >= WORKER_STALL_MAX && !shared.stopping.is_cancelled();
-        workers.set(is_stalled.then_some("a worker thread has stalled, and its clients get no response"));
-        log.set(
-            log_queue::is_stalled()
-                .then_some("nothing reads the node's standard error, so log lines are lost"),
-        );
+        log.set(log_queue::fault());
         let lacks_key = shared.config.admin_certificate.is_some()
             && shared.secrets.is_loaded()
             && admin::certified_key(shared).is_none();

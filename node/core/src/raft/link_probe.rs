@@ -1,4 +1,4 @@
-//! Tests whether the leader's links pass large packets. With a wrong MTU, heartbeats and reports arrive, while a change
+//! Tests whether the leader's links pass large packets both ways. With a wrong MTU, heartbeats and reports arrive, while a change
 //! that a follower forwards does not. It then never becomes an entry whose loss the leader could notice.
 
 use std::{sync::Arc, time::Duration};
@@ -9,11 +9,15 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tonic::{Code, Request, metadata::MetadataValue};
+use tonic::{
+    Code, Request, Response,
+    metadata::{MetadataMap, MetadataValue},
+};
 
 use super::{liveness::STUCK_AFTER, peer::channel::PeerChannel, replica::Replica};
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+const PADDING_KEY: &str = "flotilla-padding";
 /// More than an Ethernet frame holds. HPACK does not compress this letter (RFC 7541 Appendix B).
 const PADDING: [u8; 2_000] = [b'X'; 2_000];
 /// A lost packet blocks its connection, which must not be that of the heartbeats.
@@ -32,14 +36,27 @@ pub async fn run(replica: Arc<Replica>) -> anyhow::Result<()> {
     }
 }
 
+/// Makes the response to a probe as large as its request.
+pub fn respond<T>(request: &MetadataMap, reply: T) -> Response<T> {
+    let mut response = Response::new(reply);
+    if request.contains_key(PADDING_KEY) {
+        pad(response.metadata_mut());
+    }
+    response
+}
+
+fn pad(metadata: &mut MetadataMap) {
+    let mut padding = MetadataValue::try_from(&PADDING[..]).expect("letters are valid in a header");
+    // Keeps it out of HPACK's table.
+    padding.set_sensitive(true);
+    metadata.insert(PADDING_KEY, padding);
+}
+
 /// Sends a pre-vote request, because that has no effect.
 async fn probe(replica: Arc<Replica>, node: NodeId) -> Option<()> {
     let peers = &replica.peers;
     let mut request = Request::new(CanvassRequest { envelope: peers.envelope(node), last_log_id: None });
-    let mut padding = MetadataValue::try_from(&PADDING[..]).ok()?;
-    // Keeps it out of HPACK's table.
-    padding.set_sensitive(true);
-    request.metadata_mut().insert("flotilla-padding", padding);
+    pad(request.metadata_mut());
     let mut client = peers.client_on(node, CHANNEL).ok()?;
     peers.pending_appends.record_probe(node);
     let response = client.canvass(request).await;

@@ -15,6 +15,8 @@ const BYTES_MAX: usize = 1 << 20;
 /// How long a process that ends waits for its last lines to be read.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
 static STDERR: LogQueue = LogQueue::new();
 
 struct LogQueue {
@@ -27,6 +29,8 @@ struct State {
     /// Includes the line that is being written.
     bytes: usize,
     dropped: u64,
+    /// Why the last write failed.
+    error: Option<io::ErrorKind>,
 }
 
 /// Queues each write as one line.
@@ -44,7 +48,10 @@ pub(super) fn start() -> io::Result<()> {
             let lost = dropped() - reported;
             if lost > 0 && STDERR.lock().bytes == 0 {
                 reported += lost;
-                tracing::warn!(lines = lost, "log lines were dropped, because standard error was not read");
+                tracing::warn!(
+                    lines = lost,
+                    "log lines were dropped, because standard error was not writable"
+                );
             }
         }
     };
@@ -60,14 +67,14 @@ pub(super) fn dropped() -> u64 {
     STDERR.lock().dropped
 }
 
-pub fn is_stalled() -> bool {
-    STDERR.lock().bytes > BYTES_MAX / 2
+pub fn fault() -> Option<String> {
+    STDERR.fault()
 }
 
 impl LogQueue {
     const fn new() -> Self {
         Self {
-            state: Mutex::new(State { lines: VecDeque::new(), bytes: 0, dropped: 0 }),
+            state: Mutex::new(State { lines: VecDeque::new(), bytes: 0, dropped: 0, error: None }),
             changed: Condvar::new(),
         }
     }
@@ -83,13 +90,26 @@ impl LogQueue {
         self.changed.notify_all();
     }
 
-    /// Waits for a line, and writes it without holding the lock.
+    fn fault(&self) -> Option<String> {
+        match *self.lock() {
+            State { error: Some(error), .. } => {
+                Some(format!("failed to write the node's log to standard error: {error}"))
+            }
+            State { bytes, .. } => (bytes > BYTES_MAX / 2)
+                .then(|| "nothing reads the node's standard error, so log lines are lost".to_owned()),
+        }
+    }
+
+    /// Waits for a line, and writes it without holding the lock, until that succeeds.
     fn write_next(&self, output: &mut impl Write) {
         let waited = self.changed.wait_while(self.lock(), |state| state.lines.is_empty());
         let line = waited.unwrap_or_else(PoisonError::into_inner).lines.pop_front().unwrap_or_default();
-        // There is no other place to report this.
-        drop(output.write_all(&line));
-        self.lock().bytes -= line.len();
+        while let Err(error) = output.write_all(&line) {
+            self.lock().error = Some(error.kind());
+            thread::park_timeout(RETRY_DELAY);
+        }
+        let mut state = self.lock();
+        (state.bytes, state.error) = (state.bytes - line.len(), None);
         self.changed.notify_all();
     }
 
@@ -133,5 +153,26 @@ mod tests {
             reader.read_exact(&mut vec![0; BYTES_MAX]).unwrap();
         });
         assert_eq!(queue.lock().bytes, 0);
+    }
+
+    #[test]
+    fn a_write_that_fails_is_a_fault_until_it_succeeds() {
+        /// Is full until the queue has reported that.
+        struct Disk<'a>(&'a LogQueue, Vec<u8>);
+        impl Write for Disk<'_> {
+            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+                self.0.fault().ok_or(io::ErrorKind::StorageFull)?;
+                self.1.write(bytes)
+            }
+
+            fn flush(&mut self) -> io::Result<()> {
+                Ok(())
+            }
+        }
+        let queue = LogQueue::new();
+        let mut disk = Disk(&queue, Vec::new());
+        queue.push(b"line");
+        queue.write_next(&mut disk);
+        assert_eq!((disk.1, queue.fault()), (b"line".to_vec(), None));
     }
 }

@@ -114,6 +114,8 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
             continue;
         }
         let count = lines.len();
+        // A UDP socket learns only from its next datagram that the first one was refused.
+        let is_proof = sink.is_some() || !matches!(to, LogTo::SyslogUdp(_));
         match timeout(WRITE_TIMEOUT, write(&to, sink.take(), lines))
             .await
             .unwrap_or(Err(io::ErrorKind::TimedOut.into()))
@@ -121,7 +123,7 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
             Ok(open) => {
                 metrics::log_lines("", count);
                 sink = Some(open);
-                if failed_at.take().is_some() && concern.clear() {
+                if failed_at.take_if(|_| is_proof).is_some() && concern.clear() {
                     info!(?to, "access log writes have resumed");
                 }
             }
@@ -160,7 +162,10 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
     };
     match &mut sink {
         // Disks, pipes and terminals may block.
-        OpenSink::Stdout => run_blocking(move || io::stdout().lock().write_all(&lines.text)).await?,
+        OpenSink::Stdout => {
+            run_file_operation("/dev/stdout".into(), move |_| io::stdout().lock().write_all(&lines.text))
+                .await?;
+        }
         OpenSink::File(_) => {
             let OpenSink::File(file) = sink else { unreachable!("the sink was matched as a file") };
             return run_file_operation(file.path.clone(), move |_| file.write(&lines.text))
@@ -286,5 +291,35 @@ mod tests {
         // 2024-02-29T12:34:56Z
         let header = local_syslog_header(1_709_210_096_789_012, TimeZone::fixed(jiff::tz::offset(12)));
         assert_eq!(header, "<134>Mar  1 00:34:56 flotilla: ");
+    }
+
+    #[tokio::test]
+    async fn one_datagram_does_not_prove_that_a_syslog_server_is_back() {
+        let address = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+        let (sender, queue) = mpsc::channel(1);
+        let send = async || {
+            let mut lines = Lines::default();
+            lines.add(|text| text.push(b'x'));
+            assert!(sender.send(lines).await.is_ok());
+            tokio::task::yield_now().await;
+        };
+        let is_raised = || crate::Concern::all().iter().any(|concern| concern.contains(&address));
+        let test = async {
+            while !is_raised() {
+                send().await;
+            }
+            let server = UdpSocket::bind(&address).await.unwrap();
+            let arrives = async || timeout(RETRY_DELAY / 2, server.recv(&mut [0])).await.is_ok();
+            while !arrives().await {
+                send().await;
+            }
+            assert!(is_raised());
+            send().await;
+            assert!(arrives().await && !is_raised());
+        };
+        tokio::select! {
+            () = run(LogTo::SyslogUdp(address.clone()), queue) => unreachable!("the queue is open"),
+            () = test => {}
+        }
     }
 }

@@ -117,10 +117,10 @@ impl Peer for Service {
         &self,
         request: Request<v1::CanvassRequest>,
     ) -> Result<Response<v1::CanvassReply>, Status> {
-        let request = request.into_inner();
+        let (metadata, _, request) = request.into_parts();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let last = request.last_log_id.map(raft::convert::log_id);
-        Ok(Response::new(replica.handle_pre_vote(from, last)))
+        Ok(raft::link_probe::respond(&metadata, replica.handle_pre_vote(from, last)))
     }
 
     async fn take_over(

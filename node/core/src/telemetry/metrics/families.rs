@@ -200,7 +200,7 @@ const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_node_log_dropped_total",
                 &[],
-                "Lines of the node's own log that were dropped, because standard error was not read",
+                "Lines of the node's own log that were dropped, because standard error was not writable",
             ),
             gauge(
                 "flotilla_metrics_series",
