@@ -5,7 +5,11 @@
 //! node is still a Raft member. A failed store is closed and reopened while traffic continues. The control plane has
 //! its own runtime and threads, so neither a slow disk nor an election delays traffic.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
@@ -55,7 +59,7 @@ use crate::{
         replica::{self, FIRST_NODE, Replica},
         watchdog,
     },
-    restrictions::{self, Restrictions},
+    restrictions::{self, Restrictions, draining_activity},
     security::{self, BootstrapAdmin, BootstrapResult, Credentials, DecryptedSecrets},
     telemetry::{
         log_queue::FlushOnDrop,
@@ -597,6 +601,13 @@ impl Node {
 
         let running = serving.running.clone();
         tasks.spawn("serving", serving.publish_applied(replica.clone()));
+        // Until they are counted, a drain must not take the old processes of a reload for empty.
+        let old_connections = Arc::new(AtomicU64::new(self.upgrades.is_successor().into()));
+        if self.upgrades.is_successor() {
+            let count =
+                draining_activity::count_connections(config.data_dir.clone(), old_connections.clone());
+            tasks.spawn("old processes", count);
+        }
         tasks.spawn(
             "report",
             agent::report(
@@ -605,6 +616,7 @@ impl Node {
                 balancers.clone(),
                 running,
                 proxy.clone(),
+                old_connections,
                 stopping,
             ),
         );

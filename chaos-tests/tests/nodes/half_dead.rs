@@ -20,7 +20,10 @@ use flotilla_chaos_tests::{
 };
 use flotilla_test_tls::Params;
 use nix::{
-    sys::signal::{Signal, kill},
+    sys::signal::{
+        Signal::{SIGHUP, SIGKILL, SIGTERM},
+        kill,
+    },
     unistd::Pid,
 };
 use tokio::{
@@ -31,7 +34,7 @@ use tokio::{
 
 use crate::PROGRAM;
 
-/// Blocks syncs while the file `$HANG.disk` exists, and a worker while `$HANG.worker` does.
+/// Blocks syncs while the file `$HANG.disk` exists, a worker while `$HANG.worker` does, and the log with `$HANG.log`.
 const HANG: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -39,6 +42,7 @@ const HANG: &str = r#"
 #include <stdlib.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/syscall.h>
 #include <unistd.h>
 static void hang(const char *what) {
     char path[4096];
@@ -47,6 +51,10 @@ static void hang(const char *what) {
 }
 #define SYNC(name) int name(int fd) { hang("disk"); return ((int (*)(int))dlsym(RTLD_NEXT, #name))(fd); }
 SYNC(fsync) SYNC(fdatasync)
+ssize_t write(int fd, const void *bytes, size_t count) {
+    if (fd == 2) hang("log");
+    return syscall(SYS_write, fd, bytes, count);
+}
 int epoll_wait(int fd, void *events, int count, int timeout) {
     char thread[16];
     prctl(PR_GET_NAME, thread);
@@ -67,7 +75,7 @@ async fn start_with_hangs(nodes: usize) -> TestFleet {
         ];
         let environment =
             environment.map(|(name, path)| (name.to_owned(), path.display().to_string())).into();
-        fleet.add(NodeSettings { environment, ..NodeSettings::default() }).await;
+        fleet.add(NodeSettings { environment, drain: "1s".to_owned(), ..NodeSettings::default() }).await;
         if node == 0 { fleet.init(0).await } else { fleet.join(node, 0).await }
     }
     fleet.wait_until_settled().await;
@@ -98,6 +106,20 @@ fn edit_settings(fleet: &TestFleet, old: &str, new: &str) {
 
 async fn reload(fleet: &TestFleet) -> Output {
     run(fleet, &[0], &format!("node upgrade -f {}", settings(fleet).display())).await.assert_exit(0)
+}
+
+/// Sets `reload_drain` to an hour, reloads, and returns the id of the process that then serves.
+async fn reload_with_long_drain(fleet: &TestFleet) -> Pid {
+    if !fs::read_to_string(settings(fleet)).unwrap().contains("reload_drain") {
+        edit_settings(fleet, "[traffic]", "[traffic]\nreload_drain = '1h'");
+    }
+    let output = reload(fleet).await.stdout;
+    let pid = output.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).expect(&output).0;
+    Pid::from_raw(pid.parse().unwrap())
+}
+
+async fn wait_until_closed(mut session: TcpStream) {
+    drop(timeout(2 * SOON, session.read_to_end(&mut Vec::new())).await.expect("the deadline closes it"));
 }
 
 async fn open_session(fleet: &TestFleet) -> TcpStream {
@@ -143,23 +165,40 @@ async fn a_file_that_is_not_in_effect_is_a_problem_until_it_is() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_crash_ends_the_main_process_with_an_error_while_an_older_one_drains() {
+async fn the_main_process_ends_with_the_one_that_serves_while_an_older_one_drains() {
     // The session keeps the main process draining, or one of its successors.
-    for reloads_before in [0, 1] {
-        let mut fleet = TestFleet::empty(PROGRAM);
-        fleet.add(NodeSettings { drain: "1h".to_owned(), ..NodeSettings::default() }).await;
-        fleet.init(0).await;
-        let origin = Echo::start("web");
+    for (reloads_before, signal, code) in [(0, SIGKILL, 1), (1, SIGKILL, 1), (0, SIGTERM, 0), (1, SIGTERM, 0)]
+    {
+        let (mut fleet, origin) = (start_with_hangs(1).await, Echo::start("web"));
         fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
         for _ in 0..reloads_before {
             reload(&fleet).await;
         }
         let _session = open_session(&fleet).await;
-        let output = reload(&fleet).await.stdout;
-        let pid = output.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).expect(&output).0;
-        kill(Pid::from_raw(pid.parse().unwrap()), Signal::SIGKILL).unwrap();
-        assert_eq!(fleet.node_mut(0).wait_for_exit().await.code(), Some(1));
+        let serving = reload_with_long_drain(&fleet).await;
+        fleet.file("0.log", "");
+        kill(serving, signal).unwrap();
+        assert_eq!(fleet.node_mut(0).wait_for_exit().await.code(), Some(code), "{reloads_before} {signal}");
     }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_deletion_and_a_drain_close_the_sessions_of_an_old_process_at_their_deadlines() {
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 2).await, Echo::start("web"));
+    let app = spec::app("web", "8080", &[origin.address()], "");
+    fleet.apply(&app).await.assert_exit(0);
+    let session = open_session(&fleet).await;
+    reload_with_long_drain(&fleet).await;
+    run(&fleet, &[0], "app delete web --yes --wait=closed").await.assert_exit(0);
+    wait_until_closed(session).await;
+
+    fleet.apply(&app).await.assert_exit(0);
+    let session = open_session(&fleet).await;
+    reload_with_long_drain(&fleet).await;
+    let drain = format!("node drain {} --quiet-for 1s --deadline 8s", fleet.node(0).name());
+    run(&fleet, &[1], &drain).await.assert_contains("force-closed");
+    wait_until_closed(session).await;
 }
 
 #[tokio::test]
@@ -237,6 +276,12 @@ async fn a_stalled_worker_fails_readiness_and_the_watchdog_until_it_runs_again()
     let flag = fleet.file("1.worker", "");
     wait_for_readiness(false).await;
     wait_for_fault(&fleet, Some("a worker thread has stalled")).await;
+    let cluster = run(&fleet, &[0], "cluster status -o json").await.json();
+    assert_eq!([&cluster["health"], &cluster["nodes"][1]["state"]], ["degraded", "stalled"]);
+    // The node is skipped as a dead one would be, and does not blame the new version.
+    let other = Http::start("next");
+    let next = web(&other).replace("min_healthy = \"100ms\"", "min_healthy = \"2s\"");
+    fleet.apply(&next).await.assert_exit(0);
     let (systemd, mut message) = (UnixDatagram::bind(fleet.directory().join("1.notify")).unwrap(), [0; 10]);
     timeout(Duration::from_millis(900), systemd.recv(&mut message)).await.expect_err("the watchdog is fed");
     fs::remove_file(flag).unwrap();
@@ -258,10 +303,10 @@ async fn sessions_have_their_own_deadline_in_a_reload_but_not_in_a_stop() {
     reload(&fleet).await.assert_contains("for up to 1h");
 
     // The signal goes to the first process, which still drains.
-    let mut short = open_session(&fleet).await;
+    let short = open_session(&fleet).await;
     edit_settings(&fleet, "reload_drain = '1h'", "reload_drain = '3s'");
-    fleet.node(0).signal(Signal::SIGHUP);
-    drop(timeout(2 * SOON, short.read_to_end(&mut Vec::new())).await.expect("the deadline closes it"));
+    fleet.node(0).signal(SIGHUP);
+    wait_until_closed(short).await;
     long.write_all(b"!").await.unwrap();
     while long.read_u8().await.unwrap() != b'!' {}
     assert!(fleet.node_mut(0).stop().await.success());
@@ -382,7 +427,6 @@ async fn a_leader_with_a_wrong_mtu_steps_down_although_no_change_reaches_it() {
     let [a, b, c] = [leader, others[0], others[1]].map(|node| fleet.node(node).cluster_address().ip());
     let rules = format!(
         "table ip mtu {{ chain input {{ type filter hook input priority 0
-           ip saddr {a} ip daddr {{ {b}, {c} }} meta length > 1400 drop
            ip daddr {a} ip saddr {{ {b}, {c} }} meta length > 1400 drop
          }}\n}}\n"
     );

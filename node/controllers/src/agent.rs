@@ -47,6 +47,7 @@ pub mod paused_apps;
 pub mod plan;
 mod probe;
 mod publish;
+pub mod replaced;
 mod report;
 pub(crate) mod stand_in;
 pub(crate) mod standing;
@@ -492,7 +493,10 @@ impl Agent {
                 | Action::Drain { .. }
                 | Action::Remove { .. } => None,
             });
-            if let Err(error) = self.crash_journal.record_activating(to_prepare) {
+            // A generation is not to blame for a stall that began before it.
+            if self.proxy.stalled_for() < STALL_SUSPECTED
+                && let Err(error) = self.crash_journal.record_activating(to_prepare)
+            {
                 warn!(%error, "failed to record generation activation in the crash journal");
             }
             for action in actions {

@@ -40,6 +40,7 @@ use self::{
 };
 use super::Node;
 use crate::{
+    agent::replaced::SessionDeadlines,
     balancer::check_history::SavedChecks,
     cluster::{observed::RunningState, ticket_keys::KeySet},
     host::{data_dir, sockets},
@@ -60,6 +61,8 @@ pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
 pub(super) const NEEDS_RESTART: &str = "`[limits] workers` has changed, and takes effect only at a restart";
 
+/// How often an old process fetches the cluster state while no app is paused.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the new process of a binary upgrade may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
@@ -106,9 +109,16 @@ pub(super) struct NewProcess {
     version: String,
     reload_drain: Option<Duration>,
     needs_restart: bool,
+    /// What this process served when it handed over.
+    served: Option<LastKnownGood>,
 }
 
 impl UpgradeState {
+    /// Whether a reload has started this process.
+    pub(super) fn is_successor(&self) -> bool {
+        self.supervisor != Pid::this()
+    }
+
     /// Creates the state for binary upgrades. `supervisor` is the PID of the node's original process, which stays alive
     /// to supervise its successors; `None` if the current process is the original one.
     pub(super) fn new(supervisor: Option<Pid>) -> Self {
@@ -242,6 +252,7 @@ impl Node {
             version: String::new(),
             reload_drain: None,
             needs_restart: false,
+            served: None,
         };
         let data_dir = self.shared.config.data_dir.clone();
         Ok(move || {
@@ -284,7 +295,7 @@ impl Node {
         match result {
             Ok(new_process) => {
                 info!(handover_time = ?started.elapsed(), "the new process is now the cluster member");
-                Ok(Ok(new_process))
+                Ok(Ok(NewProcess { served, ..new_process }))
             }
             Err(reason) => {
                 warn!(error = reason, "the new process failed to take over; resuming cluster membership");
@@ -331,7 +342,7 @@ impl Node {
         new_process: &NewProcess,
         mut signals: StopSignals,
     ) -> anyhow::Result<Option<StopSignals>> {
-        let is_supervisor = self.upgrades.supervisor == Pid::this();
+        let is_supervisor = !self.upgrades.is_successor();
         if is_supervisor {
             supervisor::become_subreaper().context("failed to become a child subreaper")?;
         }
@@ -342,7 +353,7 @@ impl Node {
             self.shared.proxy.clone().shutdown_with_idle_timeout(deadline, drain.min(deadline) / 2);
         let (mut hangup, mut stopped_at) = (signal(SignalKind::hangup())?, None::<Instant>);
         let policies = client_ca_sync::follow(&self.shared.config.data_dir, &self.shared.proxy);
-        let restrictions = self.follow_restrictions();
+        let restrictions = self.follow_restrictions(new_process.served.clone());
         let activity = draining_activity::serve(&self.shared.config.data_dir, &self.shared.proxy);
         tokio::pin!(finished, policies, restrictions, activity);
         let (mut relay, mut successors) =
@@ -350,6 +361,9 @@ impl Node {
         while relay.count() < 2 && stopped_at.is_none_or(|at| at.elapsed() < drain) {
             // The service manager restarts the node only when this process has ended.
             successors.reap()?;
+            if successors.have_all_stopped(self.upgrades.supervisor) {
+                stopped_at.get_or_insert_with(Instant::now);
+            }
             // Cancel-safe: no signal is lost, and the other futures are pinned outside.
             tokio::select! {
                 () = &mut finished => break,
@@ -376,19 +390,27 @@ impl Node {
         Ok(is_supervisor.then_some(signals))
     }
 
-    /// Keeps applying updates of client bans, app pauses and maintenance mode in a process that a binary upgrade has
+    /// Keeps applying client bans, app pauses, maintenance mode and the deadlines of sessions in a process that a binary upgrade has
     /// replaced, while that process drains its connections. The updates come from the new process. A paused app is
     /// first switched to its latest configuration, so that its queued requests use that configuration when it resumes.
-    async fn follow_restrictions(&self) -> Infallible {
+    async fn follow_restrictions(&self, served: Option<LastKnownGood>) -> Infallible {
         let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
         let (mut updater, mut fleet) = (self.paused_app_updater(), Fleet::default());
-        let update_paused_apps = async || {
+        let mut deadlines = served.map(|served| SessionDeadlines::new(self.shared.proxy.clone(), served));
+        let mut fetched_at = Instant::now();
+        let follow_state = async || {
             let paused = restrictions.paused_apps();
-            if paused.is_empty() {
+            if paused.is_empty() && fetched_at.elapsed() < FOLLOW_INTERVAL {
                 return;
             }
+            fetched_at = Instant::now();
             match state_sync::fetch(&config.data_dir, fleet.index).await {
-                Ok(Some(newer)) => fleet = newer,
+                Ok(Some(newer)) => {
+                    fleet = newer;
+                    if let Some(deadlines) = &mut deadlines {
+                        deadlines.follow(&fleet);
+                    }
+                }
                 Ok(None) => {}
                 Err(error) => debug!(error = format!("{error:#}"), "failed to fetch the cluster state"),
             }
@@ -397,7 +419,7 @@ impl Node {
                 updater.update(&fleet, me, &paused).await;
             }
         };
-        crate::restrictions::file::follow(restrictions, &config.data_dir, update_paused_apps).await
+        crate::restrictions::file::follow(restrictions, &config.data_dir, follow_state).await
     }
 }
 

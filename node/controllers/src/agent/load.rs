@@ -15,7 +15,10 @@ use nix::sys::{
 };
 use tokio::time::Instant;
 
-use crate::cluster::observed::{AppLoad, Baseline, NodeLoad};
+use crate::{
+    balancer::local::WORKER_STALL_MAX,
+    cluster::observed::{AppLoad, Baseline, NodeLoad},
+};
 
 const CERTIFICATES_INTERVAL: Duration = Duration::from_secs(10);
 /// Bounds the size of a status report.
@@ -110,6 +113,7 @@ impl LoadMeter {
             cpu_percent: self.cpu_percent,
             apps,
             overloaded: proxy.is_overloaded(),
+            is_stalled: proxy.stalled_for() >= WORKER_STALL_MAX,
             panics: crate::telemetry::panics::count(),
             has_inexact_limits: !proxy.shared_limits().is_exact(),
         }

@@ -1,6 +1,13 @@
 //! Sends this node's status reports to the leader, with the state of the apps that it runs.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use flotilla_proxy::{GenerationStats, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
@@ -41,6 +48,7 @@ pub async fn report(
     balancers: Arc<Balancers>,
     mut running: watch::Receiver<RunningState>,
     proxy: Proxy,
+    connections_in_old_processes: Arc<AtomicU64>,
     stopping: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
@@ -54,7 +62,12 @@ pub async fn report(
     // The last report that the leader acknowledged; a new leader has none yet.
     let mut last_ack: Option<AckedReport> = None;
     let mut comparisons = RolloutComparisons::default();
-    let mut load = Arc::new(meter.measure(&proxy));
+    let measure = |meter: &mut LoadMeter| {
+        let load = meter.measure(&proxy);
+        // Workers that have exited make no progress either.
+        Arc::new(NodeLoad { is_stalled: load.is_stalled && !stopping.is_cancelled(), ..load })
+    };
+    let mut load = measure(&mut meter);
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let state = running.borrow_and_update().clone();
@@ -71,7 +84,7 @@ pub async fn report(
                 sequence,
                 incarnation,
                 applied,
-                connections: proxy.connections(),
+                connections: proxy.connections() + connections_in_old_processes.load(Relaxed),
                 store_bytes,
                 load: load.clone(),
                 stopping: stopping.is_cancelled(),
@@ -106,7 +119,7 @@ pub async fn report(
             () = balancers.local.wants_to_stop.cancelled(), if !reported_wish => reported_wish = true,
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
-                load = Arc::new(meter.measure(&proxy));
+                load = measure(&mut meter);
                 comparisons.mark_recent(&load, &proxy);
                 if Instant::now() >= store_size_due {
                     store_bytes = replica.store.size_bytes().unwrap_or(0);

@@ -29,7 +29,7 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a worker thread may make no progress before the node is unready.
-pub const WORKER_STALL_MAX: Duration = Duration::from_secs(5);
+pub(crate) const WORKER_STALL_MAX: Duration = Duration::from_secs(5);
 
 pub struct LocalReadiness {
     proxy: Option<Proxy>,

@@ -124,6 +124,9 @@ pub(super) fn assess<'a>(
         }
         NodeStatus::Down => (InstanceState::Unknown, Cause::Node, "the node is down".to_owned()),
         NodeStatus::Stopped => (InstanceState::Unknown, Cause::Node, "the node is stopped".to_owned()),
+        NodeStatus::Reporting(report) if report.load.is_stalled => {
+            (InstanceState::Unknown, Cause::Node, super::node::STALLED_REASON.to_owned())
+        }
         NodeStatus::Reporting(report) => {
             let name = &app.spec.name;
             let all = (name.clone(), GenerationId(0))..=(name.clone(), GenerationId(u64::MAX));

@@ -14,6 +14,7 @@ use crate::cluster::observed::{ObservedNode, ObservedState};
 
 const DOWN_REASON: &str = "it does not report to the leader";
 const STOPPED_REASON: &str = "it was shut down without a drain";
+pub(super) const STALLED_REASON: &str = "a worker thread has stalled, and its clients get no response";
 const OVERLOADED_REASON: &str = "it is low on memory and rejects new connections";
 
 /// Whether a node is up, judged by the status reports that it sends to the leader.
@@ -56,6 +57,7 @@ pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId
             ("degraded", &*report.disk.problem)
         }
         NodeStatus::Reporting(report) if report.is_unreachable => ("degraded", UNREACHABLE_REASON),
+        NodeStatus::Reporting(report) if report.load.is_stalled => ("degraded", STALLED_REASON),
         NodeStatus::Reporting(report) if report.load.overloaded => ("degraded", OVERLOADED_REASON),
         NodeStatus::Reporting(_) => match member.map(|member| member.availability) {
             Some(Availability::Active) => ("healthy", ""),
@@ -191,6 +193,9 @@ fn problem(
         }
         NodeStatus::Reporting(report) if report.is_unreachable => {
             (ProblemKind::NodeUnreachable, format!("node {name} is running, but {UNREACHABLE_REASON}"))
+        }
+        NodeStatus::Reporting(report) if report.load.is_stalled => {
+            (ProblemKind::NodeFault, format!("node {name}: {STALLED_REASON}"))
         }
         NodeStatus::Reporting(report) if report.load.overloaded => {
             (ProblemKind::NodeOverloaded, format!("node {name} is overloaded: {OVERLOADED_REASON}"))

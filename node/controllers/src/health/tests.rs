@@ -236,6 +236,16 @@ fn a_quorum_that_includes_a_voter_which_the_leader_cannot_reach_is_critical() {
 }
 
 #[test]
+fn a_node_with_a_stalled_worker_is_not_alive() {
+    let mut scenario = Scenario::new();
+    Arc::make_mut(&mut scenario.observed.reports.get_mut(&NODES[1]).unwrap().load).is_stalled = true;
+    assert!(scenario.observed.live(NODES[1]).is_none());
+    let health = scenario.evaluate(Some(&scenario.observed));
+    assert_eq!(states_of(&health), "degraded | healthy degraded healthy | healthy healthy");
+    assert!(health.problems[0].message.contains("stalled") && !health.problems[0].apps.is_empty());
+}
+
+#[test]
 fn a_failing_target_is_one_problem_whose_severity_depends_on_what_is_left() {
     let nodes = "healthy healthy healthy";
     for (on, target, states, problems) in [

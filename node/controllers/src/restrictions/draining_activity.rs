@@ -1,11 +1,21 @@
 //! Lets `app pause` count and abort the requests and sessions of old proxy processes, which keep draining their
-//! connections after a binary upgrade has replaced them.
+//! connections after a binary upgrade has replaced them. A node drain waits for those connections too.
 //!
 //! Each old process listens on the first free one of a few local sockets, and the current process queries all of these
 //! sockets. A query and its reply are one JSON value each. The processes may be of different versions, so unknown
 //! fields are ignored.
 
-use std::{collections::BTreeSet, convert::Infallible, io, path::Path, time::Duration};
+use std::{
+    collections::BTreeSet,
+    convert::Infallible,
+    io,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use flotilla_proxy::{Activity, Proxy};
 use futures_util::future::join_all;
@@ -28,11 +38,13 @@ const MESSAGE_BYTES_MAX: u64 = 4_096;
 /// Timeout for the old process of a binary upgrade to respond to one query about the sessions that it is still
 /// draining.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a failure to accept a connection.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub struct Query {
+    /// Empty to ask only for the connections of the whole process.
     pub app: String,
     /// Whether the old process of a binary upgrade should abort the app's in-flight requests and sessions before it
     /// reports how many remain.
@@ -49,6 +61,19 @@ pub struct Reply {
     pub requests: u64,
     pub sessions: u64,
     pub held: u64,
+    /// Of all apps. Versions before 0.5 do not send it.
+    #[serde(default)]
+    pub connections: u64,
+}
+
+/// Keeps `count` at the number of connections in the old processes.
+pub async fn count_connections(data_dir: PathBuf, count: Arc<AtomicU64>) -> anyhow::Result<()> {
+    loop {
+        // At first, this lets the process that has just been replaced start to listen.
+        sleep(COUNT_INTERVAL).await;
+        let replies = query_all(&data_dir, &Query::default()).await;
+        count.store(replies.iter().map(|reply| reply.connections).sum(), Relaxed);
+    }
 }
 
 /// Queries each old process that is still draining after a binary upgrade for its in-flight requests and sessions, and
@@ -94,12 +119,14 @@ async fn respond(mut stream: UnixStream, proxy: &Proxy) -> io::Result<()> {
         proxy.abort_in_flight(&app);
     }
     let Activity { requests, sessions, held } = match targets.is_empty() {
+        true if app.is_empty() => Activity { requests: 0, sessions: 0, held: 0 },
         true => proxy.activity(&app).await,
         false => {
             Activity { requests: proxy.target_usage(&app, &targets).await.in_flight, sessions: 0, held: 0 }
         }
     };
-    stream.write_all(&serde_json::to_vec(&Reply { requests, sessions, held })?).await
+    let reply = Reply { requests, sessions, held, connections: proxy.connections() };
+    stream.write_all(&serde_json::to_vec(&reply)?).await
 }
 
 async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {

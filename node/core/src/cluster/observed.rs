@@ -227,7 +227,7 @@ pub struct ObservedNode {
     pub disk: DiskStatus,
     /// Whether the leader receives the node's status reports, but gets no response to its Raft messages to that node.
     pub is_unreachable: bool,
-    /// How long the node has been unreachable, or unable to write to its disk.
+    /// How long the node has been unreachable, stalled, or unable to write to its disk.
     pub stuck_for: Duration,
     pub generations: Generations,
     /// Cumulative traffic counters of the old and new config generations that a rollout compares.
@@ -280,6 +280,8 @@ pub struct NodeLoad {
     pub apps: BTreeMap<AppName, AppLoad>,
     /// Whether the node is low on memory and therefore rejects new connections.
     pub overloaded: bool,
+    /// Whether a worker thread makes no progress.
+    pub is_stalled: bool,
     /// Number of panics since the node's process started.
     pub panics: u64,
     pub has_inexact_limits: bool,
@@ -410,9 +412,10 @@ impl ObservedState {
     }
 
     /// Returns the last status report of a node that is up and applying Raft log entries. Returns `None` if the node is
-    /// down or unreachable, or its disk is not writable; such a node catches up later, and rollouts do not wait for it.
+    /// down, unreachable or stalled, or its disk is not writable; it catches up later, and rollouts do not wait for it.
     pub fn live(&self, node: NodeId) -> Option<&ObservedNode> {
-        self.recent_report(node).filter(|report| !report.disk.is_unwritable && !report.is_unreachable)
+        self.recent_report(node)
+            .filter(|report| !report.disk.is_unwritable && !report.is_unreachable && !report.load.is_stalled)
     }
 
     pub fn live_members(&self, fleet: &Fleet) -> BTreeSet<NodeId> {
@@ -423,7 +426,7 @@ impl ObservedState {
         fleet.members.keys().copied().filter(|node| self.is_lost(*node)).collect()
     }
 
-    /// How long a node has not reported, or has been unable to apply the log.
+    /// How long a node has not reported, or has been stuck.
     pub fn down_for(&self, node: NodeId) -> Duration {
         let unseen_for = self.leader_for + self.absent_before.get(&node).copied().unwrap_or_default();
         self.reports.get(&node).map_or(unseen_for, |report| report.age.max(report.stuck_for))

@@ -106,7 +106,7 @@ struct ReceivedReport {
     /// Since when the node has been reporting to the leader without a gap long enough for it to count as down.
     live_since: Instant,
     is_unreachable: bool,
-    /// Since when the node has been unreachable, or unable to write to its disk.
+    /// Since when the node has been unreachable, stalled, or unable to write to its disk.
     stuck_since: Option<Instant>,
     /// The last status report that the leader received from a node. The state of the node's config generations is
     /// stored separately, in `generations`.
@@ -149,7 +149,8 @@ impl Reports {
         let is_unreachable = leader_since
             .is_some_and(|led| self.pending_appends.is_overdue(node, led.max(live_since), now, limit));
         let was_stuck = still_live.and_then(|previous| previous.stuck_since);
-        let stuck_since = (is_unreachable || report.disk.is_unwritable).then(|| was_stuck.unwrap_or(now));
+        let stores_nothing = is_unreachable || report.disk.is_unwritable;
+        let stuck_since = (stores_nothing || report.load.is_stalled).then(|| was_stuck.unwrap_or(now));
         if was_stuck.is_some() && stuck_since.is_none() {
             // The deadlines of rollouts start again, as for a node that was down.
             live_since = now;
@@ -159,6 +160,7 @@ impl Reports {
                 && previous.report.stopping == report.stopping
                 && previous.report.rotation == report.rotation
                 && previous.report.disk == report.disk
+                && previous.report.load.is_stalled == report.load.is_stalled
         });
         let update = std::mem::replace(&mut report.generations, GenerationReports::Unchanged);
         let has_changed = still_live.is_none() || update != GenerationReports::Unchanged || !same;
@@ -171,7 +173,8 @@ impl Reports {
             received_at: now,
             applied: report.applied,
             is_stopping: report.stopping,
-            stuck_since,
+            // A node with a stalled worker still counts toward the quorum.
+            stuck_since: stuck_since.filter(|_| stores_nothing),
             is_disk_degraded: report.disk.is_degraded,
         };
         self.liveness.record(node, heartbeat);

@@ -106,13 +106,11 @@ pub(super) fn role(node: NodeId, leader: Option<NodeId>, voters: &BTreeSet<NodeI
     }
 }
 
-/// Returns the state to show instead of `ready` if the node's disk is failing or the node is overloaded.
-pub(super) fn degraded_state(report: &Report) -> Option<&'static str> {
-    match (report.disk.is_unwritable, report.load.overloaded) {
-        (true, _) => Some("disk fails"),
-        (false, true) => Some("overloaded"),
-        (false, false) => None,
-    }
+/// Returns the state to show instead of `ready` for a node that reports a fault.
+pub(super) fn degraded_state(Report { disk, load, .. }: &Report) -> Option<&'static str> {
+    let states =
+        [(disk.is_unwritable, "disk fails"), (load.is_stalled, "stalled"), (load.overloaded, "overloaded")];
+    states.into_iter().find_map(|(applies, state)| applies.then_some(state))
 }
 
 /// Returns a node's state as shown by the API, such as `ready` or `unreachable`. `live` is whether that node is up; it
@@ -153,12 +151,14 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
     let majority = voters.len() / 2 + 1;
     let leader = replica.leader();
     let alarms = replica.alarms();
+    let nodes = nodes_to_pb(control);
     let health = match leader {
         None => "no quorum",
         // The request went to the leader first, which did not respond. This node does not know which voters are live.
         Some(_) if !is_leader => "unknown",
         Some(_) if !replica.has_quorum() => "no quorum",
         Some(_) if live < voters.len() || !alarms.is_empty() => "degraded",
+        Some(_) if nodes.iter().any(|node| node.state == "stalled") => "degraded",
         Some(_) => "healthy",
     };
     let mut troubles = control
@@ -181,7 +181,7 @@ pub(crate) fn status_to_pb(control: &ControlPlane) -> v1::ClusterStatusReply {
         voters_live: count(live),
         tolerates: count(live.saturating_sub(majority)),
         health: health.to_owned(),
-        nodes: nodes_to_pb(control),
+        nodes,
         answered_by: fleet.node_name(replica.me()),
         now_ms: fleet.wall_time(replica.now()).0,
         voters_max: count(membership::VOTERS_MAX),

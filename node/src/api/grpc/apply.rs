@@ -235,12 +235,10 @@ pub(super) struct Placer<'a> {
 
 impl<'a> Placer<'a> {
     pub(super) fn new(control: &ControlPlane, fleet: &'a Fleet) -> Self {
-        let replica = &control.replica;
-        let members = || fleet.members.keys().copied();
         let observed = control.balancers.observed_if_leader();
         Self {
             fleet,
-            live: members().filter(|node| replica.liveness.is_healthy(*node)).collect(),
+            live: control.reports.observed(std::time::Duration::ZERO).live_members(fleet),
             lost: observed.map(|observed| observed.lost_members(fleet)).unwrap_or_default(),
             balanced: balanced_nodes(control),
             loads: PortLoads::of(fleet),

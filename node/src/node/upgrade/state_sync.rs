@@ -1,6 +1,6 @@
 //! A local socket over which the old, draining process of a binary upgrade fetches the current cluster state from the
-//! new process. The old process needs the state only to route the queued requests of a paused app to the app's newest
-//! version.
+//! new process. The old process needs it to route the queued requests of a paused app to the app's newest version, and
+//! to close the sessions of a removed app or a drained node.
 //!
 //! The old process sends the Raft log index of the state that it already has, as eight bytes. The new process replies
 //! with its encoded cluster state, or with an empty message if the index is unchanged.
@@ -24,7 +24,10 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use crate::host::local_socket::{address, check_peer_uid, listen};
+use crate::host::{
+    blocking::in_place,
+    local_socket::{address, check_peer_uid, listen},
+};
 
 const SOCKET: &str = "served-state";
 /// Timeout for one transfer of the cluster state between the new and the old process of a binary upgrade.
@@ -42,7 +45,7 @@ pub(in super::super) async fn publish(
     let listener = match listen(&data_dir, SOCKET) {
         Ok(listener) => listener,
         Err(error) => {
-            warn!(%error, "failed to listen for draining processes: they will not see new versions of paused apps");
+            warn!(%error, "failed to listen for draining processes: they will not see changes of apps");
             return std::future::pending().await;
         }
     };
@@ -79,5 +82,5 @@ async fn respond(mut stream: UnixStream, served: &watch::Receiver<LastKnownGood>
     if fleet.index == known_index {
         return Ok(());
     }
-    stream.write_all(&encode_fleet(&fleet.node_view(identity.node))).await
+    stream.write_all(&in_place(|| encode_fleet(&fleet.node_view(identity.node)))).await
 }

@@ -198,6 +198,14 @@ impl Successors {
         self.check(&statuses.collect::<Vec<_>>())
     }
 
+    /// Whether no process of the node is newer than this one, so that none serves.
+    pub(super) fn have_all_stopped(&self, supervisor: Pid) -> bool {
+        let mine = start_time(Pid::this());
+        let is_newest = || processes(supervisor).into_iter().all(|pid| start_time(pid) <= mine);
+        // One search may miss a process that is being adopted.
+        self.0.is_empty() && is_newest() && is_newest()
+    }
+
     fn discover(&mut self) -> io::Result<()> {
         let successors = children(Pid::this())?.into_iter().filter(|pid| is_successor(*pid));
         self.0.extend(successors.filter_map(|pid| Some((pid, start_time(pid)?))));
@@ -263,14 +271,20 @@ pub(super) fn request_reload() -> io::Result<()> {
 /// Keeps the old and new processes of upgrades within one memory budget.
 pub(in super::super) async fn share_memory_budget(supervisor: Pid, proxy: Proxy) {
     loop {
-        let (mut found, mut unvisited) = (Vec::new(), vec![supervisor]);
-        while let Some(pid) = unvisited.pop() {
-            found.extend((pid != Pid::this()).then_some(pid.as_raw().cast_unsigned()));
-            unvisited.extend(children(pid).into_iter().flatten().filter(|child| is_successor(*child)));
-        }
-        proxy.set_sibling_processes(found);
+        let others = processes(supervisor).into_iter().filter(|pid| *pid != Pid::this());
+        proxy.set_sibling_processes(others.map(|pid| pid.as_raw().cast_unsigned()).collect());
         tokio::time::sleep(REAP_INTERVAL).await;
     }
+}
+
+/// Returns the first process of a node, and all that reloads have started.
+fn processes(supervisor: Pid) -> Vec<Pid> {
+    let (mut found, mut unvisited) = (Vec::new(), vec![supervisor]);
+    while let Some(pid) = unvisited.pop() {
+        found.push(pid);
+        unvisited.extend(children(pid).into_iter().flatten().filter(|child| is_successor(*child)));
+    }
+    found
 }
 
 fn children(parent: Pid) -> io::Result<Vec<Pid>> {
