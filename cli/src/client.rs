@@ -212,12 +212,26 @@ impl Client {
         let ask = async || {
             self.read(async |channel| fleet(channel).cluster_status(ClusterStatusRequest {}).await).await
         };
+        // The health is unknown to a node whose leader does not respond to it.
+        self.prefer(ask, |reply, first| {
+            reply.leader != 0 && reply.health != "unknown" && reply.id == first.id
+        })
+        .await
+    }
+
+    /// Repeats a read on further nodes until `is_current` accepts the reply, and otherwise returns the first, which is
+    /// its second argument. Later requests go to the same node.
+    pub(crate) async fn prefer<T>(
+        &self,
+        ask: impl AsyncFn() -> Result<T, Failure>,
+        is_current: impl Fn(&T, &T) -> bool,
+    ) -> Result<T, Failure> {
         let (reply, first) = (ask().await?, self.preferred.load(Ordering::Relaxed));
         let mut asked = first;
-        while reply.leader == 0 && asked + 1 < self.nodes.len() {
+        while !is_current(&reply, &reply) && asked + 1 < self.nodes.len() {
             self.fail_over_from(asked);
             match (ask().await, self.preferred.load(Ordering::Relaxed)) {
-                (Ok(other), _) if other.leader != 0 && other.id == reply.id => return Ok(other),
+                (Ok(other), _) if is_current(&other, &reply) => return Ok(other),
                 (Ok(_), node) if node > asked => asked = node,
                 _ => break,
             }

@@ -156,6 +156,15 @@ impl GlobalArgs {
         }
     }
 
+    /// Returns a client for a read that may feed a later write, and warns if its data may be stale.
+    pub(crate) async fn current_client(&self) -> Result<Client, Failure> {
+        let client = self.client();
+        if !client.find_leader().await? {
+            self.output.eprint("! no leader is reachable: the latest changes may be missing");
+        }
+        Ok(client)
+    }
+
     pub(crate) fn client(&self) -> Client {
         let client = match &self.token_context {
             Some(context) => Client::with_only(&self.addresses, context.clone()),

@@ -86,8 +86,10 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     // The first call finds a node that responds, which the others then use.
     let mut cluster = client.cluster_status().await?;
     cluster.nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    let (health, rollouts, certificates, balancers) = tokio::join!(
-        health::fetch(&client),
+    // A link that has passed the short reply of the leader may lose a longer one.
+    let is_current = |health: &HealthReply, _: &HealthReply| health.source == "leader" || cluster.leader == 0;
+    let mut health = client.prefer(async || health::fetch(&client).await, is_current).await?;
+    let (rollouts, certificates, balancers) = tokio::join!(
         client.read(async |channel| fleet(channel).list_rollouts(ListRolloutsRequest::default()).await),
         client.read(async |channel| certificates(channel)
             .list_certificates(ListCertificatesRequest::default())
@@ -95,7 +97,6 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
         client.read(async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await),
     );
     let mut rollouts = rollouts?.rollouts;
-    let mut health = health?;
     health::add_context_to_hints(&mut health.problems, globals);
     rollouts.retain(|rollout| !rollout.finished || rollout.state == "paused");
     Ok(FleetStatus {

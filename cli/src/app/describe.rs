@@ -29,7 +29,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let client = globals.client();
+    let client = globals.current_client().await?;
     let mut description = describe(&client, &args.app).await?;
     // A leader older than version 0.3 returns the last report of a node that is down.
     let down = health::add_if_missing(&client, description.app.as_mut_slice()).await;

@@ -31,7 +31,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let description = describe(&globals.client(), &args.app).await?;
+    let description = describe(&globals.current_client().await?, &args.app).await?;
     let version = description.app.as_ref().map_or(0, |app| app.version);
     let spec = AppSpec::from_json(get::current_spec(globals, &description))
         .context("failed to parse the spec returned by the node")?;

@@ -37,10 +37,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let client = globals.client();
-    if !client.find_leader().await? {
-        globals.output.eprint("! no leader is reachable: the latest changes may be missing");
-    }
+    let client = globals.current_client().await?;
     let Some(app) = &args.app else { return print_all(&client, globals).await };
     let description = describe(&client, app).await?;
     let canonical = match args.version {

@@ -26,7 +26,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let description = describe(&globals.client(), &args.app).await?;
+    let description = describe(&globals.current_client().await?, &args.app).await?;
     globals.output.emit(
         "AppHistory",
         || json!({ "app": args.app, "items": json::list(&description.history, json::history_entry) }),

@@ -27,7 +27,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let rollouts = fetch_rollouts(&globals.client(), args.app.as_deref()).await?;
+    let rollouts = fetch_rollouts(&globals.current_client().await?, args.app.as_deref()).await?;
     globals.output.emit(
         "RolloutList",
         || json!({ "items": json::list(&rollouts, json::rollout) }),

@@ -27,7 +27,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let mut client = globals.client();
+    let mut client = globals.current_client().await?;
     let all = fetch_rollouts(&client, args.app.as_deref()).await?;
     let selected: Vec<Rollout> = match args.app {
         Some(_) => all.into_iter().max_by_key(|rollout| rollout.to).into_iter().collect(),
