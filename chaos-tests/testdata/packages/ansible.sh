@@ -83,9 +83,9 @@ on 2 flotilla --addr 10.0.0.12 node list | grep other
 stop_clients
 [ "$(each main_pid)" = "$mains" ]
 
-echo "== A setting that needs a restart gets one."
+echo "== A setting that needs a restart gets one, also together with a new package."
 before=$(main_pid 2)
-play 1 --limit n2 -e '{"flotilla_extra_config": "[limits]\nworkers = 3"}'
+play 2 --limit n2 -e '{"flotilla_extra_config": "[limits]\nworkers = 3"}'
 [ "$(main_pid 2)" != "$before" ]
 on 2 sh -c 'cat /proc/[0-9]*/task/*/comm 2>/dev/null || true' | grep -x proxy-2
 

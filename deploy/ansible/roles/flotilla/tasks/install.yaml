@@ -42,7 +42,7 @@
       register: flotilla_problems
       changed_when: false
       failed_when: false
-      when: flotilla_config is not changed and flotilla_install is not changed
+      when: flotilla_config is not changed
 
     # Unlike `systemctl reload`, the command prints why it failed.
     - name: Hot-restart the node
@@ -51,7 +51,7 @@
       changed_when: true
       when: >-
         'running' not in flotilla_binary.stdout_lines
-        or (flotilla_config is changed and flotilla_install is not changed)
+        or (flotilla_config is changed and (flotilla_install is not changed or flotilla_config.backup_file is defined))
         or (flotilla_problems.stdout | default('{}', true) | from_json).problems | default([])
         | selectattr('message', 'search', 'node.toml has changed|only at a restart')
         | selectattr('nodes', 'contains', inventory_hostname) | list | length > 0
