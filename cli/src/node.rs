@@ -145,6 +145,7 @@ pub(crate) fn run(command: NodeCommand, globals: &GlobalArgs) -> Result<Exit, Fa
 }
 
 /// Ends the process also if its error cannot be printed, because the service manager restarts a node only then.
+#[allow(clippy::exit, reason = "the main thread may be blocked")]
 fn exit_soon(failure: &Failure) {
     let code = failure.exit as i32;
     drop(std::thread::Builder::new().spawn(move || {

@@ -35,9 +35,11 @@ use tokio::{
 use crate::PROGRAM;
 
 /// Blocks syncs while the file `$HANG.disk` exists, a worker while `$HANG.worker` does, and the log with `$HANG.log`.
+/// With `$HANG.eio`, syncs fail.
 const HANG: &str = r#"
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -49,7 +51,12 @@ static void hang(const char *what) {
     snprintf(path, sizeof path, "%s.%s", getenv("HANG"), what);
     while (!access(path, F_OK)) usleep(50000);
 }
-#define SYNC(name) int name(int fd) { hang("disk"); return ((int (*)(int))dlsym(RTLD_NEXT, #name))(fd); }
+static int fails() {
+    char path[4096];
+    snprintf(path, sizeof path, "%s.eio", getenv("HANG"));
+    return !access(path, F_OK) && (errno = EIO);
+}
+#define SYNC(name) int name(int fd) { hang("disk"); return fails() ? -1 : ((int (*)(int))dlsym(RTLD_NEXT, #name))(fd); }
 SYNC(fsync) SYNC(fdatasync)
 ssize_t write(int fd, const void *bytes, size_t count) {
     if (fd == 2) hang("log");
@@ -184,6 +191,43 @@ async fn the_main_process_ends_with_the_one_that_serves_while_an_older_one_drain
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn a_draining_process_keeps_its_sessions_when_a_newer_one_that_drains_is_killed() {
+    let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Echo::start("web"));
+    fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
+    reload_with_long_drain(&fleet).await;
+    let mut kept = open_session(&fleet).await;
+    let killed = reload_with_long_drain(&fleet).await;
+    let _lost = open_session(&fleet).await;
+    reload_with_long_drain(&fleet).await;
+    kill(killed, SIGKILL).unwrap();
+    eventually("its parent notices", SOON, async || kill(killed, None).err().ok_or("a zombie")).await;
+    reload_with_long_drain(&fleet).await;
+    kept.write_all(b"!").await.unwrap();
+    while kept.read_u8().await.unwrap() != b'!' {}
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_disk_error_that_has_passed_leaves_no_problem() {
+    flotilla_panics::allow("sled");
+    let (fleet, origin) = (start_with_hangs(3).await, Http::start("web"));
+    let sick = (fleet.leader().await + 1) % 3;
+    let wait_for_state = async |state: &str| {
+        eventually(state, 2 * SOON, async || {
+            let status = run(&fleet, &[(sick + 1) % 3], "status -o json").await.json();
+            (status["state"] == state).then_some(()).ok_or(status.to_string())
+        })
+        .await;
+    };
+    let flag = fleet.file(&format!("{sick}.eio"), "");
+    fleet.apply(&web(&origin)).await.assert_exit(0);
+    wait_for_state("degraded").await;
+    fs::remove_file(flag).unwrap();
+    wait_for_state("healthy").await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn a_deletion_and_a_drain_close_the_sessions_of_an_old_process_at_their_deadlines() {
     let (fleet, origin) = (TestFleet::start(PROGRAM, 2).await, Echo::start("web"));
     let app = spec::app("web", "8080", &[origin.address()], "");
@@ -209,10 +253,12 @@ async fn specs_from_a_node_without_a_leader_come_with_a_warning() {
     let leader = fleet.leader().await;
     assert_eq!(run(&fleet, &[leader], "app get --all").await.assert_exit(0).stderr, "");
     (0..3).filter(|node| *node != leader).for_each(|node| fleet.node_mut(node).kill());
-    run(&fleet, &[leader], "app get --all")
-        .await
-        .assert_exit(0)
-        .assert_contains("the latest changes may be missing");
+    for read in ["app get --all", "app history web", "app describe web", "rollout list", "ban list"] {
+        run(&fleet, &[leader], read)
+            .await
+            .assert_exit(0)
+            .assert_contains("the latest changes may be missing");
+    }
     fleet.node(leader).wait_for_log("stepping down as the leader").await;
     run(&fleet, &[leader], "status").await.assert_exit(4).assert_contains("no reports arrive from nodes");
 }
@@ -436,4 +482,9 @@ async fn a_leader_with_a_wrong_mtu_steps_down_although_no_change_reaches_it() {
     let apply = format!("app apply -f {} --timeout 90s", fleet.file("large.toml", &large));
     run(&fleet, &others, &apply).await.assert_exit(0);
     fleet.node(leader).wait_for_log("stepping down as the leader").await;
+    eventually("the status comes from a node that the leader's replies reach", 2 * SOON, async || {
+        let status = run(&fleet, &[leader, others[0]], "status -o json").await.json();
+        (status["state"] == "degraded").then_some(()).ok_or(status.to_string())
+    })
+    .await;
 }

@@ -62,6 +62,8 @@ mod test_hooks;
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a shutdown waits for sessions to end after it has force-closed them.
 const CUT_GRACE: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for the worker threads to exit.
+const EXIT_GRACE: Duration = Duration::from_secs(5);
 /// How long a closing port still accepts clients that are in the middle of their TCP handshake. It is longer than a
 /// round trip to a nearby data centre.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
@@ -602,6 +604,11 @@ impl Proxy {
         self.0.shared.overload.set_siblings(ids, &self.0.caches);
     }
 
+    /// Whether a new process fits into the memory budget beside this one and its siblings, or those hold too little to wait for.
+    pub fn has_room_for_successor(&self) -> bool {
+        self.0.shared.overload.has_room_for_successor()
+    }
+
     /// Brings this process's claim on the memory budget, and its view of the others', up to date.
     pub(crate) fn sample_memory(&self) {
         self.0.shared.overload.sample(&self.0.caches);
@@ -866,7 +873,13 @@ impl Inner {
         self.command_all(|| WorkerCommand::AbortAll);
         self.wait_until_empty(Instant::now() + CUT_GRACE).await;
         self.command_all(|| WorkerCommand::Exit);
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let mut threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        // A worker that has stalled must not keep the process, and its ports, for ever.
+        let end = Instant::now() + EXIT_GRACE;
+        while Instant::now() < end && threads.iter().any(|thread| !thread.is_finished()) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        threads.retain(std::thread::JoinHandle::is_finished);
         // The result is not needed: a worker that panicked has ended as well.
         let _panicked =
             tokio::task::spawn_blocking(|| threads.into_iter().for_each(|thread| drop(thread.join()))).await;

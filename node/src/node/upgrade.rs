@@ -230,6 +230,10 @@ impl Node {
         &self,
         binary: Option<&Path>,
     ) -> Result<impl FnOnce() -> Result<NewProcess, String> + Send + 'static, String> {
+        if !self.shared.proxy.has_room_for_successor() {
+            return Err("the processes of earlier reloads still drain their sessions, and leave too little memory for \
+                another; wait for them, restart the node, or raise `[limits] memory_budget_bytes`".to_owned());
+        }
         let program = binary.unwrap_or(&self.upgrades.program).to_owned();
         let disk_fails =
             self.replica.borrow().as_ref().is_some_and(|replica| !replica.disk().problem.is_empty());
@@ -356,12 +360,14 @@ impl Node {
         let restrictions = self.follow_restrictions(new_process.served.clone());
         let activity = draining_activity::serve(&self.shared.config.data_dir, &self.shared.proxy);
         tokio::pin!(finished, policies, restrictions, activity);
-        let (mut relay, mut successors) =
-            (supervisor::SignalRelay::default(), supervisor::Successors::of(&new_process.process));
+        let (mut relay, mut successors) = (
+            supervisor::SignalRelay::default(),
+            supervisor::Successors::new(self.upgrades.supervisor, Some(&new_process.process)),
+        );
         while relay.count() < 2 && stopped_at.is_none_or(|at| at.elapsed() < drain) {
             // The service manager restarts the node only when this process has ended.
             successors.reap()?;
-            if successors.have_all_stopped(self.upgrades.supervisor) {
+            if successors.have_all_stopped() {
                 stopped_at.get_or_insert_with(Instant::now);
             }
             // Cancel-safe: no signal is lost, and the other futures are pinned outside.

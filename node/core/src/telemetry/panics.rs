@@ -16,7 +16,9 @@ static PANICS: AtomicU64 = AtomicU64::new(0);
 pub fn install_hook() {
     let previous = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
-        PANICS.fetch_add(1, Relaxed);
+        // That is how sled reports some errors of the disk. The store is then opened again.
+        let is_disk_error = panic.location().is_some_and(|location| location.file().contains("/sled"));
+        PANICS.fetch_add((!is_disk_error).into(), Relaxed);
         // A log filter must not hide a panic.
         if tracing::event_enabled!(Level::ERROR) { log(panic) } else { previous(panic) }
     }));

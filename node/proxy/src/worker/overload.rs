@@ -38,6 +38,8 @@ const LOW_WATERMARK_PERCENT: u64 = 90;
 /// How much of the budget the process may fill with requests and the cache. The rest is for connections and the control
 /// plane.
 const TRAFFIC_PERCENT: u64 = 85;
+/// How much of the budget the processes of several reloads may take together, so that some is left for requests.
+const PROCESSES_PERCENT: u64 = 75;
 /// The most that the cache leaves free for the requests that arrive before it can be evicted.
 const CACHE_HEADROOM_MAX: u64 = 1 << 30;
 
@@ -108,6 +110,11 @@ impl Overload {
         if siblings.is_empty() { sample_interval(used, budget) } else { SAMPLE_INTERVAL_MIN }
     }
 
+    pub(crate) fn has_room_for_successor(&self) -> bool {
+        let siblings = self.siblings.load().iter().filter_map(memory_used).sum();
+        self.budget.is_none_or(|budget| successor_fits(self.unreserved.load(Relaxed), siblings, budget))
+    }
+
     pub(crate) fn set_siblings(&self, ids: Vec<u32>, caches: &Caches) {
         self.claims.get_or_init(Claims::open);
         let ids = Arc::new(ids);
@@ -121,6 +128,11 @@ impl Overload {
 /// reserved, so the estimate changes only as far as it must.
 fn unreserved(before: u64, used: u64, reserved: u64) -> u64 {
     before.clamp(used.saturating_sub(reserved), used)
+}
+
+/// A successor will need as much as this process has outside its requests and cache.
+fn successor_fits(own: u64, siblings: u64, budget: u64) -> bool {
+    siblings < budget / 10 || siblings + 2 * own <= budget / 100 * PROCESSES_PERCENT
 }
 
 fn cache_limit(free: u64) -> u64 {
@@ -185,6 +197,14 @@ fn cgroup_limit_files(groups: &str) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reload_waits_for_old_processes_only_if_they_take_the_memory_that_it_needs() {
+        for (own, siblings, fits) in [(170, 340, true), (170, 510, false), (600, 10, true), (600, 200, false)]
+        {
+            assert_eq!(successor_fits(own, siblings, 1_000), fits, "{own} {siblings}");
+        }
+    }
 
     #[test]
     fn memory_is_sampled_more_often_near_the_budget() {

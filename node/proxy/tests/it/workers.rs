@@ -44,3 +44,10 @@ async fn connections_that_wait_for_a_stalled_worker_outlive_their_port() {
     };
     tokio::join!(proxy.shutdown(Duration::from_secs(30)), sessions);
 }
+
+#[tokio::test]
+async fn a_shutdown_does_not_wait_for_a_stalled_worker() {
+    let proxy = proxy();
+    stall_second_worker(&proxy, Duration::from_secs(3600)).await;
+    tokio::time::timeout(Duration::from_secs(60), proxy.shutdown(Duration::ZERO)).await.unwrap();
+}

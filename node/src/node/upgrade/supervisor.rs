@@ -151,7 +151,7 @@ pub(super) async fn wait_for_children(
 ) -> anyhow::Result<()> {
     let (mut hangup, mut child) = (signal(SignalKind::hangup())?, signal(SignalKind::child())?);
     forwarded_set().thread_unblock()?;
-    let (mut successors, mut failure) = (Successors::default(), None);
+    let (mut successors, mut failure) = (Successors::new(Pid::this(), None), None);
     loop {
         successors.discover()?;
         let mut exited = Vec::new();
@@ -183,43 +183,54 @@ pub(super) async fn wait_for_children(
 
 /// The children that have taken over in an upgrade, with their start times. The newest one serves, or is an ancestor of
 /// the process that does.
-#[derive(Default)]
-pub(super) struct Successors(BTreeMap<Pid, u64>);
+pub(super) struct Successors {
+    supervisor: Pid,
+    started_at: BTreeMap<Pid, u64>,
+}
 
 impl Successors {
-    pub(super) fn of(child: &Child) -> Self {
-        let pid = Pid::from_raw(child.id().cast_signed());
-        Self([(pid, start_time(pid).unwrap_or(0))].into())
+    pub(super) fn new(supervisor: Pid, child: Option<&Child>) -> Self {
+        let pid = child.map(|child| Pid::from_raw(child.id().cast_signed()));
+        Self {
+            supervisor,
+            started_at: pid.map(|pid| (pid, start_time(pid).unwrap_or(0))).into_iter().collect(),
+        }
     }
 
     /// Fails if the newest has. Other children are left to their owners.
     pub(super) fn reap(&mut self) -> anyhow::Result<()> {
-        let statuses = self.0.keys().filter_map(|pid| waitpid(*pid, Some(WaitPidFlag::WNOHANG)).ok());
+        let statuses =
+            self.started_at.keys().filter_map(|pid| waitpid(*pid, Some(WaitPidFlag::WNOHANG)).ok());
         self.check(&statuses.collect::<Vec<_>>())
     }
 
     /// Whether no process of the node is newer than this one, so that none serves.
-    pub(super) fn have_all_stopped(&self, supervisor: Pid) -> bool {
-        let mine = start_time(Pid::this());
-        let is_newest = || processes(supervisor).into_iter().all(|pid| start_time(pid) <= mine);
+    pub(super) fn have_all_stopped(&self) -> bool {
+        self.started_at.is_empty() && start_time(Pid::this()).is_some_and(|mine| self.is_newest(mine))
+    }
+
+    /// Whether no process of the node has started after `time`.
+    fn is_newest(&self, time: u64) -> bool {
+        let search = || processes(self.supervisor).into_iter().all(|pid| start_time(pid) <= Some(time));
         // One search may miss a process that is being adopted.
-        self.0.is_empty() && is_newest() && is_newest()
+        search() && search()
     }
 
     fn discover(&mut self) -> io::Result<()> {
         let successors = children(Pid::this())?.into_iter().filter(|pid| is_successor(*pid));
-        self.0.extend(successors.filter_map(|pid| Some((pid, start_time(pid)?))));
+        self.started_at.extend(successors.filter_map(|pid| Some((pid, start_time(pid)?))));
         Ok(())
     }
 
     fn check(&mut self, exited: &[WaitStatus]) -> anyhow::Result<()> {
-        let ended =
-            exited.iter().filter_map(|status| Some((self.0.remove(&status.pid()?)?, failure_of(status))));
+        let ended = exited
+            .iter()
+            .filter_map(|status| Some((self.started_at.remove(&status.pid()?)?, failure_of(status))));
         let newest = ended.max_by_key(|(started_at, _)| *started_at);
-        // The successors of those that have ended are children by now.
+        // The successors of those that have ended are children of the supervisor by now.
         self.discover()?;
         match newest {
-            Some((at, Some(status))) if self.0.values().all(|other| *other < at) => {
+            Some((at, Some(status))) if self.is_newest(at) => {
                 bail!("the node exited: {status}")
             }
             Some(_) | None => Ok(()),
