@@ -114,6 +114,8 @@ pub(in super::super) fn exec_supervisor(
     // Once the other threads have exited, new signals stay pending until the supervisor can forward them.
     forwarded_set().thread_block().context("failed to block signals")?;
     drop(control);
+    // This may take a second, so it comes before the last check for a signal.
+    log_queue::flush();
     // A runtime thread may have received a signal just before it exited.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if let Ok(signal) = runtime.block_on(async { timeout(LAST_SIGNAL_TIMEOUT, stop_signals.recv()).await }) {
@@ -121,7 +123,6 @@ pub(in super::super) fn exec_supervisor(
         relay.receive(signal);
         return runtime.block_on(wait_for_children(stop_signals, relay));
     }
-    log_queue::flush();
     let error = Command::new("/proc/self/exe").arg0("flotilla").args(["node", "keep"]).exec();
     Err(error).context("failed to re-execute as the node's supervisor")
 }
