@@ -159,7 +159,12 @@ impl GlobalArgs {
     /// Returns a client for a read that may feed a later write, and warns if its data may be stale.
     pub(crate) async fn current_client(&self) -> Result<Client, Failure> {
         let client = self.client();
-        if !client.find_leader().await? {
+        let is_current = match client.find_leader().await {
+            Ok(is_current) => is_current,
+            // It may be only the leader that is unreachable, from a node that still counts on it.
+            Err(_) => client.cluster_status().await.map(|_| false)?,
+        };
+        if !is_current {
             self.output.eprint("! no leader is reachable: the latest changes may be missing");
         }
         Ok(client)

@@ -35,8 +35,7 @@ pub(super) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let Args { network, app, limit } = args;
     let request =
         ListBansRequest { app: app.unwrap_or_default(), network: network.unwrap_or_default(), limit };
-    // Bans need no leader, so one that hangs must not fail the command.
-    let client = globals.current_client().await.unwrap_or_else(|_| globals.client());
+    let client = globals.current_client().await?;
     let reply = client.read(async |channel| restrictions(channel).list_bans(request.clone()).await).await?;
     let output = &globals.output;
     let columns = output.headers.then_some(&["NETWORK", "APP", "EXPIRES IN", "BY", "REASON"][..]);
