@@ -1,6 +1,7 @@
 //! Nodes that only half work: they are treated as dead, and the status says what is wrong with them.
 
 use std::{
+    collections::BTreeSet,
     fs,
     net::{Ipv4Addr, SocketAddr},
     os::unix::fs::PermissionsExt as _,
@@ -129,7 +130,16 @@ async fn wait_until_closed(mut session: TcpStream) {
     drop(timeout(2 * SOON, session.read_to_end(&mut Vec::new())).await.expect("the deadline closes it"));
 }
 
+/// Opens a session in the process that serves. An old one still accepts for a moment after a reload.
 async fn open_session(fleet: &TestFleet) -> TcpStream {
+    eventually("one process listens", SOON, async || {
+        let address = fleet.node(0).port(8080).to_string();
+        let sockets = Command::new("ss").args(["-Hltnp", "src", &address]).output().unwrap().stdout;
+        let sockets = String::from_utf8(sockets).unwrap();
+        let owners = sockets.split(',').filter(|field| field.starts_with("pid="));
+        (BTreeSet::from_iter(owners).len() == 1).then_some(()).ok_or(sockets)
+    })
+    .await;
     let mut session = TcpStream::connect(fleet.node(0).port(8080)).await.unwrap();
     session.write_all(b"hello\n").await.unwrap();
     session.read_u8().await.unwrap();
