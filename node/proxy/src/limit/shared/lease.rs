@@ -196,12 +196,10 @@ impl Semaphore {
         has_permit
     }
 
-    /// Whether this proxy has used all the permits allocated to it from a fleet-wide concurrency limit, but expects to
-    /// be allocated more within a few round trips.
+    /// Whether a caller that found no permit under a fleet-wide limit can expect one within a few round trips. It may
+    /// even have arrived since.
     pub(crate) fn expects_permits(&self) -> bool {
-        let is_short =
-            |lease: &Lease| self.in_use() >= lease.granted.load(SeqCst) && !lease.is_saturated.load(SeqCst);
-        self.lease.get().map(Box::as_ref).is_some_and(is_short)
+        self.lease.get().is_some_and(|lease| !lease.is_saturated.load(SeqCst))
     }
 
     /// Returns the number of permits of a fleet-wide concurrency limit that are granted to this proxy; `None` if the
@@ -359,4 +357,14 @@ impl Leases {
 
 fn lease_of(semaphore: &Semaphore) -> &Lease {
     semaphore.lease.get().expect("a semaphore gets its lease before it is registered")
+}
+
+#[test]
+fn a_permit_is_still_expected_if_it_was_granted_just_after_the_attempt() {
+    let (shared, semaphore) = (Arc::<SharedLimits>::default(), Arc::<Semaphore>::default());
+    shared.enable(Duration::from_secs(1));
+    shared.register(&"web".into(), Resource::InFlight, 60, &semaphore);
+    assert!(semaphore.try_acquire_leased(60, 60).is_none());
+    shared.leases.apply(&[Grant { id: Resource::InFlight.id("web"), permits: 20, is_saturated: false }]);
+    assert!(semaphore.expects_permits());
 }
