@@ -98,7 +98,8 @@ async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked
     retry_command(&fleet, &["app", "apply", "--no-wait", "-f", &fleet.file("db.toml", &app("staff"))]).await;
     assert_closed(&mut guest).await;
 
-    let mut bob = session(&staff, 2).await;
+    // Without a second session, the serving process could exit before it has responded to the revocation.
+    let (mut bob, last) = (session(&staff, 2).await, session(&staff, 8).await);
     fleet.node(0).signal(Signal::SIGTERM);
     eventually("the port is closed", SOON, async || {
         TcpStream::connect(address).await.err().ok_or("still open")
@@ -107,6 +108,6 @@ async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked
     put_secret(&fleet, "crl", &staff.crl(1, &[1, 2])).await;
     assert_closed(&mut bob).await;
     assert_open(&mut valid).await;
-    drop(valid);
+    drop((valid, last));
     assert!(fleet.node_mut(0).wait_for_exit().await.success());
 }
