@@ -6,7 +6,10 @@
 use std::{
     cell::Cell,
     pin::Pin,
-    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -108,7 +111,7 @@ struct Node {
     /// A second gRPC connection to the node, which presents a client certificate that the user obtained after the first
     /// connection was established, for example because mTLS was enabled in the meantime. It replaces the first
     /// connection.
-    authenticated_channel: OnceCell<Channel>,
+    authenticated_channel: Mutex<Option<Channel>>,
 }
 
 /// Why a node is currently unable to handle a request.
@@ -476,18 +479,21 @@ impl Client {
 
 impl Node {
     fn new(address: &str, dialer: &Dialer) -> Self {
-        let (channel, authenticated_channel) = (OnceCell::new(), OnceCell::new());
+        let (channel, authenticated_channel) = (OnceCell::new(), Mutex::default());
         Self { address: address.to_owned(), dialer: dialer.clone(), channel, authenticated_channel }
     }
 
     /// Returns the connection to the node, connecting first if necessary. `handshake` is the TLS handshake timeout.
     async fn channel(&self, handshake: Duration) -> Result<Channel, String> {
-        let known = if self.authenticated_channel.initialized() {
-            &self.authenticated_channel
-        } else {
-            &self.channel
-        };
-        known.get_or_try_init(|| self.connect(&self.dialer, handshake)).await.cloned()
+        let authenticated = self.authenticated_channel().clone();
+        match authenticated {
+            Some(channel) => Ok(channel),
+            None => self.channel.get_or_try_init(|| self.connect(&self.dialer, handshake)).await.cloned(),
+        }
+    }
+
+    fn authenticated_channel(&self) -> MutexGuard<'_, Option<Channel>> {
+        self.authenticated_channel.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends a gRPC call to one node, and retries once with a new client certificate if the node rejects it as
@@ -498,43 +504,47 @@ impl Node {
         handshake: Duration,
         call: &ErasedCall<'_>,
     ) -> Result<Result<(), Status>, String> {
-        let is_authenticated = self.authenticated_channel.initialized();
         let result = attempt(limit, call, self.channel(handshake).await?).await;
         // The node does not process unauthenticated requests, so a retry is safe.
-        let is_rejected = matches!(&result, Err(status) if status.code() == Code::Unauthenticated);
-        if is_authenticated || !is_rejected || self.dialer.is_for_token() {
+        let Some(status) = result.as_ref().err().filter(|status| status.code() == Code::Unauthenticated)
+        else {
             return Ok(result);
-        }
-        if let Err(reason) = self.enrol_with_token().await {
-            return Ok(result.map_err(|status| {
+        };
+        // Boxed because the future is recursive: enrolment itself sends a request to a node.
+        let other: Pin<Box<dyn Future<Output = _>>> = Box::pin(self.other_credentials());
+        let dialer = match other.await {
+            Ok(Some(dialer)) => dialer,
+            Ok(None) => return Ok(result),
+            Err(Failure { message: reason, .. }) => {
                 let message =
                     format!("{}\n  failed to get a certificate with the token: {reason}", status.message());
-                Status::with_metadata(status.code(), message, status.metadata().clone())
-            }));
-        }
-        let Some(dialer) = self.dialer.with_certificate_for(&self.address) else { return Ok(result) };
-        let channel = self
-            .authenticated_channel
-            .get_or_try_init(|| self.connect(&dialer, handshake.max(ATTEMPT_TIMEOUT)))
-            .await?
-            .clone();
+                return Ok(Err(Status::with_metadata(status.code(), message, status.metadata().clone())));
+            }
+        };
+        let channel = self.connect(&dialer, handshake.max(ATTEMPT_TIMEOUT)).await?;
+        *self.authenticated_channel() = Some(channel.clone());
         Ok(attempt(limit, call, channel).await)
     }
 
-    /// Exchanges the access token in the CLI's environment, if there is one, for a client certificate, unless the user
-    /// already has a certificate for the node being contacted.
-    async fn enrol_with_token(&self) -> Result<(), String> {
-        if self.dialer.with_certificate_for(&self.address).is_some() {
-            return Ok(());
-        }
-        let Some(token) = enrol::from_environment().map_err(|failure| failure.message)? else {
-            return Ok(());
-        };
+    /// Returns a certificate to try after a rejection: one that was saved meanwhile, or one for the token in the
+    /// environment.
+    async fn other_credentials(&self) -> Result<Option<Dialer>, Failure> {
         let addresses = [self.address.clone()];
-        let enrolment = enrol::redeem_token(&token, None, &addresses, ATTEMPT_TIMEOUT);
-        // Boxed because the future is recursive: enrolment itself sends a request to a node.
-        let enrolment: Pin<Box<dyn Future<Output = _>>> = Box::pin(enrolment);
-        enrolment.await.map(drop).map_err(|failure| failure.message)
+        // A cluster keeps only the newest keys of a user, so other jobs with the same token may have displaced this one's.
+        if let Some(token) = self.dialer.issuing_token() {
+            return Ok(Some(Dialer::with_only(
+                enrol::issue_for_token(&token, &addresses, ATTEMPT_TIMEOUT).await?,
+            )));
+        }
+        if self.dialer.is_for_token() || self.authenticated_channel().is_some() {
+            return Ok(None);
+        }
+        if self.dialer.with_certificate_for(&self.address).is_none()
+            && let Some(token) = enrol::from_environment()?
+        {
+            enrol::redeem_token(&token, None, &addresses, ATTEMPT_TIMEOUT).await?;
+        }
+        Ok(self.dialer.with_certificate_for(&self.address))
     }
 
     async fn connect(&self, dialer: &Dialer, handshake: Duration) -> Result<Channel, String> {

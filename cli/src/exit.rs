@@ -61,6 +61,8 @@ const HELP_KEY_BINARY: &str = "flotilla-help-bin";
 
 /// The CLI's error code for a cluster that has no leader or no quorum.
 const NO_LEADER: &str = "E0401";
+/// The error code with which a node ends a stream whose certificate is no longer valid.
+const STREAM_REVOKED: &str = "E0614";
 /// The error code of a node that already belongs to a cluster, for example because its data directory is reused.
 pub(crate) const ALREADY_MEMBER: &str = "E0501";
 
@@ -154,7 +156,10 @@ pub(crate) fn server_code(status: &Status) -> Option<&str> {
 
 /// Whether a gRPC call that failed with this status may succeed on another node, or on the same node later.
 pub(crate) fn is_transient(status: &Status) -> bool {
+    // With a token, the next call obtains a new certificate.
+    let has_token = || matches!(crate::client::enrol::from_environment(), Ok(Some(_)));
     matches!(exit_for_status(status), Exit::Unreachable | Exit::NoLeader)
+        || (server_code(status) == Some(STREAM_REVOKED) && has_token())
 }
 
 /// Whether the node rejected the API call with an error that every other node would return too, so that retrying

@@ -83,6 +83,14 @@ impl Dialer {
         self.require_tls
     }
 
+    /// Returns the token in the environment, if the certificate that this presents was obtained with it.
+    pub(super) fn issuing_token(&self) -> Option<Token> {
+        let (token, (name, _)) = (super::enrol::from_environment().ok()??, self.contexts.all.first()?);
+        let is_recorded =
+            || super::enrol::recorded_context(&token).is_some_and(|(recorded, _)| recorded == *name);
+        (self.require_tls || is_recorded()).then_some(token)
+    }
+
     /// Returns a new connector to the nodes, with the CLI user's client certificates reloaded from disk. Returns `None`
     /// if none of them is for the cluster at `address`, or if the current connector authenticates with a token.
     pub(super) fn with_certificate_for(&self, address: &str) -> Option<Self> {

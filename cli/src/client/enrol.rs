@@ -69,6 +69,17 @@ pub(crate) async fn redeem_token(
     Ok((saved_name, reply))
 }
 
+/// Obtains a certificate that commands use only with this token, in place of any earlier one.
+pub(crate) async fn issue_for_token(
+    token: &Token,
+    addresses: &[String],
+    timeout: Duration,
+) -> Result<Context, Failure> {
+    let (context, _) = request_certificate(token, addresses, timeout).await?;
+    store::save_for_token(token, &context)?;
+    Ok(context)
+}
+
 pub(crate) async fn request_certificate(
     token: &Token,
     addresses: &[String],

@@ -50,6 +50,9 @@ pub(crate) struct AddArgs {
     /// App that a deployer may change: a name with optional `*` wildcards, or a KEY=VALUE label; may be repeated
     #[arg(long = "app", value_name = "APP")]
     apps: Vec<String>,
+    /// Let a deployer who is limited to some apps change all of them; otherwise the limit stays
+    #[arg(long, conflicts_with = "apps")]
+    all_apps: bool,
     /// Restrict the user to a team: the user can see and change only its apps, secrets and certificates
     #[arg(long)]
     team: Option<String>,
@@ -59,7 +62,7 @@ pub(crate) struct AddArgs {
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// How many certificates the token can issue, for jobs that start with an empty home directory; the last 32 stay valid
+    /// How many certificates the token can issue, for jobs that start with an empty home directory
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     uses: u32,
 }
@@ -106,8 +109,19 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         uses: args.uses,
         leave_team: args.no_team,
     };
-    let call = async |channel| cluster(channel).put_user(request.clone()).await;
+    let call = async |channel| {
+        let mut request = tonic::Request::new(request.clone());
+        if args.all_apps {
+            request.metadata_mut().insert(flotilla_api::ALL_APPS_KEY, 1.into());
+        }
+        cluster(channel).put_user(request).await
+    };
     let reply = client.write(globals.request_timeout(), call).await?;
+    // The token must be printed even if this fails.
+    let listed = client.read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await;
+    let user = listed.into_iter().flat_map(|reply| reply.users).find(|user| user.name == args.name);
+    let apps = user.filter(|user| !user.apps.is_empty()).map(|user| format!(" of {}", user.apps.join(", ")));
+    let role = format!("{role}{}", apps.unwrap_or_default());
     let in_team = if reply.team.is_empty() { String::new() } else { format!(" in team {}", reply.team) };
     print(
         globals,

@@ -8,7 +8,7 @@ use flotilla_api::{
 use crate::{
     client::{
         cluster,
-        enrol::{TOKEN_ENV, TOKEN_FILE_ENV, from_environment, recorded_context, request_certificate},
+        enrol::{TOKEN_ENV, TOKEN_FILE_ENV, from_environment, issue_for_token, recorded_context},
         fleet,
         store::{self, Context, Contexts},
     },
@@ -58,10 +58,11 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
             return Ok(globals);
         }
         if recorded_context(token).is_none() {
-            let issued = request_certificate(token, globals.addresses(), globals.request_timeout()).await;
-            let (context, _) = issued.map_err(failed)?;
-            store::save_for_token(token, &context)?;
-            cached = Some(context);
+            cached = Some(
+                issue_for_token(token, globals.addresses(), globals.request_timeout())
+                    .await
+                    .map_err(failed)?,
+            );
         }
     }
     let (user, globals) = match (cached, recorded_context(token)) {
@@ -72,14 +73,20 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
     // A node treats root on its own machine as an admin if the certificate has been revoked.
     let call = async |channel| cluster(channel).who_am_i(WhoAmIRequest {}).await;
     match globals.client().read(call).await {
-        Ok(identity) if identity.name != user => Err(failed(
-            Failure::new(Exit::Failed, format!("the certificate of user {user} is no longer valid"))
-                .code("E0602"),
-        )),
-        Err(failure) if failure.exit == Exit::Unreachable => Err(failure),
+        Ok(identity) if identity.name != user => {
+            issue_for_token(token, globals.addresses(), globals.request_timeout()).await.map_err(|_| {
+                failed(
+                    Failure::new(Exit::Failed, format!("the certificate of user {user} is no longer valid"))
+                        .code("E0602"),
+                )
+            })?;
+        }
+        Err(failure) if failure.exit == Exit::Unreachable => return Err(failure),
         // Nodes before version 0.3 do not have this call.
-        Ok(_) | Err(_) => Ok(globals),
+        Ok(_) | Err(_) => {}
     }
+    // The certificate may just have been replaced.
+    Ok(store::load_for_token(token).into_iter().fold(globals, GlobalArgs::with_token_context))
 }
 
 /// Returns the client credentials that an earlier CLI command obtained in exchange for the access token `token`,

@@ -74,6 +74,14 @@ pub const FORCE_KEY: &str = "flotilla-force";
 /// before version 0.5 ignore it.
 pub const CONFIRM_KEY: &str = "flotilla-confirm-leader";
 
+/// The request metadata key with which `PutUser` lifts a deployer's restriction to some apps. Without it, a request that
+/// lists no apps keeps the restriction. Nodes before version 0.5 always lift it.
+pub const ALL_APPS_KEY: &str = "flotilla-all-apps";
+
+/// The request metadata key with which `RevokeToken` also revokes the certificates that the token has issued. The
+/// response has their number under the same key, unless the leader is older than version 0.5.
+pub const CERTIFICATES_KEY: &str = "flotilla-revoke-certificates";
+
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";
 

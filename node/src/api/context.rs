@@ -113,6 +113,13 @@ impl Deref for NodeContext {
 }
 
 impl NodeContext {
+    /// Records an operation that does not go through the Raft log in the audit log.
+    pub(crate) fn audit(&self, who: Option<&crate::security::Principal>, what: String) {
+        if let Some(who) = who.filter(|_| self.fleet().is_some_and(|fleet| fleet.trust.is_some())) {
+            self.audit_queue.push(who.to_string(), what);
+        }
+    }
+
     pub(crate) fn new(components: Components) -> Self {
         Self(Arc::new(Box::new(components)))
     }

@@ -36,6 +36,7 @@ mod fleet;
 mod fleet_health;
 mod forward;
 mod health;
+mod issued_keys;
 mod limits;
 mod logs;
 mod modules;

@@ -102,6 +102,52 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn a_token_serves_any_number_of_runners_until_it_is_revoked_with_its_certificates() {
+    if !setup_machines() {
+        return;
+    }
+    let fleet = start_nodes(1).await;
+    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
+    let admin = async |command: &str| fleet.cli(command.split(' ')).await.assert_exit(0);
+    let leaked = admin("cluster user add ci --role deployer --app shop-* --uses 100").await.stdout;
+    let audit = admin("audit").await.stdout;
+    let id = audit.split_once("create token ").unwrap().1.split(' ').next().unwrap();
+    let other =
+        admin("cluster user add ci --role deployer").await.assert_contains("deployer of shop-*").stdout;
+    let [leaked, other] =
+        [("leaked", leaked), ("other", other)].map(|(name, token)| fleet.file(name, &token));
+    let job = |home: &str, token: &str| {
+        as_user_with_env(&fleet, home, [("FLOTILLA_TOKEN_FILE", Path::new(token))], "app list")
+    };
+    for runner in (0..34).chain([0]) {
+        assert_output(job(&format!("runner-{runner}"), &leaked), 0, "");
+    }
+    assert_output(job("honest", &other), 0, "");
+    admin(&format!("cluster token revoke {id} --certificates")).await.assert_contains("certificates: 31");
+    assert_output(job("runner-0", &leaked), 1, "revoked");
+    assert_output(job("honest", &other), 0, "");
+    admin("cluster user list").await.assert_contains("shop-*");
+    admin("cluster user add ci --role deployer --all-apps").await;
+    assert!(!admin("cluster user list").await.stdout.contains("shop-*"));
+
+    let spec = "[[app]]\nname = 'web'\nlisten = [0]\ntargets = ['127.0.0.1:9']\ncheck = 'none'";
+    fleet.apply(spec).await.assert_exit(0);
+    for (command, entry) in [
+        ("target add web 127.0.0.1:19", "add target 127.0.0.1:19 to web"),
+        ("node cordon n1", "cordon node n1"),
+        ("cluster backup backup", "back up the cluster"),
+    ] {
+        admin(command).await;
+        eventually(entry, SOON, async || {
+            let audit = admin("audit").await.stdout;
+            if audit.contains(&format!(": {entry}: done")) { Ok(()) } else { Err(audit) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn a_context_is_exported_to_another_machine_and_removed_there() {
     if !setup_machines() {
         return;

@@ -73,7 +73,8 @@ impl fmt::Display for Caller {
                 write!(f, "node {node}")
             }
             Caller::Node(None) => f.write_str("a new node"),
-            Caller::User { name, .. } => f.write_str(name),
+            // The name may come from an identity provider, and a tab separates the parts of an audit entry.
+            Caller::User { name, .. } => f.write_str(&name.replace('\t', " ")),
             Caller::Nobody(_) => f.write_str("an unauthenticated client"),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use flotilla_api::{Method, v1};
-use flotilla_raft_store::{Change, Role, TrustChange};
+use flotilla_raft_store::{Audit, Change, Role, TrustChange};
 use tracing::warn;
 
 use crate::{
@@ -69,6 +69,16 @@ pub(crate) async fn append(
     replica.propose(None, Change::By { who, change }).await.map(drop)
 }
 
+/// Appends a description of the user's command to the author of a change. The state machine describes only the change,
+/// which several commands may share, and all versions must do that in the same words.
+pub(crate) fn with_command(who: &Principal, command: Option<&str>) -> String {
+    command.map_or_else(|| who.to_string(), |command| format!("{who}\t{command}"))
+}
+
+pub(crate) fn who_and_what(entry: &Audit) -> (&str, &str) {
+    entry.who.split_once('\t').unwrap_or((&entry.who, &entry.what))
+}
+
 /// Describes the change that an API method makes, such as `apply apps`, for the audit log; `None` for a read-only
 /// method. Performs no I/O.
 pub(crate) fn describe_change(method: Method) -> Option<String> {
@@ -77,8 +87,7 @@ pub(crate) fn describe_change(method: Method) -> Option<String> {
         Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
     };
     let name = method.path().rsplit('/').next().unwrap_or_default();
-    let is_read = name.starts_with("List") || name == "Backup";
-    (changes && !is_read).then(|| {
+    (changes && !name.starts_with("List")).then(|| {
         let mut words = String::new();
         for letter in name.chars() {
             if letter.is_ascii_uppercase() && !words.is_empty() {
@@ -100,6 +109,7 @@ mod tests {
             (Method::FleetApplyApps, Some("apply apps")),
             (Method::FleetSetNode, Some("set node")),
             (Method::ClusterPutUser, Some("put user")),
+            (Method::ClusterBackup, Some("backup")),
             (Method::FleetListApps, None),
             (Method::ClusterListSecrets, None),
             (Method::ClusterWatchAudit, None),

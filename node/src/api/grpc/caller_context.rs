@@ -3,7 +3,9 @@
 
 use std::{ops::Deref, sync::Arc};
 
-use flotilla_raft_store::{ApplyResult, Change, Command, Fleet, Outcome, Reply, RequestId};
+use flotilla_raft_store::{
+    ApplyResult, Change, Command, Fleet, Grant, GrantKind, Outcome, Reply, RequestId, TeamChange,
+};
 use flotilla_spec::AppName;
 use tonic::{Request, Status};
 
@@ -22,6 +24,8 @@ pub(super) struct CallerContext {
     pub(super) control: Arc<ControlPlane>,
     pub(super) principal: Option<Principal>,
     pub(super) changed: Changed,
+    /// What the audit log calls the changes, instead of the state machine's description.
+    command: Option<String>,
 }
 
 /// Proof that an API caller is authorized to modify the cluster. Holds the cluster state against which the caller's
@@ -46,7 +50,24 @@ impl CallerContext {
             control,
             principal: extensions.get().cloned(),
             changed: extensions.get().cloned().unwrap_or_default(),
+            command: None,
         }
+    }
+
+    pub(super) fn named(&self, command: String) -> Self {
+        Self { command: Some(command), ..self.clone() }
+    }
+
+    /// Ends the grants that name a secret or a certificate, which would otherwise cover the next one with that name.
+    pub(super) async fn revoke_grants(&self, kind: GrantKind, name: &str) -> Result<(), ApiError> {
+        let (fleet, grant) = (self.fleet(), Grant::Named(kind, name.to_owned()));
+        for (team, _) in fleet.teams.iter().filter(|(_, team)| team.grants.contains(&grant)) {
+            let (name, revoke, (grant, quotas)) =
+                (team.to_owned(), [grant.clone()].into(), Default::default());
+            // A rejection means that the grant is gone already.
+            drop(self.propose(None, Change::Team(TeamChange::Update { name, grant, revoke, quotas })).await?);
+        }
+        Ok(())
     }
 
     /// Returns this node's Raft replica. Commands that are proposed directly through it are not attributed to the API
@@ -70,9 +91,10 @@ impl CallerContext {
         }
         // Members of version 0.1 do not support this command, but a cluster with mTLS has no such members.
         let change = match &self.principal {
-            Some(principal) if self.fleet().trust.is_some() => {
-                Change::By { who: principal.to_string(), change: Box::new(change) }
-            }
+            Some(principal) if self.fleet().trust.is_some() => Change::By {
+                who: auth::with_command(principal, self.command.as_deref()),
+                change: Box::new(change),
+            },
             Some(_) | None => change,
         };
         let command = Command { request, time: self.now(), change };

@@ -1,7 +1,7 @@
 //! The `Certificates` gRPC service, which manages the TLS certificates that all nodes serve.
 
 use flotilla_api::v1::{self, certificates_client::CertificatesClient, certificates_server::Certificates};
-use flotilla_raft_store::{Fleet, Object};
+use flotilla_raft_store::{CertificateChange, Change, Fleet, GrantKind, Object};
 use tonic::{Request, Response, Status};
 
 use super::{
@@ -28,7 +28,7 @@ impl Certificates for Service {
         let importer = caller.clone();
         let import = with_fleet(&caller, move |fleet| {
             let authorize = |name: &str, hosts: &[String]| {
-                importer.authorize(&format!("put certificate {name}"), |scope, fleet| {
+                importer.authorize(&format!("import certificate {name}"), |scope, fleet| {
                     scope.check_import(fleet, name, hosts)
                 })
             };
@@ -39,6 +39,7 @@ impl Certificates for Service {
         let (name, change, warnings) = import.await?;
         match change {
             Some(change) => {
+                let caller = caller.named(format!("import certificate {name}"));
                 drop(caller.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?)
             }
             None => caller.changed.record(false),
@@ -81,6 +82,9 @@ impl Certificates for Service {
             scope.check_remove_certificate(fleet, &certificate, force)
         })?;
         let change = with_fleet(&caller, move |fleet| certificates::remove(fleet, &name, force)).await?;
+        if let Change::Certificate(CertificateChange::Remove { name }) = &change {
+            caller.revoke_grants(GrantKind::Certificate, name).await?;
+        }
         let result = caller.propose(request_id(request), authorized.bind(change)).await?;
         result.map_err(|rejection| rejected(&rejection))?;
         Ok(Response::new(v1::RemoveCertificateReply {}))

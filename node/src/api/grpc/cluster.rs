@@ -6,7 +6,9 @@ use flotilla_api::{
     backup,
     v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
 };
-use flotilla_raft_store::{ApplyResult, Change, Fleet, Identity, Object, Reply, RequestId, TrustChange};
+use flotilla_raft_store::{
+    ApplyResult, Change, Fleet, GrantKind, Identity, Object, Reply, RequestId, TrustChange,
+};
 use futures_util::Stream;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
@@ -15,7 +17,7 @@ use super::{
     alarms,
     caller_context::CallerContext,
     forward::{self, Leader, on_leader},
-    recover, restore, spawn_blocking,
+    issued_keys, recover, restore, spawn_blocking,
 };
 use crate::{
     api::{auth, context::NodeContext, convert, secrets},
@@ -178,6 +180,7 @@ impl Cluster for Service {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request);
         let is_leader = matches!(leader, Ok(Leader::Me)) && replica.confirm_leadership().await;
+        let principal = request.extensions().get::<Principal>().cloned();
         let allows_stale = request.metadata().contains_key(flotilla_api::ALLOW_STALE_KEY);
         if let Ok(Leader::Other(channel)) = leader {
             let response = forward::until_leader_changes(
@@ -194,6 +197,7 @@ impl Cluster for Service {
         }
         forward::check_joined(&replica)?;
         let file = restore::backup(replica, is_leader).await?;
+        self.shared.audit(principal.as_ref(), "back up the cluster".to_owned());
         let parts = (0..file.len()).step_by(backup::PART_BYTES).map(move |begin| {
             let end = file.len().min(begin + backup::PART_BYTES);
             Ok(v1::BackupPart { data: file[begin..end].to_vec() })
@@ -297,7 +301,8 @@ impl Cluster for Service {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, create_token);
         let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
         let issued = users::issue_token(&caller, None, limits, caller.principal.as_ref())?;
-        check_applied(caller.propose(None, issued.change).await?)?;
+        let command = format!("create join token {}", issued_keys::token_id(&issued.change));
+        check_applied(caller.named(command).propose(None, issued.change).await?)?;
         Ok(Response::new(v1::CreateTokenReply { token: issued.token, ttl_ms: request.ttl_ms }))
     }
 
@@ -313,7 +318,14 @@ impl Cluster for Service {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
+        let has_certificates = request.metadata().contains_key(flotilla_api::CERTIFICATES_KEY);
         let (caller, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
+        if has_certificates {
+            let (count, mut response) =
+                (issued_keys::revoke(&caller, &request.id).await?, Response::new(v1::RevokeTokenReply {}));
+            response.metadata_mut().insert(flotilla_api::CERTIFICATES_KEY, count.into());
+            return Ok(response);
+        }
         let change = Change::Trust(TrustChange::Uninvite { name: request.id });
         check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RevokeTokenReply {}))
@@ -323,13 +335,17 @@ impl Cluster for Service {
         &self,
         request: Request<v1::PutUserRequest>,
     ) -> Result<Response<v1::PutUserReply>, Status> {
+        let has_all_apps = request.metadata().contains_key(flotilla_api::ALL_APPS_KEY);
         let (caller, request) = on_leader!(self, request, ClusterClient::new, put_user);
-        let mut user = request.user.unwrap_or_default();
-        // This command also issues new tokens for existing users, so omitting the team must not grant fleet-wide access.
-        if user.team.is_empty() && !request.leave_team && user.role != "admin" {
-            let fleet = caller.fleet();
-            let existing = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name));
-            user.team = existing.and_then(|existing| existing.team.clone()).unwrap_or_default();
+        let (mut user, fleet) = (request.user.unwrap_or_default(), caller.fleet());
+        // This command also issues new tokens for existing users, so what it omits must not widen their access.
+        if let Some(existing) = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name)) {
+            if user.team.is_empty() && !request.leave_team && user.role != "admin" {
+                user.team = existing.team.clone().unwrap_or_default();
+            }
+            if user.apps.is_empty() && !has_all_apps && user.role == "deployer" {
+                user.apps.clone_from(&existing.apps);
+            }
         }
         let team = user.team.clone();
         let (name, change) = users::put_user(user)?;
@@ -337,7 +353,8 @@ impl Cluster for Service {
         let issued = users::issue_token(&caller, Some(&name), limits, caller.principal.as_ref())?;
         check_applied(caller.propose(request_id(request.request), change).await?)?;
         // Proposed without the request id, so that a retried request also gets a valid token.
-        check_applied(caller.propose(None, issued.change).await?)?;
+        let command = format!("create token {} for user {name}", issued_keys::token_id(&issued.change));
+        check_applied(caller.named(command).propose(None, issued.change).await?)?;
         let cluster_name = caller.fleet().cluster.name.clone();
         Ok(Response::new(v1::PutUserReply {
             token: issued.token,
@@ -426,7 +443,10 @@ impl Cluster for Service {
         let secret = Object::Secret(request.name.clone());
         let authorized = caller
             .authorize(&format!("remove {secret}"), |scope, fleet| scope.check_owned(fleet, &secret))?;
-        let change = authorized.bind(secrets::remove_secret(&caller, request.name)?);
+        let change = authorized.bind(secrets::remove_secret(&caller, request.name.clone())?);
+        if secrets::list_secrets(&caller)?.contains(&request.name) {
+            caller.revoke_grants(GrantKind::Secret, &request.name).await?;
+        }
         check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RemoveSecretReply {}))
     }
@@ -465,7 +485,7 @@ impl Service {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, enrol);
         let enrolment = users::enrol(&caller, &request, caller.principal.as_ref())?;
         if let Some(change) = enrolment.change.clone() {
-            check_applied(caller.propose(None, change).await?)?;
+            check_applied(caller.named(issued_keys::describe(&change)).propose(None, change).await?)?;
         }
         Ok(Response::new(enrolment.reply(&caller)?))
     }
@@ -539,6 +559,6 @@ pub(super) fn request_id(id: Option<v1::RequestId>) -> Option<RequestId> {
     id.filter(|id| !id.client.is_empty()).map(|id| RequestId { client: id.client, sequence: id.sequence })
 }
 
-fn check_applied(result: ApplyResult) -> Result<(), Status> {
+pub(super) fn check_applied(result: ApplyResult) -> Result<(), Status> {
     result.map(drop).map_err(|rejection| rejected(&rejection))
 }

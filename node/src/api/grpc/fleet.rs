@@ -572,7 +572,9 @@ impl fleet_server::Fleet for Service {
         if request.action() == v1::set_node_request::Action::Lead {
             let leader = nodes::transfer_leadership(&caller, &request.node).await?;
             caller.changed.record(leader != caller.me());
-            return Ok(Response::new(describe(leader).unwrap_or_default()));
+            let leader = describe(leader).unwrap_or_default();
+            self.shared.audit(caller.principal.as_ref(), format!("make node {} the leader", leader.name));
+            return Ok(Response::new(leader));
         }
         let (node, change) = nodes::change(&caller.fleet(), &request)?;
         if matches!(change, Change::DrainNode { leaves: true, .. }) {
@@ -584,7 +586,10 @@ impl fleet_server::Fleet for Service {
             caller.changed.record(false);
             return Ok(Response::new(before));
         }
+        let force = if request.force { " by force" } else { "" };
+        let verb = format!("{:?}", request.action()).to_lowercase();
         caller
+            .named(format!("{verb} node {}{force}", before.name))
             .propose(request_id(request.request), change)
             .await?
             .map_err(|rejection| rejected(&rejection))?;

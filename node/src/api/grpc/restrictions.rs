@@ -77,9 +77,7 @@ impl Call {
     fn audit(&self, what: String) {
         let Some(who) = &self.caller.principal else { return };
         info!(%who, what, "traffic restriction changed");
-        if self.fleet.trust.is_some() {
-            self.shared.audit_queue.push(who.to_string(), what);
-        }
+        self.shared.audit(Some(who), what);
     }
 
     /// Writes an update of a client ban, an app pause or an app's maintenance mode to the audit log, and waits until

@@ -46,8 +46,9 @@ impl Targets for Service {
         let (caller, request) = on_leader!(self, request, TargetsClient::new, add_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
+        let adding = caller.named(format!("add target {} to {app}", request.target));
         let edit = |app: &App| edit::add(&app.spec, &request);
-        let (before, changed) = self.apply(&caller, &app, request.wait_ms, edit).await?;
+        let (before, changed) = self.apply(&adding, &app, request.wait_ms, edit).await?;
         // A drain outlasts the removal of its target, and is not meant for a new server at the same address.
         let is_new = targets_of(&before.spec).all(|(_, target)| target.address != request.target);
         if is_new && before.is_drained(&request.target) {
@@ -65,6 +66,7 @@ impl Targets for Service {
         let (caller, request) = on_leader!(self, request, TargetsClient::new, remove_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
+        let caller = caller.named(format!("remove target {} from {app}", request.target));
         let edit = |app: &App| edit::remove(app, &request);
         let (_, changed) = self.apply(&caller, &app, request.wait_ms, edit).await?;
         Ok(Response::new(changed))
