@@ -21,6 +21,7 @@ mod script;
 mod search;
 mod session;
 mod target;
+mod teams;
 
 use std::{collections::BTreeSet, env, hash::BuildHasher as _, time::Duration};
 

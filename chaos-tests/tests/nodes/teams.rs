@@ -4,8 +4,8 @@
 use std::{fs, net::SocketAddr};
 
 use flotilla_chaos_tests::{
-    client::whoami,
-    origin::Echo,
+    client::{get_with_host, whoami},
+    origin::{Echo, Http},
     poll::eventually,
     process::{Cli, Output, SOON, TestFleet},
     spec,
@@ -15,10 +15,10 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 use crate::PROGRAM;
 
 /// A test user with a separate home directory, whose CLI connects to one node.
-struct User(Cli);
+pub(crate) struct User(Cli);
 
 impl User {
-    async fn add(fleet: &TestFleet, name: &str, flags: &str, node: usize) -> Self {
+    pub(crate) async fn add(fleet: &TestFleet, name: &str, flags: &str, node: usize) -> Self {
         let token = admin(fleet, &format!("cluster user add {name} {flags}")).await.assert_exit(0).stdout;
         let home = fleet.directory().join(name);
         fs::create_dir(&home).unwrap();
@@ -29,7 +29,7 @@ impl User {
         user
     }
 
-    async fn run(&self, command: &str) -> Output {
+    pub(crate) async fn run(&self, command: &str) -> Output {
         self.0.run(command.split(' ')).await
     }
 }
@@ -237,4 +237,28 @@ async fn a_limited_deployer_can_neither_prune_other_apps_nor_use_the_key_of_an_a
         .assert_contains("identifies a node or a user of the cluster");
 
     admin(&fleet, "check").await.assert_contains("user ann is limited to the apps shop-* but is in no team");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_name_passes_nothing_on_to_its_next_bearer() {
+    let (fleet, target) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    let file = fleet.file("secret", "content");
+    admin(&fleet, &format!("secret put api-token -f {file}")).await.assert_exit(0);
+    admin(&fleet, "team add shop --secret api-token").await.assert_exit(0);
+    admin(&fleet, "team list -o json").await.assert_contains("api-token");
+    admin(&fleet, "secret remove api-token").await.assert_exit(0);
+    assert!(!admin(&fleet, "team list -o json").await.assert_exit(0).stdout.contains("api-token"));
+
+    for scope in ["node", "fleet"].repeat(2) {
+        let limit = format!("limits.rate = {{ per_second = 1, per = '1h', scope = '{scope}' }}");
+        let more = format!("{limit}\ncache.default_ttl = '1h'\ncheck = 'none'");
+        fleet.apply(&spec::app("web", "'http:8080'", &[target.address()], &more)).await.assert_exit(0);
+        let (address, before) = (fleet.node(0).port(8080), target.requests());
+        for expected in [200, 429] {
+            assert_eq!(get_with_host(address, "web.test", "/").await.unwrap().0, expected, "{scope}");
+        }
+        assert_eq!(target.requests(), before + 1, "the response came from the deleted app's cache");
+        admin(&fleet, "app delete web --yes --no-wait").await.assert_exit(0);
+    }
 }

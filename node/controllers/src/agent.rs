@@ -37,12 +37,12 @@ use crate::{
 
 mod acme_challenges;
 pub(crate) mod awaited;
+mod claims;
 mod crash_journal;
 mod drain;
 pub mod extensions;
 pub mod last_known_good;
 pub(crate) mod load;
-mod path_prefixes;
 pub mod paused_apps;
 pub mod plan;
 mod probe;
@@ -111,15 +111,10 @@ pub struct Agent {
     /// Generations that are assigned to serve, and may not take over yet.
     premature: BTreeSet<GenerationKey>,
     standing: Standing,
-    /// The hosts of apps that should serve on this node and do not.
-    unavailable_hosts: path_prefixes::Prefixes,
     /// Ports that stay closed, unless they are open already, until the awaited apps are loaded.
     deferred_ports: BTreeSet<u16>,
     /// Apps that run on this node although some of their hosts have no TLS certificate yet.
     missing_certificates: BTreeSet<AppName>,
-    /// Path prefixes of shared hosts, such as `shop.example/api`, that belong to one app. The proxy never routes them
-    /// to the app that serves the rest of the host, even if their own app does not run on this node.
-    reserved_prefixes: path_prefixes::Prefixes,
     /// The apps that the current drift check has not examined yet. The check compares what the proxy is running with
     /// what the cluster has assigned to this node.
     drift_check_queue: BTreeSet<AppName>,
@@ -174,10 +169,8 @@ impl Agent {
                 stand_ins: StandIns::default(),
                 premature: BTreeSet::new(),
                 standing: Standing::new(config.balancer_delay),
-                unavailable_hosts: BTreeSet::new(),
                 deferred_ports: BTreeSet::new(),
                 missing_certificates: BTreeSet::new(),
-                reserved_prefixes: BTreeSet::new(),
                 drift_check_queue: BTreeSet::new(),
                 full_drift_check_at: Instant::now(),
                 draining: BTreeSet::new(),
@@ -244,14 +237,9 @@ impl Agent {
                 if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
                 }
-                if is_first || path_prefixes::may_differ(&fleet, identity.node, &self.applied_fleet) {
-                    self.reserved_prefixes = path_prefixes::reserved(
-                        &fleet,
-                        identity.node,
-                        &self.node_settings,
-                        &self.reserved_prefixes,
-                    );
-                    self.proxy.reserve_path_prefixes(&self.reserved_prefixes);
+                self.update_claims(&fleet, identity.node, is_first);
+                for app in fleet.apps_ended_since(&self.applied_fleet) {
+                    self.proxy.forget_app(app.as_str());
                 }
                 self.acme_challenges
                     .update(&fleet, identity.node, &self.proxy, &self.node_settings, &self.secrets)
@@ -297,6 +285,20 @@ impl Agent {
                 () = tokio::task::yield_now(), if self.has_pending_work() => {}
             }
         }
+    }
+
+    fn update_claims(&self, fleet: &Fleet, me: NodeId, is_first: bool) {
+        let region = |fleet: &Fleet, node| fleet.members.get(&node).map(|member| member.region.clone());
+        let (nothing, mut all) = (Fleet::default(), claims::Claims::new());
+        let mut before = &*self.applied_fleet;
+        if is_first || region(fleet, me) != region(before, self.me) {
+            all.extend(self.proxy.claimants().into_iter().map(|claimant| (claimant, BTreeSet::new())));
+            before = &nothing;
+        }
+        all.extend(claims::changed(fleet, before, me, &self.node_settings, |claim| {
+            self.proxy.is_claimed_by_app(claim)
+        }));
+        self.proxy.set_claims(all);
     }
 
     /// Finds the apps that this node should serve and does not yet, before any of the pending ones is loaded.

@@ -165,7 +165,8 @@ pub fn root_certificate(fleet: &Fleet) -> Result<String, Status> {
 /// Builds the Raft command that forces the renewal of the named certificate, even if renewal is not due.
 pub fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
     let name = &canonical_name(name);
-    let is_desired = desired::for_fleet(fleet).iter().any(|(host, _)| host == name);
+    let host = name.strip_suffix(crate::security::app_certificates::ACME_SUFFIX).unwrap_or(name);
+    let is_desired = desired::for_fleet(fleet).iter().any(|(desired, _)| desired == host);
     match fleet.certificates.get(name).map(|existing| existing.origin) {
         Some(Origin::Imported) => Err(status(
             Code::FailedPrecondition,
@@ -175,7 +176,7 @@ pub fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
              fleet orders one",
         )),
         _ if is_desired => {
-            let renewal = OrderChange::Ask { host: name.to_owned() };
+            let renewal = OrderChange::Ask { host: host.to_owned() };
             Ok(Change::Certificate(CertificateChange::Order(renewal)))
         }
         Some(Origin::Ordered | Origin::Internal) | None => Err(not_found(name)),
@@ -253,7 +254,7 @@ pub fn failing_orders(fleet: &Fleet) -> impl Iterator<Item = FailingOrder<'_>> {
     fleet.orders.iter().filter(|(_, order)| !order.problem.is_empty()).map(|(host, order)| FailingOrder {
         host,
         problem: &order.problem,
-        is_renewal: fleet.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Ordered),
+        is_renewal: desired::ordered_name(fleet, host).is_some(),
     })
 }
 

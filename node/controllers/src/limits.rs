@@ -57,7 +57,8 @@ impl FleetLimits {
             let follow = async {
                 let mut limited = membership::LimitedGenerations::default();
                 loop {
-                    limited.update(fleets.borrow().clone());
+                    let deleted = limited.update(fleets.borrow().clone());
+                    deleted.iter().for_each(|app| participant.forget(app.as_str()));
                     participant.set_membership(&identity.cluster.0, Membership::of(&limited, identity.node));
                     if served.changed().await.is_err() {
                         std::future::pending::<()>().await;

@@ -12,8 +12,12 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use tokio::sync::Semaphore;
 
 use crate::limit::admission::{ConnectionLimit, Permit};
+
+/// How many password hashes the apps of a group may compute at once, however many apps it has.
+const PASSWORD_CHECKS_MAX: usize = 4;
 
 /// The loopback and link-local networks, which reach the node itself and cloud metadata services.
 const LOCAL: [IpNet; 5] = [
@@ -64,7 +68,14 @@ impl Networks {
 struct Group {
     networks: Networks,
     max_connections: usize,
+    usage: Usage,
+}
+
+/// What a group has in use. It outlasts changes of the group.
+#[derive(Clone)]
+struct Usage {
     connections: Arc<ConnectionLimit>,
+    password_checks: Arc<Semaphore>,
 }
 
 /// The app group (apps that share a connection limit and allowed upstream networks) that an app currently belongs to,
@@ -86,8 +97,12 @@ impl Membership {
         let group = self.0.load();
         group
             .as_ref()
-            .map(|group| group.connections.try_acquire(group.max_connections).ok_or(GroupFull))
+            .map(|group| group.usage.connections.try_acquire(group.max_connections).ok_or(GroupFull))
             .transpose()
+    }
+
+    pub(crate) fn password_checks(&self) -> Option<Arc<Semaphore>> {
+        Some(Arc::clone(&self.0.load().as_ref()?.usage.password_checks))
     }
 }
 
@@ -95,18 +110,19 @@ impl Membership {
 #[derive(Default)]
 pub(crate) struct Groups {
     by_app: BTreeMap<Arc<str>, Arc<Group>>,
-    /// The connection counter of each group of apps that share a connection limit, by group name. Counters are
-    /// preserved when a group's limits change.
-    connections: BTreeMap<String, Arc<ConnectionLimit>>,
+    usage: BTreeMap<String, Usage>,
 }
 
 impl Groups {
     pub(crate) fn replace(&mut self, configs: BTreeMap<String, GroupConfig>) {
         let mut previous = std::mem::take(self);
         for (name, GroupConfig { apps, networks, max_connections, max_cache_bytes: _ }) in configs {
-            let connections = previous.connections.remove(&name).unwrap_or_default();
-            self.connections.insert(name, Arc::clone(&connections));
-            let group = Arc::new(Group { networks, max_connections, connections });
+            let usage = previous.usage.remove(&name).unwrap_or_else(|| Usage {
+                connections: Arc::default(),
+                password_checks: Arc::new(Semaphore::new(PASSWORD_CHECKS_MAX)),
+            });
+            self.usage.insert(name, usage.clone());
+            let group = Arc::new(Group { networks, max_connections, usage });
             self.by_app.extend(apps.into_iter().map(|app| (app, Arc::clone(&group))));
         }
     }

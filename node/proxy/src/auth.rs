@@ -118,7 +118,10 @@ impl Auth {
         Ok(Some(Arc::new(Auth {
             app: Arc::clone(context.app),
             login_rule: oidc.as_ref().map(LoginRule::compile).transpose()?,
-            basic: basic.as_ref().map(BasicAuth::compile).transpose()?,
+            basic: basic
+                .as_ref()
+                .map(|basic| BasicAuth::compile(basic, Arc::clone(context.membership)))
+                .transpose()?,
             api_key: api_key.as_ref().map(ApiKeyAuth::compile).transpose()?,
             jwt: jwt.as_ref().map(|jwt| JwtAuth::start(jwt, context)).transpose()?,
             forward: forward.clone(),

@@ -246,6 +246,11 @@ impl Caches {
         app
     }
 
+    /// The responses stay until the generations that stored them end.
+    pub(crate) fn forget(&self, app: &str) {
+        self.state().apps.remove(app);
+    }
+
     pub(crate) fn set_groups(&self, groups: &BTreeMap<String, GroupConfig>) {
         let mut state = self.state();
         (state.groups, state.quotas) = Default::default();

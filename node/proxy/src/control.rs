@@ -32,7 +32,10 @@ use crate::{
     },
     metrics,
     net::{port_key::PortKey, socket::PortSockets},
-    port::{ListenerState, PortBinding},
+    port::{
+        ListenerState, PortBinding,
+        ownership::{Claim, Claimant, Claims},
+    },
     quic::socket::DatagramRouter,
     rules::{
         access::AccessRules,
@@ -98,10 +101,7 @@ pub(crate) struct ControlState {
     /// Ports that must not start listening yet, so that all apps that share a port can be ready before its first client
     /// is accepted.
     deferred: BTreeSet<u16>,
-    /// The path prefixes on each listen address that are reserved for a specific app. Requests under such a prefix are
-    /// never routed to another app, even while the owning app is not serving it.
-    reserved_prefixes: BTreeMap<SocketAddr, BTreeSet<HostClaim>>,
-    unavailable_hosts: BTreeMap<SocketAddr, BTreeSet<HostClaim>>,
+    pub(crate) claims: Claims,
     /// Apps whose status may have changed since the last [`ControlState::take_changed`].
     changed: BTreeSet<Arc<str>>,
     /// Weak references to the TLS settings that are reloaded from files. Settings that several config generations share
@@ -463,6 +463,19 @@ impl ControlState {
     /// networks), for running apps and for those that are prepared later.
     pub(crate) fn set_groups(&mut self, groups: BTreeMap<String, GroupConfig>, compiler: &Compiler<'_>) {
         compiler.caches.set_groups(&groups);
+        let mut by_app = BTreeMap::new();
+        for (name, group) in &groups {
+            let name: Arc<str> = name.as_str().into();
+            by_app.extend(group.apps.iter().map(|app| (Arc::clone(app), Arc::clone(&name))));
+        }
+        let before = self.claims.published.load_full();
+        self.claims.set_groups(by_app);
+        let now = self.claims.published.load_full();
+        for port in self.ports.values_mut() {
+            if port.owners.keys().any(|app| before.has_group(app) != now.has_group(app)) {
+                port.update_ownership(&self.claims);
+            }
+        }
         self.groups.replace(groups);
         for (name, app) in &self.apps {
             if self.groups.update(name, &app.membership) {
@@ -589,21 +602,22 @@ impl ControlState {
         effects
     }
 
-    /// Replaces the URL path prefixes that are reserved for specific apps, on all ports, including those bound later.
-    /// While no app serves a reserved prefix, its requests get a 503 instead of going to the app that serves the rest
-    /// of the host.
-    pub(crate) fn reserve_path_prefixes(&mut self, prefixes: &BTreeSet<(SocketAddr, String)>) {
-        self.reserved_prefixes = claims_by_address(prefixes);
-        for (key, port) in &mut self.ports {
-            port.set_reserved(reserved_on(&self.reserved_prefixes, *key));
+    pub(crate) fn set_claims(&mut self, claims: BTreeMap<Claimant, BTreeSet<Claim>>) {
+        for address in self.claims.replace(claims) {
+            for transport in [TransportProtocol::Tcp, TransportProtocol::Udp] {
+                let port =
+                    self.ports.get_mut(&PortKey { address: address.ip(), port: address.port(), transport });
+                port.into_iter().for_each(|port| port.update_ownership(&self.claims));
+            }
         }
     }
 
-    pub(crate) fn set_unavailable_hosts(&mut self, hosts: &BTreeSet<(SocketAddr, String)>) {
-        self.unavailable_hosts = claims_by_address(hosts);
-        for (key, port) in &mut self.ports {
-            port.set_unavailable(reserved_on(&self.unavailable_hosts, *key));
-        }
+    pub(crate) fn forget_policy_state(&mut self, app: &str) {
+        self.apps.get_mut(app).into_iter().for_each(|app| app.policy_state = PolicyState::default());
+    }
+
+    pub(crate) fn has_several_apps(&self) -> bool {
+        self.apps.len() > 1
     }
 
     pub(crate) fn drain(&mut self, app: &str, number: u64) -> Result<(), UnknownGeneration> {
@@ -1020,11 +1034,9 @@ impl ControlState {
                 datagram_router,
                 tcp_bindings: Default::default(),
                 turns: 0.into(),
+                unassigned: Arc::default(),
             };
-            let mut port = Box::new(Port::new(listener, sockets));
-            port.set_reserved(reserved_on(&self.reserved_prefixes, key));
-            port.set_unavailable(reserved_on(&self.unavailable_hosts, key));
-            self.ports.insert(key, port);
+            self.ports.insert(key, Box::new(Port::new(listener, sockets, &self.claims)));
         }
         for http3 in
             config.ports.iter().filter(|port| port.protocol == Protocol::Http3).map(PortKey::from_config)
@@ -1126,18 +1138,6 @@ impl ControlState {
 
 fn port_keys(config: &AppSettings) -> impl Iterator<Item = PortKey> + '_ {
     config.ports.iter().map(PortKey::from_config)
-}
-
-fn claims_by_address(claims: &BTreeSet<(SocketAddr, String)>) -> BTreeMap<SocketAddr, BTreeSet<HostClaim>> {
-    let mut by_address = BTreeMap::<_, BTreeSet<_>>::new();
-    for (address, claim) in claims {
-        by_address.entry(*address).or_default().insert(HostClaim::parse(claim));
-    }
-    by_address
-}
-
-fn reserved_on(reserved: &BTreeMap<SocketAddr, BTreeSet<HostClaim>>, key: PortKey) -> BTreeSet<HostClaim> {
-    reserved.get(&SocketAddr::new(key.address, key.port)).cloned().unwrap_or_default()
 }
 
 fn update_closing_set(closing: &mut BTreeSet<PortKey>, key: PortKey, port: &Port) {

@@ -21,7 +21,7 @@ use crate::{
     config::{AppConfig, AppSettings, HashOn, PortConfig, Protocol, RouteConfig, RouteTo, TlsVersion},
     metrics::LocalCounter,
     net::ip_rules::Networks,
-    port::{HostTable, PortBinding},
+    port::{HostRouter, PortBinding},
     rules::{
         access::AccessRules,
         connection_info::TlsSession,
@@ -243,8 +243,9 @@ fn check_host(
     if claims.is_catch_all_if_exclusive || claims.names.contains(&HostClaim::Any) {
         return Ok(Ok(()));
     }
-    let (mut table, binding) = (HostTable::default(), Arc::new(PortBinding::new(&config.app)));
-    claims.names.iter().for_each(|claim| table.insert(claim, &binding));
+    let mut table = HostRouter::new((port.address, port.port).into(), Arc::default());
+    let binding = Arc::new(PortBinding::new(&config.app));
+    claims.names.iter().for_each(|claim| table.set(claim, Some(Arc::clone(&binding))));
     let host = headers::host_of(head);
     match table.find_for_request(host, head.path()) {
         Ok(None) => Err(ExplainError::OtherHost {

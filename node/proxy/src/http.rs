@@ -4,21 +4,19 @@
 //! the responses. An idle connection holds no buffer. The generation is selected per request, so existing connections
 //! pick up new routes without being closed.
 
-use std::{future::poll_fn, net::SocketAddr, pin::Pin, rc::Rc, task::Poll};
+use std::{future::poll_fn, pin::Pin, rc::Rc, task::Poll};
 
 use bytes::Bytes;
-use tokio::net::TcpStream;
 
 use self::worker::HttpWorker;
 use crate::{
     access_log::Reason,
-    limit::admission::ConnectionPermit,
     net::close::CloseReason,
     rules::headers::ClientInfo,
     runtime::clock::Expiry,
-    tcp::{relay, socket::LazySocket},
+    tcp::relay,
     upstream::conn::UpstreamIo,
-    worker::{admit, generation::WorkerConfig, port::ListenerRef, session::AdmittedConnection},
+    worker::{generation::WorkerConfig, port::ListenerRef, shared_connection::ConnectionGuard},
 };
 
 // Client connections.
@@ -30,6 +28,7 @@ pub(crate) mod h3;
 mod linger;
 mod multiplexed;
 pub(crate) mod parking;
+mod select_app;
 pub(crate) mod worker;
 
 // Message parsing and serialization.
@@ -60,7 +59,6 @@ pub use crate::compat::http::*;
 mod differential;
 
 use connection::{CloseAction, Connection, Downstream, Tunnel};
-use forward::RequestBuffers;
 
 /// Serves an accepted connection until it closes.
 pub(crate) fn serve<C: Downstream>(
@@ -69,74 +67,25 @@ pub(crate) fn serve<C: Downstream>(
     worker_config: Rc<WorkerConfig>,
     stream: C,
     client_info: ClientInfo,
-    guard: AdmittedConnection,
+    guard: ConnectionGuard,
 ) -> impl Future<Output = ()> {
     // The connection does not hold on to the generation: each request selects its own.
     let connection = Connection::new(stream, worker, listener, &worker_config, client_info);
     if let Some(client) = &connection.listener.tls {
         client.set_abort_timer(&connection.deadline.timer);
     }
-    run_connection(connection, None, guard)
-}
-
-/// Serves an HTTP connection on a port that several apps share. The host of the first request decides which app the
-/// connection belongs to; until then, it counts for an arbitrary one of these apps (`worker_config`).
-pub(crate) async fn serve_shared(
-    worker: Rc<HttpWorker>,
-    listener: ListenerRef,
-    worker_config: Rc<WorkerConfig>,
-    stream: TcpStream,
-    client_info: ClientInfo,
-    client: SocketAddr,
-    permit: ConnectionPermit,
-) {
-    let mut connection =
-        Connection::new(LazySocket::from(stream), Rc::clone(&worker), listener, &worker_config, client_info);
-    drop(worker_config);
-    let (first, close) = match poll_fn(|cx| connection.poll_request(cx)).await {
-        Ok(bufs) => (Some(bufs), None),
-        Err(close) => (None, Some(close)),
-    };
-    let worker_config = match (&first, &close) {
-        (Some(bufs), _) => connection.select_app(&bufs.request),
-        (None, Some(CloseAction::Http2)) => {
-            Box::pin(serve_http2(connection, Some(permit))).await;
-            return;
-        }
-        (None, _) => Err(close.unwrap_or(CloseAction::Immediate)),
-    };
-    let worker_config = match worker_config {
-        Ok(worker_config) => worker_config,
-        Err(close) => {
-            close_connection(&mut connection, close).await;
-            return;
-        }
-    };
-    match admit::admit_to_app_or_wait(&worker, &connection.listener.binding, &worker_config, permit, client)
-        .await
-    {
-        Ok(guard) => {
-            drop(worker_config);
-            Box::pin(run_connection(connection, first, guard)).await;
-        }
-        Err(rejection) => {
-            admit::record_rejection(&worker, &worker_config, client, rejection);
-            let close = connection.refuse(&worker_config, rejection.response());
-            close_connection(&mut connection, close).await;
-        }
-    }
+    run_connection(connection, guard)
 }
 
 #[expect(clippy::manual_async_fn, reason = "an async fn stores its arguments twice")]
 fn run_connection<C: Downstream>(
     mut connection: Connection<C>,
-    first: Option<Box<RequestBuffers>>,
-    mut guard: AdmittedConnection,
+    mut guard: ConnectionGuard,
 ) -> impl Future<Output = ()> {
     async move {
-        let end = match connection.run(first).await {
+        let end = match connection.run().await {
             CloseAction::Tunnel(tunnel) => Box::pin(self::run_tunnel(connection, tunnel)).await,
-            CloseAction::Http2 => Box::pin(serve_http2(connection, None)).await,
+            CloseAction::Http2 => Box::pin(serve_http2(connection)).await,
             CloseAction::Park => return parking::park(connection, guard),
             close => Box::pin(close_connection(&mut connection, close)).await,
         };
@@ -145,14 +94,11 @@ fn run_connection<C: Downstream>(
 }
 
 /// Serves the connection as HTTP/2, after the client has sent the HTTP/2 preface.
-async fn serve_http2<C: Downstream>(
-    connection: Connection<C>,
-    permit: Option<ConnectionPermit>,
-) -> CloseReason {
+async fn serve_http2<C: Downstream>(connection: Connection<C>) -> CloseReason {
     let Connection { io, read_buf, worker, listener, deadline, client_info, .. } = connection;
     let buffered = read_buf.into_bytes(&worker.buffers);
     match io.into_stream() {
-        Some(io) => h2::serve(worker, listener, deadline.timer, client_info, buffered, io, permit).await,
+        Some(io) => h2::serve(worker, listener, deadline.timer, client_info, buffered, io).await,
         None => CloseReason::ClientReset,
     }
 }
@@ -277,7 +223,7 @@ mod tests {
 
     #[test]
     fn the_task_of_an_idle_connection_is_small() {
-        let bytes = future_size(serve::<LazySocket>);
+        let bytes = future_size(serve::<crate::tcp::socket::LazySocket>);
         assert!(bytes <= 1024, "{bytes}");
     }
 }

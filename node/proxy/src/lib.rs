@@ -93,6 +93,7 @@ pub use net::{
     proxy_protocol::{ProxyHeaderLength, proxy_header_length},
     socket::{default_close_horizon, mark::Mark},
 };
+pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
 pub use rules::validate::validate;
 pub use suspension::{Activity, Maintenance, Pause, Suspension};

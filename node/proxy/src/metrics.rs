@@ -718,8 +718,13 @@ pub fn certificate(name: &str, not_before: i64, not_after: i64) {
 }
 
 /// Counts a failed TLS handshake with a client. Looking up the series is cheap compared with the handshake.
-pub(crate) fn tls_handshake_failed(app: &Arc<str>, reason: &'static str) {
-    counter!("flotilla_tls_handshake_failures_total", "app" => app.clone(), "reason" => reason).increment(1);
+pub(crate) fn tls_handshake_failed(app: Option<&Arc<str>>, reason: &'static str) {
+    let app = app.cloned().unwrap_or_default();
+    counter!("flotilla_tls_handshake_failures_total", "app" => app, "reason" => reason).increment(1);
+}
+
+pub(crate) fn port_rejected(port: u16, reason: &'static str) {
+    counter!("flotilla_port_rejections_total", "port" => port.to_string(), "reason" => reason).increment(1);
 }
 
 /// Counts a DNS lookup, once for all apps that use the name.

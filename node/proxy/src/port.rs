@@ -6,7 +6,7 @@
 //! [`PortBinding`] and does not affect the other apps.
 
 use std::{
-    net::IpAddr,
+    net::{IpAddr, Ipv4Addr},
     sync::{
         Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -33,9 +33,11 @@ use crate::{
     runtime::client::AppId,
 };
 
+mod host_router;
 mod host_table;
+pub(crate) mod ownership;
 
-pub(crate) use host_table::HostTable;
+pub(crate) use host_router::HostRouter;
 
 /// How long a client may take to send a request head, unless the app sets `request_header`. Measured from accept for
 /// the first request, and from the first byte for later ones.
@@ -62,6 +64,8 @@ pub(crate) struct ListenerState {
     pub(crate) tcp_bindings: ArcSwapOption<BindingsCell>,
     /// How many connections were assigned to the workers in turn; see [`crate::worker::handoff`].
     pub(crate) turns: std::sync::atomic::AtomicU64,
+    /// The connections whose app is not known yet.
+    pub(crate) unassigned: Arc<ConnectionLimit>,
 }
 
 /// The limits that apply to a client before its app is known: for each, the most generous one of the port's apps.
@@ -130,7 +134,12 @@ impl ListenerState {
             return Ok(None);
         };
         let Some(bindings) = bindings.as_ref() else { return Ok(None) };
-        let binding = bindings.hosts.find_for_request(headers::host_of(request), request.path())?;
+        let binding = match bindings.hosts.find_for_request(headers::host_of(request), request.path()) {
+            Err(PathError::Reserved) => None,
+            found => {
+                found?.filter(|app| bindings.hosts.catch_all.as_ref().is_none_or(|other| other.id != app.id))
+            }
+        };
         let lacks_http3 = |binding: &&Arc<PortBinding>| {
             binding.active.load().as_ref().is_some_and(|active| !active.has_http3)
         };
@@ -189,10 +198,9 @@ pub(crate) struct PortBindings {
     pub(crate) exclusive: Option<Arc<PortBinding>>,
     /// Any one of the apps that share the port, used to read the settings that all of them have in common.
     pub(crate) first: Arc<PortBinding>,
-    pub(crate) hosts: HostTable,
-    /// The catch-all app of a shared port, which receives the traffic for all host names that no other app on the port
-    /// serves.
-    pub(crate) catch_all: Option<Arc<PortBinding>>,
+    pub(crate) hosts: HostRouter,
+    /// Whether what happens before a client has named a host is counted and logged for `first`, rather than for the port.
+    pub(crate) has_sole_app: bool,
     /// The app that handles the TLS handshake of clients without SNI, if the port has no catch-all app for unclaimed
     /// host names.
     pub(crate) no_sni_default: Option<Arc<PortBinding>>,
@@ -244,12 +252,13 @@ impl PortBindings {
     /// Builds the table of apps for a listening port that is served by only one app.
     pub(crate) fn exclusive(binding: &Arc<PortBinding>) -> PortBindings {
         let (exclusive, first) = (Some(Arc::clone(binding)), Arc::clone(binding));
-        PortBindings { exclusive, first, hosts: HostTable::default(), catch_all: None, no_sni_default: None }
+        let hosts = HostRouter::new((Ipv4Addr::UNSPECIFIED, 0).into(), Arc::default());
+        PortBindings { exclusive, first, hosts, has_sole_app: true, no_sni_default: None }
     }
 
     /// Finds the app for a host name as sent by the client (not yet normalized).
     pub(crate) fn for_host(&self, name: Option<&str>) -> Option<&Arc<PortBinding>> {
-        name.map_or(Ok(None), |name| self.hosts.find_for_handshake(name)).ok()?.or(self.catch_all.as_ref())
+        name.map_or(self.hosts.catch_all.as_ref(), |name| self.hosts.find_for_handshake(name).ok()?)
     }
 
     pub(crate) fn for_handshake(&self, name: ServerName<'_>) -> Option<&Arc<PortBinding>> {

@@ -45,6 +45,7 @@ use crate::{
         port_key::PortKey,
         socket::{default_close_horizon, owner},
     },
+    port::ownership::{Claim, Claimant},
     secret::Secret,
     tls::tickets::{TicketKeyStore, TicketKeys},
     upstream::{PoolServices, Resolver, Weights, balance::Strategies, discovery::Sources, pool::RunningPool},
@@ -435,13 +436,28 @@ impl Proxy {
     /// `shop.example/api`. While no app serves a reserved prefix, its requests get a 503 instead of going to the app
     /// that serves the rest of that host. An entry without a path reserves a whole host in the same way.
     pub fn reserve_path_prefixes(&self, prefixes: &BTreeSet<(SocketAddr, String)>) {
-        self.0.state().reserve_path_prefixes(prefixes);
+        let claims = prefixes.iter().map(|(address, prefix)| Claim::new(prefix).reserved_on(*address));
+        self.set_claims([(Claimant::App("".into()), claims.collect())].into());
     }
 
-    /// Replaces the hosts of apps that have failed to start, each with a listen address. While no app serves such a
-    /// host, its requests get a 503 instead of the 404 for unknown hosts.
-    pub fn set_unavailable_hosts(&self, hosts: &BTreeSet<(SocketAddr, String)>) {
-        self.0.state().set_unavailable_hosts(hosts);
+    /// Replaces the claims of the given claimants, and leaves those of all others.
+    pub fn set_claims(&self, claims: BTreeMap<Claimant, BTreeSet<Claim>>) {
+        self.0.state().set_claims(claims);
+    }
+
+    pub fn claimants(&self) -> Vec<Claimant> {
+        self.0.state().claims.claimants().cloned().collect()
+    }
+
+    pub fn is_claimed_by_app(&self, claim: &Claim) -> bool {
+        self.0.state().claims.is_held_by_app(claim)
+    }
+
+    /// Makes the generations that are prepared from now on those of a new app: they inherit no rate limit buckets, cached
+    /// responses or results of authentication from earlier ones with this name.
+    pub fn forget_app(&self, app: &str) {
+        self.0.state().forget_policy_state(app);
+        self.0.caches.forget(app);
     }
 
     /// Allows apps that share a listening port to have different socket options, PROXY protocol modes and trusted
@@ -770,6 +786,7 @@ impl Inner {
     fn reconcile(self: &Arc<Self>, mut state: MutexGuard<'_, ControlState>) {
         let effects = state.reconcile(Instant::now(), self.close_horizon);
         let changed = state.take_changed();
+        self.shared.admission.set_contended(state.has_several_apps());
         drop(state);
         self.apply_effects(effects);
         self.notify_changed(&changed);

@@ -6,6 +6,7 @@
 use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
+    net::IpAddr,
     ops::Deref,
     rc::{Rc, Weak},
     sync::{
@@ -36,7 +37,7 @@ use crate::{
         layers::Layers,
         state::Generation,
     },
-    limit::{admission::Admission, mirrors::MirrorLimiter},
+    limit::admission::Admission,
     metrics::FilterMetrics,
     port::ListenerState,
     quic::endpoint::QuicShared,
@@ -64,11 +65,12 @@ pub(crate) mod preconnect;
 mod rate_limit;
 mod restrictions;
 pub(crate) mod session;
+pub(crate) mod shared_connection;
 pub(crate) mod tls_client;
 pub(crate) mod watchdog;
 
-/// Minimum interval between log lines about forwarding loops, of which there may be thousands per second.
-const LOOP_LOG_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between log lines about events of which there may be thousands per second.
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between maintenance passes, which flush metrics, close idle connections and free unused state.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// How often a worker without connections visits its apps during maintenance, if it has served many. With a thousand
@@ -148,12 +150,13 @@ pub(crate) struct Worker {
     pub(crate) suspensions: Rc<LocalSuspensions>,
     pub(crate) date: CachedDate,
     pub(crate) handoff_budget: handoff::Budget,
-    pub(crate) mirrors: MirrorLimiter,
     pub(crate) essential_tasks: EssentialTasks,
     pub(crate) preconnector: Preconnector,
     pub(crate) log: Rc<access_log::WorkerLog>,
     /// Earliest time at which the next forwarding loop warning may be logged, by the worker's clock.
     loop_log_at: Cell<u64>,
+    /// Likewise for a request without an app.
+    request_log_at: Cell<u64>,
     drain_window: Cell<Option<DrainWindow>>,
     pub(crate) apps: Rc<LocalApps>,
     generations: RefCell<HashMap<u64, Weak<LocalGeneration>>>,
@@ -190,8 +193,15 @@ impl Worker {
     /// Logs a rate-limited warning that an app's requests are in a forwarding loop.
     pub(crate) fn warn_of_loop(&self, app: &str) {
         if self.clock.now() >= self.loop_log_at.get() {
-            self.loop_log_at.set(self.clock.after(LOOP_LOG_INTERVAL));
+            self.loop_log_at.set(self.clock.after(LOG_INTERVAL));
             tracing::warn!(app, "forwarding loop detected: a target of the app points back to the app");
+        }
+    }
+
+    pub(crate) fn log_request_without_app(&self, port: u16, client: IpAddr, status: u16) {
+        if self.clock.now() >= self.request_log_at.get() {
+            self.request_log_at.set(self.clock.after(LOG_INTERVAL));
+            tracing::info!(port, %client, status, "request rejected before its app was known");
         }
     }
 
@@ -208,10 +218,10 @@ impl Worker {
             datagrams: Cell::default(),
             date: CachedDate::default(),
             handoff_budget: handoff::Budget::default(),
-            mirrors: MirrorLimiter::default(),
             essential_tasks: EssentialTasks::default(),
             preconnector: Preconnector::default(),
             loop_log_at: Cell::new(0),
+            request_log_at: Cell::new(0),
             drain_window: Cell::new(None),
             generations: RefCell::default(),
             filters: RefCell::default(),

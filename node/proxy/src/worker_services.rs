@@ -34,8 +34,6 @@ pub(crate) struct Services {
     pub(crate) descriptors: Ceiling,
     pub(crate) registry: Registry,
     pub(crate) limit_metrics: Rc<LimitMetrics>,
-    /// Number of sessions and requests that are backing off because every endpoint refuses connections.
-    pub(crate) connect_retries_waiting: Cell<usize>,
     random: Cell<u64>,
 }
 
@@ -59,7 +57,6 @@ impl Services {
             descriptors,
             limit_metrics: registry.add(LimitMetrics::new()),
             registry,
-            connect_retries_waiting: Cell::new(0),
             random: Cell::new(random_seed(index)),
         }
     }

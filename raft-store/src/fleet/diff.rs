@@ -28,6 +28,23 @@ impl Fleet {
         names
     }
 
+    /// The apps of `before` that have been deleted since, even if new ones have their names by now.
+    pub fn apps_ended_since(&self, before: &Self) -> Vec<AppName> {
+        let has_ended = |name: &&AppName| {
+            let Some(old) = before.apps.get(*name) else { return false };
+            let Some(new) = self.apps.get(*name).filter(|new| !old.deleted && !new.deleted) else {
+                return true;
+            };
+            // A new app starts at version 1, or skips a version if its predecessor was still draining.
+            let first = new.history.iter().position(|entry| entry.generation > old.wanted);
+            let Some(first) = first else { return false };
+            let mut steps = new.history.iter().zip(new.history.iter().skip(1)).skip(first.saturating_sub(1));
+            new.history[first].version <= old.version
+                || steps.any(|(one, next)| next.version > one.version + 1)
+        };
+        changed_keys(&before.apps, &self.apps).filter(has_ended).cloned().collect()
+    }
+
     /// The apps whose record, config generations or assignments to one of `nodes` differ from those in `before`.
     fn apps_changed_for<'a>(
         &self,

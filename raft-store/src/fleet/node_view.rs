@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_spec::AppName;
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, claims};
 
 use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId};
 
@@ -11,11 +11,18 @@ impl Fleet {
     /// needed to serve them, and the member list. Keys and secrets stay encrypted. Events and cached request results
     /// are omitted.
     ///
-    /// Apps of other nodes are omitted too, unless they serve a path prefix of a host. The node needs those so that it
-    /// does not route their paths to another app.
+    /// Apps of other nodes are omitted too, unless they have hosts. The node needs those so that it does not route their
+    /// requests to another app.
     pub fn node_view(&self, node: NodeId) -> Self {
         let assignments = self.assignments.get(&node).cloned().unwrap_or_default();
-        let names: BTreeSet<&AppName> = assignments.keys().map(|(app, _)| app).collect();
+        let mut names: BTreeSet<&AppName> = assignments.keys().map(|(app, _)| app).collect();
+        let has_hosts =
+            |spec: &AppSpec| spec.listen.iter().any(|listen| !claims(spec, listen).contains(ANY_HOST));
+        for (name, app) in &self.apps {
+            if !names.contains(name) && self.specs_in_use(app).any(|spec| has_hosts(spec)) {
+                names.insert(name);
+            }
+        }
         let mut view = Self {
             index: self.index,
             time: self.time,
@@ -40,10 +47,7 @@ impl Fleet {
                 .collect(),
             ..Self::default()
         };
-        let with_prefix = self.apps.iter().filter(|(name, app)| {
-            !names.contains(name) && self.specs_in_use(app).any(|spec| spec.has_path_prefix())
-        });
-        for name in names.iter().copied().chain(with_prefix.map(|(name, _)| name)) {
+        for name in names {
             let Some(app) = self.apps.get(name) else { continue };
             let is_kept = |generation: GenerationId| {
                 generation == app.wanted

@@ -13,7 +13,6 @@ use tokio::time::Instant;
 use super::{
     Agent, GenerationKey, app_range,
     awaited::{Pending, gets_clients},
-    path_prefixes,
     plan::{self, Assignments},
     state::RuntimeInfo,
 };
@@ -76,7 +75,6 @@ impl Agent {
         state.incomplete_ports = Arc::new(self.awaited.incomplete_ports(now));
         state.awaited = self.awaited.reason(now);
         state.impaired = self.standing.impaired.clone();
-        self.publish_unavailable_hosts(fleet, &state);
         if state != previous {
             self.running.send_replace(state);
         }
@@ -187,17 +185,5 @@ impl Agent {
         }
         report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
         Some(report)
-    }
-
-    /// Makes the proxy answer 503 for the apps that should serve here and do not.
-    fn publish_unavailable_hosts(&mut self, fleet: &Fleet, state: &RunningState) {
-        let apps =
-            state.unserved.keys().chain(self.awaited.unassigned()).filter_map(|app| fleet.apps.get(app));
-        let specs = apps.filter_map(|app| fleet.serving_spec(app));
-        let hosts = specs.flat_map(|spec| path_prefixes::claims(spec, &self.node_settings)).collect();
-        if hosts != self.unavailable_hosts {
-            self.proxy.set_unavailable_hosts(&hosts);
-            self.unavailable_hosts = hosts;
-        }
     }
 }

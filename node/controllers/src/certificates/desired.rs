@@ -4,14 +4,15 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_proxy::certificate::{
+    CertificateInfo,
     select::{Candidate, Fit, Request, Validity, rank},
     store::wildcard_of,
 };
 use flotilla_raft_store::{App, Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::{AppName, AppSpec, Resource};
 use imbl::ordmap::DiffItem;
 
-use crate::security::app_certificates::{INTERNAL_SUFFIX, host_groups, kind_of, required_hosts};
+use crate::security::app_certificates::{ACME_SUFFIX, INTERNAL_SUFFIX, host_groups, kind_of, required_hosts};
 
 /// The TLS certificates that apps need: lower-case host names, each with the kind of certificate requested for it.
 pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
@@ -35,6 +36,33 @@ fn for_app(fleet: &Fleet, app: &App) -> DesiredCertificates {
     fleet.specs_in_use(app).filter(|_| !app.deleted).flat_map(|spec| required_hosts(spec)).collect()
 }
 
+/// Returns the name under which the certificate from ACME for a host is stored, if there is one.
+pub(super) fn ordered_name(fleet: &Fleet, host: &str) -> Option<String> {
+    let is_ordered = |name: &String| {
+        fleet.certificates.get(name).is_some_and(|existing| existing.origin == Origin::Ordered)
+    };
+    [format!("{host}{ACME_SUFFIX}"), host.to_owned()].into_iter().find(is_ordered)
+}
+
+/// Returns the name under which to store a new certificate from ACME. It replaces an import only if no other app needs that.
+pub(super) fn name_for_order(fleet: &Fleet, host: &str) -> String {
+    let is_needed = |import: &Arc<Certificate>| {
+        let info = CertificateInfo::of(&import.chain).unwrap_or_default();
+        let specs = fleet.apps.values().flat_map(|app| fleet.specs_in_use(app));
+        specs.flat_map(|spec| flotilla_spec::resources(spec)).any(|reference| match reference.resource {
+            Resource::Certificate(name, _) => name == host,
+            Resource::CertificateOfHosts(hosts) => {
+                hosts.iter().any(|other| other != host && info.covers(other))
+            }
+            other => other == Resource::AnyCertificate && info.hosts.iter().any(|other| other != host),
+        })
+    };
+    let import = fleet.certificates.get(host).filter(|existing| existing.origin == Origin::Imported);
+    ordered_name(fleet, host).unwrap_or_else(|| {
+        if import.is_some_and(is_needed) { format!("{host}{ACME_SUFFIX}") } else { host.to_owned() }
+    })
+}
+
 pub(crate) fn request_of(origin: Origin) -> Request {
     match origin {
         Origin::Imported => Request::Any,
@@ -51,8 +79,9 @@ fn stored_certificates<'a>(
 ) -> impl Iterator<Item = (&'a str, &'a Arc<Certificate>, bool)> + use<'a> {
     let patterns = [(Some(host.to_owned()), false), (wildcard_of(host), true)];
     let names = patterns.into_iter().filter_map(|(name, is_wildcard)| Some((name?, is_wildcard)));
-    let names = names
-        .flat_map(|(name, is_wildcard)| [(name.clone() + INTERNAL_SUFFIX, is_wildcard), (name, is_wildcard)]);
+    let names = names.flat_map(|(name, is_wildcard)| {
+        [name.clone() + INTERNAL_SUFFIX, name.clone() + ACME_SUFFIX, name].map(|name| (name, is_wildcard))
+    });
     names.filter_map(|(name, is_wildcard)| {
         let (name, certificate) = fleet.certificates.get_key_value(&name)?;
         Some((name.as_str(), certificate, is_wildcard))
@@ -216,6 +245,21 @@ pub(super) mod tests {
         add_certificate(&mut fleet, "*.shop.example", Origin::Imported);
         assert_eq!((waits_for(&fleet), last_progress_at(&fleet, &spec)), (None, Timestamp(9)));
         assert_eq!(without_certificate(&fleet, &spec).count(), 1);
+    }
+
+    #[test]
+    fn an_order_does_not_replace_an_import_that_an_app_names() {
+        let mut fleet = fleet(&["shop.example"]);
+        add_certificate(&mut fleet, "shop.example", Origin::Imported);
+        assert_eq!(name_for_order(&fleet, "shop.example"), "shop.example");
+        let api =
+            "[[app]]\nname = 'api'\nlisten = ['https:443']\nhosts = ['api.shop.example']\ntargets = ['a:1']";
+        add_app(&mut fleet, &format!("{api}\ntls.certificate = 'shop.example'"));
+        assert_eq!(name_for_order(&fleet, "shop.example"), "shop.example~acme");
+        add_certificate(&mut fleet, "shop.example~acme", Origin::Ordered);
+        fleet.certificates.remove("shop.example");
+        assert_eq!(name_for_order(&fleet, "shop.example"), "shop.example~acme");
+        assert!(certificate(&fleet, "shop.example", Origin::Ordered).is_some());
     }
 
     #[test]

@@ -25,9 +25,7 @@ use super::{
     plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, plan},
     timestamp,
 };
-use crate::{
-    config::Config, host::clock, raft::replica::Replica, security::app_certificates::INTERNAL_SUFFIX,
-};
+use crate::{config::Config, host::clock, raft::replica::Replica, security::app_certificates::host_of_name};
 
 /// How often the certificate manager checks for due work when nothing has changed, because backoffs and certificates
 /// expire without any event.
@@ -274,7 +272,7 @@ impl Manager {
             let validity = CertificateValidity {
                 not_before: timestamp(info.not_before),
                 not_after: timestamp(info.not_after),
-                covers_name: info.covers(name.trim_end_matches(INTERNAL_SUFFIX)),
+                covers_name: info.covers(host_of_name(name)),
                 lacks_authority_key_id: info.lacks_authority_key_id,
                 renewal_window: None,
                 early_renewals: old

@@ -10,7 +10,7 @@ use super::{
     acme::{Cause, Failure},
     desired::{self, DesiredCertificates},
 };
-use crate::security::app_certificates::INTERNAL_SUFFIX;
+use crate::security::app_certificates::{INTERNAL_SUFFIX, host_of_name};
 
 const HOUR_MS: u64 = 3_600_000;
 /// Minimum delays between the issuance of an ACME certificate and its renewal, in milliseconds. The array is indexed by
@@ -103,7 +103,11 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
             .orders
             .get(host)
             .filter(|_| *origin == Origin::Ordered || !inputs.is_desired(host, Origin::Ordered));
-        let is_requested = order.is_some_and(|order| order.is_asked_for);
+        // A change of the CA marks each certificate under its name.
+        let is_requested = order
+            .into_iter()
+            .chain(fleet.orders.get(&name).filter(|_| name != *host))
+            .any(|order| order.is_asked_for);
         // An internal certificate that is about to move to another name counts as well.
         let has_own =
             own.is_some() || fleet.certificates.get(host).is_some_and(|existing| existing.origin == *origin);
@@ -141,9 +145,12 @@ impl PlanInputs<'_> {
         self.desired.contains(&(host.to_owned(), origin))
     }
 
-    /// Returns the name under which a certificate issued for `host` is stored. This is normally the host name. A
-    /// certificate from the internal CA gets a suffix if the host name is needed for an ACME or imported certificate.
+    /// Returns the name under which a certificate issued for `host` is stored. This is normally the host name. It
+    /// has a suffix if the host name is needed for a certificate of another origin.
     fn storage_name(&self, host: &str, origin: Origin) -> String {
+        if origin == Origin::Ordered {
+            return desired::ordered_name(self.fleet, host).unwrap_or_else(|| host.to_owned());
+        }
         let suffixed = format!("{host}{INTERNAL_SUFFIX}");
         let is_taken = || {
             self.fleet.certificates.contains_key(&suffixed)
@@ -154,7 +161,7 @@ impl PlanInputs<'_> {
                     .is_some_and(|existing| existing.origin != Origin::Internal)
                 || self.is_desired(host, Origin::Ordered)
         };
-        if origin == Origin::Internal && is_taken() { suffixed } else { host.to_owned() }
+        if is_taken() { suffixed } else { host.to_owned() }
     }
 
     /// Whether storing an ACME certificate for the host would overwrite a certificate from the internal CA that an app
@@ -173,7 +180,7 @@ impl PlanInputs<'_> {
     /// does not affect the existing certificates of another app.
     fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
         desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
-            let covered_host = name.trim_end_matches(INTERNAL_SUFFIX);
+            let covered_host = host_of_name(name);
             let counts = certificate.origin == Origin::Imported
                 || covered_host != host && !has_own && self.is_desired(covered_host, origin);
             let stays_valid = |validity: &CertificateValidity| {
@@ -204,7 +211,7 @@ impl PlanInputs<'_> {
             None => {
                 origin != Origin::Imported
                     && validity.not_after < self.now.wall
-                    && !self.is_desired(name, origin)
+                    && !self.is_desired(host_of_name(name), origin)
             }
         }
     }

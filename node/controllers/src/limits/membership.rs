@@ -31,7 +31,8 @@ pub(super) struct LimitedGenerations {
 }
 
 impl LimitedGenerations {
-    pub(super) fn update(&mut self, fleet: Arc<Fleet>) {
+    /// Returns the apps that have been deleted.
+    pub(super) fn update(&mut self, fleet: Arc<Fleet>) -> Vec<AppName> {
         for change in self.fleet.generations.diff(&fleet.generations) {
             match change {
                 DiffItem::Add(key, generation) | DiffItem::Update { new: (key, generation), .. }
@@ -44,7 +45,8 @@ impl LimitedGenerations {
                 }
             };
         }
-        self.fleet = fleet;
+        let before = std::mem::replace(&mut self.fleet, fleet);
+        self.fleet.apps_ended_since(&before)
     }
 }
 

@@ -156,6 +156,11 @@ impl Participant {
         Response { candidate: self.candidate(), reply }
     }
 
+    /// Drops the buckets of a deleted app, so that a new one with its name does not inherit them.
+    pub(super) fn forget(&self, app: &str) {
+        self.state().rates.forget(app);
+    }
+
     /// Exchanges the state of fleet-wide limits with the other nodes whenever an app has such limits, until the future
     /// is dropped. The callback `send` delivers a message to another node, and returns `None` if that fails.
     pub async fn run<F: Future<Output = Option<Response>>>(&self, send: impl Fn(NodeId, Request) -> F) {

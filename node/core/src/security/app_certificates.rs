@@ -12,9 +12,12 @@ use flotilla_spec::{AppName, AppSpec, Listen, split_claim};
 /// the suffix.
 pub const INTERNAL_SUFFIX: &str = "~internal";
 
+/// Likewise for a certificate from ACME, if an import that is still in use has the name of its host.
+pub const ACME_SUFFIX: &str = "~acme";
+
 /// Returns the host name that a certificate is for, given the name under which the cluster stores it.
-pub(crate) fn host_of_name(name: &str) -> &str {
-    name.strip_suffix(INTERNAL_SUFFIX).unwrap_or(name)
+pub fn host_of_name(name: &str) -> &str {
+    name.strip_suffix(INTERNAL_SUFFIX).or(name.strip_suffix(ACME_SUFFIX)).unwrap_or(name)
 }
 
 /// Returns the issuer of a listener's certificates, or `None` if the cluster does not issue them.

@@ -94,6 +94,14 @@ impl Head {
         self.protect(name);
     }
 
+    /// Like [`Head::remove`], for all headers that [match a pattern](matches_pattern), except framing and hop-by-hop ones.
+    pub fn remove_matching(&mut self, pattern: &[u8]) {
+        self.retain(|header| {
+            !(matches_pattern(pattern, header.name) && header.kind.is_editable(header.name))
+        });
+        self.protect(pattern);
+    }
+
     /// Prevents the client from forging any request header that the proxy has set or removed since the copy `before`
     /// was taken. Removes the alternative spellings of those headers (such as `X_User` for `X-User`), and blocks their
     /// names in the trailers. Intended for callers that replace all headers at once.
@@ -128,7 +136,7 @@ impl ProtectedNames {
         let is_protected = |name: &[u8]| {
             let fixed = ALWAYS_PROTECTED.into_iter().chain([&b"authorization"[..], b"traceparent"]);
             let mut all = fixed.chain(self.0.iter().map(|name| &**name));
-            is_reserved_alias(name) || all.any(|protected| is_same_variable(name, protected))
+            is_reserved_alias(name) || all.any(|protected| matches_pattern(protected, name))
         };
         if parse_lines(trailers).any(|(name, _)| is_protected(name)) {
             let lines = std::mem::take(trailers);
@@ -159,6 +167,17 @@ fn may_be_reserved_alias(name: &[u8]) -> bool {
         (name.first().map(|first| first | 0x20), name.len()),
         (Some(b'x'), 9 | 12..) | (Some(b'c'), 11 | 14 | 17) | (Some(b't'), 17) | (Some(b'p'), 19)
     )
+}
+
+/// Whether a header name or an alias of it matches `pattern`, in which one `*` may stand for any text.
+pub fn matches_pattern(pattern: &[u8], name: &[u8]) -> bool {
+    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else {
+        return is_same_variable(pattern, name);
+    };
+    let (start, end) = (&pattern[..star], &pattern[star + 1..]);
+    name.len() >= start.len() + end.len()
+        && is_same_variable(&name[..start.len()], start)
+        && is_same_variable(&name[name.len() - end.len()..], end)
 }
 
 /// Whether two header names are equal if case is ignored and all punctuation counts as the same character, as with
@@ -204,6 +223,24 @@ mod tests {
             }
         };
         assert_eq!(check(names, set_both), "X-Users x-user x_user");
+    }
+
+    #[test]
+    fn a_pattern_removes_headers_with_their_aliases_and_trailers() {
+        let names = "X-Internal-User x_internal_id X-Internal X-Other-Id Content-Length";
+        assert_eq!(
+            check(names, |head| head.remove_matching(b"x-internal-*")),
+            "X-Internal X-Other-Id Content-Length"
+        );
+        assert_eq!(
+            check(names, |head| head.remove_matching(b"x-*-id")),
+            "X-Internal-User X-Internal Content-Length"
+        );
+        assert_eq!(check(names, |head| head.remove_matching(b"*")), "Content-Length");
+        let (mut head, mut trailers) = (Head::default(), b"X-Internal-User: a\r\nchecksum: 7\r\n".to_vec());
+        head.remove_matching(b"x-internal-*");
+        head.protected_names().remove_from(&mut trailers);
+        assert_eq!(trailers, b"checksum: 7\r\n");
     }
 
     #[test]

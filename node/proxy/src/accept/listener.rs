@@ -38,6 +38,7 @@ use crate::{
         Worker, admit, connection_info,
         handoff::Handoff,
         port::{ListenerRef, LocalPort},
+        shared_connection::ConnectionGuard,
     },
 };
 
@@ -443,7 +444,8 @@ fn spawn_connection(
     let split_key = connection_info::peer_split_key(worker, peer);
     let worker_config = binding.choose(worker, split_key);
     if worker.descriptors.check(&stream).is_err() && !worker_config.shared.is_probe_listener {
-        return admit::reject(worker, &worker_config, &stream, peer, admit::RejectReason::Descriptors);
+        admit::record_early_rejection(worker, port, &worker_config, peer, admit::RejectReason::Descriptors);
+        return admit::signal_rejection(&worker_config, &stream, admit::RejectReason::Descriptors);
     }
     if is_shared || worker_config.shared.listener_filters.is_some() || admit::may_wait(&worker_config) {
         let Some(stream) = register(stream) else { return };
@@ -466,7 +468,7 @@ fn spawn_connection(
                 connection_info::DownstreamInfo::new(peer)
                     .connection_info(&port.listener, || stream.local_addr().ok())
             });
-            let listener = ListenerRef { port: Rc::clone(port), binding, info, tls: None };
+            let listener = ListenerRef { port: Rc::clone(port), binding, info, tls: None, shared: None };
             let stream = LazySocket::new(stream, Rc::clone(worker));
             spawn_detached(http::serve(
                 Rc::clone(worker),
@@ -474,7 +476,7 @@ fn spawn_connection(
                 worker_config,
                 stream,
                 client_info,
-                guard,
+                ConnectionGuard::App(guard),
             ));
         }
     }

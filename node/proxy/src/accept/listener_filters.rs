@@ -25,15 +25,14 @@ use crate::{
     tcp::{self, Preamble, hold::Selection, socket::LazySocket},
     worker::{
         Worker,
-        admit::{RejectReason, admit_to_app_or_wait, reject},
+        admit::{RejectReason, admit_to_app_or_wait, record_early_rejection, reject, signal_rejection},
         connection_info::DownstreamInfo,
         generation::WorkerConfig,
         port::{ListenerRef, LocalBinding, LocalPort},
-        session::AdmittedConnection,
+        shared_connection::ConnectionGuard,
     },
 };
 use client_addr::identify_client;
-pub(crate) use handshake::AdmissionState;
 use handshake::{Negotiated, PeekError, PeekedHello, accept_tls, peek_server_name, send_unrecognized_name};
 
 /// The future that serves a connection once the listener filters have run.
@@ -75,12 +74,14 @@ async fn establish(
         identified => identified,
     };
     if port.exclusive().is_none() {
-        return match identified {
+        let unassigned = &port.listener.unassigned;
+        return match identified.and_then(|permit| Ok(permit.assign_port(unassigned).map(|()| permit)?)) {
             Ok(permit) => {
                 establish_shared(worker, port, binding, worker_config, timer, stream, client, permit).await
             }
             Err(reason) => {
-                reject(&worker, &worker_config, &stream, client.peer, reason);
+                record_early_rejection(&worker, &port, &worker_config, client.peer, reason);
+                signal_rejection(&worker_config, &stream, reason);
                 None
             }
         };
@@ -91,7 +92,9 @@ async fn establish(
         rechoose_generation(&worker, &binding, worker_config, &client)
     };
     let guard = match identified {
-        Ok(permit) => admit_to_app_or_wait(&worker, &binding, &worker_config, permit, client.peer).await,
+        Ok(permit) => admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer)
+            .await
+            .map(|guard| guard.holding(permit)),
         Err(reason) => Err(reason),
     };
     let mut guard = match guard {
@@ -111,7 +114,7 @@ async fn establish(
             timer,
             stream,
             client,
-            AdmissionState::Admitted(guard),
+            ConnectionGuard::App(guard),
         )
         .await;
     }
@@ -136,15 +139,8 @@ async fn establish(
             }
         };
     }
-    Some(session_future(
-        worker,
-        ListenerRef { port, binding, info: None, tls: None },
-        worker_config,
-        timer,
-        stream.into(),
-        client,
-        guard,
-    ))
+    let listener = ListenerRef { port, binding, info: None, tls: None, shared: None };
+    session_future(worker, listener, worker_config, timer, stream.into(), client, ConnectionGuard::App(guard))
 }
 
 /// Runs the listener filters (PROXY header, admission control and TLS) for a connection on a port that several apps
@@ -169,7 +165,7 @@ async fn establish_shared(
             timer,
             stream,
             client,
-            AdmissionState::NodePermit(permit),
+            ConnectionGuard::new_shared(permit),
         )
         .await;
     }
@@ -178,15 +174,15 @@ async fn establish_shared(
             let client_info = client.client_info(&worker, &worker_config, port.listener.port);
             // Any app of a shared port may have filters.
             let info = Some(client.connection_info(&port.listener, || stream.local_addr().ok()));
-            let listener = ListenerRef { port, binding, info, tls: None };
-            Some(Box::pin(http::serve_shared(
+            let guard = ConnectionGuard::new_shared(permit);
+            let listener = ListenerRef { port, binding, info, tls: None, shared: guard.shared().cloned() };
+            Some(Box::pin(http::serve(
                 worker,
                 listener,
                 worker_config,
-                stream,
+                LazySocket::from(stream),
                 client_info,
-                client.peer,
-                permit,
+                guard,
             )))
         }
         Protocol::Tcp | Protocol::Udp => {
@@ -212,8 +208,9 @@ async fn establish_shared(
                 return None;
             };
             let worker_config = binding.choose(&worker, client.split_key(&worker, &worker_config));
-            match admit_to_app_or_wait(&worker, &binding, &worker_config, permit, client.peer).await {
+            match admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer).await {
                 Ok(guard) => {
+                    let guard = guard.holding(permit);
                     let routes = worker_config
                         .shared
                         .listener_filters
@@ -247,22 +244,15 @@ async fn establish_tls(
     timer: Timer,
     stream: TcpStream,
     mut client: DownstreamInfo,
-    admission: AdmissionState,
+    mut guard: ConnectionGuard,
 ) -> Option<SessionFuture> {
     // The generation is chosen again after the ClientHello, so it may be newer than the one chosen at accept.
-    let negotiated = accept_tls(&worker, &timer, &port, &initial, &client, stream, admission).await;
-    let Negotiated { binding, worker_config, stream, tls, tls_client, guard } = negotiated?;
+    let negotiated = accept_tls(&worker, &timer, &port, &initial, &client, stream, &mut guard).await;
+    let Negotiated { binding, worker_config, stream, tls, tls_client } = negotiated?;
     client.tls = Some(tls);
     tls_client.set_abort_timer(&timer);
-    Some(session_future(
-        worker,
-        ListenerRef { port, binding, info: None, tls: Some(tls_client) },
-        worker_config,
-        timer,
-        stream,
-        client,
-        guard,
-    ))
+    let listener = ListenerRef { port, binding, info: None, tls: Some(tls_client), shared: None };
+    session_future(worker, listener, worker_config, timer, stream, client, guard)
 }
 
 /// Selects a connection's config generation again after the PROXY protocol header has supplied the client address. A
@@ -288,10 +278,11 @@ fn session_future(
     timer: Timer,
     stream: Stream,
     client: DownstreamInfo,
-    mut guard: AdmittedConnection,
-) -> SessionFuture {
-    match worker_config.shared.protocol {
+    mut guard: ConnectionGuard,
+) -> Option<SessionFuture> {
+    Some(match worker_config.shared.protocol {
         Protocol::Tcp | Protocol::Udp => {
+            let guard = guard.into_session()?;
             let filters =
                 worker_config.shared.listener_filters.as_ref().filter(|filters| filters.routes_by_sni);
             let server_name = filters.and(client.tls.as_ref()).and_then(|tls| tls.name.clone());
@@ -314,6 +305,7 @@ fn session_future(
         }
         Protocol::Http | Protocol::Http3 => {
             let client_info = client.client_info(&worker, &worker_config, listener.port.listener.port);
+            listener.shared = guard.shared().cloned();
             if client.tls.is_some() || worker_config.shared.has_filters() {
                 listener.info =
                     Some(client.connection_info(&listener.port.listener, || stream.tcp().local_addr().ok()));
@@ -328,8 +320,7 @@ fn session_future(
                 {
                     Box::pin(async move {
                         guard.set_close_reason(
-                            http::h2::serve(worker, listener, timer, client_info, Bytes::new(), stream, None)
-                                .await,
+                            http::h2::serve(worker, listener, timer, client_info, Bytes::new(), stream).await,
                         );
                     })
                 }
@@ -338,5 +329,5 @@ fn session_future(
                 }
             }
         }
-    }
+    })
 }

@@ -25,7 +25,6 @@ use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    accept::listener_filters::AdmissionState,
     config::TlsVersion,
     http::{
         h3::{self, error_code},
@@ -51,7 +50,7 @@ use crate::{
         connection_info::{self, DownstreamInfo},
         generation::WorkerConfig,
         port::{ListenerRef, LocalPort},
-        session::AdmittedConnection,
+        shared_connection::ConnectionGuard,
         tls_client::TlsClient,
     },
 };
@@ -274,9 +273,12 @@ fn spawn_connection(
         admit::acquire_node_permit(worker, &worker_config, peer.ip()).and_then(|permit| {
             match port.exclusive().filter(|_| !admit::may_wait(&worker_config)) {
                 Some(_) => {
-                    admit::admit_to_app(&binding, &worker_config, permit, peer).map(AdmissionState::Admitted)
+                    admit::admit_to_app(&binding, &worker_config, permit, peer).map(ConnectionGuard::App)
                 }
-                None => Ok(AdmissionState::NodePermit(permit)),
+                None => {
+                    permit.assign_port(&port.listener.unassigned)?;
+                    Ok(ConnectionGuard::new_shared(permit))
+                }
             }
         });
     match admission {
@@ -292,7 +294,7 @@ fn spawn_connection(
             ));
         }
         Err(reason) => {
-            admit::record_rejection(worker, &worker_config, peer, reason);
+            admit::record_early_rejection(worker, port, &worker_config, peer, reason);
             incoming.refuse();
         }
     }
@@ -307,7 +309,7 @@ async fn serve(
     port: Rc<LocalPort>,
     initial: Rc<WorkerConfig>,
     incoming: Incoming,
-    admission: AdmissionState,
+    admission: ConnectionGuard,
     mut client_guard: ClientGuard,
 ) {
     let established = Box::pin(establish(worker, port, initial, incoming, admission)).await;
@@ -325,7 +327,7 @@ async fn establish(
     port: Rc<LocalPort>,
     initial: Rc<WorkerConfig>,
     incoming: Incoming,
-    admission: AdmissionState,
+    mut guard: ConnectionGuard,
 ) -> Option<SessionFuture> {
     let timer = worker.clock.timer();
     let peer = incoming.remote_address();
@@ -342,22 +344,22 @@ async fn establish(
     let connection = match handshake {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            record_handshake_failure(&worker, &initial, peer, &error);
-            record_close(admission, CloseReason::ClientReset);
+            record_handshake_failure(&worker, &port, &initial, peer, &error);
+            guard.set_close_reason(CloseReason::ClientReset);
             return None;
         }
         Err(expired) => {
-            if let Some(metrics) = initial.tls.as_ref().filter(|_| expired == Expiry::Deadline) {
-                metrics.timeout.inc();
+            if expired == Expiry::Deadline {
+                initial.tls.iter().filter(|_| port.has_sole_app()).for_each(|metrics| metrics.timeout.inc());
                 worker.limit_metrics.tls_handshake_timeout.inc();
             }
-            record_close(admission, expired.into());
+            guard.set_close_reason(expired.into());
             return None;
         }
     };
     let name = server_name(&connection);
-    let binding = port.for_handshake(ServerName::new(name.as_deref(), || local));
-    let Some(binding) = binding else {
+    let server_name = ServerName::new(name.as_deref(), || local);
+    let Some(binding) = port.for_handshake(server_name) else {
         // The app was removed from the port after the ClientHello.
         worker.limit_metrics.unclaimed_host.inc();
         connection.close(error_code::REQUEST_REJECTED, b"no app has the name");
@@ -382,27 +384,21 @@ async fn establish(
             metrics.resumed.inc();
         }
     }
-    let guard = match admission {
-        AdmissionState::Admitted(guard) => guard,
-        AdmissionState::NodePermit(permit) => {
-            match admit::admit_to_app_or_wait(&worker, &binding, &worker_config, permit, peer).await {
-                Ok(guard) => guard,
-                Err(reason) => {
-                    admit::record_rejection(&worker, &worker_config, peer, reason);
-                    connection.close(error_code::REQUEST_REJECTED, b"refused");
-                    return None;
-                }
-            }
-        }
-    };
+    if let Some(shared) = guard.shared().filter(|_| port.has_one_app_for(server_name))
+        && let Err(reason) = shared.admit(&worker, &binding, &worker_config, peer).await
+    {
+        admit::record_rejection(&worker, &worker_config, peer, reason);
+        connection.close(error_code::REQUEST_REJECTED, b"refused");
+        return None;
+    }
     let tls = TlsSession { alpn: None, cipher: None, version: Some(TlsVersion::V13), name, peer_certificate };
     let client = DownstreamInfo { tls: Some(tls), ..DownstreamInfo::new(peer) };
     let client_info = client.client_info(&worker, &worker_config, port.listener.port);
     let local_address = || Some((connection.local_ip()?, port.listener.port).into());
     let info = Some(client.connection_info(&port.listener, local_address));
-    let listener = ListenerRef { port, binding, info, tls: Some(tls_client) };
+    let listener =
+        ListenerRef { port, binding, info, tls: Some(tls_client), shared: guard.shared().cloned() };
     Some(Box::pin(async move {
-        let mut guard: AdmittedConnection = guard;
         guard.set_close_reason(
             h3::serve(worker, listener, timer, client_info, connection, stream_window).await,
         );
@@ -446,6 +442,7 @@ fn server_name(connection: &Connection) -> Option<String> {
 /// Counts a failed QUIC handshake in the metrics.
 fn record_handshake_failure(
     worker: &Worker,
+    port: &LocalPort,
     initial: &WorkerConfig,
     client: SocketAddr,
     error: &ConnectionError,
@@ -461,20 +458,14 @@ fn record_handshake_failure(
         }
         _ => FailureReason::Closed,
     };
-    let app = &initial.local.generation.config.app;
-    let failure = HandshakeFailure { app, client, server_name: None, reason, error };
+    let config = port.has_sole_app().then_some(initial);
+    let (app, port) = (config.map(|config| &config.local.generation.config.app), port.listener.port);
+    let failure = HandshakeFailure { app, port, client, server_name: None, reason, error };
     worker.handshake_failures.record(worker.clock.now(), &failure);
     if matches!(error, ConnectionError::TransportError(error) if hello::is_unrecognized_name(error)) {
         worker.limit_metrics.unclaimed_host.inc();
     }
-    if let Some(metrics) = &initial.tls {
+    if let Some(metrics) = config.and_then(|config| config.tls.as_ref()) {
         metrics.failed.inc();
-    }
-}
-
-fn record_close(admission: AdmissionState, end: CloseReason) {
-    match admission {
-        AdmissionState::Admitted(mut guard) => guard.set_close_reason(end),
-        AdmissionState::NodePermit(_) => {}
     }
 }

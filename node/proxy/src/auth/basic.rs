@@ -18,6 +18,7 @@ use sha2::{Digest as _, Sha256};
 use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
+    app_group::Membership,
     config::BasicConfig,
     filesystem::watch::{self, ChangeDetector, DisplayPath, FileStamp},
     secret::Secret,
@@ -49,6 +50,7 @@ pub(crate) struct BasicAuth {
     secret: [u8; 32],
     hash_permits: Arc<Semaphore>,
     queue_permits: Arc<Semaphore>,
+    membership: Arc<Membership>,
 }
 
 /// The Basic auth users with their password hashes, and a cache of password verification results.
@@ -70,7 +72,7 @@ pub(crate) enum BasicAuthError {
 }
 
 impl BasicAuth {
-    pub(super) fn compile(config: &BasicConfig) -> Result<BasicAuth, String> {
+    pub(super) fn compile(config: &BasicConfig, membership: Arc<Membership>) -> Result<BasicAuth, String> {
         let stamps = ChangeDetector::new(file_stamps(config));
         let users = Users::read(config)?;
         let mut secret = [0; 32];
@@ -84,6 +86,7 @@ impl BasicAuth {
             secret,
             hash_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
             queue_permits: Arc::new(Semaphore::new(PENDING_CHECKS_MAX)),
+            membership,
         })
     }
 
@@ -131,11 +134,16 @@ impl BasicAuth {
             Arc::clone(&self.queue_permits).try_acquire_owned().map_err(|_| BasicAuthError::Busy)?;
         let hash_permit =
             Arc::clone(&self.hash_permits).acquire_owned().await.map_err(|_| BasicAuthError::Busy)?;
+        // Each app has few checks in this queue, so the apps of a group take turns.
+        let group_permit = match self.membership.password_checks() {
+            Some(permits) => permits.acquire_owned().await.ok(),
+            None => None,
+        };
         let user_hash = users.hashes.get(&name);
         let (hash, is_known) = (user_hash.unwrap_or(&users.dummy_hash).clone(), user_hash.is_some());
         // The computation continues if the client stops waiting, and holds its permits until it finishes.
         let computed = tokio::task::spawn_blocking(move || {
-            let _permits = (queue_permit, hash_permit);
+            let _permits = (queue_permit, hash_permit, group_permit);
             bcrypt::verify(&password, hash.reveal()).unwrap_or(false)
         });
         let is_valid = computed.await.unwrap_or(false) && is_known;
@@ -289,7 +297,28 @@ mod tests {
             .iter()
             .map(|(name, password)| ((*name).to_owned(), bcrypt::hash(password, 4).unwrap()))
             .collect();
-        BasicAuth::compile(&BasicConfig { users, ..BasicConfig::default() }).unwrap()
+        BasicAuth::compile(&BasicConfig { users, ..BasicConfig::default() }, Arc::default()).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_password_check_waits_only_for_those_of_its_own_group() {
+        let (mut groups, membership) = (crate::app_group::Groups::default(), Arc::<Membership>::default());
+        let group = crate::GroupConfig { apps: ["web".into()].into(), ..Default::default() };
+        groups.replace([("shop".to_owned(), group)].into());
+        groups.update("web", &membership);
+        let [alone, in_group] = [(); 2].map(|()| basic(&[("ann", "secret")]));
+        let (in_group, ann) = (BasicAuth { membership, ..in_group }, credentials("ann:secret"));
+        let permits = in_group.membership.password_checks().unwrap();
+        let others = permits.forget_permits(usize::MAX);
+        let mut waiting = std::pin::pin!(in_group.verify(Some(&ann)));
+        tokio::select! {
+            biased;
+            _ = &mut waiting => panic!("the group had no permit"),
+            result = alone.verify(Some(&ann)) => assert!(result.is_ok()),
+        }
+        assert_eq!(in_group.hash_permits.available_permits(), CONCURRENT_HASHES_MAX - 1);
+        permits.add_permits(others);
+        assert!(waiting.await.is_ok());
     }
 
     fn credentials(text: &str) -> Vec<u8> {
@@ -352,7 +381,7 @@ mod tests {
         std::fs::write(file.path(), content).unwrap();
         let users = [("ann".to_owned(), third.clone()), ("joe".to_owned(), third)].into();
         let config = BasicConfig { file: Some(file.path().to_owned()), users, ..BasicConfig::default() };
-        let basic = BasicAuth::compile(&config).unwrap();
+        let basic = BasicAuth::compile(&config, Arc::default()).unwrap();
         for (text, expected) in [
             ("ann:newer", Ok(())),
             ("ann:secret", Err(BasicAuthError::Denied)),
@@ -384,7 +413,7 @@ mod tests {
             ("ann:$2y$05$hidden", "malformed bcrypt hash"),
         ] {
             std::fs::write(file.path(), format!("# staff\n{line}\n")).unwrap();
-            let error = BasicAuth::compile(&config).map(drop).unwrap_err();
+            let error = BasicAuth::compile(&config, Arc::default()).map(drop).unwrap_err();
             assert!(error.contains(expected) && !error.contains("hidden"), "{line}: {error}");
         }
     }

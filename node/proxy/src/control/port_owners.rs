@@ -4,6 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, hash_map::Entry},
+    net::SocketAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -16,7 +17,10 @@ use crate::{
     generation::state::{ActiveConfig, Generation},
     metrics,
     net::{port_key::PortKey, socket::PortSockets},
-    port::{HostTable, ListenerState, PortBinding, PortBindings},
+    port::{
+        HostRouter, ListenerState, PortBinding, PortBindings,
+        ownership::{Claimant, Claims},
+    },
     rules::virtual_hosts::{HostClaim, HostClaims, SharedSettings},
 };
 
@@ -38,13 +42,9 @@ pub(super) struct Port {
     waiting_holders: BTreeMap<HostClaim, BTreeSet<Arc<str>>>,
     /// Maps host names to the apps that serve the port, including apps that are being removed from the port but still
     /// receive its traffic.
-    names: HostTable,
-    catch_all: Option<Arc<PortBinding>>,
-    /// The URL path prefixes that each belong to one app on a port that several apps share. Requests under such a
-    /// prefix are never routed to another app, even while the owner is not serving.
-    reserved: BTreeSet<HostClaim>,
-    /// The hosts of apps that should serve the port and do not. Their requests get a 503.
-    unavailable: BTreeSet<HostClaim>,
+    names: HostRouter,
+    /// See [`Claims::reserving`].
+    reserving: Vec<Claimant>,
     /// When the last of the apps that are being removed from the port stops receiving traffic.
     closes_at: Option<Instant>,
     /// Number of apps that the port routes traffic to, including apps that are being removed from the port.
@@ -181,7 +181,8 @@ impl PortOwner {
 }
 
 impl Port {
-    pub(super) fn new(listener: ListenerState, sockets: PortSockets) -> Port {
+    pub(super) fn new(listener: ListenerState, sockets: PortSockets, claims: &Claims) -> Port {
+        let address = SocketAddr::new(listener.address, listener.port);
         Port {
             listener: Arc::new(listener),
             sockets: Arc::new(sockets),
@@ -190,10 +191,8 @@ impl Port {
             owners: BTreeMap::new(),
             held: HashMap::new(),
             waiting_holders: BTreeMap::new(),
-            names: HostTable::default(),
-            catch_all: None,
-            reserved: BTreeSet::new(),
-            unavailable: BTreeSet::new(),
+            names: HostRouter::new(address, Arc::clone(&claims.published)),
+            reserving: claims.reserving(address),
             closes_at: None,
             routed_count: 0,
             closing_count: 0,
@@ -326,9 +325,9 @@ impl Port {
                     let Some(port_owner) = self.owners.get_mut(&next_owner) else { continue };
                     port_owner.routed.insert(claim.clone());
                     let binding = Arc::clone(&port_owner.binding);
-                    self.add_host(claim, &binding);
+                    self.names.set(claim, Some(binding));
                 }
-                None => self.remove_host(claim),
+                None => self.names.set(claim, None),
             }
         }
     }
@@ -383,24 +382,16 @@ impl Port {
         port_owner.takes_all_alone = claims.takes_all_alone;
         self.reassign_hosts(&app, &before.difference(&names).cloned().collect());
         for claim in &names {
-            self.add_host(claim, &binding);
+            self.names.set(claim, Some(Arc::clone(&binding)));
         }
         self.publish();
         evicted
     }
 
-    /// Replaces the set of request path prefixes that are each reserved for one app on a shared port. Requests under
-    /// such a prefix are never routed to another app, even while the owning app does not serve the port.
-    pub(super) fn set_reserved(&mut self, reserved: BTreeSet<HostClaim>) {
-        if self.reserved != reserved {
-            self.reserved = reserved;
-            self.publish();
-        }
-    }
-
-    pub(super) fn set_unavailable(&mut self, unavailable: BTreeSet<HostClaim>) {
-        if self.unavailable != unavailable {
-            self.unavailable = unavailable;
+    /// Follows a change of the claims or the groups.
+    pub(super) fn update_ownership(&mut self, claims: &Claims) {
+        self.reserving = claims.reserving(SocketAddr::new(self.listener.address, self.listener.port));
+        if self.routed_count == 1 {
             self.publish();
         }
     }
@@ -555,52 +546,30 @@ impl Port {
         self.closing_count -= usize::from(matches!(port_owner.stage, OwnerStage::Closing { .. }));
     }
 
-    fn add_host(&mut self, claim: &HostClaim, binding: &Arc<PortBinding>) {
-        match claim {
-            HostClaim::Any => self.catch_all = Some(Arc::clone(binding)),
-            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) | HostClaim::Path(_) => {
-                self.names.insert(claim, binding)
-            }
-        }
-    }
-
-    fn remove_host(&mut self, claim: &HostClaim) {
-        match claim {
-            HostClaim::Any => self.catch_all = None,
-            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) | HostClaim::Path(_) => {
-                self.names.remove(claim)
-            }
-        }
-    }
-
     fn publish(&self) {
         let mut routed = self.owners.values().filter(|port_owner| port_owner.stage.is_routed());
         let Some(first) = routed.next() else { return };
         let is_http = first.binding.active.load().as_ref().is_some_and(|active| active.protocol.is_http());
-        // A host needs no reservation where no other app would get it, and those of thousands of apps would take long.
-        let has_fallback = self.catch_all.is_some() || self.names.has_wildcards();
-        let is_needed = |claim: &&HostClaim| {
-            is_http && (matches!(claim, HostClaim::Path(_)) || has_fallback && !first.routed.contains(claim))
-        };
-        let unavailable = self.unavailable.iter().filter(|_| is_http);
-        let mut reserved = self.reserved.iter().filter(is_needed).chain(unavailable).peekable();
-        let bindings = if self.routed_count == 1 && first.takes_all_alone && reserved.peek().is_none() {
-            PortBindings::exclusive(&first.binding)
-        } else {
-            // Each HTTP request selects its app by host, so any app can do the handshake. A TCP session would reach the
-            // wrong app.
-            let open = [first].into_iter().chain(routed).find(|port_owner| !port_owner.is_restricted);
-            let mut hosts = self.names.clone();
-            reserved.for_each(|claim| hosts.reserve(claim));
-            PortBindings {
-                exclusive: None,
-                no_sni_default: (is_http || self.routed_count == 1)
-                    .then(|| Arc::clone(&open.unwrap_or(first).binding)),
-                first: Arc::clone(&first.binding),
-                hosts,
-                catch_all: self.catch_all.clone(),
-            }
-        };
+        let (app, is_alone) = (&first.binding.app, self.routed_count == 1);
+        let has_group = self.names.ownership.load().has_group(app);
+        let is_reserved_for_others =
+            self.reserving.iter().any(|other| *other != Claimant::App(Arc::clone(app)));
+        // A TCP client need not name a host, so the only app of a port gets it at once.
+        let bindings =
+            if is_alone && first.takes_all_alone && !(is_http && (has_group || is_reserved_for_others)) {
+                PortBindings::exclusive(&first.binding)
+            } else {
+                // Each HTTP request selects its app by host, so any app can do the handshake. A TCP session would reach the
+                // wrong app.
+                let open = [first].into_iter().chain(routed).find(|port_owner| !port_owner.is_restricted);
+                PortBindings {
+                    exclusive: None,
+                    no_sni_default: (is_http || is_alone).then(|| Arc::clone(&open.unwrap_or(first).binding)),
+                    first: Arc::clone(&first.binding),
+                    hosts: self.names.clone(),
+                    has_sole_app: is_alone && (!has_group || self.names.catch_all.is_some()),
+                }
+            };
         self.listener.bindings.store(Some(Arc::new(bindings)));
     }
 }

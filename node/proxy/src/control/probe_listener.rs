@@ -99,6 +99,7 @@ impl ControlState {
             id: self.last_id,
             tcp_bindings: Default::default(),
             turns: 0.into(),
+            unassigned: Arc::default(),
             address: address.ip(),
             // Use the number of the real port: it is a metric label, and a probe listener must not add label values.
             port: label,

@@ -5,7 +5,6 @@ use std::{
     io,
     pin::Pin,
     rc::Rc,
-    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -33,10 +32,7 @@ use crate::{
         stream::Stream,
     },
     port::PortLimits,
-    rules::{
-        fixed_response::FixedResponse,
-        headers::{self, ClientInfo},
-    },
+    rules::{fixed_response::FixedResponse, headers::ClientInfo},
     runtime::{
         clock::{Expiry, Timer},
         read_buf::ReadBuffer,
@@ -50,6 +46,7 @@ use crate::{
         Worker,
         generation::{GenerationGuard, WorkerConfig},
         port::ListenerRef,
+        session::SourceLimitPermit,
     },
 };
 
@@ -246,6 +243,10 @@ pub(crate) struct Connection<C> {
     pub(crate) metrics: Rc<AppMetrics>,
     /// Upstream connections on which this client has logged in with NTLM or Negotiate.
     pub(crate) private_conns: PrivateConnections,
+    /// Counts the current request against the limit of its client, if a trusted proxy has forwarded it.
+    pub(super) forwarded_permit: Option<Box<SourceLimitPermit>>,
+    /// How many bytes were received for a request whose app is not known yet.
+    pub(super) uncounted_bytes: usize,
     /// How long the connection may stay idle between two requests; zero = no limit.
     idle_timeout: Duration,
     /// Maximum number of requests on this connection; 0 = no limit.
@@ -302,6 +303,8 @@ impl<C: Downstream> Connection<C> {
             client_info,
             metrics: Rc::clone(&worker_config.app_metrics),
             private_conns: PrivateConnections::default(),
+            forwarded_permit: None,
+            uncounted_bytes: 0,
             idle_timeout: Duration::ZERO,
             requests_max: 0,
             scanned: 0,
@@ -313,21 +316,19 @@ impl<C: Downstream> Connection<C> {
         connection
     }
 
-    /// Serves HTTP requests until the client connection is to be closed or handed off. `first` is a request whose head
-    /// was already read, if any.
-    pub(crate) async fn run(&mut self, mut first: Option<Box<RequestBuffers>>) -> CloseAction {
+    /// Serves HTTP requests until the client connection is to be closed or handed off.
+    pub(crate) async fn run(&mut self) -> CloseAction {
         loop {
-            let mut bufs = match first.take() {
-                Some(bufs) => bufs,
-                None => match poll_fn(|cx| self.poll_request(cx)).await {
-                    Ok(bufs) => bufs,
-                    Err(close) => return close,
-                },
+            let mut bufs = match poll_fn(|cx| self.poll_request(cx)).await {
+                Ok(bufs) => bufs,
+                Err(close) => return close,
             };
             // Boxed, so that an idle connection does not store this future. Reallocating memory that was just freed is
             // nearly free, but 900 bytes for each of 50,000 connections add up.
             let keep_alive = Box::pin(serve_request(self, &mut bufs)).await;
             self.worker.request_buffers.put(bufs);
+            self.forwarded_permit
+                .take_if(|_| !matches!(keep_alive, KeepAlive::Close(CloseAction::Tunnel(_))));
             match keep_alive {
                 KeepAlive::Reuse => {
                     self.enter_idle();
@@ -348,88 +349,6 @@ impl<C: Downstream> Connection<C> {
                 }
             }
         }
-    }
-
-    /// Selects the app and the config generation for a request. If no app serves the request, the error says how to
-    /// close the connection.
-    pub(crate) fn select_app(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
-        if let Some(challenge_response) = self.worker.shared.acme_challenges.http_response(request) {
-            return Err(CloseAction::Respond(challenge_response));
-        }
-        if C::IS_HTTP3 {
-            self.check_http3_app(request)?;
-        }
-        let worker_config = match self.listener.port.exclusive() {
-            Some(binding) => {
-                let worker_config = binding.choose_for_request(&self.worker, &mut self.client_info, request);
-                self.listener.binding = binding;
-                worker_config
-            }
-            None => self.select_app_by_host(request)?,
-        };
-        if self
-            .listener
-            .tls
-            .as_ref()
-            .is_some_and(|client| !client.is_admitted(&self.listener.binding.shared, &worker_config.shared))
-        {
-            worker_config.local.metrics.rejected_access.inc();
-            // RFC 9110 §15.5.20: a new connection made for this host may be admitted.
-            return Err(self.refuse(&worker_config, FixedResponse::TLS_POLICY_NOT_MET));
-        }
-        if let Err(too_large) = headers::check_size(request, &worker_config.local.generation.config.limits) {
-            return Err(self.refuse(&worker_config, self.count_malformed(too_large)));
-        }
-        self.apply_config(&worker_config);
-        Ok(worker_config)
-    }
-
-    /// Rejects an HTTP/3 request with 421 if its app does not serve HTTP/3. The client then retries over TCP (RFC 7838
-    /// §6).
-    fn check_http3_app(&self, request: &Head) -> Result<(), CloseAction> {
-        let port = &self.listener.port;
-        // An app that has just turned HTTP/3 off still has the closing port.
-        let has_port =
-            |app: &str| matches!(port.for_request(request), Ok(Some(binding)) if *binding.shared.app == *app);
-        let response = match port.listener.app_without_http3(request) {
-            Err(error) => FixedResponse::for_path(error),
-            Ok(Some(app)) if !has_port(&app) => FixedResponse::NO_HTTP3,
-            Ok(Some(_) | None) => return Ok(()),
-        };
-        Err(CloseAction::from(response))
-    }
-
-    /// Selects the app by the request's host, on a port that several apps share.
-    #[cold]
-    fn select_app_by_host(&mut self, request: &Head) -> Result<Rc<WorkerConfig>, CloseAction> {
-        let binding = self.listener.port.for_request(request).map_err(FixedResponse::for_path)?;
-        let Some(binding) = binding else {
-            // The connection has outlived its app on this node. On a new one, the client may find it on another.
-            let has_left = self.listener.binding.shared.is_removed.load(Relaxed);
-            if has_left && !C::IS_FRAMED && self.requests > 0 {
-                return Err(CloseAction::Linger);
-            }
-            self.worker.limit_metrics.unclaimed_host.inc();
-            // RFC 9110 §15.5.20: with TLS, another connection with a different server name may reach that host.
-            let is_misdirected = (self.client_info.is_secure || has_left && C::IS_FRAMED)
-                && self.listener.port.for_host(Some(headers::host_of(request))).is_none();
-            let response =
-                if is_misdirected { FixedResponse::MISDIRECTED } else { FixedResponse::UNKNOWN_HOST };
-            return Err(CloseAction::from(response));
-        };
-        let worker_config = binding.choose_for_request(&self.worker, &mut self.client_info, request);
-        if worker_config
-            .shared
-            .access_rules
-            .as_ref()
-            .is_some_and(|entry_rules| !entry_rules.allows(self.client_info.ip))
-        {
-            worker_config.local.metrics.rejected_access.inc();
-            worker_config.stats.iter().for_each(|stats| stats.record_rejected());
-            return Err(self.refuse(&worker_config, FixedResponse::FORBIDDEN));
-        }
-        self.listener.binding = binding;
-        Ok(worker_config)
     }
 
     /// Whether the client should use another connection for new requests, because the node is draining or the app's
@@ -456,7 +375,7 @@ impl<C: Downstream> Connection<C> {
     }
 
     /// Applies the timeouts, limits and metrics of the selected config generation to this client connection.
-    fn apply_config(&mut self, worker_config: &WorkerConfig) {
+    pub(super) fn apply_config(&mut self, worker_config: &WorkerConfig) {
         let config = &worker_config.local.generation.config;
         self.idle_timeout = config.timeouts.idle;
         self.requests_max = config.limits.max_requests_per_connection;
@@ -511,10 +430,7 @@ impl<C: Downstream> Connection<C> {
     }
 
     /// Reads until a request head is complete.
-    pub(super) fn poll_request(
-        &mut self,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<Box<RequestBuffers>, CloseAction>> {
+    fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<Result<Box<RequestBuffers>, CloseAction>> {
         // The node is stopping, and this idle connection still has its usual idle timeout: shorten it.
         if self.deadline.kind() == TimeoutKind::NextRequest
             && self.worker.should_drain(self.drain_order)
@@ -535,7 +451,7 @@ impl<C: Downstream> Connection<C> {
             }
             let Connection { io, read_buf, worker, .. } = self;
             match read_buf.poll_fill(cx, &worker.buffers, io) {
-                Poll::Ready(Ok(n)) if n > 0 => self.metrics.received_client.add(n as u64),
+                Poll::Ready(Ok(n)) if n > 0 => self.uncounted_bytes += n,
                 // Between requests, a client may half-close the connection and still read the last response.
                 Poll::Ready(ended)
                     if self.read_buf.is_empty()
@@ -607,7 +523,7 @@ impl<C: Downstream> Connection<C> {
     /// Counts and logs a request header timeout, and returns how to close the client connection.
     pub(super) fn on_header_timeout(&self) -> CloseAction {
         self.worker.limit_metrics.header_timeout.inc();
-        self.log_unparsed(408, Reason::ClientTimeout);
+        self.log_unparsed(self.app_of_unparsed().as_deref(), 408, Reason::ClientTimeout);
         CloseAction::from(FixedResponse::HEAD_TIMEOUT)
     }
 
@@ -622,26 +538,33 @@ impl<C: Downstream> Connection<C> {
         if self.requests == 0 && self.read_buf.bytes().starts_with(PREFACE_LINE) {
             return CloseAction::Http2;
         }
-        self.count_malformed(malformed).into()
+        self.count_malformed(self.app_of_unparsed().as_deref(), malformed).into()
     }
 
     /// Counts and logs a request whose head is malformed or too large, and returns the response to it.
     #[cold]
-    fn count_malformed(&self, malformed: MalformedHead) -> FixedResponse {
+    pub(super) fn count_malformed(
+        &self,
+        app: Option<&WorkerConfig>,
+        malformed: MalformedHead,
+    ) -> FixedResponse {
         tracing::debug!(peer = self.client_info.client(), ?malformed, "request refused");
-        if self.requests == 0 {
-            let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
-            worker_config.stats.iter().for_each(|stats| stats.record_rejected());
+        if let Some(stats) = app.and_then(|app| app.stats.as_ref()).filter(|_| self.requests == 0) {
+            stats.record_rejected();
         }
         let response = malformed_head_response(malformed, &self.worker.limit_metrics);
-        self.log_unparsed(response.status, Reason::BadRequest);
+        self.log_unparsed(app, response.status, Reason::BadRequest);
         response
     }
 
     /// Writes an access log record for a request whose head could not be parsed or did not arrive in time.
-    fn log_unparsed(&self, status: u16, reason: Reason) {
-        let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
+    fn log_unparsed(&self, app: Option<&WorkerConfig>, status: u16, reason: Reason) {
         let port = self.listener.port.listener.port;
+        let Some(worker_config) = app else {
+            crate::metrics::port_rejected(port, "request");
+            return self.worker.log_request_without_app(port, self.client_info.ip, status);
+        };
+        worker_config.app_metrics.received_client.add(self.uncounted_bytes as u64);
         worker_config.log_unparsed_request(
             &self.worker,
             &self.client_info,
@@ -652,21 +575,8 @@ impl<C: Downstream> Connection<C> {
     }
 
     /// Counts the head of a request on an HTTP/2 or HTTP/3 stream as received.
-    pub(crate) fn count_decoded_head(&self, request: &Head) {
-        self.metrics.received_client.add(request.len() as u64);
-    }
-
-    /// Refuses a request whose app is known, before the pipeline has begun.
-    #[cold]
-    pub(super) fn refuse(&self, worker_config: &WorkerConfig, response: FixedResponse) -> CloseAction {
-        let headers = &worker_config.local.generation.config.host_headers;
-        if headers.is_empty() {
-            return response.into();
-        }
-        let (mut response, mut out) = (response.to_local(), Vec::new());
-        response.add_host_headers(headers, &self.client_info);
-        response.write(&self.worker.date.at(self.worker.clock.now()), Some("close"), &mut out);
-        CloseAction::Respond(out.into())
+    pub(crate) fn count_decoded_head(&mut self, request: &Head) {
+        self.uncounted_bytes += request.len();
     }
 }
 

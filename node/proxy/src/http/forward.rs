@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use self::{
     admit::{
-        Destination, RoutedRequest, authorize, match_route, parse, proxy_headers, request_filters, rewrite,
+        Destination, RoutedRequest, authorize, limit_forwarded_client, match_route, parse, proxy_headers,
+        request_filters, rewrite,
     },
     buffer::buffer_body,
     cache::CacheExchange,
@@ -330,6 +331,11 @@ pub(crate) async fn serve_request<C: Downstream>(
         Ok(worker_config) => worker_config,
         Err(close) => return KeepAlive::Close(close),
     };
+    if connection.needs_admission()
+        && let Err(close) = Box::pin(connection.admit(&worker_config)).await
+    {
+        return KeepAlive::Close(close);
+    }
     let exchange = &mut match restrictions::must_hold(connection, &worker_config) {
         false => Exchange::new(connection, worker_config),
         true => match Box::pin(restrictions::hold(connection, bufs, worker_config)).await {
@@ -340,6 +346,9 @@ pub(crate) async fn serve_request<C: Downstream>(
     let outcome = C::maybe_box(async {
         // Parse.
         let parsed = parse(connection, exchange, bufs)?;
+        if connection.client_info.is_peer_trusted() && exchange.worker_config.shared.access_rules.is_some() {
+            Box::pin(limit_forwarded_client(connection, exchange)).await?;
+        }
         exchange.reserve(&connection.worker, memory_needed(parsed.body))?;
         if !connection.io.reserve_granted(&exchange.worker_config.local.memory) {
             connection.worker.limit_metrics.memory.inc();

@@ -28,7 +28,7 @@ use flotilla_http::{
         stream::ServerStream,
         window,
     },
-    head::{Head, MalformedHead},
+    head::MalformedHead,
 };
 use h2::Reason;
 use tokio::io::AsyncWrite;
@@ -43,7 +43,6 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    limit::admission::ConnectionPermit,
     net::{body_io::poll_flush_frames, close::CloseReason, stream::Stream},
     rules::{fixed_response::FixedResponse, headers::ClientInfo},
     runtime::{
@@ -51,11 +50,7 @@ use crate::{
         read_buf::ReadBuffer,
         task::spawn_detached,
     },
-    worker::{
-        admit::{self, RejectReason},
-        port::ListenerRef,
-        session::AdmittedConnection,
-    },
+    worker::port::ListenerRef,
 };
 
 mod downstream;
@@ -71,8 +66,6 @@ const UNCONFIRMED_BYTES_MAX: u64 = 65_535;
 const WINDOW_GROWTH_MAX: u64 = 2 * window::GROWN_BYTES_MAX;
 
 /// Serves one HTTP/2 connection until it closes. `prefix` holds the bytes that were already read from it.
-///
-/// With a `permit`, no app has admitted the connection yet. That of its first request does.
 pub(crate) async fn serve(
     worker: Rc<HttpWorker>,
     listener: ListenerRef,
@@ -80,7 +73,6 @@ pub(crate) async fn serve(
     client_info: ClientInfo,
     prefix: Bytes,
     io: Stream,
-    permit: Option<ConnectionPermit>,
 ) -> CloseReason {
     let limits = worker.shared.handshake_limits.http2;
     let streams = Rc::new(SharedStreamState::new(timer));
@@ -98,10 +90,8 @@ pub(crate) async fn serve(
         close_reason: None,
         is_graceful: true,
         linger: None,
-        admission: None,
         state: ConnectionState::new(Rc::clone(&worker), listener, client_info, Rc::clone(&streams)),
     };
-    session.state.permit = permit;
     let until = worker.clock.after(HANDSHAKE_TIMEOUT);
     let close_reason =
         match worker.clock.timeout_at(&streams.timer, until, poll_fn(|cx| session.poll_preface(cx))).await {
@@ -125,8 +115,6 @@ pub(crate) async fn serve(
                 expired.into()
             }
         };
-    let mut guard = session.admission.take().and_then(Result::ok);
-    guard.iter_mut().for_each(|guard| guard.set_close_reason(close_reason));
     drop(session);
     // An upload may still be streaming to the target after its response, and a shutdown waits only for connections.
     let is_idle = poll_fn(|_| if streams.is_idle() { Poll::Ready(()) } else { Poll::Pending });
@@ -152,8 +140,6 @@ struct Session {
     /// Tracks the delivery of the last responses to the client, once the HTTP/2 connection is closing and all its
     /// requests have finished.
     linger: Option<Linger>,
-    /// Whether the app of the first request has admitted the connection; `None` if that was decided at accept.
-    admission: Option<Result<AdmittedConnection, RejectReason>>,
     state: ConnectionState,
 }
 
@@ -415,62 +401,34 @@ impl Session {
 
     /// Spawns a task that handles the request on a new HTTP/2 stream.
     fn spawn_request(&mut self, new_stream: NewStream<RequestBuffers>) {
-        if self.state.permit.is_some() && new_stream.head_result.is_ok() {
-            self.admit(&new_stream.buffers.request);
-        }
-        let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
+        let ConnectionState { worker, client_info, streams, .. } = &self.state;
+        let listener = self.state.stream_listener();
         let io = ServerStream::new(&self.mux, &new_stream);
         let NewStream { buffers, head_result, .. } = new_stream;
         let config = listener.binding.choose(worker, client_info.split_key());
         let deadline = streams.take_deadline(worker);
-        let mut connection = Connection::with_deadline(
-            io,
-            deadline,
-            Rc::clone(worker),
-            listener.clone(),
-            &config,
-            *client_info,
-        );
+        let mut connection =
+            Connection::with_deadline(io, deadline, Rc::clone(worker), listener, &config, *client_info);
         connection.private_conns = streams.private_conns.clone();
         if self.state.is_unused() {
             connection.count_session();
         }
         let requests_max = connection.requests_max;
-        match (head_result, &self.admission) {
-            (Ok(()), Some(Err(reason))) => {
-                worker.request_buffers.put(buffers);
-                respond(connection, reason.response(), streams);
-            }
-            (Ok(()), _) => {
+        match head_result {
+            Ok(()) => {
                 connection.count_decoded_head(&buffers.request);
                 streams.record_start(connection.io.stream_id(), worker.clock.now());
                 let stream_guard = StreamGuard::new(streams);
                 spawn_detached(handle_request(connection, buffers, stream_guard));
             }
-            (Err(malformed), _) => {
+            Err(malformed) => {
                 worker.request_buffers.put(buffers);
                 reject_request(connection, malformed, streams);
             }
         }
-        if matches!(self.admission, Some(Err(_))) && !self.state.is_draining {
-            self.begin_graceful_shutdown();
-        }
         if let Some(excess) = self.state.count_request(requests_max) {
             self.enforce_request_limit(excess);
         }
-    }
-
-    /// Lets the app of a request admit the connection. Does nothing if the request has no app.
-    #[cold]
-    fn admit(&mut self, request: &Head) {
-        let ConnectionState { worker, listener, client_info, permit, .. } = &mut self.state;
-        let Ok(Some(binding)) = listener.port.for_request(request) else { return };
-        let (config, peer) = (binding.choose(worker, client_info.split_key()), client_info.peer_address());
-        let admission = permit.take().map(|permit| admit::admit_to_app(&binding, &config, permit, peer));
-        if let Some(Err(reason)) = admission {
-            admit::record_rejection(worker, &config, peer, reason);
-        }
-        (self.admission, listener.binding) = (admission, binding);
     }
 
     /// Shuts down an HTTP/2 connection that has reached its maximum number of requests. `excess` is the number of

@@ -200,7 +200,8 @@ impl Session {
     /// total number of requests. Once the limit is reached, returns by how many requests it has been exceeded (see
     /// [`ConnectionState::count_request`]).
     fn spawn_request(&mut self, send: SendStream, recv: RecvStream) -> Option<u32> {
-        let ConnectionState { worker, listener, client_info, streams, .. } = &self.state;
+        let ConnectionState { worker, client_info, streams, .. } = &self.state;
+        let listener = self.state.stream_listener();
         let header_list_max = usize::try_from(self.limits.header_list_bytes).unwrap_or(usize::MAX);
         self.next_stream_id = 4 * (recv.id().index() + 1);
         let io =
@@ -208,14 +209,8 @@ impl Session {
         let config = listener.binding.choose(worker, client_info.split_key());
         let deadline = streams.take_deadline(worker);
         streams.record_start(io.index(), worker.clock.now());
-        let mut connection = Connection::with_deadline(
-            io,
-            deadline,
-            Rc::clone(worker),
-            listener.clone(),
-            &config,
-            *client_info,
-        );
+        let mut connection =
+            Connection::with_deadline(io, deadline, Rc::clone(worker), listener, &config, *client_info);
         connection.private_conns = streams.private_conns.clone();
         if self.state.is_unused() {
             connection.count_session();

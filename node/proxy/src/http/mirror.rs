@@ -12,12 +12,19 @@ use super::{
     subrequest::Subrequest,
 };
 use crate::{
-    limit::mirrors::Permit,
+    limit::{
+        memory::{Need, Reservation},
+        slots::Slot,
+    },
     rules::route::Mirror,
     runtime::task::spawn_detached,
     worker::{Worker, generation::WorkerConfig},
 };
 
+/// How many mirrored requests of one app a worker may buffer or send at once. Further requests are not mirrored.
+const IN_FLIGHT_MAX: usize = 64;
+/// What a mirrored request holds besides its body: its task, its heads and a read buffer.
+const REQUEST_BYTES: u64 = 32 << 10;
 /// Timeout for a mirrored request, from sending it to the end of its response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of body bytes of a mirrored request's response that are read and discarded, so that the upstream
@@ -35,7 +42,7 @@ pub(crate) struct MirrorRequest {
     is_too_large: bool,
     worker: Rc<Worker>,
     worker_config: Rc<WorkerConfig>,
-    permit: Permit,
+    permit: (Slot, Reservation),
 }
 
 impl MirrorRequest {
@@ -55,7 +62,12 @@ impl MirrorRequest {
             metrics.mirrored_too_large.inc();
             return None;
         }
-        let Some(permit) = worker.mirrors.try_acquire() else {
+        let body_bytes = if let Framing::Length(bytes) = body { bytes } else { mirror.body_bytes_max };
+        let mut memory = worker_config.local.memory.reservation();
+        let slot = worker.apps.slots(&metrics.app).mirrors.try_acquire(IN_FLIGHT_MAX);
+        let Some(slot) =
+            slot.filter(|_| memory.grow(REQUEST_BYTES.saturating_add(body_bytes), Need::Optional))
+        else {
             metrics.mirrored_over_limit.inc();
             return None;
         };
@@ -82,7 +94,7 @@ impl MirrorRequest {
             is_too_large: false,
             worker: Rc::clone(worker),
             worker_config: Rc::clone(worker_config),
-            permit,
+            permit: (slot, memory),
         })
     }
 

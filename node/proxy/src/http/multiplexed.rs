@@ -15,10 +15,12 @@ use super::{
 };
 use crate::{
     config::HTTP1_REQUESTS_PER_CONNECTION,
-    limit::admission::ConnectionPermit,
     rules::headers::ClientInfo,
     runtime::clock::{NEVER, Timer},
-    worker::{Worker, port::ListenerRef},
+    worker::{
+        Worker,
+        port::{ListenerRef, LocalBinding},
+    },
 };
 
 /// How long an idle connection stays open after GOAWAY was sent.
@@ -124,8 +126,6 @@ pub(super) struct ConnectionState {
     pub(super) listener: ListenerRef,
     pub(super) client_info: ClientInfo,
     pub(super) streams: Rc<SharedStreamState>,
-    /// The node's permit for a connection that no app has admitted yet. The app in `listener` then has no say.
-    pub(super) permit: Option<ConnectionPermit>,
     /// A random number that determines when, relative to other client connections, this connection is closed while the
     /// node drains.
     drain_order: u16,
@@ -151,11 +151,23 @@ impl ConnectionState {
             listener,
             client_info,
             streams,
-            permit: None,
             drain_order,
             requests: 0,
             is_idle: false,
             is_draining: false,
+        }
+    }
+
+    /// The app whose settings apply to the whole connection: the first that has admitted it.
+    fn app(&self) -> Option<&Rc<LocalBinding>> {
+        self.listener.shared.as_ref().map_or(Some(&self.listener.binding), |shared| shared.first_app())
+    }
+
+    /// Returns what a new stream starts with, until its request has selected an app.
+    pub(super) fn stream_listener(&self) -> ListenerRef {
+        ListenerRef {
+            binding: Rc::clone(self.app().unwrap_or(&self.listener.binding)),
+            ..self.listener.clone()
         }
     }
 
@@ -168,7 +180,7 @@ impl ConnectionState {
     /// otherwise the number of requests beyond it.
     pub(super) fn count_request(&mut self, max: u32) -> Option<u32> {
         self.requests = self.requests.saturating_add(1);
-        if max == HTTP1_REQUESTS_PER_CONNECTION || max == 0 {
+        if max == HTTP1_REQUESTS_PER_CONNECTION || max == 0 || self.app().is_none() {
             return None;
         }
         let excess = self.requests.checked_sub(max)?;
@@ -181,12 +193,14 @@ impl ConnectionState {
     /// Whether the client connection should be drained, because the node or the app is shutting down, or the client's
     /// address is no longer allowed.
     pub(super) fn should_drain(&self) -> bool {
-        let is_closing = || {
-            let local = self.listener.binding.current_config(&self.worker);
-            local.shared.closing || !local.shared.admits(self.client_info.ip)
+        let is_closing = || match self.app() {
+            Some(app) => {
+                let local = app.current_config(&self.worker);
+                local.shared.closing || !local.shared.admits(self.client_info.ip)
+            }
+            None => self.listener.shared.as_ref().is_some_and(|shared| shared.is_rejected()),
         };
-        !self.is_draining
-            && (self.worker.should_drain(self.drain_order) || self.permit.is_none() && is_closing())
+        !self.is_draining && (self.worker.should_drain(self.drain_order) || is_closing())
     }
 
     /// Marks an HTTP/2 or HTTP/3 client connection as draining, after GOAWAY was sent.
@@ -203,14 +217,12 @@ impl ConnectionState {
         }
         self.is_idle = is_idle;
         let clock = &self.worker.clock;
-        let until = match (is_idle, self.is_draining) {
-            (false, _) => NEVER,
-            (true, true) => clock.after(GOAWAY_IDLE_TIMEOUT),
-            (true, false) if self.permit.is_some() => {
-                clock.after(self.listener.port.limits(&self.worker).head_timeout)
-            }
-            (true, false) => {
-                let worker_config = self.listener.binding.choose(&self.worker, self.client_info.split_key());
+        let until = match (is_idle, self.is_draining, self.app()) {
+            (false, _, _) => NEVER,
+            (true, true, _) => clock.after(GOAWAY_IDLE_TIMEOUT),
+            (true, false, None) => clock.after(self.listener.port.limits(&self.worker).head_timeout),
+            (true, false, Some(app)) => {
+                let worker_config = app.choose(&self.worker, self.client_info.split_key());
                 let idle = worker_config.local.generation.config.timeouts.idle;
                 clock.after(self.worker.shutdown_idle_timeout().unwrap_or(idle))
             }

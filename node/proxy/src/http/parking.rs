@@ -32,7 +32,7 @@ use crate::{
     rules::headers::ClientInfo,
     runtime::{epoll_set, task::spawn_detached},
     tcp::socket::LazySocket,
-    worker::{Worker, port::ListenerRef, session::AdmittedConnection},
+    worker::{Worker, port::ListenerRef, shared_connection::ConnectionGuard},
 };
 
 /// How long a keep-alive connection is idle before it is parked, that is, kept open without a task. A short time makes
@@ -73,7 +73,7 @@ struct ParkedConnection {
     /// Metrics of the app that served the latest request on this idle keep-alive connection.
     metrics: Rc<AppMetrics>,
     private_conns: PrivateConnections,
-    guard: AdmittedConnection,
+    guard: ConnectionGuard,
 }
 
 pub(super) fn should_park_eagerly(worker: &Worker) -> bool {
@@ -82,7 +82,7 @@ pub(super) fn should_park_eagerly(worker: &Worker) -> bool {
 
 /// Parks an idle connection that has no buffered bytes, so that it stays open without a task. If it cannot be
 /// registered with epoll, it continues in a task.
-pub(super) fn park<C: Downstream>(connection: Connection<C>, guard: AdmittedConnection) {
+pub(super) fn park<C: Downstream>(connection: Connection<C>, guard: ConnectionGuard) {
     let Connection {
         io,
         worker,
@@ -231,5 +231,5 @@ fn unpark(worker: &Rc<HttpWorker>, slot: Slot) {
     );
     connection.private_conns = private_conns;
     connection.resume(requests, drain_order, idle_deadline);
-    spawn_detached(run_connection(connection, None, guard));
+    spawn_detached(run_connection(connection, guard));
 }

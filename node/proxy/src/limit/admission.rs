@@ -4,16 +4,19 @@
 //! enough here.
 
 use std::{
+    cell::Cell,
     collections::{BTreeSet, HashMap},
     hash::{BuildHasher, RandomState},
     net::IpAddr,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
     },
 };
 
 use arc_swap::ArcSwap;
+
+use super::memory::SHARE_FACTOR;
 
 /// Number of separately locked shards in the table of connection counts per client address. With so many, two workers
 /// rarely need the same lock.
@@ -30,6 +33,8 @@ pub(crate) struct Admission {
     /// always applies.
     source_limit_threshold: usize,
     open: AtomicUsize,
+    /// Whether there are several apps, so that none may take all connections.
+    is_contended: AtomicBool,
     sources: Arc<SourceCounts>,
     /// Addresses of external load balancers. Each carries many clients, so the connection limit per source address does
     /// not apply to them.
@@ -42,6 +47,8 @@ pub(crate) struct Admission {
 pub(crate) struct ConnectionPermit {
     admission: Arc<Admission>,
     source: Option<SourcePermit>,
+    /// Counts the connection for its port until an app admits it.
+    pub(crate) unassigned: Cell<Option<Permit>>,
     /// At most how many file descriptors were left for traffic when the connection was accepted.
     pub(crate) descriptors_left: u32,
 }
@@ -60,6 +67,7 @@ impl Admission {
             max_per_source,
             source_limit_threshold,
             open: AtomicUsize::new(0),
+            is_contended: AtomicBool::new(false),
             sources: Arc::default(),
             balancers: ArcSwap::default(),
             last_warning_millis: AtomicU64::new(0),
@@ -73,6 +81,10 @@ impl Admission {
         if **self.balancers.load() != balancers {
             self.balancers.store(Arc::new(balancers));
         }
+    }
+
+    pub(crate) fn set_contended(&self, is_contended: bool) {
+        self.is_contended.store(is_contended, Relaxed);
     }
 
     pub(crate) fn balancers(&self) -> Vec<IpAddr> {
@@ -113,7 +125,8 @@ impl Admission {
     /// connections, not the per-source limit.
     pub(crate) fn admit_without_source(self: &Arc<Self>) -> Result<ConnectionPermit, LimitReached> {
         if try_increment(&self.open, self.max) {
-            Ok(ConnectionPermit { admission: Arc::clone(self), source: None, descriptors_left: u32::MAX })
+            let (admission, unassigned) = (Arc::clone(self), Cell::new(None));
+            Ok(ConnectionPermit { admission, source: None, unassigned, descriptors_left: u32::MAX })
         } else {
             Err(LimitReached::Node)
         }
@@ -130,6 +143,23 @@ impl ConnectionPermit {
 
     pub(crate) fn is_balancer(&self, source: IpAddr) -> bool {
         self.admission.is_balancer(source)
+    }
+
+    /// Whether this connection fits into the share of an app or a port that has `held` others. As with memory, that is a
+    /// multiple of what is still free.
+    pub(crate) fn is_within_share(&self, held: usize) -> bool {
+        let Admission { max, open, is_contended, .. } = &*self.admission;
+        let free = max.saturating_sub(open.load(Relaxed)) as u64;
+        *max == 0 || !is_contended.load(Relaxed) || held as u64 <= free.saturating_mul(SHARE_FACTOR)
+    }
+
+    /// Counts a connection whose app is not known yet against the share of its port.
+    pub(crate) fn assign_port(&self, unassigned: &Arc<ConnectionLimit>) -> Result<(), LimitReached> {
+        if !self.is_within_share(unassigned.count()) {
+            return Err(LimitReached::Node);
+        }
+        self.unassigned.set(unassigned.try_acquire(0));
+        Ok(())
     }
 }
 
@@ -220,6 +250,13 @@ impl ConnectionLimit {
 
     pub(crate) fn count(&self) -> usize {
         self.0.load(Relaxed)
+    }
+}
+
+impl Permit {
+    /// The number of connections under the same limit, besides this one.
+    pub(crate) fn others(&self) -> usize {
+        self.0.count().saturating_sub(1)
     }
 }
 

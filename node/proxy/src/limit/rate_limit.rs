@@ -164,7 +164,7 @@ impl RateLimiter {
         RateLimiter { id, config: config.clone(), rejections: Rejections::default(), store }
     }
 
-    /// Counts a request against the bucket for its key. `held` is how long a pause has kept it from being counted.
+    /// Counts a request against the bucket for its key. `held` is how long a pause or a stall has kept it from being counted.
     #[inline]
     pub(crate) fn check(&self, key: Key<'_>, held: Duration, now: Instant) -> Check {
         match &self.store {

@@ -93,6 +93,11 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
                 "Connections closed; `cut` means aborted at a drain deadline",
             ),
             counter(
+                "flotilla_port_rejections_total",
+                &[PORT, ("reason", &["limit", "overload", "banned", "proxy_header", "tls", "request"])],
+                "Connections and requests that failed on a shared port before their app was known",
+            ),
+            counter(
                 "flotilla_connections_rejected_total",
                 &[
                     APP,
@@ -148,7 +153,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_tls_handshake_failures_total",
                 &[APP, ("reason", &HANDSHAKE_FAILURE_REASONS)],
-                "Failed TLS handshakes with clients; the node logs one line per reason per second",
+                "Failed TLS handshakes with clients, with an empty `app` if that was not known yet; the node logs one line per reason per second",
             ),
             gauge(
                 "flotilla_tls_certificate_not_before_timestamp_seconds",

@@ -3,7 +3,7 @@
 //! Anything that could make two parsers disagree about a message is rejected when the route is compiled: framing
 //! headers, hop-by-hop headers, and multi-line values. Pure.
 
-use flotilla_http::head::{self, Head};
+use flotilla_http::head::{self, Head, protected::matches_pattern};
 use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
 
@@ -98,6 +98,8 @@ pub(crate) struct HeaderEdits {
     /// The headers that a route removes from a request or response. Includes those that it sets, because setting a
     /// header first removes its old values.
     to_remove: Vec<HeaderName>,
+    /// The names to remove that have a `*`.
+    patterns: Vec<HeaderName>,
     /// The names and values of the headers that a route adds to a request or response.
     to_add: Vec<(Box<str>, Box<str>)>,
     /// Headers to add whose values come from secrets. They are added after the headers with plain values.
@@ -142,11 +144,13 @@ impl HeaderEdits {
         if count > EDITS_MAX {
             return Err(EditError::TooMany(count));
         }
-        let names = remove.iter().chain(set.iter().map(|(name, _)| name));
+        let (patterns, remove): (Vec<_>, Vec<_>) = remove.iter().partition(|name| name.contains('*'));
+        let names = remove.into_iter().chain(set.iter().map(|(name, _)| name));
         let literal = set.iter().chain(add).filter(|(_, value)| !SecretValue::is_reference(value));
         let added = literal.map(|(name, value)| validate_header(name, value));
         Ok(HeaderEdits {
             to_remove: names.map(|name| parse_editable_name(name)).collect::<Result<_, _>>()?,
+            patterns: patterns.into_iter().map(|name| parse_editable_name(name)).collect::<Result<_, _>>()?,
             to_add: added.collect::<Result<_, _>>()?,
             secrets: SecretHeaders::compile(set.iter().chain(add))?,
             ..HeaderEdits::default()
@@ -154,12 +158,16 @@ impl HeaderEdits {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.to_remove.is_empty() && self.to_add.is_empty() && self.secrets.is_empty()
+        self.to_remove.is_empty()
+            && self.patterns.is_empty()
+            && self.to_add.is_empty()
+            && self.secrets.is_empty()
     }
 
     /// Whether this set of header changes adds or removes a header with this name.
     pub(crate) fn modifies(&self, name: &str) -> bool {
         self.to_remove.iter().any(|removed| removed == name)
+            || self.patterns.iter().any(|pattern| matches_pattern(pattern.as_ref(), name.as_bytes()))
             || self.to_add.iter().any(|(added, _)| added.eq_ignore_ascii_case(name))
             || self.secrets.names().any(|secret| secret.eq_ignore_ascii_case(name))
     }
@@ -167,6 +175,7 @@ impl HeaderEdits {
     /// Whether this set of header changes includes every change in `other`.
     pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
         other.to_remove.iter().all(|name| self.to_remove.contains(name))
+            && other.patterns.iter().all(|pattern| self.patterns.contains(pattern))
             && other.to_add.iter().all(|header| self.to_add.contains(header))
             && other.secrets.0.iter().all(|header| self.secrets.0.contains(header))
     }
@@ -206,6 +215,7 @@ impl HeaderEdits {
 
     fn remove_headers(&self, head: &mut Head) {
         self.to_remove.iter().for_each(|name| head.remove_named(name.as_str().as_bytes()));
+        self.patterns.iter().for_each(|pattern| head.remove_matching(pattern.as_ref()));
     }
 }
 

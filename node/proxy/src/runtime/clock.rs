@@ -25,6 +25,12 @@ pub(crate) const NEVER: u64 = u64::MAX;
 /// that is rechecked once per rotation. The timer of a finished connection therefore also leaves the wheel within one
 /// rotation.
 const SLOTS: u64 = 64;
+/// A longer time between two ticks is a stall, in milliseconds.
+const STALL_MIN: u64 = 400;
+/// Clients give up long before a longer stall ends.
+const STALL_MAX: u64 = 60_000;
+/// How long the requests that a stall has held back take to be read, in milliseconds.
+const BACKLOG_MILLIS: u64 = 1_000;
 
 /// The coarse clock and timer wheel of one worker. It counts milliseconds since the worker started, and advances only
 /// on ticks.
@@ -32,6 +38,8 @@ pub(crate) struct Clock {
     start: Instant,
     now: Cell<u64>,
     ticks: Cell<u64>,
+    /// The length of the last stall, and the time at which it ended.
+    last_stall: Cell<(u64, u64)>,
     /// The last tick in which the worker thread scheduled a timer or was marked as active.
     active_tick: Cell<u64>,
     wheel: RefCell<Vec<Vec<Rc<TimerEntry>>>>,
@@ -76,6 +84,7 @@ impl Clock {
             start: Instant::now(),
             now: Cell::new(0),
             ticks: Cell::new(0),
+            last_stall: Cell::new((0, 0)),
             active_tick: Cell::new(0),
             wheel: RefCell::new(wheel),
             tick_waiters: RefCell::default(),
@@ -84,6 +93,19 @@ impl Clock {
 
     pub(crate) fn now(&self) -> u64 {
         self.now.get()
+    }
+
+    /// How long a stall of this thread may have held back a request that is read at `now`.
+    pub(crate) fn stall(&self, now: Instant) -> Duration {
+        Duration::from_millis(self.stall_at(millis(now.saturating_duration_since(self.start))))
+    }
+
+    fn stall_at(&self, now: u64) -> u64 {
+        let (length, ended_at) = self.last_stall.get();
+        let recent = if now < ended_at + BACKLOG_MILLIS { length } else { 0 };
+        // Requests may be read before the first tick after a stall.
+        let current = Some(now.saturating_sub(self.now.get())).filter(|gap| *gap > STALL_MIN);
+        recent.max(current.unwrap_or(0)).min(STALL_MAX)
     }
 
     /// Returns the deadline that lies the duration `after` in the future, in milliseconds of the worker's clock.
@@ -131,6 +153,10 @@ impl Clock {
     /// Advances the worker thread's timer wheel to `now`, and wakes the tasks whose timers have expired.
     pub(crate) fn tick(&self, now: Instant) {
         let elapsed = millis(now.saturating_duration_since(self.start));
+        let gap = elapsed.saturating_sub(self.now.get());
+        if gap > STALL_MIN {
+            self.last_stall.set((self.stall_at(elapsed), elapsed));
+        }
         self.now.set(elapsed);
         let target = elapsed / millis(TICK);
         // After a long stall, one rotation of the wheel reaches every entry.
@@ -359,6 +385,19 @@ mod tests {
         assert!((200..270).any(is_idle_at));
         drop(clock.timer());
         assert!(!(270..300).any(is_idle_at));
+    }
+
+    #[test]
+    fn requests_that_are_read_after_a_stall_may_be_as_old_as_it() {
+        let clock = Clock::new();
+        let at = |millis| clock.start + Duration::from_millis(millis);
+        clock.tick(at(100));
+        assert_eq!(clock.stall(at(300)), Duration::ZERO);
+        assert_eq!(clock.stall(at(3_100)), Duration::from_secs(3));
+        for (now, stall) in (3_100..5_000).step_by(100).zip([3; 10].into_iter().chain([0; 9])) {
+            clock.tick(at(now));
+            assert_eq!(clock.stall(at(now)), Duration::from_secs(stall), "{now}");
+        }
     }
 
     #[test]

@@ -32,7 +32,9 @@ pub(crate) enum FailureReason {
 
 /// A failed TLS handshake with a client.
 pub(crate) struct HandshakeFailure<'a> {
-    pub(crate) app: &'a Arc<str>,
+    /// `None` if the client of a shared port has not selected one.
+    pub(crate) app: Option<&'a Arc<str>>,
+    pub(crate) port: u16,
     pub(crate) client: SocketAddr,
     pub(crate) server_name: Option<&'a str>,
     pub(crate) reason: FailureReason,
@@ -48,17 +50,20 @@ impl FailureLog {
     /// Counts a TLS handshake failure, and logs it at info level unless the log is rate limited. `now` is the time of
     /// the worker's clock.
     pub(crate) fn record(&self, now: u64, failure: &HandshakeFailure<'_>) {
-        let HandshakeFailure { app, client, server_name, reason, error } = *failure;
+        let HandshakeFailure { app, port, client, server_name, reason, error } = *failure;
         let (state, label) = (&self.0[reason as usize], HANDSHAKE_FAILURE_REASONS[reason as usize]);
         metrics::tls_handshake_failed(app, label);
-        let (next, suppressed) = state.get();
+        if app.is_none() {
+            metrics::port_rejected(port, "tls");
+        }
+        let ((next, suppressed), app) = (state.get(), app.map(tracing::field::display));
         // Health checks connect and close all the time.
         if reason == FailureReason::Closed || now < next {
             state.set((next, suppressed + 1));
-            return tracing::debug!(%app, %client, server_name, reason = label, %error, "TLS handshake failed");
+            return tracing::debug!(app, port, %client, server_name, reason = label, %error, "TLS handshake failed");
         }
         state.set((now + LOG_INTERVAL_MS, 0));
-        tracing::info!(%app, %client, server_name, reason = label, %error, suppressed, "TLS handshake failed");
+        tracing::info!(app, port, %client, server_name, reason = label, %error, suppressed, "TLS handshake failed");
     }
 }
 

@@ -15,7 +15,6 @@
 //! TLS handshake if the pool uses TLS: a path that only carries small packets is unusable.
 
 use std::{
-    cell::Cell,
     io,
     net::SocketAddr,
     path::Path,
@@ -83,7 +82,7 @@ const BACKLOG_FULL_DELAY: Duration = Duration::from_millis(10);
 const REFUSED_RETRY_MAX: Duration = Duration::from_secs(1);
 /// Initial backoff before retrying when every endpoint refuses connections; it doubles each time.
 const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(50);
-/// Maximum number of sessions and requests per worker that may be waiting to retry after every upstream endpoint
+/// Maximum number of sessions and requests per app and worker that may be waiting to retry after every upstream endpoint
 /// refused the connection. Any further ones fail without that retry.
 const CONNECT_RETRIES_WAITING_MAX: usize = 1_000;
 
@@ -191,26 +190,6 @@ impl PendingGuard {
 impl Drop for PendingGuard {
     fn drop(&mut self) {
         self.0.pending.dec();
-    }
-}
-
-/// A permit for one request or session to back off and retry while every upstream endpoint refuses connections. It
-/// limits how many wait at once, and is released on drop.
-struct RetryPermit<'a>(&'a Cell<usize>);
-
-impl RetryPermit<'_> {
-    fn acquire(services: &Services) -> Option<RetryPermit<'_>> {
-        let waiting = services.connect_retries_waiting.get();
-        (waiting < CONNECT_RETRIES_WAITING_MAX).then(|| {
-            services.connect_retries_waiting.set(waiting + 1);
-            RetryPermit(&services.connect_retries_waiting)
-        })
-    }
-}
-
-impl Drop for RetryPermit<'_> {
-    fn drop(&mut self) {
-        self.0.set(self.0.get() - 1);
     }
 }
 
@@ -557,7 +536,8 @@ impl<'a> Attempts<'a> {
             return None;
         }
         self.backoff = delay;
-        let retry_permit = RetryPermit::acquire(services)?;
+        let retry_permit =
+            self.pool.apps.slots(&self.pool.app).connect_retries.try_acquire(CONNECT_RETRIES_WAITING_MAX)?;
         services.clock.timeout_at(timer, self.deadline, sleep(delay)).await.ok()?;
         drop(retry_permit);
         self.tried.clear();

@@ -30,7 +30,7 @@ pub(crate) struct Pool {
 /// One worker's view of a pool: the published endpoints with the worker's own counters and load balancer.
 pub(crate) struct LocalPool {
     pub(crate) upstream: Arc<Upstream>,
-    apps: Rc<LocalApps>,
+    pub(super) apps: Rc<LocalApps>,
     pub(crate) app: Arc<str>,
     name: Box<str>,
     pub(crate) config: Arc<PoolConfig>,

@@ -15,7 +15,7 @@ use metrics::Counter;
 
 use crate::{
     config::PoolConfig,
-    limit::memory::Account,
+    limit::{memory::Account, slots::AppSlots},
     metrics::{AppMetrics, LocalCounter, TargetMetrics},
     runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
@@ -66,6 +66,7 @@ impl RequestCounts {
 struct LocalApp {
     metrics: Weak<AppMetrics>,
     memory: Option<Rc<Account>>,
+    slots: Option<Rc<AppSlots>>,
     endpoints: LocalEndpoints,
     buffering: Vec<Weak<BufferingRequest>>,
 }
@@ -113,6 +114,10 @@ impl LocalApps {
     pub(crate) fn memory(&self, services: &Services, app: &Arc<str>) -> Rc<Account> {
         let mut apps = self.apps.borrow_mut();
         Rc::clone(self.app(&mut apps, app).memory.get_or_insert_with(|| Account::new(&services.memory)))
+    }
+
+    pub(crate) fn slots(&self, app: &Arc<str>) -> Rc<AppSlots> {
+        Rc::clone(self.app(&mut self.apps.borrow_mut(), app).slots.get_or_insert_default())
     }
 
     /// Returns the number of an app's HTTP requests on this worker whose response has not ended.

@@ -11,7 +11,7 @@ use socket2::SockRef;
 
 use super::{
     generation::WorkerConfig,
-    port::LocalBinding,
+    port::{LocalBinding, LocalPort},
     session::{AdmittedConnection, SourceLimitPermit},
 };
 use crate::{
@@ -22,11 +22,15 @@ use crate::{
         memory::SHARE_FACTOR,
         semaphore::Permit,
     },
+    metrics,
     net::close::reset_on_close,
     rules::fixed_response::FixedResponse,
     suspension::Decision,
     worker::Worker,
 };
+
+/// How many times the share of an app all apps of one group may hold together.
+const GROUP_SHARES: usize = 4;
 
 /// Why the proxy rejects a new client connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,12 +107,12 @@ pub(crate) fn may_wait(worker_config: &WorkerConfig) -> bool {
 }
 
 /// Admits a new connection to an app like [`admit_to_app`], but first applies the rate limits of sessions, and waits for
-/// a permit if the app has a fleet-wide connection limit per client address.
+/// a permit if the app has a fleet-wide connection limit per client address. The caller keeps the node's permit.
 pub(crate) async fn admit_to_app_or_wait(
     worker: &Worker,
     binding: &LocalBinding,
     worker_config: &WorkerConfig,
-    permit: ConnectionPermit,
+    permit: &ConnectionPermit,
     client: SocketAddr,
 ) -> Result<AdmittedConnection, RejectReason> {
     let (config, ip) = (&worker_config.shared, client.ip());
@@ -136,13 +140,38 @@ pub(crate) fn admit_to_app(
     client: SocketAddr,
 ) -> Result<AdmittedConnection, RejectReason> {
     check_restrictions(binding, worker_config, client.ip())?;
-    admit_with_lease(binding, worker_config, permit, client, None)
+    Ok(admit_with_lease(binding, worker_config, &permit, client, None)?.holding(permit))
+}
+
+/// Counts a request that a trusted proxy has forwarded as one connection of its client, as nginx's `limit_conn` does.
+pub(crate) async fn admit_forwarded(
+    worker: &Worker,
+    worker_config: &WorkerConfig,
+    client: IpAddr,
+) -> Result<Option<SourceLimitPermit>, RejectReason> {
+    let config = &worker_config.shared;
+    let Some(rules) = config.access_rules.as_ref().filter(|_| !config.trusts(client)) else {
+        return Ok(None);
+    };
+    let Some((sources, max)) = &rules.sources else { return Ok(None) };
+    let permit = match &rules.shared_limits {
+        Some(shared) => shared
+            .acquire_for_client(&config.generation.config.app, client, *max)
+            .await
+            .map(SourceLimitPermit::Fleet),
+        None => sources.try_acquire(client, *max).map(SourceLimitPermit::Node),
+    };
+    if permit.is_none() {
+        worker.limit_metrics.per_source.inc();
+        worker_config.local.metrics.rejected_limit.inc();
+    }
+    permit.map(Some).ok_or(RejectReason::AppSourceLimit)
 }
 
 fn admit_with_lease(
     binding: &LocalBinding,
     worker_config: &WorkerConfig,
-    permit: ConnectionPermit,
+    permit: &ConnectionPermit,
     client: SocketAddr,
     leased: Option<Permit>,
 ) -> Result<AdmittedConnection, RejectReason> {
@@ -178,7 +207,13 @@ fn admit_with_lease(
         .try_acquire(worker_config.shared.max_connections)
         .ok_or(RejectReason::AppLimit)?;
     let in_group = generation.membership.admit().map_err(|GroupFull| RejectReason::AppLimit)?;
-    Ok(AdmittedConnection::new(worker_config, (permit, app, on_port, in_group, source)))
+    // The share of a group is larger than that of an app, so that the group's other apps find room in it.
+    let held = app.others().max(in_group.as_ref().map_or(0, |group| group.others() / GROUP_SHARES));
+    if !permit.is_within_share(held) && !worker_config.shared.is_probe_listener {
+        return Err(RejectReason::NodeLimit);
+    }
+    permit.unassigned.take();
+    Ok(AdmittedConnection::new(worker_config, (app, on_port, in_group, source)))
 }
 
 /// Rejects the connection of a banned client, and a TCP or UDP session of an app in maintenance.
@@ -200,7 +235,7 @@ fn check_restrictions(
     Ok(())
 }
 
-/// Counts a rejected connection, and logs a warning if the operator may need to change a per-source limit.
+/// Counts a connection that its app has rejected.
 pub(crate) fn record_rejection(
     worker: &Worker,
     worker_config: &WorkerConfig,
@@ -211,39 +246,72 @@ pub(crate) fn record_rejection(
     if let (true, Some(stats)) = (reason.is_app_specific(), &worker_config.stats) {
         stats.record_rejected();
     }
-    if let Some(setting) = reason.source_limit_setting()
-        && worker.shared.admission.may_warn(worker.clock.now())
-    {
-        let app = &worker_config.local.generation.config.app;
-        tracing::warn!(
-            address = %client.ip().to_canonical(), %app, setting,
-            "connection rejected: per-source connection limit reached; if this address is a load balancer, add it to \
-             the listener's `trusted_proxies`"
-        );
-    }
+    record_limit_hit(worker, Some(&metrics.app), client, reason);
     match reason {
-        RejectReason::Overload => {
-            worker.limit_metrics.memory.inc();
-            metrics.rejected_overload.inc();
-        }
-        RejectReason::Descriptors => {
-            worker.limit_metrics.descriptors.inc();
-            metrics.rejected_overload.inc();
-        }
-        RejectReason::NodeLimit | RejectReason::AppLimit => {
-            worker.limit_metrics.connections.inc();
-            metrics.rejected_limit.inc();
-        }
-        RejectReason::NodeSourceLimit | RejectReason::AppSourceLimit => {
-            worker.limit_metrics.per_source.inc();
-            metrics.rejected_limit.inc();
-        }
+        RejectReason::Overload | RejectReason::Descriptors => metrics.rejected_overload.inc(),
+        RejectReason::NodeLimit
+        | RejectReason::AppLimit
+        | RejectReason::NodeSourceLimit
+        | RejectReason::AppSourceLimit => metrics.rejected_limit.inc(),
         // The rate limit has counted it.
         RejectReason::RateLimited => {}
         RejectReason::AccessDenied => metrics.rejected_access.inc(),
         RejectReason::Banned => metrics.rejected_banned.inc(),
         RejectReason::Maintenance => metrics.rejected_maintenance.inc(),
         RejectReason::ProxyHeader | RejectReason::ClientClosed => metrics.rejected_proxy_header.inc(),
+    }
+}
+
+/// Counts a connection that was rejected before it named a host. `any_config` is that of any app of the port.
+pub(crate) fn record_early_rejection(
+    worker: &Worker,
+    port: &LocalPort,
+    any_config: &WorkerConfig,
+    client: SocketAddr,
+    reason: RejectReason,
+) {
+    if port.has_sole_app() {
+        return record_rejection(worker, any_config, client, reason);
+    }
+    record_limit_hit(worker, None, client, reason);
+    let label = match reason {
+        RejectReason::Overload | RejectReason::Descriptors => "overload",
+        RejectReason::Banned => "banned",
+        RejectReason::ProxyHeader | RejectReason::ClientClosed => "proxy_header",
+        RejectReason::NodeLimit
+        | RejectReason::NodeSourceLimit
+        | RejectReason::AppSourceLimit
+        | RejectReason::AppLimit
+        | RejectReason::RateLimited
+        | RejectReason::AccessDenied
+        | RejectReason::Maintenance => "limit",
+    };
+    metrics::port_rejected(port.listener.port, label);
+}
+
+/// Also logs a warning if the operator may need to change a per-source limit.
+fn record_limit_hit(worker: &Worker, app: Option<&str>, client: SocketAddr, reason: RejectReason) {
+    if let Some(setting) = reason.source_limit_setting()
+        && worker.shared.admission.may_warn(worker.clock.now())
+    {
+        tracing::warn!(
+            address = %client.ip().to_canonical(), app = app.map(tracing::field::display), setting,
+            "connection rejected: per-source connection limit reached; if this address is a load balancer, add it to \
+             the listener's `trusted_proxies`"
+        );
+    }
+    let limits = &worker.limit_metrics;
+    match reason {
+        RejectReason::Overload => limits.memory.inc(),
+        RejectReason::Descriptors => limits.descriptors.inc(),
+        RejectReason::NodeLimit | RejectReason::AppLimit => limits.connections.inc(),
+        RejectReason::NodeSourceLimit | RejectReason::AppSourceLimit => limits.per_source.inc(),
+        RejectReason::RateLimited
+        | RejectReason::AccessDenied
+        | RejectReason::Banned
+        | RejectReason::Maintenance
+        | RejectReason::ProxyHeader
+        | RejectReason::ClientClosed => {}
     }
 }
 
@@ -255,6 +323,10 @@ pub(crate) fn reject(
     reason: RejectReason,
 ) {
     record_rejection(worker, worker_config, client, reason);
+    signal_rejection(worker_config, stream, reason);
+}
+
+pub(crate) fn signal_rejection(worker_config: &WorkerConfig, stream: &impl AsFd, reason: RejectReason) {
     let is_plain = worker_config.shared.listener_filters.as_ref().is_none_or(|filters| filters.tls.is_none());
     match (worker_config.shared.protocol, reason) {
         (

@@ -23,12 +23,12 @@ use crate::{
     },
     rules::{
         connection_info::{ConnectionInfo, TlsSession},
-        headers::{self, ClientInfo},
+        headers::ClientInfo,
         split::{self, SplitKey},
         virtual_hosts::PathError,
     },
     runtime::{client::Client, sweep::SweepList},
-    worker::{Worker, generation::WorkerConfig, tls_client::TlsClient},
+    worker::{Worker, generation::WorkerConfig, shared_connection::SharedConnection, tls_client::TlsClient},
 };
 
 /// One worker thread's local state for a listening port, whose shared state is a [`ListenerState`].
@@ -75,6 +75,8 @@ pub(crate) struct ListenerRef {
     /// The connection properties that WebAssembly filters can read. `None` for a connection without TLS to an app that
     /// had no filters when the connection was accepted.
     pub(crate) info: Option<Arc<ConnectionInfo>>,
+    /// `None` if the only app of the port has admitted the connection at accept.
+    pub(crate) shared: Option<Rc<SharedConnection>>,
 }
 
 impl ListenerRef {
@@ -166,13 +168,26 @@ impl LocalPort {
     /// Finds the app for a request on a shared port, by its host and path; `None` if there is none.
     pub(crate) fn for_request(
         self: &Rc<Self>,
-        request: &Head,
+        host: &str,
+        path: &str,
     ) -> Result<Option<Rc<LocalBinding>>, PathError> {
         let mut cache = self.bindings.borrow_mut();
         let Some(bindings) = cache.load() else { return Ok(None) };
-        let binding = bindings.hosts.find_for_request(headers::host_of(request), request.path())?;
-        let binding = bindings.exclusive.as_ref().or(binding).or(bindings.catch_all.as_ref());
+        let binding = bindings.exclusive.as_ref().or(bindings.hosts.find_for_request(host, path)?);
         Ok(binding.map(|binding| self.local_binding(binding)))
+    }
+
+    /// Whether all requests for a server name go to the app of the handshake.
+    pub(crate) fn has_one_app_for(&self, name: ServerName<'_>) -> bool {
+        self.bindings.borrow_mut().load().as_ref().is_some_and(|bindings| match name {
+            ServerName::Sent(name) => !bindings.hosts.is_split_by_path(name),
+            ServerName::Absent(_) => bindings.has_sole_app,
+        })
+    }
+
+    /// See [`PortBindings::has_sole_app`].
+    pub(crate) fn has_sole_app(&self) -> bool {
+        self.bindings.borrow_mut().load().as_ref().is_some_and(|bindings| bindings.has_sole_app)
     }
 
     /// Finds the app that handles a TLS handshake; `None` if there is none.
@@ -192,7 +207,7 @@ impl LocalPort {
         }
         let mut cache = self.bindings.borrow_mut();
         let bindings = cache.load().as_ref()?;
-        Some(self.local_binding(bindings.catch_all.as_ref().unwrap_or(&bindings.first)))
+        Some(self.local_binding(bindings.hosts.catch_all.as_ref().unwrap_or(&bindings.first)))
     }
 
     /// Returns the configuration of an app on this port, if it has WebAssembly filters that this worker must run.

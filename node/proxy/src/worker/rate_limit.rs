@@ -1,6 +1,6 @@
 //! Applies rate limits to new TCP and UDP sessions, and handles the sessions and requests that exceed one.
 
-use std::{net::IpAddr, time::Duration};
+use std::net::IpAddr;
 
 use tokio::time::Instant;
 
@@ -35,7 +35,7 @@ impl WorkerConfig {
                 _ if self.shared.trusts(ip) || worker.shared.admission.is_balancer(ip) => continue,
                 RateKey::ClientIp | RateKey::Header(_) => Key::Client(ip),
             };
-            let decision = match limiter.check(key, Duration::ZERO, now) {
+            let decision = match limiter.check(key, worker.clock.stall(now), now) {
                 Check::Decided(decision) => decision,
                 Check::Pending(check) => Box::pin(check.decide(now)).await,
             };

@@ -26,12 +26,12 @@ pub(crate) struct AdmittedConnection {
     accepted_at: Instant,
     close_reason: CloseReason,
     _permits: ConnectionPermits,
+    /// `None` while a [`super::shared_connection::SharedConnection`] holds it.
+    node_permit: Option<ConnectionPermit>,
 }
 
-/// The permits that a connection holds: one each for the connection limits of the node, the app and the port, and one
-/// for the app's per-client limit if it has one.
-pub(crate) type ConnectionPermits =
-    (ConnectionPermit, Permit, Permit, Option<Permit>, Option<SourceLimitPermit>);
+/// The permits for the connection limits of an app: in all, on the port, in its group, and per client.
+pub(crate) type ConnectionPermits = (Permit, Permit, Option<Permit>, Option<SourceLimitPermit>);
 
 /// A permit for one connection under an app's connection limit per client address.
 #[expect(dead_code, reason = "the permit is released on drop")]
@@ -51,7 +51,13 @@ impl AdmittedConnection {
             accepted_at: Instant::now(),
             close_reason: CloseReason::Aborted,
             _permits: permits,
+            node_permit: None,
         }
+    }
+
+    pub(crate) fn holding(mut self, permit: ConnectionPermit) -> AdmittedConnection {
+        self.node_permit = Some(permit);
+        self
     }
 
     /// Restarts the statistics of a TCP session that was queued while its app was paused. The accept time is reset to

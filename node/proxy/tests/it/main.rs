@@ -54,6 +54,7 @@ mod linger;
 mod listener_filters;
 mod log;
 mod metrics;
+mod neighbours;
 mod panics;
 mod pipeline;
 mod probes_and_drift;

@@ -27,7 +27,7 @@ use crate::{support::*, tls_support::*};
 
 /// Returns a test app that listens on the address `listen` for the host names `hosts`. Without hosts it is the
 /// catch-all app of the port.
-fn app_for_hosts(
+pub(crate) fn app_for_hosts(
     name: &str,
     protocol: Protocol,
     listen: SocketAddr,
@@ -49,14 +49,14 @@ fn next_generation(app: &AppConfig, target: SocketAddr) -> AppConfig {
     next
 }
 
-async fn get_host(stream: &mut TcpStream, host: &str) -> (u16, String) {
+pub(crate) async fn get_host(stream: &mut TcpStream, host: &str) -> (u16, String) {
     send(stream, format!("GET / HTTP/1.1\r\nhost: {host}\r\n\r\n")).await;
     let (head, body) = read_response(stream).await;
     (status(&head), body)
 }
 
 /// Sends one GET request for `host` on a new connection, and returns the response status and body.
-async fn get_host_once(listen: SocketAddr, host: &str) -> (u16, String) {
+pub(crate) async fn get_host_once(listen: SocketAddr, host: &str) -> (u16, String) {
     get_host(&mut connect(listen).await, host).await
 }
 

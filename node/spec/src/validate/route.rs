@@ -268,7 +268,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
     let mut patterns = 0;
     if let Some(pattern) = path_regex {
         patterns += 1;
-        validate_regex(&format!("{path}.path_regex"), pattern, findings);
+        validate_path_regex(&format!("{path}.path_regex"), pattern, findings);
     }
     for name in headers.keys().filter(|name| !is_token(name)) {
         let message = format!("`{name}` is not a valid header name");
@@ -326,6 +326,47 @@ fn validate_value_matches(
     patterns
 }
 
+fn validate_path_regex(path: &str, pattern: &str, findings: &mut Findings) {
+    validate_regex(path, pattern, findings);
+    if let Some((text, encoded)) = unencoded_text(pattern) {
+        findings
+            .add(path, WRONG_VALUE, format!("`{text}` in `{pattern}` matches nothing: paths are compared in their percent-encoded form"))
+            .help(&format!("write `{encoded}` instead"));
+    }
+}
+
+/// Finds what a regular expression requires although clients always encode it, and returns it with its encoded form.
+fn unencoded_text(pattern: &str) -> Option<(String, String)> {
+    let sets_extended_flag =
+        |rest: &str| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'x');
+    if pattern.split("(?").skip(1).any(sets_extended_flag) {
+        return None;
+    }
+    // A class may list other characters too, or be negated.
+    let (mut chars, mut classes, mut is_count) = (pattern.chars(), 0_usize, false);
+    while let Some(next) = chars.next() {
+        let literal = match next {
+            '\\' => match chars.next()? {
+                's' if classes == 0 => return Some((r"\s".to_owned(), "%20".to_owned())),
+                escaped => escaped,
+            },
+            other => {
+                classes = (classes + usize::from(other == '[')).saturating_sub(usize::from(other == ']'));
+                is_count = other == '{' || is_count && other != '}';
+                other
+            }
+        };
+        if classes == 0 && !is_count && !literal.is_ascii_graphic() {
+            return Some((literal.to_string(), literal.to_string().bytes().map(encoded_byte).collect()));
+        }
+    }
+    None
+}
+
+fn encoded_byte(byte: u8) -> String {
+    if byte.is_ascii_graphic() { char::from(byte).to_string() } else { format!("%{byte:02X}") }
+}
+
 /// Checks a regular expression with the same limits as the proxy, which compiles it again.
 fn validate_regex(path: &str, pattern: &str, findings: &mut Findings) {
     if pattern.len() > MAX_PATTERN_BYTES {
@@ -348,16 +389,16 @@ fn validate_regex(path: &str, pattern: &str, findings: &mut Findings) {
                 .help("use fewer repetitions: `{1,50}` compiles to fifty copies of a character class");
         }
         Err(error) => {
-            // The last line of the message is the reason; the preceding lines mark the location.
-            let text = error.to_string();
-            let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
-            findings.add(
-                path,
-                WRONG_VALUE,
-                format!("`{pattern}` is not a valid regular expression: {reason}"),
-            );
+            findings.add(path, WRONG_VALUE, invalid_regex(pattern, &error));
         }
     }
+}
+
+fn invalid_regex(pattern: &str, error: &regex::Error) -> String {
+    // The last line of the message is the reason; the preceding lines mark the location.
+    let text = error.to_string();
+    let reason = text.lines().last().unwrap_or_default().trim().trim_start_matches("error: ");
+    format!("`{pattern}` is not a valid regular expression: {reason}")
 }
 
 pub(crate) fn compile_pattern(pattern: &str) -> Result<regex::bytes::Regex, regex::Error> {
@@ -380,12 +421,7 @@ fn path_hint(path: &str) -> String {
     let (path, query) = path.split_once('?').unwrap_or((path, ""));
     let path = path.split('#').next().unwrap_or_default();
     let mut encoded = if path.starts_with('/') { String::new() } else { "/".to_owned() };
-    for byte in path.bytes() {
-        match byte.is_ascii_graphic() {
-            true => encoded.push(char::from(byte)),
-            false => encoded += &format!("%{byte:02X}"),
-        }
-    }
+    encoded.extend(path.bytes().map(encoded_byte));
     match query.split_once('=') {
         None if detect_unmatchable_path(&encoded).is_some() => {
             detect_unmatchable_path(&encoded).map(|(_, hint)| hint).unwrap_or_default()

@@ -94,7 +94,13 @@ fn with_app_headers(app: &spec::AppSpec, mut routes: Vec<proxy::RouteConfig>) ->
 /// the route's.
 fn merge(mut app: proxy::EditConfig, own: proxy::EditConfig) -> proxy::EditConfig {
     let is_kept = |(name, _): &(String, String)| {
-        !own.set.iter().map(|(name, _)| name).chain(&own.remove).any(|own| own.eq_ignore_ascii_case(name))
+        let is_removed = |own: &String| match own.to_ascii_lowercase().split_once('*') {
+            Some((start, end)) => {
+                name.to_ascii_lowercase().strip_prefix(start).is_some_and(|rest| rest.ends_with(end))
+            }
+            None => own.eq_ignore_ascii_case(name),
+        };
+        !own.set.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)) && !own.remove.iter().any(is_removed)
     };
     app.set.retain(is_kept);
     app.add.retain(is_kept);

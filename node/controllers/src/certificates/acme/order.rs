@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context as _;
 use flotilla_proxy::certificate::{self, CertificateInfo, select::Validity};
 use flotilla_raft_store::{
-    Availability, Certificate, Challenge, OpenOrder, OrderChange, Origin, SchemaVersion, Timestamp,
+    Availability, Certificate, CertificateChange, Challenge, OpenOrder, OrderChange, Origin, SchemaVersion,
+    Timestamp,
 };
 use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
 use instant_acme::{
@@ -18,7 +19,7 @@ use tracing::{info, warn};
 
 use super::{AcmeClient, Cause, Failure, account::AccountSession, propose, renewal_info};
 use crate::{
-    certificates::{challenge, clock, plan},
+    certificates::{challenge, clock, desired, plan},
     telemetry::metrics,
 };
 
@@ -47,8 +48,7 @@ impl AcmeClient {
         let (fleet, order) = (self.replica.fleet(), self.order_state(host).unwrap_or_default());
         let plan::Retry { after, ends_order } = plan::retry(&failure, &order, self.replica.now());
         let ends_order = ends_order || plan::ends_resumed_order(&failure, &before);
-        let is_renewal =
-            fleet.certificates.get(host).is_some_and(|existing| existing.origin == Origin::Ordered);
+        let is_renewal = desired::ordered_name(&fleet, host).is_some();
         metrics::record_acme_order_failure(if is_renewal { "renewal" } else { "first" });
         warn!(host, is_renewal, error = failure.message, retry_after = ?after, "failed to get a certificate");
         if let Some(open) = order.open.as_ref().filter(|_| ends_order) {
@@ -104,7 +104,8 @@ impl AcmeClient {
         let checked = certificate::check(chain.into_bytes(), key)
             .map_err(|reason| unusable_certificate(&open.url, &reason))?;
         let fleet = self.replica.fleet();
-        let current = fleet.certificates.get(host).filter(|existing| existing.origin != Origin::Internal);
+        let name = desired::name_for_order(&fleet, host);
+        let current = fleet.certificates.get(&name).filter(|existing| existing.origin != Origin::Internal);
         let current = current.and_then(|existing| CertificateInfo::of(&existing.chain));
         check_issued(host, &open.url, &checked.facts, current.as_ref(), clock::unix_seconds())?;
         // An import or a change of CA may have cancelled the order in the meantime.
@@ -115,7 +116,11 @@ impl AcmeClient {
         }
         let (key, since) = (open.key.clone(), Timestamp::default());
         let certificate = Certificate { chain: checked.chain, key, origin: Origin::Ordered, since };
-        propose(&self.replica, fleet.put_certificate(host.to_owned(), certificate)).await?;
+        propose(&self.replica, fleet.put_certificate(name.clone(), certificate)).await?;
+        if name != host {
+            propose(&self.replica, CertificateChange::Order(OrderChange::Forget { host: host.to_owned() }))
+                .await?;
+        }
         info!(host, issuer = checked.facts.issuer, "certificate issued");
         Ok(())
     }
@@ -149,7 +154,9 @@ impl AcmeClient {
             profile => NewOrder::new(&identifiers).profile(profile),
         };
         let failed = |error| Failure::from_acme_error(&settings.directory, error);
-        if let Some(replaced) = renewal_info::identifier(&self.replica.fleet(), host) {
+        let fleet = self.replica.fleet();
+        let name = crate::certificates::desired::ordered_name(&fleet, host);
+        if let Some(replaced) = name.and_then(|name| renewal_info::identifier(&fleet, &name)) {
             match session.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
                 // Retry without `replaces`: the certificate may belong to another CA or account or be replaced already,
                 // or the CA ignores the field.

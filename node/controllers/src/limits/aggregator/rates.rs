@@ -4,7 +4,7 @@
 //! A bucket's debt is never above what the true arrival times of its requests would give, whatever was late or lost. So
 //! a client below the limit is never rejected, and a rejection can ban.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_proxy::shared_limits::{Buckets, Jitter, KeyReply, Quota, RateReply, RateReport, Share};
 
@@ -36,6 +36,8 @@ pub(in crate::limits) struct Rates {
 }
 
 struct Limit {
+    /// `None` while only copies have arrived.
+    app: Option<Arc<str>>,
     /// The rate limit's token buckets, one per client key. The table has room for twice the configured number of keys
     /// (`max_keys`), so that hardly any key is evicted early.
     buckets: Buckets,
@@ -77,6 +79,7 @@ impl Rates {
         let (now, quota, is_copying) = (nanos(now), report.quota, self.is_copying);
         let table = (report.id, quota.interval);
         let mut limit = self.take_limit(table, report.max_keys, now);
+        limit.app.get_or_insert_with(|| Arc::clone(&report.app));
         let age =
             report.keys.iter().map(|key| u64::from(key.age_millis) * NANOS_PER_MILLI).max().unwrap_or(0);
         let arrival = limit.jitter.observe(age + nanos(transit), now);
@@ -189,6 +192,10 @@ impl Rates {
         self.limits.values().any(|limit| limit.changed.len() >= COPY_KEYS_MAX)
     }
 
+    pub(in crate::limits) fn forget(&mut self, app: &str) {
+        self.limits.retain(|_, limit| limit.app.as_deref() != Some(app));
+    }
+
     pub(super) fn expire(&mut self, now: Duration) {
         self.limits
             .retain(|_, limit| limit.jitter.clock(nanos(now)) < limit.all_full_at.saturating_add(IDLE_TIME));
@@ -215,6 +222,7 @@ impl Rates {
     /// none. The caller must reinsert it after use.
     fn take_limit(&mut self, table: (u64, u64), max_keys: u32, now: u64) -> Limit {
         let mut limit = self.limits.remove(&table).unwrap_or_else(|| Limit {
+            app: None,
             buckets: Buckets::new(0),
             moved_away: Buckets::new(0),
             max_keys: 0,

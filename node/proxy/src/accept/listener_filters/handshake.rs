@@ -11,8 +11,6 @@ use super::hello;
 use crate::{
     accept::client_hello::{self, PeekResult},
     config::{Protocol, TlsVersion},
-    limit::admission::ConnectionPermit,
-    metrics::TlsMetrics,
     net::{batch::BatchedSocket, close::CloseReason, stream::Stream},
     port::ServerName,
     rules::connection_info::TlsSession,
@@ -20,11 +18,11 @@ use crate::{
     tls::failure::{FailureReason, HandshakeFailure},
     worker::{
         Worker,
-        admit::{admit_to_app_or_wait, reject},
+        admit::reject,
         connection_info::DownstreamInfo,
         generation::WorkerConfig,
         port::{LocalBinding, LocalPort},
-        session::AdmittedConnection,
+        shared_connection::ConnectionGuard,
         tls_client::TlsClient,
     },
 };
@@ -97,15 +95,6 @@ pub(super) struct Negotiated {
     pub(super) stream: Stream,
     pub(super) tls: TlsSession,
     pub(super) tls_client: Rc<TlsClient>,
-    pub(super) guard: AdmittedConnection,
-}
-
-/// Which admission control checks a connection has passed before its TLS handshake.
-pub(crate) enum AdmissionState {
-    Admitted(AdmittedConnection),
-    /// A connection on a port that several apps share. It counts only against the node's connection limit until SNI
-    /// selects the app.
-    NodePermit(ConnectionPermit),
 }
 
 /// Performs the TLS handshake with a client. `initial` is the configuration of the app that serves the port, or of any
@@ -117,68 +106,71 @@ pub(super) async fn accept_tls(
     initial: &WorkerConfig,
     client: &DownstreamInfo,
     stream: TcpStream,
-    admission: AdmissionState,
+    guard: &mut ConnectionGuard,
 ) -> Option<Negotiated> {
     let deadline = worker.clock.after(port.limits(worker).handshake_timeout);
-    let metrics: &TlsMetrics = initial.tls.as_ref().expect("a port with TLS has TLS metrics");
-    let mut progress =
-        HandshakeProgress { admission: Some(admission), server_name: None, worker_config: None };
+    let hello_deadline = worker.clock.after(worker.shared.handshake_limits.hello_timeout).min(deadline);
+    let mut progress = HandshakeProgress { guard, deadline, server_name: None, worker_config: None };
     // Box the future, so that no handshake state stays in the task of a session that may live for days.
     let handshake = Box::pin(negotiate(worker, timer, port, initial, client, stream, &mut progress));
-    let result = worker.clock.timeout_at(timer, deadline, handshake).await;
-    let HandshakeProgress { admission, server_name, worker_config } = progress;
-    // Until SNI has selected an app, failures are attributed to an arbitrary app of the port.
-    let app = worker_config.as_deref().unwrap_or(initial);
-    let metrics = app.tls.as_deref().unwrap_or(metrics);
+    let result = worker.clock.timeout_at(timer, hello_deadline, handshake).await;
+    let HandshakeProgress { server_name, worker_config, .. } = progress;
+    let app = worker_config.as_deref().or_else(|| port.has_sole_app().then_some(initial));
+    let metrics = app.and_then(|app| app.tls.as_deref());
     let record = |reason, error: &dyn fmt::Display| {
-        let (app, server_name) = (&app.local.generation.config.app, server_name.as_deref());
-        let failure = HandshakeFailure { app, client: client.peer, server_name, reason, error };
+        let (app, server_name) = (app.map(|app| &app.local.generation.config.app), server_name.as_deref());
+        let failure = HandshakeFailure {
+            app,
+            port: port.listener.port,
+            client: client.peer,
+            server_name,
+            reason,
+            error,
+        };
         worker.handshake_failures.record(worker.clock.now(), &failure);
     };
     let close_reason = match result {
         Ok(Ok((binding, stream, tls, tls_client))) => {
-            match tls.version {
+            metrics.inspect(|metrics| match tls.version {
                 Some(TlsVersion::V13) => metrics.ok_v13.inc(),
                 Some(TlsVersion::V12) | None => metrics.ok_v12.inc(),
-            }
-            let (Some(AdmissionState::Admitted(guard)), Some(worker_config)) = (admission, worker_config)
-            else {
-                return None;
-            };
+            });
             let tls = TlsSession { name: server_name, ..tls };
-            return Some(Negotiated { binding, worker_config, stream, tls, tls_client, guard });
+            return Some(Negotiated { binding, worker_config: worker_config?, stream, tls, tls_client });
         }
         Ok(Err(HandshakeError::Failed(error))) => {
             record(FailureReason::from_error(&error), &error);
-            metrics.failed.inc();
+            metrics.inspect(|metrics| metrics.failed.inc());
             // Only invalid data counts as a rejection: a TCP health check closes without sending anything.
-            if let (io::ErrorKind::InvalidData, Some(stats)) = (error.kind(), &app.stats) {
+            if let (io::ErrorKind::InvalidData, Some(stats)) =
+                (error.kind(), app.and_then(|app| app.stats.as_ref()))
+            {
                 stats.record_rejected();
             }
             CloseReason::ClientReset
         }
         Ok(Err(HandshakeError::UnknownName)) => {
             record(FailureReason::UnknownServerName, &"no app on this port serves the server name");
-            metrics.failed.inc();
+            metrics.inspect(|metrics| metrics.failed.inc());
             CloseReason::ClientReset
         }
         Ok(Err(HandshakeError::AlreadyHandled)) => CloseReason::ClientReset,
         Err(expired) => {
             record(FailureReason::Timeout, &"the client did not complete the handshake in time");
-            metrics.timeout.inc();
+            metrics.inspect(|metrics| metrics.timeout.inc());
             worker.limit_metrics.tls_handshake_timeout.inc();
             expired.into()
         }
     };
-    if let Some(AdmissionState::Admitted(mut guard)) = admission {
-        guard.set_close_reason(close_reason);
-    }
+    guard.set_close_reason(close_reason);
     None
 }
 
 /// State collected so far during a client's TLS handshake. It remains available after a failure or timeout.
-struct HandshakeProgress {
-    admission: Option<AdmissionState>,
+struct HandshakeProgress<'a> {
+    guard: &'a ConnectionGuard,
+    /// The deadline for the whole handshake, before the app is known.
+    deadline: u64,
     server_name: Option<String>,
     worker_config: Option<Rc<WorkerConfig>>,
 }
@@ -205,9 +197,10 @@ async fn negotiate(
     initial: &WorkerConfig,
     client: &DownstreamInfo,
     stream: TcpStream,
-    progress: &mut HandshakeProgress,
+    progress: &mut HandshakeProgress<'_>,
 ) -> Result<(Rc<LocalBinding>, Stream, TlsSession, Rc<TlsClient>), HandshakeError> {
     let accepted = hello::read(&stream, initial.shared.protocol == Protocol::Http).await?;
+    worker.clock.set(timer, progress.deadline);
     let hello = StartHandshake::from_parts(accepted, BatchedSocket::from(stream));
     progress.server_name = hello.client_hello().server_name().map(str::to_owned);
     if let Some(settings) = worker.shared.acme_challenges.tls_config(&hello.client_hello()) {
@@ -225,20 +218,16 @@ async fn negotiate(
     let worker_config =
         progress.worker_config.insert(binding.choose(worker, client.split_key(worker, initial)));
     let own_deadline = worker.clock.after(worker_config.local.generation.config.timeouts.tls_handshake);
-    worker.clock.set(timer, own_deadline.min(timer.deadline()));
+    worker.clock.set(timer, own_deadline.min(progress.deadline));
     let settings = worker_config.shared.tls().ok_or(HandshakeError::UnknownName)?.current();
-    progress.admission = match progress.admission.take() {
-        Some(AdmissionState::NodePermit(permit)) => {
-            match admit_to_app_or_wait(worker, &binding, worker_config, permit, client.peer).await {
-                Ok(guard) => Some(AdmissionState::Admitted(guard)),
-                Err(reason) => {
-                    reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
-                    return Err(HandshakeError::AlreadyHandled);
-                }
-            }
-        }
-        guard => guard,
-    };
+    // Otherwise each request finds the app that admits the connection.
+    if let Some(shared) = progress.guard.shared()
+        && (!worker_config.shared.protocol.is_http() || port.has_one_app_for(name))
+        && let Err(reason) = shared.admit(worker, &binding, worker_config, client.peer).await
+    {
+        reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
+        return Err(HandshakeError::AlreadyHandled);
+    }
     crate::runtime::heavy::next_slice().await;
     let stream = hello.into_stream(settings.server(name.address())).await?;
     let (_, session) = stream.get_ref();

@@ -32,7 +32,7 @@ use crate::{
         route::Split,
     },
     tls::identity::Identity,
-    worker::generation::WorkerConfig,
+    worker::{admit::admit_forwarded, generation::WorkerConfig},
 };
 
 /// Where a request goes after it has passed the access checks and filters: to an upstream pool, or to a response that
@@ -120,6 +120,17 @@ pub(super) fn parse<C: Downstream>(
     .inspect_err(|error| count_rejection(connection, exchange, error))?;
     restrictions::check_suspension(connection, exchange, request)?;
     Ok(parsed)
+}
+
+/// Applies the limit on connections per client to a request that a trusted proxy has forwarded.
+pub(super) async fn limit_forwarded_client<C>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+) -> Result<(), ProxyError> {
+    let Some(client) = connection.client_info.client_address() else { return Ok(()) };
+    let permit = admit_forwarded(&connection.worker, &exchange.worker_config, client).await;
+    connection.forwarded_permit = permit.map_err(|_| ProxyError::ConcurrencyLimited)?.map(Box::new);
+    Ok(())
 }
 
 /// Updates the metrics for a request that is rejected before or during routing.

@@ -32,7 +32,8 @@ pub(super) fn limit_rate<C: Downstream>(
     bufs: &mut RequestBuffers,
     first: usize,
 ) -> Result<Option<PendingRateLimit>, ProxyError> {
-    let (held, now) = (exchange.held.duration(), exchange.released_at());
+    let now = exchange.released_at();
+    let held = exchange.held.duration() + connection.worker.clock.stall(now);
     for (index, limiter) in exchange.policy().rate_limits.iter().enumerate().skip(first) {
         let Some(key) = key(limiter, connection, exchange, &bufs.request) else { continue };
         match limiter.check(key, held, now) {

@@ -173,7 +173,7 @@ fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
     let prefix = [("strip_prefix", strip_prefix), ("add_prefix", add_prefix)];
     match regex {
         Some(pattern) => {
-            super::validate_regex(&format!("{path}.regex"), pattern, findings);
+            super::validate_path_regex(&format!("{path}.regex"), pattern, findings);
             if let Some((other, _)) = prefix.iter().find(|(_, prefix)| prefix.is_some()) {
                 let message = format!("`regex` and `{other}` are mutually exclusive");
                 findings.add(&format!("{path}.{other}"), CONTRADICTION, message);
@@ -234,7 +234,13 @@ fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Finding
         }
     }
     for (index, name) in remove.iter().enumerate() {
-        validate_header_name(&format!("{path}.remove[{index}]"), name, findings);
+        let path = format!("{path}.remove[{index}]");
+        validate_header_name(&path, name, findings);
+        if name.matches('*').count() > 1 {
+            findings
+                .add(&path, WRONG_VALUE, format!("`{name}` has more than one `*`"))
+                .help("write one pattern for each start, such as \"x-internal-*\"");
+        }
     }
 }
 

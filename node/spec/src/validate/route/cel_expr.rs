@@ -233,7 +233,13 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
             Type::List | Type::Map | Type::Any => Ok(Type::Bool),
             other => Err(format!("`in` needs a list or a map, not {}", other.name())),
         },
-        ("startsWith" | "endsWith" | "contains" | "matches", [_, _]) => all(Type::Text).map(|()| Type::Bool),
+        ("startsWith" | "endsWith" | "contains" | "matches", [_, _]) => {
+            let subject = call.target.as_deref().or(call.args.first());
+            for text in call.args.last().into_iter().flat_map(string_literals) {
+                check_search(subject.is_some_and(is_path), name, text)?;
+            }
+            all(Type::Text).map(|()| Type::Bool)
+        }
         ("size", [one]) => match one {
             Type::Any | Type::Text | Type::Bytes | Type::StringMap | Type::Map | Type::List => Ok(Type::Int),
             other => Err(format!("{} has no size", other.name())),
@@ -246,6 +252,24 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
         ("bytes", [_]) => Ok(Type::Bytes),
         ("dyn", [_]) => Ok(Type::Any),
         _ => Err(format!("no function `{name}` takes {}", format_argument_count(types.len()))),
+    }
+}
+
+fn is_path(expr: &IdedExpr) -> bool {
+    matches!(&expr.expr, Expr::Select(select) if select.field == "path" && matches!(&select.operand.expr, Expr::Ident(name) if name == "request"))
+}
+
+/// Checks that `function` can find `text`. An invalid regular expression would fail for every request.
+fn check_search(is_path: bool, function: &str, text: &str) -> Result<(), String> {
+    let pattern = match function {
+        "matches" => regex::Regex::new(text).map_err(|error| super::invalid_regex(text, &error))?.to_string(),
+        _ => regex::escape(text),
+    };
+    match super::unencoded_text(&pattern).filter(|_| is_path) {
+        Some((text, encoded)) => {
+            Err(format!("`request.path` is percent-encoded, so it never has `{text}`: write `{encoded}`"))
+        }
+        None => Ok(()),
     }
 }
 
@@ -279,6 +303,7 @@ fn check_possible_value(variable: &IdedExpr, text: &str) -> Result<(), String> {
         ("request", "path") if text.contains('?') => {
             ("it does not include the query", text.split('?').next().unwrap_or_default().to_owned())
         }
+        ("request", "path") => return check_search(true, "==", text),
         ("source", "ip") if text.parse::<std::net::IpAddr>().is_err() => {
             return Err(format!(
                 "`source.ip` is never `{text}`: write `source.ip.startsWith(\"10.\")`, or one address"
@@ -349,6 +374,11 @@ mod tests {
             (
                 "source.ip == '10.0.0.0/8'",
                 "`source.ip` is never `10.0.0.0/8`: write `source.ip.startsWith(\"10.\")`, or one address",
+            ),
+            ("request.host.matches('(')", "`(` is not a valid regular expression: unclosed group"),
+            (
+                "request.path.contains('a b')",
+                "`request.path` is percent-encoded, so it never has ` `: write `%20`",
             ),
             ("request.path.all(c, true)", "cannot iterate over a string"),
             ("[1].exists(n, request.path)", "found a string where a boolean is expected"),

@@ -1,0 +1,160 @@
+//! Nothing that one team applies, deletes or overloads changes what another team's clients, logs or limits see.
+//!
+//! Team `shop` owns a few hosts and a path prefix within the wildcard of team `blog`, which takes random steps.
+
+use std::net::SocketAddr;
+
+use flotilla_chaos_tests::{
+    client::get_with_host,
+    origin::Http,
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
+    simulation::random::Random,
+    spec,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::{TcpListener, TcpStream},
+};
+
+use crate::{PROGRAM, production::env_number, teams::User};
+
+const MAX_CONNECTIONS: usize = 100;
+const MIRROR: &str = "route = [{ mirror = { pool = \"shadow\" } }]";
+/// What `shop` owns, and whether its app serves that on port 8080.
+const OWNED: [(&str, &str, bool); 4] = [
+    ("shop.example.test", "/", true),
+    ("www.example.test", "/shop/", true),
+    ("unused.example.test", "/", false),
+    ("www.example.test", "/unused/", false),
+];
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Apply { hosts: &'static str, ports: &'static str, feature: &'static str },
+    Delete,
+    HoldConnections,
+    SendOversizedHeads,
+    RestartNode,
+}
+
+fn step(random: &Random) -> Step {
+    let apply = Step::Apply {
+        hosts: random.pick(&[
+            "'*.example.test'",
+            "'www.example.test'",
+            "'*.example.test', 'www.example.test'",
+        ]),
+        ports: random.pick(&["'http:8080'", "'http:8081'", "'http:8080', 'http:8081'"]),
+        feature: random.pick(&[
+            "",
+            MIRROR,
+            "limits = { max_connections = 1, max_connections_per_ip = 1 }",
+            "limits = { max_header_size = '1KiB', rate = { per_second = 1, per = '1h', ban_for = '1h' } }",
+            "access = { deny = ['0.0.0.0/0'] }",
+        ]),
+    };
+    let load = Step::HoldConnections;
+    random.pick(&[apply, apply, apply, load, load, Step::SendOversizedHeads, Step::Delete, Step::RestartNode])
+}
+
+fn app(name: &str, ports: &str, hosts: &str, targets: [SocketAddr; 2], feature: &str) -> String {
+    let shadow = format!("pool.shadow = {{ targets = ['{}'], check = 'none' }}", targets[1]);
+    let shadow = if feature == MIRROR { &shadow } else { "" };
+    let more = format!("hosts = [{hosts}]\nlog.output = 'none'\ncheck = 'none'\n{feature}\n{shadow}");
+    spec::app(name, ports, &targets[..1], &more)
+}
+
+/// Returns the connection if the request has succeeded.
+async fn request(address: SocketAddr, padding: usize) -> Option<TcpStream> {
+    let (mut stream, mut start) = (TcpStream::connect(address).await.ok()?, [0; 12]);
+    let padding = "x".repeat(padding);
+    let head = format!("GET /of-blog HTTP/1.1\r\nhost: www.example.test\r\ncookie: a={padding}\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.ok()?;
+    stream.read_exact(&mut start).await.ok()?;
+    start.ends_with(b"200").then_some(stream)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long scenario"]
+async fn no_step_of_one_team_is_seen_by_another() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let extra_config = format!("[limits]\nworkers = 1\nmax_connections = {MAX_CONNECTIONS}");
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet.wait_until_settled().await;
+    let owned: String =
+        OWNED.map(|(host, path, _)| format!(" --host {host}{}", path.trim_end_matches('/'))).concat();
+    for (team, hosts) in [("shop", owned.as_str()), ("blog", " --host *.example.test")] {
+        let add = format!("team add {team} --port 8080-8081 --target-net 127.0.0.1{hosts}");
+        fleet.cli(add.split(' ')).await.assert_exit(0);
+    }
+    let shop = User::add(&fleet, "ann", "--role deployer --team shop", 0).await;
+    let blog = User::add(&fleet, "bob", "--role deployer --team blog", 0).await;
+    let [shop_target, shop_shadow, blog_target] = ["shop", "shadow", "blog"].map(Http::start);
+    let hung_shadow = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (hosts, targets) =
+        ("'shop.example.test', 'www.example.test/shop'", [shop_target.address(), shop_shadow.address()]);
+    let file = fleet.file("shop.toml", &app("shop", "'http:8080'", hosts, targets, MIRROR));
+    shop.run(&format!("app apply -f {file}")).await.assert_exit(0);
+
+    let (random, mut held) = (Random::new(env_number("SEED").unwrap_or(1)), Vec::new());
+    let ports = [8080, 8081].map(|port| fleet.node(0).port(port));
+    let first = Step::Apply { hosts: "'*.example.test'", ports: "'http:8080', 'http:8081'", feature: MIRROR };
+    let steps = [first, Step::HoldConnections, Step::SendOversizedHeads, Step::RestartNode];
+    for (number, step) in steps.into_iter().chain((0..16).map(|_| step(&random))).enumerate() {
+        eprintln!("step {number}: {step:?}");
+        held.clear();
+        match step {
+            Step::Apply { hosts, ports, feature } => {
+                let targets = [blog_target.address(), hung_shadow.local_addr().unwrap()];
+                let file = fleet.file("blog.toml", &app("blog", ports, hosts, targets, feature));
+                blog.run(&format!("app apply -f {file}")).await.assert_exit(0);
+            }
+            Step::Delete => drop(blog.run("app delete blog --yes").await),
+            Step::HoldConnections => {
+                for port in ports.repeat(MAX_CONNECTIONS) {
+                    held.extend(request(port, 0).await);
+                }
+            }
+            Step::SendOversizedHeads => {
+                for port in ports {
+                    assert!(request(port, 70_000).await.is_none());
+                }
+            }
+            Step::RestartNode => {
+                fleet.node_mut(0).kill();
+                fleet.node_mut(0).start().await;
+                eventually("the port is open", SOON, async || TcpStream::connect(ports[0]).await).await;
+            }
+        }
+        let (marker, mirrored) = (format!("of-shop-{number}."), shop_shadow.requests());
+        for (host, path, is_served) in OWNED {
+            for port in ports {
+                let response = get_with_host(port, host, &format!("{path}{marker}")).await;
+                let body = response.as_ref().map(|(_, body)| body.trim());
+                assert_eq!(
+                    body == Ok("shop"),
+                    is_served && port == ports[0],
+                    "{host}{path} on {port}: {response:?}"
+                );
+                assert_ne!(body, Ok("blog"), "{host}{path} on {port}");
+            }
+        }
+        let log = eventually("the requests are mirrored and logged", SOON, async || {
+            let (log, copies) = (shop.run("logs shop").await.stdout, shop_shadow.requests() - mirrored);
+            if log.matches(&marker).count() == 2 && copies == 2 {
+                Ok(log)
+            } else {
+                Err(format!("{copies} copies: {log}"))
+            }
+        })
+        .await;
+        assert!(
+            log.lines().filter(|line| line.contains("127.0.0.1")).all(|line| line.contains("of-shop")),
+            "{log}"
+        );
+        let log = blog.run("logs blog").await.stdout;
+        assert!(!log.contains("of-shop"), "{log}");
+    }
+}

@@ -1,0 +1,285 @@
+//! Finds the app for a host and a path on a shared port.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use arc_swap::ArcSwap;
+
+use super::{
+    PortBinding,
+    host_table::{HostTable, Key},
+    ownership::Ownership,
+};
+use crate::rules::{
+    headers::without_port,
+    path,
+    route::{HOST_BYTES_MAX, normalize_host},
+    virtual_hosts::{HostClaim, PathError},
+};
+
+type Found<'a> = Result<Option<&'a Arc<PortBinding>>, PathError>;
+
+/// Takes hosts as clients send them: in any case, and with or without a port.
+#[derive(Clone)]
+pub(crate) struct HostRouter {
+    apps: HostTable<Arc<PortBinding>>,
+    pub(crate) catch_all: Option<Arc<PortBinding>>,
+    address: SocketAddr,
+    pub(crate) ownership: Arc<ArcSwap<Ownership>>,
+}
+
+impl HostRouter {
+    pub(crate) fn new(address: SocketAddr, ownership: Arc<ArcSwap<Ownership>>) -> Self {
+        Self { apps: HostTable::default(), catch_all: None, address, ownership }
+    }
+
+    pub(crate) fn set(&mut self, claim: &HostClaim, app: Option<Arc<PortBinding>>) {
+        match Key::of(claim) {
+            Some(key) => self.apps.set(key, app),
+            None => self.catch_all = app,
+        }
+    }
+
+    /// Finds the app whose TLS settings are used for a handshake with the server name `host`. That is the app that
+    /// serves the whole host, or else the first app that serves a path prefix of the host. In the second case, apps
+    /// that verify client certificates are chosen last, because their settings would reject the clients of the other
+    /// apps.
+    pub(crate) fn find_for_handshake(&self, host: &str) -> Found<'_> {
+        let mut lower = [0; HOST_BYTES_MAX];
+        let Some(host) = normalize_host(without_port(host), &mut lower) else {
+            return Ok(self.catch_all.as_ref());
+        };
+        let verifies_clients = |binding: &&Arc<PortBinding>| {
+            binding.active.load().as_ref().is_some_and(|active| active.verifies_clients())
+        };
+        let with_prefix = || self.apps.path_prefixes(host)?.values().min_by_key(verifies_clients);
+        match self.find(&self.ownership.load(), host, None) {
+            Ok(Some(app)) if self.catch_all.as_ref().is_none_or(|other| other.id != app.id) => Ok(Some(app)),
+            other => with_prefix().map_or(other, |app| Ok(Some(app))),
+        }
+    }
+
+    /// `path` is as the client sent it.
+    pub(crate) fn find_for_request(&self, host: &str, path: &str) -> Found<'_> {
+        let (mut lower, ownership) = ([0; HOST_BYTES_MAX], self.ownership.load());
+        let Some(host) = normalize_host(without_port(host), &mut lower) else {
+            return Ok(self.catch_all.as_ref());
+        };
+        if self.apps.path_prefixes(host).is_none() && !ownership.has_path_prefixes(host) {
+            return self.find(&ownership, host, None);
+        }
+        let app = self.find(&ownership, host, Some(&path::normalize(path)))?;
+        // Two apps may have the same targets, so a path must not reach one app's prefix through the other's access rules.
+        let is_same_app = |other: String| {
+            let other = self.find(&ownership, host, Some(&other));
+            other.is_ok_and(|other| other.map(Arc::as_ptr) == app.map(Arc::as_ptr))
+        };
+        let is_unambiguous =
+            path::is_plain(path) || path::interpretations(path).is_some_and(|mut all| all.all(is_same_app));
+        if is_unambiguous { Ok(app) } else { Err(PathError::Ambiguous) }
+    }
+
+    /// Whether the app for this host may depend on the path.
+    pub(crate) fn is_split_by_path(&self, host: &str) -> bool {
+        normalize_host(without_port(host), &mut [0; HOST_BYTES_MAX]).is_some_and(|host| {
+            self.apps.path_prefixes(host).is_some() || self.ownership.load().has_path_prefixes(host)
+        })
+    }
+
+    /// The narrowest claim owns the traffic, and the narrowest app that its owners admit gets it.
+    fn find(&self, ownership: &Ownership, host: &str, path: Option<&str>) -> Found<'_> {
+        let mut owners = None;
+        for key in Key::matching(host, path) {
+            let app = self.apps.get(key);
+            if app.is_some_and(|app| owners.is_none_or(|owners| ownership.admits(owners, &app.app))) {
+                return Ok(app);
+            }
+            let Some(holders) = ownership.holders(key) else { continue };
+            if ownership.is_reserved(holders, self.address, owners) {
+                return Err(PathError::Reserved);
+            }
+            owners.get_or_insert(holders);
+        }
+        let is_admitted = |app: &&Arc<PortBinding>| {
+            owners.is_none_or(|owners| ownership.admits_catch_all(owners, &app.app))
+        };
+        Ok(self.catch_all.as_ref().filter(is_admitted))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        collections::{BTreeMap, BTreeSet},
+        net::{IpAddr, Ipv4Addr},
+    };
+
+    use super::{
+        super::ownership::{Claim, Claimant, Claims},
+        *,
+    };
+
+    const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 80);
+
+    /// Sets the claims `OWNER=HOST`. An owner with `@` is a group, and the app `GROUP.NAME` is in one. A host with `!` is
+    /// reserved on the port.
+    fn own(table: &mut HostRouter, text: &str) {
+        let (mut claims, mut all) = (Claims::default(), BTreeMap::<_, BTreeSet<_>>::new());
+        let mut groups = BTreeMap::new();
+        for (owner, host) in text.split_whitespace().map(|pair| pair.split_once('=').unwrap()) {
+            let claimant = owner
+                .strip_prefix('@')
+                .map_or(Claimant::App(owner.into()), |name| Claimant::Group(name.into()));
+            let claim =
+                host.strip_prefix('!').map_or(Claim::new(host), |host| Claim::new(host).reserved_on(ADDRESS));
+            all.entry(claimant).or_default().insert(claim);
+            groups.extend(owner.split_once('.').map(|(group, _)| (owner.into(), group.into())));
+        }
+        claims.replace(all);
+        claims.set_groups(groups);
+        table.ownership = claims.published;
+    }
+
+    /// Builds a test table that maps host names to apps, from whitespace-separated `app=name` pairs.
+    fn host_table(claims: &str) -> HostRouter {
+        let mut table = HostRouter::new(ADDRESS, Arc::default());
+        for claim in claims.split_whitespace() {
+            let (app, name) = claim.split_once('=').unwrap();
+            let claim = if name == "*" { HostClaim::Any } else { HostClaim::parse(name) };
+            table.set(&claim, Some(Arc::new(PortBinding::new(&app.into()))));
+        }
+        table
+    }
+
+    #[track_caller]
+    fn check(table: &HostRouter, host: &str, app: &str) {
+        assert_eq!(
+            table.find_for_request(host, "/").unwrap().map_or("", |binding| &*binding.app),
+            app,
+            "{host}"
+        );
+    }
+
+    #[test]
+    fn a_reserved_host_goes_to_no_app_with_a_less_specific_claim() {
+        let mut table = host_table("a=*.example.com b=b.example.com c=c.shop.example.com");
+        own(&mut table, "x=!absent.example.com b=!b.example.com y=!*.shop.example.com z=other.example.com");
+        for host in ["ABSENT.example.com.:80", "x.shop.example.com"] {
+            assert_eq!(table.find_for_request(host, "/").err(), Some(PathError::Reserved), "{host}");
+            assert_eq!(table.find_for_handshake(host).err(), Some(PathError::Reserved), "{host}");
+        }
+        for (host, app) in [("other.example.com", "a"), ("b.example.com", "b"), ("c.shop.example.com", "c")] {
+            check(&table, host, app);
+        }
+    }
+
+    #[test]
+    fn what_a_group_owns_goes_to_no_app_of_another() {
+        let mut table = host_table("web.all=*.example.com web.shop=shop.example");
+        let claims = "@web=*.example.com web.all=!*.example.com web.shop=!shop.example @pay=pay.example.com \
+            @pay=*.eu.example.com @web=www.eu.example.com @pay=shop.example/pay @pay=both.example.com \
+            @web=both.example.com @web=taken.example.com pay.api=taken.example.com admin=admin.example.com";
+        own(&mut table, claims);
+        for (host, app) in [
+            ("www.example.com", "web.all"),
+            ("PAY.example.com.:80", ""),
+            ("a.eu.example.com", ""),
+            ("www.eu.example.com", "web.all"),
+            ("both.example.com", "web.all"),
+            ("taken.example.com", ""),
+            ("admin.example.com", ""),
+            ("shop.example", "web.shop"),
+        ] {
+            check(&table, host, app);
+            assert_eq!(table.find_for_handshake(host).unwrap().map_or("", |app| &*app.app), app, "{host}");
+        }
+        assert!(table.find_for_request("shop.example", "/pay/1").unwrap().is_none());
+        assert_eq!(table.find_for_request("shop.example", "/a/../pay").err(), Some(PathError::Ambiguous));
+
+        table.set(&HostClaim::Any, Some(Arc::new(PortBinding::new(&"redirect".into()))));
+        check(&table, "pay.example.com", "redirect");
+        table.set(&HostClaim::Any, Some(Arc::new(PortBinding::new(&"web.all".into()))));
+        check(&table, "pay.example.com", "");
+        check(&table, "admin.example.com", "web.all");
+    }
+
+    #[test]
+    fn the_most_specific_claim_wins() {
+        let table = host_table(
+            "a=example.com b=*.example.com c=*.shop.example.com d=www.shop.example.com e=api.* f=[::1] \
+             g=[2001:DB8:0::A] h=192.0.2.1",
+        );
+        for (host, app) in [
+            ("example.com", "a"),
+            ("EXAMPLE.com.:443", "a"),
+            ("www.example.com", "b"),
+            ("a.b.example.com", "b"),
+            ("shop.example.com", "b"),
+            ("x.shop.example.com", "c"),
+            ("www.shop.example.com", "d"),
+            ("api.example.com", "b"),
+            ("api.example.org", "e"),
+            ("[::1]:8080", "f"),
+            ("[0:0:0:0:0:0:0:1]", "f"),
+            ("[2001:db8::a]:443", "g"),
+            ("[2001:0DB8::000A]", "g"),
+            ("[::ffff:192.0.2.1]:443", "h"),
+            ("[::2]", ""),
+            ("[:::1]", ""),
+            ("example.org", ""),
+            (".example.com", ""),
+            ("", ""),
+        ] {
+            check(&table, host, app);
+        }
+        check(&table, &"x.".repeat(200), "");
+    }
+
+    #[test]
+    fn a_change_does_not_affect_earlier_clones() {
+        let before = host_table("a=a.example.com b=b.example.com");
+        let mut after = before.clone();
+        after.set(&HostClaim::parse("a.example.com"), None);
+        after.set(&HostClaim::parse("c.example.com"), Some(Arc::new(PortBinding::new(&"c".into()))));
+        check(&before, "a.example.com", "a");
+        check(&before, "c.example.com", "");
+        check(&after, "a.example.com", "");
+        check(&after, "b.example.com", "b");
+        check(&after, "c.example.com", "c");
+    }
+
+    #[test]
+    fn the_longest_path_prefix_wins_unless_a_server_could_read_the_path_as_that_of_another_app() {
+        let mut table = host_table("");
+        for claim in ["a.example/", "A.example./api/", "a.example/api/v2", "b.example/x", "b.example/Y"] {
+            table.set(&HostClaim::parse(claim), Some(Arc::new(PortBinding::new(&claim.into()))));
+        }
+        own(&mut table, "x=!a.example/api y=!a.example/staff z=!c.example/x");
+        for (host, path, expected) in [
+            ("a.example", "/staff/a", Err(PathError::Reserved)),
+            ("a.example", "/staff%2Fa", Err(PathError::Ambiguous)),
+            ("c.example", "/x", Err(PathError::Reserved)),
+            ("c.example", "/", Ok(None)),
+            ("a.example", "/", Ok(Some("a.example/"))),
+            ("a.example", "/apix", Ok(Some("a.example/"))),
+            ("A.example:443", "/api", Ok(Some("A.example./api/"))),
+            ("a.example", "/%61pi/a%2Fb", Ok(Some("A.example./api/"))),
+            ("a.example", "/api/v2/", Ok(Some("a.example/api/v2"))),
+            ("a.example", "/api/../admin", Err(PathError::Ambiguous)),
+            ("a.example", "/api%2Fadmin", Err(PathError::Ambiguous)),
+            ("a.example", "/api;x/admin", Err(PathError::Ambiguous)),
+            ("b.example", "/Y", Ok(Some("b.example/Y"))),
+            ("b.example", "/y", Ok(None)),
+        ] {
+            assert_eq!(
+                table.find_for_request(host, path).map(|app| app.map(|app| &*app.app)),
+                expected,
+                "{host}{path}"
+            );
+        }
+        assert_eq!(&*table.find_for_handshake("a.example").unwrap().unwrap().app, "a.example/");
+        table.set(&HostClaim::parse("b.example/Y"), None);
+        assert_eq!(&*table.find_for_handshake("b.example").unwrap().unwrap().app, "b.example/x");
+        table.set(&HostClaim::parse("b.example/x"), None);
+        assert!(table.find_for_handshake("b.example").unwrap().is_none());
+    }
+}

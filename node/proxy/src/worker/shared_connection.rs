@@ -1,0 +1,108 @@
+//! A connection on a shared port. It counts for the port at first, and then for each app that gets a request on it.
+
+use std::{
+    cell::{Cell, OnceCell, RefCell},
+    collections::BTreeMap,
+    net::SocketAddr,
+    rc::Rc,
+};
+
+use tokio::sync::Mutex;
+
+use super::{
+    Worker,
+    admit::{self, RejectReason},
+    generation::WorkerConfig,
+    port::LocalBinding,
+    session::AdmittedConnection,
+};
+use crate::{limit::admission::ConnectionPermit, net::close::CloseReason};
+
+/// The permits of a connection that may carry HTTP requests.
+pub(crate) enum ConnectionGuard {
+    /// The only app of the port has admitted it at accept.
+    App(AdmittedConnection),
+    Shared(Rc<SharedConnection>),
+}
+
+pub(crate) struct SharedConnection {
+    permit: ConnectionPermit,
+    first: OnceCell<(Rc<LocalBinding>, RefCell<AdmittedConnection>)>,
+    /// By the id of the app's binding.
+    others: RefCell<BTreeMap<u64, AdmittedConnection>>,
+    /// Keeps concurrent streams from each waiting for a permit of their own.
+    turn: Mutex<()>,
+    was_rejected: Cell<bool>,
+}
+
+impl ConnectionGuard {
+    pub(crate) fn new_shared(permit: ConnectionPermit) -> Self {
+        let (first, others, turn, was_rejected) = Default::default();
+        Self::Shared(Rc::new(SharedConnection { permit, first, others, turn, was_rejected }))
+    }
+
+    pub(crate) fn shared(&self) -> Option<&Rc<SharedConnection>> {
+        match self {
+            Self::App(_) => None,
+            Self::Shared(shared) => Some(shared),
+        }
+    }
+
+    /// Returns the guard of a TCP session, which has one app; `None` if none has admitted it.
+    pub(crate) fn into_session(self) -> Option<AdmittedConnection> {
+        match self {
+            Self::App(admitted) => Some(admitted),
+            Self::Shared(shared) => {
+                let SharedConnection { permit, first, .. } = Rc::into_inner(shared)?;
+                Some(first.into_inner()?.1.into_inner().holding(permit))
+            }
+        }
+    }
+
+    pub(crate) fn set_close_reason(&mut self, reason: CloseReason) {
+        match self {
+            Self::App(admitted) => admitted.set_close_reason(reason),
+            Self::Shared(shared) => {
+                shared.first.get().inspect(|(_, first)| first.borrow_mut().set_close_reason(reason));
+                shared.others.borrow_mut().values_mut().for_each(|other| other.set_close_reason(reason));
+            }
+        }
+    }
+}
+
+impl SharedConnection {
+    pub(crate) fn first_app(&self) -> Option<&Rc<LocalBinding>> {
+        self.first.get().map(|(binding, _)| binding)
+    }
+
+    /// Whether an app has rejected the connection, and none has admitted it.
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.was_rejected.get() && self.first.get().is_none()
+    }
+
+    #[inline]
+    pub(crate) fn is_admitted(&self, binding: &LocalBinding) -> bool {
+        let id = binding.shared.id;
+        self.first_app().is_some_and(|first| first.shared.id == id) || self.others.borrow().contains_key(&id)
+    }
+
+    /// Applies an app's connection limits and access rules, unless it has admitted the connection before.
+    pub(crate) async fn admit(
+        &self,
+        worker: &Worker,
+        binding: &Rc<LocalBinding>,
+        worker_config: &WorkerConfig,
+        peer: SocketAddr,
+    ) -> Result<(), RejectReason> {
+        let _turn = self.turn.lock().await;
+        if self.is_admitted(binding) {
+            return Ok(());
+        }
+        let admitted = admit::admit_to_app_or_wait(worker, binding, worker_config, &self.permit, peer).await;
+        let admitted = admitted.inspect_err(|_| self.was_rejected.set(true))?;
+        if let Err((_, admitted)) = self.first.set((Rc::clone(binding), RefCell::new(admitted))) {
+            self.others.borrow_mut().insert(binding.shared.id, admitted.into_inner());
+        }
+        Ok(())
+    }
+}

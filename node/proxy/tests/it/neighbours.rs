@@ -1,0 +1,164 @@
+//! Tests that the apps of a port or a node are counted, limited and logged each for itself.
+
+use std::{net::SocketAddr, time::Duration};
+
+use flotilla_proxy::{
+    AppConfig, Proxy,
+    config::{MirrorConfig, Protocol::Http, RouteConfig},
+};
+use tokio::{net::TcpStream, time::timeout};
+
+use crate::{
+    any_client::{Site, VERSIONS},
+    shared_ports::{app_for_hosts, get_host, get_host_once},
+    support::*,
+    tls_support::TestCa,
+};
+
+#[tokio::test]
+async fn an_app_under_a_path_prefix_has_its_own_connection_limit_over_tls() {
+    let (web, api) = (Origin::http("web").await, Origin::http("api").await);
+    for version in VERSIONS {
+        let mut site = Site::new(&[web.address], |_| ()).await;
+        site.roll_out(|app| {
+            app.ports.iter_mut().for_each(|port| port.hosts = vec!["web.test".into()]);
+            app.limits.max_connections = 1;
+        })
+        .await;
+        site.proxy.remove("web", 1, None).unwrap();
+        let mut app = AppConfig { app: "api".into(), ..site.app.clone() };
+        app.ports.iter_mut().for_each(|port| port.hosts = vec!["web.test/api".into()]);
+        app.pools.insert("default".into(), pool(&[api.address]));
+        serve(&site.proxy, &app).await;
+
+        let (first, second) = (site.client(version).await, site.client(version).await);
+        for _again in 0..2 {
+            assert_eq!(first.get("/api", &[]).await.body, "api", "{version:?}");
+        }
+        assert_eq!(second.get("/", &[]).await.body, "web", "{version:?}");
+        assert_eq!(second.get("/api", &[]).await.status, 503, "{version:?}");
+    }
+}
+
+/// Opens connections for a host until one is rejected.
+async fn open_all(listen: SocketAddr, host: &str) -> Vec<TcpStream> {
+    let mut open = Vec::new();
+    loop {
+        let mut stream = connect(listen).await;
+        send(&mut stream, format!("GET / HTTP/1.1\r\nhost: {host}\r\n\r\n")).await;
+        if !read_head(&mut stream).await.is_ok_and(|head| head.starts_with("HTTP/1.1 200")) {
+            return open;
+        }
+        open.push(stream);
+    }
+}
+
+#[tokio::test]
+async fn only_a_lone_app_gets_all_connections_of_the_node() {
+    let origin = Origin::http("").await;
+    let start = async |names: &[&str]| -> (Proxy, SocketAddr) {
+        let (proxy, listen) = (proxy_with(|config| config.max_connections = 50), free_addr());
+        for name in names {
+            serve(&proxy, &app_for_hosts(name, Http, listen, &[name], origin.address)).await;
+        }
+        (proxy, listen)
+    };
+    let (_proxy, listen) = start(&["a"]).await;
+    assert_eq!(open_all(listen, "a").await.len(), 50);
+    let (_proxy, listen) = start(&["a", "b"]).await;
+    let of_a = open_all(listen, "a").await;
+    assert_eq!(of_a.len(), 40);
+    assert!(open_all(listen, "b").await.len() >= 7);
+}
+
+#[tokio::test]
+async fn a_hung_shadow_stops_only_the_mirroring_of_its_own_app() {
+    let (origin, shadow) = (Origin::http("").await, Origin::http("").await);
+    let hung = Origin::new(|stream| Box::pin(hold(stream))).await;
+    let (proxy, listen) = (proxy_with(|config| config.workers = 1), free_addr());
+    for (name, shadow) in [("a", &hung), ("b", &shadow)] {
+        let mut app = app_for_hosts(name, Http, listen, &[name], origin.address);
+        app.pools.insert("shadow".into(), pool(&[shadow.address]));
+        let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
+        app.routes = vec![RouteConfig { mirror, ..crate::route::route("all", "/") }];
+        serve(&proxy, &app).await;
+    }
+    let mut client = connect(listen).await;
+    for host in ["a"; 80].into_iter().chain(["b"]) {
+        assert_eq!(get_host(&mut client, host).await.0, 200);
+    }
+    eventually("the other app's request is mirrored", || shadow.accepted() == 1).await;
+}
+
+#[tokio::test]
+async fn a_rejected_head_is_logged_for_the_app_that_it_names_or_for_none() {
+    let (origin, proxy, listen) =
+        (Origin::http("").await, proxy_with(|config| config.workers = 1), free_addr());
+    for name in ["a", "b"] {
+        serve(&proxy, &app_for_hosts(name, Http, listen, &[name], origin.address)).await;
+    }
+    let logs = ["a", "b"].map(|name| proxy.watch_log(name));
+    for (head, expected) in
+        [("GET / HTTP/1.1\r\nhost: b\r\nx y: z\r\n\r\n", 400), ("GET /\0 HTTP/1.1\r\n\r\n", 400)]
+    {
+        let mut client = connect(listen).await;
+        send(&mut client, head).await;
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), expected);
+    }
+    assert_eq!(get_host_once(listen, "a").await.0, 200);
+    let ([mut log, _], mut records) = (logs, Vec::new());
+    while !records.contains(&("a".to_owned(), 200)) {
+        let (_, batch) = timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
+        records.extend(batch.records().map(|record| (record.app().to_owned(), record.status())));
+    }
+    assert_eq!(records, [("b".to_owned(), 400), ("a".to_owned(), 200)]);
+}
+
+#[tokio::test]
+async fn the_limit_per_client_counts_the_requests_that_a_trusted_proxy_forwards() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            while read_head(&mut stream).await.is_ok_and(|head| !head.starts_with("GET /hang")) {
+                send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+            }
+            send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n").await;
+            hold(stream).await;
+        })
+    })
+    .await;
+    for version in VERSIONS {
+        let mut site = Site::new(&[origin.address], |app| app.limits.max_connections_per_source = 1).await;
+        let trusted = vec!["127.0.0.0/8".parse().unwrap()];
+        site.roll_out(|app| app.ports.iter_mut().for_each(|port| port.trusted_proxies.clone_from(&trusted)))
+            .await;
+        let (first, second) = (site.client(version).await, site.client(version).await);
+        let accepted = origin.accepted();
+        let hanging = first.get("/hang", &[("x-forwarded-for", "203.0.113.1")]);
+        let others = async {
+            // Each proxy opens its first connection to the origin for that request.
+            eventually("the first request has arrived", || origin.accepted() > accepted).await;
+            let status_of = async |client| second.get("/", &[("x-forwarded-for", client)]).await.status;
+            assert_eq!(status_of("203.0.113.2").await, 200, "{version:?}");
+            assert_eq!(status_of("203.0.113.2").await, 200, "{version:?}");
+            assert_eq!(status_of("203.0.113.1").await, 503, "{version:?}");
+        };
+        tokio::select! {
+            biased;
+            _ = hanging => panic!("the response has ended"),
+            () = others => {}
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_hello_timeout_applies_where_tls_is_terminated() {
+    let (origin, ca) = (Origin::http("").await, TestCa::new());
+    ca.issue("web", &["web.test"]);
+    let proxy = proxy_with(|config| config.hello_timeout = Duration::from_millis(100));
+    let (mut app, listen) = app(Http, &[origin.address]);
+    (app.ports[0].tls, app.timeouts.tls_handshake) = (Some(ca.tls(&["web"])), HOUR);
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, b"\x16\x03").await;
+    assert!(read_to_end(&mut client).await.unwrap_or_default().is_empty());
+}
