@@ -6,7 +6,6 @@ use clap::Subcommand;
 use flotilla_api::Token;
 use serde_json::json;
 
-use self::enrol::TOKEN_FILE_ENV;
 use crate::{
     client::{
         enrol,
@@ -16,6 +15,7 @@ use crate::{
     globals::GlobalArgs,
     output::with_changed,
     table,
+    token_env::TOKEN_FILE_ENV,
 };
 
 #[derive(Debug, Subcommand)]

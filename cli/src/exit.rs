@@ -157,9 +157,8 @@ pub(crate) fn server_code(status: &Status) -> Option<&str> {
 /// Whether a gRPC call that failed with this status may succeed on another node, or on the same node later.
 pub(crate) fn is_transient(status: &Status) -> bool {
     // With a token, the next call obtains a new certificate.
-    let has_token = || matches!(crate::client::enrol::from_environment(), Ok(Some(_)));
     matches!(exit_for_status(status), Exit::Unreachable | Exit::NoLeader)
-        || (server_code(status) == Some(STREAM_REVOKED) && has_token())
+        || (server_code(status) == Some(STREAM_REVOKED) && crate::token_env::is_set())
 }
 
 /// Whether the node rejected the API call with an error that every other node would return too, so that retrying

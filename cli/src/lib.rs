@@ -66,6 +66,7 @@ mod output;
 mod reference;
 mod style;
 mod table;
+mod token_env;
 mod watch;
 
 use std::{borrow::Cow, process::ExitCode};

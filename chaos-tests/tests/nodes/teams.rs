@@ -250,6 +250,12 @@ async fn a_name_passes_nothing_on_to_its_next_bearer() {
     admin(&fleet, "secret remove api-token").await.assert_exit(0);
     assert!(!admin(&fleet, "team list -o json").await.assert_exit(0).stdout.contains("api-token"));
 
+    admin(&fleet, "team grant shop --secret db").await.assert_exit(0);
+    admin(&fleet, "team add bank").await.assert_exit(0);
+    let bob = User::add(&fleet, "bob", "--role deployer --team bank", 0).await;
+    bob.run(&format!("secret put db -f {file}")).await.assert_exit(0);
+    assert!(!admin(&fleet, "team describe shop -o json").await.assert_exit(0).stdout.contains("\"db\""));
+
     for scope in ["node", "fleet"].repeat(2) {
         let limit = format!("limits.rate = {{ per_second = 1, per = '1h', scope = '{scope}' }}");
         let more = format!("{limit}\ncache.default_ttl = '1h'\ncheck = 'none'");

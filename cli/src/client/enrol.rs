@@ -13,14 +13,10 @@ use super::{
     key::{IssuedCredentials, UserKey},
     store::{self, Context, Contexts},
 };
-use crate::exit::Failure;
-
-/// Environment variable with the path of the file that holds the token with which a user obtains a client certificate.
-pub(crate) const TOKEN_FILE_ENV: &str = "FLOTILLA_TOKEN_FILE";
-
-/// Environment variable with the token that a user presents to obtain a client certificate. It is used if no token file
-/// is set.
-pub(crate) const TOKEN_ENV: &str = "FLOTILLA_TOKEN";
+use crate::{
+    exit::Failure,
+    token_env::{TOKEN_ENV, TOKEN_FILE_ENV},
+};
 
 /// Returns the user's authentication token from the environment variables, which may hold the token or name its file;
 /// `None` if neither is set.

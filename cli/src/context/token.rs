@@ -8,12 +8,13 @@ use flotilla_api::{
 use crate::{
     client::{
         cluster,
-        enrol::{TOKEN_ENV, TOKEN_FILE_ENV, from_environment, issue_for_token, recorded_context},
+        enrol::{from_environment, issue_for_token, recorded_context},
         fleet,
         store::{self, Context, Contexts},
     },
     exit::{Exit, Failure},
     globals::GlobalArgs,
+    token_env::{TOKEN_ENV, TOKEN_FILE_ENV},
 };
 
 /// Makes the CLI command authenticate with the access token from the environment, if one is set. Only a CLI context (a

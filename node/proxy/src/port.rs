@@ -183,6 +183,8 @@ pub(crate) struct PortBinding {
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Counts and limits the app's open connections on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
+    /// Counts the connections whose handshake the app has done, and whose first request may be for another app.
+    pub(crate) unassigned: Arc<ConnectionLimit>,
     /// Detects client addresses and connections that carry a very large share of the app's traffic, such as load
     /// balancers. A canary traffic split normally sends all traffic of one client to the same config generation, so
     /// such a client would distort the split's percentages. Initialized when the app's traffic is first split.
@@ -242,6 +244,7 @@ impl PortBinding {
             app_id: AppId::of(app),
             active: Arc::default(),
             connection_limit: Arc::default(),
+            unassigned: Arc::default(),
             heavy_hitters: OnceLock::new(),
             is_removed: AtomicBool::new(false),
         }

@@ -85,7 +85,9 @@ async fn no_step_of_one_team_is_seen_by_another() {
     fleet.wait_until_settled().await;
     let owned: String =
         OWNED.map(|(host, path, _)| format!(" --host {host}{}", path.trim_end_matches('/'))).concat();
-    for (team, hosts) in [("shop", owned.as_str()), ("blog", " --host *.example.test")] {
+    for (team, hosts) in
+        [("shop", owned.as_str()), ("blog", " --host *.example.test --host www.example.test")]
+    {
         let add = format!("team add {team} --port 8080-8081 --target-net 127.0.0.1{hosts}");
         fleet.cli(add.split(' ')).await.assert_exit(0);
     }

@@ -82,9 +82,13 @@ fn stored_certificates<'a>(
     let names = names.flat_map(|(name, is_wildcard)| {
         [name.clone() + INTERNAL_SUFFIX, name.clone() + ACME_SUFFIX, name].map(|name| (name, is_wildcard))
     });
-    names.filter_map(|(name, is_wildcard)| {
+    let host = host.to_owned();
+    names.filter_map(move |(name, is_wildcard)| {
         let (name, certificate) = fleet.certificates.get_key_value(&name)?;
-        Some((name.as_str(), certificate, is_wildcard))
+        // An import may have any name.
+        let is_for_others = certificate.origin == Origin::Imported
+            && CertificateInfo::of(&certificate.chain).is_some_and(|info| !info.covers(&host));
+        (!is_for_others).then_some((name.as_str(), certificate, is_wildcard))
     })
 }
 
@@ -245,6 +249,18 @@ pub(super) mod tests {
         add_certificate(&mut fleet, "*.shop.example", Origin::Imported);
         assert_eq!((waits_for(&fleet), last_progress_at(&fleet, &spec)), (None, Timestamp(9)));
         assert_eq!(without_certificate(&fleet, &spec).count(), 1);
+    }
+
+    #[test]
+    fn an_import_that_only_has_the_name_of_a_host_does_not_serve_it() {
+        let mut fleet = fleet(&["shop.example"]);
+        for (host, is_usable) in [("shop.example", true), ("api.shop.example", false)] {
+            let chain = rcgen::generate_simple_self_signed([host.to_owned()]).unwrap().cert.pem();
+            let import =
+                Certificate { chain, key: Blob::default(), origin: Origin::Imported, since: Timestamp(5) };
+            fleet.certificates.insert("shop.example".to_owned(), Arc::new(import));
+            assert_eq!(certificate(&fleet, "shop.example", Origin::Ordered).is_some(), is_usable);
+        }
     }
 
     #[test]

@@ -23,7 +23,7 @@ mod scope;
 mod tests;
 mod visibility;
 
-pub use audit::violations;
+pub use audit::{lost_traffic, violations};
 pub use denial::Denial;
 use grants::check_grants;
 pub use scope::Scope;

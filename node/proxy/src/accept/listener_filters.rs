@@ -75,7 +75,7 @@ async fn establish(
     };
     if port.exclusive().is_none() {
         let unassigned = &port.listener.unassigned;
-        return match identified.and_then(|permit| Ok(permit.assign_port(unassigned).map(|()| permit)?)) {
+        return match identified.and_then(|permit| Ok(permit.assign(unassigned).map(|()| permit)?)) {
             Ok(permit) => {
                 establish_shared(worker, port, binding, worker_config, timer, stream, client, permit).await
             }
@@ -92,7 +92,7 @@ async fn establish(
         rechoose_generation(&worker, &binding, worker_config, &client)
     };
     let guard = match identified {
-        Ok(permit) => admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer)
+        Ok(permit) => admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer, true)
             .await
             .map(|guard| guard.holding(permit)),
         Err(reason) => Err(reason),
@@ -208,7 +208,7 @@ async fn establish_shared(
                 return None;
             };
             let worker_config = binding.choose(&worker, client.split_key(&worker, &worker_config));
-            match admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer).await {
+            match admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer, true).await {
                 Ok(guard) => {
                     let guard = guard.holding(permit);
                     let routes = worker_config

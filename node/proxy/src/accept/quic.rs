@@ -276,7 +276,7 @@ fn spawn_connection(
                     admit::admit_to_app(&binding, &worker_config, permit, peer).map(ConnectionGuard::App)
                 }
                 None => {
-                    permit.assign_port(&port.listener.unassigned)?;
+                    permit.assign(&port.listener.unassigned)?;
                     Ok(ConnectionGuard::new_shared(permit))
                 }
             }
@@ -384,8 +384,10 @@ async fn establish(
             metrics.resumed.inc();
         }
     }
-    if let Some(shared) = guard.shared().filter(|_| port.has_one_app_for(server_name))
-        && let Err(reason) = shared.admit(&worker, &binding, &worker_config, peer).await
+    if let Some(shared) = guard.shared()
+        && let Err(reason) = shared
+            .admit_handshake(&worker, &binding, &worker_config, peer, port.has_one_app_for(server_name))
+            .await
     {
         admit::record_rejection(&worker, &worker_config, peer, reason);
         connection.close(error_code::REQUEST_REJECTED, b"refused");

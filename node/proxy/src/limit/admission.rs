@@ -153,8 +153,8 @@ impl ConnectionPermit {
         *max == 0 || !is_contended.load(Relaxed) || held as u64 <= free.saturating_mul(SHARE_FACTOR)
     }
 
-    /// Counts a connection whose app is not known yet against the share of its port.
-    pub(crate) fn assign_port(&self, unassigned: &Arc<ConnectionLimit>) -> Result<(), LimitReached> {
+    /// Counts a connection whose app is not known yet against a share, such as that of its port.
+    pub(crate) fn assign(&self, unassigned: &Arc<ConnectionLimit>) -> Result<(), LimitReached> {
         if !self.is_within_share(unassigned.count()) {
             return Err(LimitReached::Node);
         }

@@ -26,7 +26,7 @@ pub(crate) const NEVER: u64 = u64::MAX;
 /// rotation.
 const SLOTS: u64 = 64;
 /// A longer time between two ticks is a stall, in milliseconds.
-const STALL_MIN: u64 = 400;
+const STALL_MIN: u64 = 150;
 /// Clients give up long before a longer stall ends.
 const STALL_MAX: u64 = 60_000;
 /// How long the requests that a stall has held back take to be read, in milliseconds.
@@ -392,7 +392,8 @@ mod tests {
         let clock = Clock::new();
         let at = |millis| clock.start + Duration::from_millis(millis);
         clock.tick(at(100));
-        assert_eq!(clock.stall(at(300)), Duration::ZERO);
+        assert_eq!(clock.stall(at(220)), Duration::ZERO);
+        assert_eq!(clock.stall(at(350)), Duration::from_millis(250));
         assert_eq!(clock.stall(at(3_100)), Duration::from_secs(3));
         for (now, stall) in (3_100..5_000).step_by(100).zip([3; 10].into_iter().chain([0; 9])) {
             clock.tick(at(now));

@@ -114,6 +114,7 @@ pub(crate) async fn admit_to_app_or_wait(
     worker_config: &WorkerConfig,
     permit: &ConnectionPermit,
     client: SocketAddr,
+    is_new_to_group: bool,
 ) -> Result<AdmittedConnection, RejectReason> {
     let (config, ip) = (&worker_config.shared, client.ip());
     check_restrictions(binding, worker_config, ip)?;
@@ -128,7 +129,7 @@ pub(crate) async fn admit_to_app_or_wait(
         let acquire = shared.acquire_for_client(&app.app, ip, app.limits.max_connections_per_source);
         leased = Some(Box::pin(acquire).await.ok_or(RejectReason::AppSourceLimit)?);
     }
-    admit_with_lease(binding, worker_config, permit, client, leased)
+    admit_with_lease(binding, worker_config, permit, client, leased, is_new_to_group)
 }
 
 /// Checks a new connection against an app's access rules, and acquires permits under the connection limits of the app,
@@ -140,7 +141,7 @@ pub(crate) fn admit_to_app(
     client: SocketAddr,
 ) -> Result<AdmittedConnection, RejectReason> {
     check_restrictions(binding, worker_config, client.ip())?;
-    Ok(admit_with_lease(binding, worker_config, &permit, client, None)?.holding(permit))
+    Ok(admit_with_lease(binding, worker_config, &permit, client, None, true)?.holding(permit))
 }
 
 /// Counts a request that a trusted proxy has forwarded as one connection of its client, as nginx's `limit_conn` does.
@@ -174,6 +175,7 @@ fn admit_with_lease(
     permit: &ConnectionPermit,
     client: SocketAddr,
     leased: Option<Permit>,
+    is_new_to_group: bool,
 ) -> Result<AdmittedConnection, RejectReason> {
     let generation = &worker_config.shared.generation;
     // An app that has used up its share with connections to its targets must not take the rest with clients.
@@ -206,7 +208,8 @@ fn admit_with_lease(
         .connection_limit
         .try_acquire(worker_config.shared.max_connections)
         .ok_or(RejectReason::AppLimit)?;
-    let in_group = generation.membership.admit().map_err(|GroupFull| RejectReason::AppLimit)?;
+    let in_group = if is_new_to_group { generation.membership.admit() } else { Ok(None) };
+    let in_group = in_group.map_err(|GroupFull| RejectReason::AppLimit)?;
     // The share of a group is larger than that of an app, so that the group's other apps find room in it.
     let held = app.others().max(in_group.as_ref().map_or(0, |group| group.others() / GROUP_SHARES));
     if !permit.is_within_share(held) && !worker_config.shared.is_probe_listener {

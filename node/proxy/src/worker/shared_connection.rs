@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     net::SocketAddr,
     rc::Rc,
+    sync::Arc,
 };
 
 use tokio::sync::Mutex;
@@ -16,7 +17,7 @@ use super::{
     port::LocalBinding,
     session::AdmittedConnection,
 };
-use crate::{limit::admission::ConnectionPermit, net::close::CloseReason};
+use crate::{app_group::Membership, limit::admission::ConnectionPermit, net::close::CloseReason};
 
 /// The permits of a connection that may carry HTTP requests.
 pub(crate) enum ConnectionGuard {
@@ -30,6 +31,8 @@ pub(crate) struct SharedConnection {
     first: OnceCell<(Rc<LocalBinding>, RefCell<AdmittedConnection>)>,
     /// By the id of the app's binding.
     others: RefCell<BTreeMap<u64, AdmittedConnection>>,
+    /// Of the apps that have admitted the connection. It counts once for each group.
+    memberships: RefCell<Vec<Arc<Membership>>>,
     /// Keeps concurrent streams from each waiting for a permit of their own.
     turn: Mutex<()>,
     was_rejected: Cell<bool>,
@@ -37,8 +40,8 @@ pub(crate) struct SharedConnection {
 
 impl ConnectionGuard {
     pub(crate) fn new_shared(permit: ConnectionPermit) -> Self {
-        let (first, others, turn, was_rejected) = Default::default();
-        Self::Shared(Rc::new(SharedConnection { permit, first, others, turn, was_rejected }))
+        let (first, others, memberships, turn, was_rejected) = Default::default();
+        Self::Shared(Rc::new(SharedConnection { permit, first, others, memberships, turn, was_rejected }))
     }
 
     pub(crate) fn shared(&self) -> Option<&Rc<SharedConnection>> {
@@ -86,6 +89,22 @@ impl SharedConnection {
         self.first_app().is_some_and(|first| first.shared.id == id) || self.others.borrow().contains_key(&id)
     }
 
+    /// Takes the connection out of the port's share, which the clients of all other hosts need for their handshakes.
+    pub(crate) async fn admit_handshake(
+        &self,
+        worker: &Worker,
+        binding: &Rc<LocalBinding>,
+        worker_config: &WorkerConfig,
+        peer: SocketAddr,
+        is_app_known: bool,
+    ) -> Result<(), RejectReason> {
+        if is_app_known {
+            return self.admit(worker, binding, worker_config, peer).await;
+        }
+        let of_group = worker_config.shared.generation.membership.unassigned();
+        Ok(self.permit.assign(of_group.as_ref().unwrap_or(&binding.shared.unassigned))?)
+    }
+
     /// Applies an app's connection limits and access rules, unless it has admitted the connection before.
     pub(crate) async fn admit(
         &self,
@@ -98,8 +117,13 @@ impl SharedConnection {
         if self.is_admitted(binding) {
             return Ok(());
         }
-        let admitted = admit::admit_to_app_or_wait(worker, binding, worker_config, &self.permit, peer).await;
+        let membership = &worker_config.shared.generation.membership;
+        let is_new_to_group = !self.memberships.borrow().iter().any(|other| other.shares_group(membership));
+        let admitted =
+            admit::admit_to_app_or_wait(worker, binding, worker_config, &self.permit, peer, is_new_to_group)
+                .await;
         let admitted = admitted.inspect_err(|_| self.was_rejected.set(true))?;
+        self.memberships.borrow_mut().push(Arc::clone(membership));
         if let Err((_, admitted)) = self.first.set((Rc::clone(binding), RefCell::new(admitted))) {
             self.others.borrow_mut().insert(binding.shared.id, admitted.into_inner());
         }

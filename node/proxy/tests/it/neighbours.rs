@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
+    AppConfig, GroupConfig, Networks, Proxy,
     config::{MirrorConfig, Protocol::Http, RouteConfig},
 };
 use tokio::{net::TcpStream, time::timeout};
@@ -12,7 +12,7 @@ use crate::{
     any_client::{Site, VERSIONS},
     shared_ports::{app_for_hosts, get_host, get_host_once},
     support::*,
-    tls_support::TestCa,
+    tls_support::{TestCa, tls},
 };
 
 #[tokio::test]
@@ -161,4 +161,42 @@ async fn the_hello_timeout_applies_where_tls_is_terminated() {
     let mut client = connect(listen).await;
     send(&mut client, b"\x16\x03").await;
     assert!(read_to_end(&mut client).await.unwrap_or_default().is_empty());
+}
+
+#[tokio::test]
+async fn idle_connections_to_a_host_with_a_prefix_leave_room_for_the_handshakes_of_others() {
+    let (origin, ca) = (Origin::http("").await, TestCa::new());
+    ca.issue("web", &["a.test", "b.test"]);
+    let (proxy, listen) = (proxy_with(|config| config.max_connections = 20), free_addr());
+    for (name, hosts) in [("a", &["a.test", "a.test/api"][..]), ("b", &["b.test"])] {
+        let mut app = app_for_hosts(name, Http, listen, hosts, origin.address);
+        app.ports[0].tls = Some(ca.tls(&["web"]));
+        serve(&proxy, &app).await;
+    }
+    let (connector, mut idle) = (ca.client().connector(), Vec::new());
+    while let Ok(stream) = tls(&connector, listen, "a.test").await {
+        idle.push(stream);
+    }
+    assert_eq!(idle.len(), 16);
+    tls(&connector, listen, "b.test").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_connection_counts_once_for_a_group() {
+    let (origin, proxy, listen) = (Origin::http("").await, proxy(), free_addr());
+    let group = GroupConfig {
+        apps: ["a".into(), "b".into()].into(),
+        networks: Networks(vec!["127.0.0.0/8".parse().unwrap()]),
+        max_connections: 1,
+        ..GroupConfig::default()
+    };
+    proxy.set_groups([("shop".to_owned(), group)].into());
+    for name in ["a", "b"] {
+        serve(&proxy, &app_for_hosts(name, Http, listen, &[name], origin.address)).await;
+    }
+    let mut client = connect(listen).await;
+    for host in ["a", "b"] {
+        assert_eq!(get_host(&mut client, host).await.0, 200);
+    }
+    assert_eq!(get_host_once(listen, "b").await.0, 503);
 }

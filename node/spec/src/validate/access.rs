@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use super::{
-    Findings, MAX_DURATION, MIN_DURATION, balance::is_token, upstream::validate_verification,
+    Findings, MAX_DURATION, MIN_DURATION,
+    balance::{invalid_header_name, is_header_name, is_token},
+    upstream::validate_verification,
     validate_targets,
 };
 use crate::{
@@ -74,12 +76,8 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
                 .add("access.api_key.keys", WRONG_VALUE, "`keys` must be `secret:NAME` or an absolute path")
                 .help("store the keys with `flotilla secret put NAME`; do not put them in a spec");
         }
-        if !is_token(header) {
-            findings.add(
-                "access.api_key.header",
-                WRONG_VALUE,
-                format!("`{header}` is not a valid header name"),
-            );
+        if !is_header_name(header) {
+            findings.add("access.api_key.header", WRONG_VALUE, invalid_header_name(header));
         }
     }
     if let Some(ForwardAuth { targets, path, copy, timeout, tls }) = forward {
@@ -92,8 +90,8 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
                 format!("`{path}` is not a path such as \"/verify\""),
             );
         }
-        for (index, name) in copy.iter().enumerate().filter(|(_, name)| !is_token(name)) {
-            let message = format!("`{name}` is not a valid header name");
+        for (index, name) in copy.iter().enumerate().filter(|(_, name)| !is_header_name(name)) {
+            let message = invalid_header_name(name);
             findings.add(&format!("access.forward.copy[{index}]"), WRONG_VALUE, message);
         }
     }
@@ -175,8 +173,8 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
             "no algorithm is allowed, so every token would be rejected",
         );
     }
-    if !is_token(header) {
-        let message = format!("`{header}` is not a valid header name");
+    if !is_header_name(header) {
+        let message = invalid_header_name(header);
         findings.add("access.jwt.header", WRONG_VALUE, message);
     }
 }

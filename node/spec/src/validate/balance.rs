@@ -64,6 +64,16 @@ pub(super) fn is_identifier(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte))
 }
 
+/// A `*` is legal in a header name, but whoever writes one expects a wildcard.
+pub(super) fn is_header_name(text: &str) -> bool {
+    is_token(text) && !text.contains('*')
+}
+
+pub(super) fn invalid_header_name(name: &str) -> String {
+    let reason = if is_token(name) { ": only `remove` takes a `*`, so name each header" } else { "" };
+    format!("`{name}` is not a valid header name{reason}")
+}
+
 /// Whether the text is a valid HTTP token (RFC 9110 §5.6.2).
 pub(super) fn is_token(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{
     Findings, address,
-    balance::{is_identifier, is_token},
+    balance::{invalid_header_name, is_header_name, is_identifier},
 };
 use crate::{
     Log, LogFormat, LogOutput,
@@ -32,8 +32,8 @@ pub(super) fn validate(log: &Log, findings: &mut Findings) {
     }
     for (index, name) in headers.iter().enumerate() {
         let path = format!("log.headers[{index}]");
-        if !is_token(name) {
-            findings.add(&path, WRONG_VALUE, format!("`{name}` is not a valid header name"));
+        if !is_header_name(name) {
+            findings.add(&path, WRONG_VALUE, invalid_header_name(name));
         } else if SENSITIVE_HEADERS.iter().any(|secret| name.eq_ignore_ascii_case(secret)) {
             findings.add(&path, WRONG_VALUE, format!("`{name}` contains credentials and must not be logged"));
         }

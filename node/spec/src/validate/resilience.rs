@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use super::{Findings, MAX_DURATION, MIN_DURATION, balance::is_token};
+use super::{
+    Findings, MAX_DURATION, MIN_DURATION,
+    balance::{invalid_header_name, is_header_name},
+};
 use crate::{
     Breaker, Hedge, Outlier, Rate, RateKey, Retry, RetryOn, Timeouts,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, WRONG_VALUE},
@@ -47,9 +50,9 @@ fn rate_limit(path: &str, rate: &Rate, findings: &mut Findings) {
     findings.check_range(&format!("{path}.burst"), *burst, 0..=MAX_RATE);
     findings.check_range(&format!("{path}.max_keys"), *max_keys, 1..=MAX_RATE_KEYS);
     if let RateKey::Header(name) = key
-        && !is_token(name)
+        && !is_header_name(name)
     {
-        let message = format!("`{name}` is not a valid header name");
+        let message = invalid_header_name(name);
         findings.add(&format!("{path}.key"), WRONG_VALUE, message);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{
     Findings,
     address::{host_hint, is_host_pattern},
-    balance::is_token,
+    balance::{invalid_header_name, is_header_name},
 };
 use crate::{
     AppSpec, Match, Mirror, Protocol, Route, UpstreamProtocol, ValueMatch,
@@ -270,8 +270,8 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
         patterns += 1;
         validate_path_regex(&format!("{path}.path_regex"), pattern, findings);
     }
-    for name in headers.keys().filter(|name| !is_token(name)) {
-        let message = format!("`{name}` is not a valid header name");
+    for name in headers.keys().filter(|name| !is_header_name(name)) {
+        let message = invalid_header_name(name);
         findings
             .add(&format!("{path}.headers.{name}"), WRONG_VALUE, message)
             .help("write it as `x-beta`, without a colon or spaces");
@@ -328,7 +328,20 @@ fn validate_value_matches(
 
 fn validate_path_regex(path: &str, pattern: &str, findings: &mut Findings) {
     validate_regex(path, pattern, findings);
-    if let Some((text, encoded)) = unencoded_text(pattern) {
+    let is_relative = pattern.strip_prefix('^').is_some_and(|rest| rest.starts_with(char::is_alphanumeric));
+    if is_relative && !pattern.contains(['|', '?', '{']) && pattern.chars().nth(2) != Some('*') {
+        findings
+            .add(path, WRONG_VALUE, format!("`{pattern}` matches nothing: paths begin with `/`"))
+            .help(&format!("write `^/{}`", &pattern[1..]));
+    } else if pattern.contains(r"\?") && !pattern.contains(['|', '(', '[']) && !pattern.contains(r"\??") {
+        findings
+            .add(
+                path,
+                WRONG_VALUE,
+                format!("`{pattern}` matches nothing: the path does not include the query"),
+            )
+            .help("match parameters with `match.query`");
+    } else if let Some((text, encoded)) = unencoded_text(pattern) {
         findings
             .add(path, WRONG_VALUE, format!("`{text}` in `{pattern}` matches nothing: paths are compared in their percent-encoded form"))
             .help(&format!("write `{encoded}` instead"));
@@ -345,19 +358,23 @@ fn unencoded_text(pattern: &str) -> Option<(String, String)> {
     // A class may list other characters too, or be negated.
     let (mut chars, mut classes, mut is_count) = (pattern.chars(), 0_usize, false);
     while let Some(next) = chars.next() {
-        let literal = match next {
+        let (literal, text) = match next {
             '\\' => match chars.next()? {
-                's' if classes == 0 => return Some((r"\s".to_owned(), "%20".to_owned())),
-                escaped => escaped,
+                's' => (' ', r"\s".to_owned()),
+                escaped => (escaped, escaped.to_string()),
             },
             other => {
                 classes = (classes + usize::from(other == '[')).saturating_sub(usize::from(other == ']'));
                 is_count = other == '{' || is_count && other != '}';
-                other
+                (other, other.to_string())
             }
         };
         if classes == 0 && !is_count && !literal.is_ascii_graphic() {
-            return Some((literal.to_string(), literal.to_string().bytes().map(encoded_byte).collect()));
+            let encoded: String = literal.to_string().bytes().map(encoded_byte).collect();
+            let has_alternative = pattern.contains('|') && pattern.to_ascii_uppercase().contains(&encoded);
+            if !has_alternative && !chars.as_str().starts_with(['?', '*']) {
+                return Some((text, encoded));
+            }
         }
     }
     None

@@ -70,6 +70,13 @@ impl CallerContext {
         Ok(())
     }
 
+    /// Ends the grants that were given for a name before a team creates something with it.
+    pub(super) async fn revoke_early_grants(&self, kind: GrantKind, name: &str) -> Result<(), ApiError> {
+        let is_member =
+            Scope::of(&self.fleet(), self.principal.as_ref()).is_ok_and(|scope| scope.team().is_some());
+        if is_member { self.revoke_grants(kind, name).await } else { Ok(()) }
+    }
+
     /// Returns this node's Raft replica. Commands that are proposed directly through it are not attributed to the API
     /// caller in the audit log.
     pub(super) fn replica(&self) -> &Replica {

@@ -39,6 +39,9 @@ impl Certificates for Service {
         let (name, change, warnings) = import.await?;
         match change {
             Some(change) => {
+                if !caller.fleet().certificates.contains_key(&name) {
+                    caller.revoke_early_grants(GrantKind::Certificate, &name).await?;
+                }
                 let caller = caller.named(format!("import certificate {name}"));
                 drop(caller.propose(id, change).await?.map_err(|rejection| rejected(&rejection))?)
             }

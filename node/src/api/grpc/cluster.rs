@@ -417,8 +417,12 @@ impl Cluster for Service {
                 .authorize(&format!("put secret {name}"), |scope, fleet| scope.check_put_secret(fleet, &name))
         };
         let (authorized, secret) = (spawn_blocking(check).await?, Object::Secret(request.name.clone()));
+        let name = request.name.clone();
         let change =
             secrets::put_secret(caller.credentials.clone(), authorized.fleet.clone(), request).await?;
+        if authorized.fleet.teams.team_of(&secret).is_none() {
+            caller.revoke_early_grants(GrantKind::Secret, &name).await?;
+        }
         check_applied(caller.propose(id, authorized.bind(change)).await?)?;
         let team = caller.fleet().teams.team_of(&secret).unwrap_or_default().to_owned();
         Ok(Response::new(v1::PutSecretReply { team }))

@@ -5,9 +5,15 @@ use std::collections::BTreeMap;
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Object};
-use flotilla_spec::AppSpec;
+use flotilla_spec::{ANY_HOST, AppSpec, Resource};
 
-use super::{Denial, check_grants, conflicts::Conflicts, keys::check_host_grants};
+use super::{
+    Denial, check_grants,
+    conflicts::Conflicts,
+    granted_hosts,
+    keys::check_host_grants,
+    pattern::{covers, is_narrower},
+};
 
 /// Returns the existing apps and certificates of teams that would be rejected if they were submitted now, each with the
 /// reason. Either the team's current permissions do not allow them, or they conflict with other apps.
@@ -43,4 +49,39 @@ pub fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
         }
     }
     found
+}
+
+/// Describes the traffic that apps of other teams lose, because `team` has been granted a part of their hosts since `before`.
+pub fn lost_traffic(before: &Fleet, fleet: &Fleet, team: &str) -> Vec<String> {
+    let hosts_of = |fleet: &Fleet, team: &str| -> Vec<String> {
+        fleet.teams.get(team).into_iter().flat_map(granted_hosts).map(str::to_owned).collect()
+    };
+    let (mut granted, mut claims, old) = (hosts_of(fleet, team), Vec::new(), hosts_of(before, team));
+    granted.retain(|host| host != ANY_HOST && !old.contains(host));
+    for app in fleet.apps.values().filter(|app| !app.deleted && !granted.is_empty()) {
+        for reference in flotilla_spec::resources(&app.spec) {
+            let Resource::Host(claim) = reference.resource else { continue };
+            claims.push((&app.spec.name, claim));
+        }
+    }
+    claims.dedup();
+    let mut warnings = Vec::new();
+    for host in &granted {
+        let wider = Vec::from_iter(claims.iter().filter(|(_, claim)| covers(claim, host)));
+        for (app, claim) in &wider {
+            let is_served_by_it =
+                is_narrower(host, claim) && !wider.iter().any(|(_, other)| is_narrower(other, claim));
+            let owner = fleet
+                .teams
+                .team_of_app(app)
+                .filter(|owner| is_served_by_it && !hosts_of(fleet, owner).contains(host));
+            warnings.extend(owner.map(|owner| {
+                format!(
+                    "app {app} of team {owner} no longer gets the requests for {host}, and they fail until an app of team {team} serves it; \
+                     to share it until then: flotilla team grant {owner} --host '{host}'"
+                )
+            }));
+        }
+    }
+    warnings
 }

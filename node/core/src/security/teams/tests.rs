@@ -267,6 +267,30 @@ fn team_objects_are_checked_again_when_grants_change() {
 }
 
 #[test]
+fn a_grant_reports_the_traffic_that_it_takes_from_the_wildcard_of_another_team() {
+    let mut fixture = TestFleet::with_teams();
+    fixture.deploy(Some("shop"), spec("web", http_listener(80, &["*.shop.test", "own.shop.test"])));
+    let mut grant = |team: &str, host: &str| {
+        let before = Fleet::clone(&fixture.0.fleet);
+        fixture.grant(team, &format!("host={host}"));
+        lost_traffic(&before, &fixture.0.fleet, team)
+    };
+    let [warning] = &grant("bank", "pay.shop.test")[..] else { panic!() };
+    assert!(
+        warning.starts_with("app web of team shop no longer gets the requests for pay.shop.test"),
+        "{warning}"
+    );
+    for (team, host) in [
+        ("bank", "own.shop.test"),
+        ("shop", "both.shop.test"),
+        ("bank", "both.shop.test"),
+        ("bank", "a.test"),
+    ] {
+        assert_eq!(grant(team, host), [""; 0], "{host}");
+    }
+}
+
+#[test]
 fn a_member_who_is_limited_to_apps_cannot_change_secrets() {
     let scope = Scope { apps: vec!["web".to_owned()], ..team("shop") };
     check(scope.check_put_secret(&TestFleet::with_teams().0.fleet, "shop"), "cannot change secrets");

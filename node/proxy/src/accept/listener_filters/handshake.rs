@@ -220,10 +220,10 @@ async fn negotiate(
     let own_deadline = worker.clock.after(worker_config.local.generation.config.timeouts.tls_handshake);
     worker.clock.set(timer, own_deadline.min(progress.deadline));
     let settings = worker_config.shared.tls().ok_or(HandshakeError::UnknownName)?.current();
-    // Otherwise each request finds the app that admits the connection.
+    let is_app_known = || !worker_config.shared.protocol.is_http() || port.has_one_app_for(name);
     if let Some(shared) = progress.guard.shared()
-        && (!worker_config.shared.protocol.is_http() || port.has_one_app_for(name))
-        && let Err(reason) = shared.admit(worker, &binding, worker_config, client.peer).await
+        && let Err(reason) =
+            shared.admit_handshake(worker, &binding, worker_config, client.peer, is_app_known()).await
     {
         reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
         return Err(HandshakeError::AlreadyHandled);

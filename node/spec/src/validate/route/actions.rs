@@ -7,7 +7,10 @@ use crate::{
     AppSpec, HeaderEdits, Listen, Override, Protocol, Redirect, RedirectHttps, Respond, ResponseHeaders,
     Rewrite, Route, RouteTimeouts,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
-    validate::{address::is_host, balance::is_token},
+    validate::{
+        address::is_host,
+        balance::{invalid_header_name, is_header_name},
+    },
 };
 
 const MAX_EDITS: usize = 50;
@@ -235,7 +238,7 @@ fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Finding
     }
     for (index, name) in remove.iter().enumerate() {
         let path = format!("{path}.remove[{index}]");
-        validate_header_name(&path, name, findings);
+        validate_header_name(&path, &name.replace('*', "_"), findings);
         if name.matches('*').count() > 1 {
             findings
                 .add(&path, WRONG_VALUE, format!("`{name}` has more than one `*`"))
@@ -266,8 +269,8 @@ pub(in crate::validate) fn validate_header(path: &str, name: &str, value: &str, 
 }
 
 fn validate_header_name(path: &str, name: &str, findings: &mut Findings) {
-    if !is_token(name) {
-        findings.add(path, WRONG_VALUE, format!("`{name}` is not a valid header name"));
+    if !is_header_name(name) {
+        findings.add(path, WRONG_VALUE, invalid_header_name(name));
     } else if PROTECTED_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
         findings.add(path, CONTRADICTION, format!("the `{name}` header cannot be changed")).help(match name
             .eq_ignore_ascii_case("host")

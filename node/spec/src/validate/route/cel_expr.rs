@@ -153,6 +153,9 @@ fn type_of_comprehension(
         Type::List | Type::Map | Type::Any => Type::Any,
         other => return Err(format!("cannot iterate over {}", other.name())),
     };
+    if let Some(subject) = matched_against(loop_step, iter_var) {
+        string_literals(iter_range).try_for_each(|text| check_search(is_path(subject), "matches", text))?;
+    }
     let outer_len = scope.len();
     let accumulator_type = type_of(accu_init, scope)?;
     scope.push((accu_var.clone(), accumulator_type));
@@ -164,6 +167,17 @@ fn type_of_comprehension(
     expect(condition?, Type::Bool)?;
     expect(step?, accumulator_type)?;
     result
+}
+
+/// Returns what `expr` matches against the regular expression in `variable`.
+fn matched_against<'a>(expr: &'a IdedExpr, variable: &str) -> Option<&'a IdedExpr> {
+    let Expr::Call(call) = &expr.expr else { return None };
+    match call.args.last().map(|pattern| &pattern.expr) {
+        Some(Expr::Ident(name)) if call.func_name == "matches" && name == variable => {
+            call.target.as_deref().or(call.args.first())
+        }
+        _ => call.args.iter().find_map(|argument| matched_against(argument, variable)),
+    }
 }
 
 fn expect(found: Type, expected: Type) -> Result<(), String> {
@@ -379,6 +393,10 @@ mod tests {
             (
                 "request.path.contains('a b')",
                 "`request.path` is percent-encoded, so it never has ` `: write `%20`",
+            ),
+            (
+                "['a', '('].exists(p, request.path.matches(p))",
+                "`(` is not a valid regular expression: unclosed group",
             ),
             ("request.path.all(c, true)", "cannot iterate over a string"),
             ("[1].exists(n, request.path)", "found a string where a boolean is expected"),
