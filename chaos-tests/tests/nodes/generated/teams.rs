@@ -50,7 +50,7 @@ fn step(random: &Random) -> Step {
             "",
             MIRROR,
             "limits = { max_connections = 1, max_connections_per_ip = 1 }",
-            "limits = { max_header_size = '1KiB', rate = { per_second = 1, per = '1h', ban_for = '1h' } }",
+            "limits = { max_header_size = '8KiB', rate = { per_second = 1, per = '1h', ban_for = '1h' } }",
             "access = { deny = ['0.0.0.0/0'] }",
         ]),
     };
