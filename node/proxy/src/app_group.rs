@@ -75,7 +75,6 @@ struct Group {
 #[derive(Clone)]
 struct Usage {
     connections: Arc<ConnectionLimit>,
-    unassigned: Arc<ConnectionLimit>,
     password_checks: Arc<Semaphore>,
 }
 
@@ -102,11 +101,6 @@ impl Membership {
             .transpose()
     }
 
-    /// Like [`crate::port::PortBinding::unassigned`], for all apps of the group.
-    pub(crate) fn unassigned(&self) -> Option<Arc<ConnectionLimit>> {
-        Some(Arc::clone(&self.0.load().as_ref()?.usage.unassigned))
-    }
-
     pub(crate) fn shares_group(&self, other: &Self) -> bool {
         let (own, other) = (self.0.load(), other.0.load());
         own.as_ref().zip(other.as_ref()).is_some_and(|(own, other)| Arc::ptr_eq(own, other))
@@ -130,7 +124,6 @@ impl Groups {
         for (name, GroupConfig { apps, networks, max_connections, max_cache_bytes: _ }) in configs {
             let usage = previous.usage.remove(&name).unwrap_or_else(|| Usage {
                 connections: Arc::default(),
-                unassigned: Arc::default(),
                 password_checks: Arc::new(Semaphore::new(PASSWORD_CHECKS_MAX)),
             });
             self.usage.insert(name, usage.clone());

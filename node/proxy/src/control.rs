@@ -1035,6 +1035,7 @@ impl ControlState {
                 tcp_bindings: Default::default(),
                 turns: 0.into(),
                 unassigned: Arc::default(),
+                unassigned_by_name: Default::default(),
             };
             self.ports.insert(key, Box::new(Port::new(listener, sockets, &self.claims)));
         }

@@ -6,6 +6,7 @@
 //! [`PortBinding`] and does not affect the other apps.
 
 use std::{
+    collections::HashMap,
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc, Mutex, OnceLock, Weak,
@@ -66,6 +67,8 @@ pub(crate) struct ListenerState {
     pub(crate) turns: std::sync::atomic::AtomicU64,
     /// The connections whose app is not known yet.
     pub(crate) unassigned: Arc<ConnectionLimit>,
+    /// By server name: the connections whose handshake is done, and whose first request decides the app.
+    pub(crate) unassigned_by_name: Mutex<HashMap<String, Weak<ConnectionLimit>>>,
 }
 
 /// The limits that apply to a client before its app is known: for each, the most generous one of the port's apps.
@@ -183,8 +186,6 @@ pub(crate) struct PortBinding {
     pub(crate) active: Arc<ActiveConfigCell>,
     /// Counts and limits the app's open connections on this port.
     pub(crate) connection_limit: Arc<ConnectionLimit>,
-    /// Counts the connections whose handshake the app has done, and whose first request may be for another app.
-    pub(crate) unassigned: Arc<ConnectionLimit>,
     /// Detects client addresses and connections that carry a very large share of the app's traffic, such as load
     /// balancers. A canary traffic split normally sends all traffic of one client to the same config generation, so
     /// such a client would distort the split's percentages. Initialized when the app's traffic is first split.
@@ -244,7 +245,6 @@ impl PortBinding {
             app_id: AppId::of(app),
             active: Arc::default(),
             connection_limit: Arc::default(),
-            unassigned: Arc::default(),
             heavy_hitters: OnceLock::new(),
             is_removed: AtomicBool::new(false),
         }

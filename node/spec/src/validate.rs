@@ -467,11 +467,10 @@ fn validate_compression(compression: &Compression, findings: &mut Findings) {
     if types.is_empty() || types.len() > MAX_TYPES {
         findings.check_range("compression.types", types.len(), 1..=MAX_TYPES);
     }
-    let is_word = |word: &str| balance::is_token(word) && !word.contains('*');
     for (index, media_type) in types.iter().enumerate() {
-        let is_type = media_type
-            .split_once('/')
-            .is_some_and(|(family, kind)| is_word(family) && (kind == "*" || is_word(kind)));
+        let is_type = media_type.split_once('/').is_some_and(|(family, kind)| {
+            balance::is_header_name(family) && (kind == "*" || balance::is_header_name(kind))
+        });
         if !is_type {
             findings
                 .add(

@@ -386,7 +386,7 @@ async fn establish(
     }
     if let Some(shared) = guard.shared()
         && let Err(reason) = shared
-            .admit_handshake(&worker, &binding, &worker_config, peer, port.has_one_app_for(server_name))
+            .admit_handshake(&worker, &binding, &worker_config, peer, port.unassigned_share(server_name))
             .await
     {
         admit::record_rejection(&worker, &worker_config, peer, reason);

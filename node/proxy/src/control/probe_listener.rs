@@ -100,6 +100,7 @@ impl ControlState {
             tcp_bindings: Default::default(),
             turns: 0.into(),
             unassigned: Arc::default(),
+            unassigned_by_name: Default::default(),
             address: address.ip(),
             // Use the number of the real port: it is a metric label, and a probe listener must not add label values.
             port: label,

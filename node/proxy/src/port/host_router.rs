@@ -78,14 +78,16 @@ impl HostRouter {
         if is_unambiguous { Ok(app) } else { Err(PathError::Ambiguous) }
     }
 
-    /// Whether the app for this host may depend on the path.
-    pub(crate) fn is_split_by_path(&self, host: &str) -> bool {
-        normalize_host(without_port(host), &mut [0; HOST_BYTES_MAX]).is_some_and(|host| {
-            self.apps.path_prefixes(host).is_some() || self.ownership.load().has_path_prefixes(host)
-        })
+    /// Returns the host in its normal form, if its app may depend on the path.
+    pub(crate) fn split_host(&self, host: &str) -> Option<String> {
+        let mut lower = [0; HOST_BYTES_MAX];
+        let host = normalize_host(without_port(host), &mut lower)?;
+        let is_split =
+            self.apps.path_prefixes(host).is_some() || self.ownership.load().has_path_prefixes(host);
+        is_split.then(|| host.to_owned())
     }
 
-    /// The narrowest claim owns the traffic, and the narrowest app that its owners admit gets it.
+    /// The narrowest claim of a group owns the traffic, and the narrowest app that its owners admit gets it.
     fn find(&self, ownership: &Ownership, host: &str, path: Option<&str>) -> Found<'_> {
         let mut owners = None;
         for key in Key::matching(host, path) {
@@ -97,12 +99,12 @@ impl HostRouter {
             if ownership.is_reserved(holders, self.address, owners) {
                 return Err(PathError::Reserved);
             }
-            owners.get_or_insert(holders);
+            owners = owners.or_else(|| ownership.is_owned(holders).then_some(holders));
         }
-        let is_admitted = |app: &&Arc<PortBinding>| {
-            owners.is_none_or(|owners| ownership.admits_catch_all(owners, &app.app))
-        };
-        Ok(self.catch_all.as_ref().filter(is_admitted))
+        Ok(self
+            .catch_all
+            .as_ref()
+            .filter(|app| owners.is_none_or(|owners| ownership.admits(owners, &app.app))))
     }
 }
 
@@ -177,7 +179,8 @@ mod tests {
         let mut table = host_table("web.all=*.example.com web.shop=shop.example");
         let claims = "@web=*.example.com web.all=!*.example.com web.shop=!shop.example @pay=pay.example.com \
             @pay=*.eu.example.com @web=www.eu.example.com @pay=shop.example/pay @pay=both.example.com \
-            @web=both.example.com @web=taken.example.com pay.api=taken.example.com admin=admin.example.com";
+            @web=both.example.com @web=taken.example.com pay.api=taken.example.com admin=admin.example.com \
+            admin=pay.example.com admin=both.example.com admin=b.eu.example.com";
         own(&mut table, claims);
         for (host, app) in [
             ("www.example.com", "web.all"),
@@ -186,7 +189,8 @@ mod tests {
             ("www.eu.example.com", "web.all"),
             ("both.example.com", "web.all"),
             ("taken.example.com", ""),
-            ("admin.example.com", ""),
+            ("admin.example.com", "web.all"),
+            ("b.eu.example.com", ""),
             ("shop.example", "web.shop"),
         ] {
             check(&table, host, app);

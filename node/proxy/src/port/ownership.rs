@@ -17,11 +17,11 @@ use crate::rules::virtual_hosts::HostClaim;
 pub enum Claimant {
     /// An app, which need not run on this proxy. It owns its claims for its group, if it has one.
     App(Arc<str>),
-    /// A group of [`crate::Proxy::set_groups`]. If an app has the same claim, the app owns it.
+    /// A group of [`crate::Proxy::set_groups`]. If an app of a group has the same claim, that group owns it.
     Group(Arc<str>),
 }
 
-/// A host, a wildcard or a path prefix. Its traffic goes to no app of another group through a wider claim, on any port.
+/// A host, a wildcard or a path prefix. If a group owns it, its traffic goes to no app of another group, on any port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
     host: HostClaim,
@@ -81,9 +81,9 @@ impl Ownership {
         self.groups.get(app).is_none_or(|own| self.groups_of(owners).any(|group| group == own))
     }
 
-    /// Like [`Self::admits`], for a catch-all app. It is usually reached under a name of the apps without a group.
-    pub(super) fn admits_catch_all(&self, owners: &[Holder], app: &str) -> bool {
-        self.admits(owners, app) || self.groups_of(owners).next().is_none()
+    /// Whether a group is among `holders`. An app without one takes nothing from the apps of other ports.
+    pub(super) fn is_owned(&self, holders: &[Holder]) -> bool {
+        self.groups_of(holders).next().is_some()
     }
 
     /// Whether one of `holders` has reserved its claim on this address, and would get what `owners` hold.
@@ -101,7 +101,9 @@ impl Ownership {
     }
 
     fn groups_of<'a>(&'a self, holders: &'a [Holder]) -> impl Iterator<Item = &'a Arc<str>> {
-        let has_app = holders.iter().any(|holder| matches!(holder.claimant, Claimant::App(_)));
+        let has_app = holders
+            .iter()
+            .any(|holder| matches!(&holder.claimant, Claimant::App(app) if self.has_group(app)));
         holders.iter().filter_map(move |holder| match &holder.claimant {
             Claimant::App(app) => self.groups.get(app),
             Claimant::Group(group) => (!has_app).then_some(group),

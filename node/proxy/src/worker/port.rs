@@ -18,6 +18,7 @@ use super::filter::StartFilters;
 use crate::{
     config::{Limits, Timeouts},
     generation::state::ActiveConfig,
+    limit::{admission::ConnectionLimit, lock},
     port::{
         ActiveConfigCell, BindingsCell, ListenerState, PortBinding, PortBindings, PortLimits, ServerName,
     },
@@ -177,11 +178,20 @@ impl LocalPort {
         Ok(binding.map(|binding| self.local_binding(binding)))
     }
 
-    /// Whether all requests for a server name go to the app of the handshake.
-    pub(crate) fn has_one_app_for(&self, name: ServerName<'_>) -> bool {
-        self.bindings.borrow_mut().load().as_ref().is_some_and(|bindings| match name {
-            ServerName::Sent(name) => !bindings.hosts.is_split_by_path(name),
-            ServerName::Absent(_) => bindings.has_sole_app,
+    /// Returns the share in which a connection for a server name waits for its first request; `None` if all its requests go
+    /// to the app of the handshake.
+    pub(crate) fn unassigned_share(&self, name: ServerName<'_>) -> Option<Arc<ConnectionLimit>> {
+        let name = match (self.bindings.borrow_mut().load().as_ref(), name) {
+            (Some(bindings), ServerName::Sent(name)) => bindings.hosts.split_host(name)?,
+            (Some(bindings), ServerName::Absent(_)) if bindings.has_sole_app => return None,
+            _ => String::new(),
+        };
+        let mut shares = lock(&self.listener.unassigned_by_name);
+        shares.get(&name).and_then(std::sync::Weak::upgrade).or_else(|| {
+            let share = Arc::default();
+            shares.retain(|_, share| share.strong_count() > 0);
+            shares.insert(name, Arc::downgrade(&share));
+            Some(share)
         })
     }
 

@@ -17,7 +17,11 @@ use super::{
     port::LocalBinding,
     session::AdmittedConnection,
 };
-use crate::{app_group::Membership, limit::admission::ConnectionPermit, net::close::CloseReason};
+use crate::{
+    app_group::Membership,
+    limit::admission::{ConnectionLimit, ConnectionPermit},
+    net::close::CloseReason,
+};
 
 /// The permits of a connection that may carry HTTP requests.
 pub(crate) enum ConnectionGuard {
@@ -96,13 +100,12 @@ impl SharedConnection {
         binding: &Rc<LocalBinding>,
         worker_config: &WorkerConfig,
         peer: SocketAddr,
-        is_app_known: bool,
+        unassigned: Option<Arc<ConnectionLimit>>,
     ) -> Result<(), RejectReason> {
-        if is_app_known {
-            return self.admit(worker, binding, worker_config, peer).await;
+        match unassigned {
+            Some(share) => Ok(self.permit.assign(&share)?),
+            None => self.admit(worker, binding, worker_config, peer).await,
         }
-        let of_group = worker_config.shared.generation.membership.unassigned();
-        Ok(self.permit.assign(of_group.as_ref().unwrap_or(&binding.shared.unassigned))?)
     }
 
     /// Applies an app's connection limits and access rules, unless it has admitted the connection before.

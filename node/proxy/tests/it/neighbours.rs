@@ -166,9 +166,9 @@ async fn the_hello_timeout_applies_where_tls_is_terminated() {
 #[tokio::test]
 async fn idle_connections_to_a_host_with_a_prefix_leave_room_for_the_handshakes_of_others() {
     let (origin, ca) = (Origin::http("").await, TestCa::new());
-    ca.issue("web", &["a.test", "b.test"]);
+    ca.issue("web", &["a.test", "b.test", "c.test"]);
     let (proxy, listen) = (proxy_with(|config| config.max_connections = 20), free_addr());
-    for (name, hosts) in [("a", &["a.test", "a.test/api"][..]), ("b", &["b.test"])] {
+    for (name, hosts) in [("a", &["a.test", "a.test/api", "c.test"][..]), ("b", &["b.test", "c.test/b"])] {
         let mut app = app_for_hosts(name, Http, listen, hosts, origin.address);
         app.ports[0].tls = Some(ca.tls(&["web"]));
         serve(&proxy, &app).await;
@@ -178,7 +178,9 @@ async fn idle_connections_to_a_host_with_a_prefix_leave_room_for_the_handshakes_
         idle.push(stream);
     }
     assert_eq!(idle.len(), 16);
-    tls(&connector, listen, "b.test").await.unwrap();
+    for host in ["b.test", "c.test"] {
+        tls(&connector, listen, host).await.expect(host);
+    }
 }
 
 #[tokio::test]

@@ -53,7 +53,7 @@ pub(super) fn hash_on(path: &str, hash_on: &HashOn, findings: &mut Findings) {
     match hash_on {
         HashOn::ClientIp | HashOn::Path => {}
         // Both names are tokens (RFC 9110 §5.1, RFC 6265 §4.1.1).
-        HashOn::Header(name) | HashOn::Cookie(name) if !is_token(name) => {
+        HashOn::Header(name) | HashOn::Cookie(name) if !is_header_name(name) => {
             findings.add(path, WRONG_VALUE, format!("`{name}` is not a valid header or cookie name"));
         }
         HashOn::Header(_) | HashOn::Cookie(_) => {}

@@ -41,6 +41,14 @@ pub(super) fn validate(cors: &Cors, findings: &mut Findings) {
             let path = format!("cors.{field}[{index}]");
             if !is_token(name) {
                 findings.add(&path, WRONG_VALUE, format!("`{name}` is not a valid method or header name"));
+            } else if name != "*" && name.contains('*') {
+                findings
+                    .add(
+                        &path,
+                        WRONG_VALUE,
+                        format!("`{name}` matches nothing: browsers take `*` only by itself"),
+                    )
+                    .help("write \"*\", or list each name");
             } else if name == "*" && *credentials && field == "expose" {
                 findings
                     .add(&path, CONTRADICTION, "browsers ignore `*` here with `credentials`")

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use regex_syntax::hir::{Class, Hir, HirKind};
+
 use super::{
     Findings,
     address::{host_hint, is_host_pattern},
@@ -349,35 +351,31 @@ fn validate_path_regex(path: &str, pattern: &str, findings: &mut Findings) {
 }
 
 /// Finds what a regular expression requires although clients always encode it, and returns it with its encoded form.
-fn unencoded_text(pattern: &str) -> Option<(String, String)> {
-    let sets_extended_flag =
-        |rest: &str| rest.chars().take_while(char::is_ascii_alphabetic).any(|flag| flag == 'x');
-    if pattern.split("(?").skip(1).any(sets_extended_flag) {
-        return None;
-    }
-    // A class may list other characters too, or be negated.
-    let (mut chars, mut classes, mut is_count) = (pattern.chars(), 0_usize, false);
-    while let Some(next) = chars.next() {
-        let (literal, text) = match next {
-            '\\' => match chars.next()? {
-                's' => (' ', r"\s".to_owned()),
-                escaped => (escaped, escaped.to_string()),
-            },
-            other => {
-                classes = (classes + usize::from(other == '[')).saturating_sub(usize::from(other == ']'));
-                is_count = other == '{' || is_count && other != '}';
-                (other, other.to_string())
-            }
-        };
-        if classes == 0 && !is_count && !literal.is_ascii_graphic() {
-            let encoded: String = literal.to_string().bytes().map(encoded_byte).collect();
-            let has_alternative = pattern.contains('|') && pattern.to_ascii_uppercase().contains(&encoded);
-            if !has_alternative && !chars.as_str().starts_with(['?', '*']) {
-                return Some((text, encoded));
-            }
+fn unencoded_text(pattern: &str) -> Option<(char, String)> {
+    let parsed = regex_syntax::ParserBuilder::new().utf8(false).build().parse(pattern).ok()?;
+    let text = required_unencoded(&parsed)?;
+    let encoded: String = text.to_string().bytes().map(encoded_byte).collect();
+    let has_alternative = pattern.contains('|') && pattern.to_ascii_uppercase().contains(&encoded);
+    (!has_alternative).then_some((text, encoded))
+}
+
+fn required_unencoded(pattern: &Hir) -> Option<char> {
+    match pattern.kind() {
+        HirKind::Literal(text) => {
+            String::from_utf8_lossy(&text.0).chars().find(|one| !one.is_ascii_graphic())
         }
+        HirKind::Class(Class::Unicode(class)) => {
+            let is_encoded = class.iter().all(|range| range.end() < '!' || range.start() > '~');
+            let has_space = class.iter().any(|range| range.end() == ' ');
+            class
+                .iter()
+                .next()
+                .filter(|_| is_encoded)
+                .map(|first| if has_space { ' ' } else { first.start() })
+        }
+        HirKind::Repetition(repetition) if repetition.min == 0 => None,
+        other => other.subs().iter().find_map(required_unencoded),
     }
-    None
 }
 
 fn encoded_byte(byte: u8) -> String {

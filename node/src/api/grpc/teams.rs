@@ -128,7 +128,7 @@ async fn check_consequences(
         // A rejected change alters nothing here, and is reported when it is proposed.
         drop(after.apply(before.index + 1, &command));
         let existing = teams::violations(&before);
-        let mut warnings = teams::lost_traffic(&before, &after, &team);
+        let mut warnings = teams::lost_traffic(&before, &after);
         for (object, Denial { code, message, help }) in teams::violations(&after) {
             let owner = after.teams.team_of(&object);
             if existing.contains_key(&object) && before.teams.team_of(&object) == owner {

@@ -50,10 +50,12 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     prediction::check_serving(&mut quiet).await?;
     let before = usage(pid);
 
-    let (mut peak, mut is_quiet_app_served) = (before, true);
+    let (mut peak, mut lost) = (before, None);
     let use_quiet_app = async {
         loop {
-            is_quiet_app_served &= prediction::check_serving(&mut quiet).await.is_ok();
+            if let Err(finding) = prediction::check_serving(&mut quiet).await {
+                lost.get_or_insert(finding);
+            }
             sleep(SAMPLE_INTERVAL * 2).await;
         }
     };
@@ -73,7 +75,8 @@ pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Ve
     if peak.memory_bytes > MEMORY_BYTES / 4 * 5 {
         report("memory exceeds the budget", peak);
     }
-    if !is_quiet_app_served {
+    if let Some(finding) = lost {
+        eprintln!("the request of the quiet app: {finding:?}");
         report("a quiet app loses a request", peak);
     }
     if peak.open_files >= OPEN_FILES {

@@ -1,11 +1,11 @@
 //! Checks whether each team's existing apps and certificates still comply with the team's permissions and still do not
 //! conflict with other apps. The permissions and the other apps may have changed since an app was applied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Object};
-use flotilla_spec::{ANY_HOST, AppSpec, Resource};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, claims};
 
 use super::{
     Denial, check_grants,
@@ -51,37 +51,80 @@ pub fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
     found
 }
 
-/// Describes the traffic that apps of other teams lose, because `team` has been granted a part of their hosts since `before`.
-pub fn lost_traffic(before: &Fleet, fleet: &Fleet, team: &str) -> Vec<String> {
-    let hosts_of = |fleet: &Fleet, team: &str| -> Vec<String> {
-        fleet.teams.get(team).into_iter().flat_map(granted_hosts).map(str::to_owned).collect()
-    };
-    let (mut granted, mut claims, old) = (hosts_of(fleet, team), Vec::new(), hosts_of(before, team));
-    granted.retain(|host| host != ANY_HOST && !old.contains(host));
-    for app in fleet.apps.values().filter(|app| !app.deleted && !granted.is_empty()) {
-        for reference in flotilla_spec::resources(&app.spec) {
-            let Resource::Host(claim) = reference.resource else { continue };
-            claims.push((&app.spec.name, claim));
-        }
-    }
-    claims.dedup();
-    let mut warnings = Vec::new();
-    for host in &granted {
-        let wider = Vec::from_iter(claims.iter().filter(|(_, claim)| covers(claim, host)));
-        for (app, claim) in &wider {
-            let is_served_by_it =
-                is_narrower(host, claim) && !wider.iter().any(|(_, other)| is_narrower(other, claim));
-            let owner = fleet
-                .teams
-                .team_of_app(app)
-                .filter(|owner| is_served_by_it && !hosts_of(fleet, owner).contains(host));
-            warnings.extend(owner.map(|owner| {
-                format!(
-                    "app {app} of team {owner} no longer gets the requests for {host}, and they fail until an app of team {team} serves it; \
-                     to share it until then: flotilla team grant {owner} --host '{host}'"
-                )
+/// Describes the traffic that apps lose, because a part of their hosts has had other owners or they another team since `before`.
+pub fn lost_traffic(before: &Fleet, fleet: &Fleet) -> Vec<String> {
+    let mut served = Vec::new();
+    for spec in fleet.apps.values().filter(|app| !app.deleted).map(|app| &app.spec) {
+        for listen in &spec.listen {
+            served.extend(claims(spec, listen).into_iter().map(|host| Served {
+                app: &spec.name,
+                port: listen.port,
+                host,
             }));
         }
     }
-    warnings
+    let (old, new) = (Owners::of(before, &served), Owners::of(fleet, &served));
+    let has_moved = |one: &&Served<'_>| before.teams.team_of_app(one.app) != fleet.teams.team_of_app(one.app);
+    let (all, moved) = (Vec::from_iter(&served), Vec::from_iter(served.iter().filter(has_moved)));
+    let mut warnings = BTreeSet::new();
+    for host in BTreeSet::from_iter(old.by_host.keys().chain(new.by_host.keys())) {
+        let affected = if old.by_host.get(host) == new.by_host.get(host) { &moved } else { &all };
+        for Served { app, port, host: claim } in affected.iter().filter(|one| is_narrower(host, &one.host)) {
+            let is_between = |other: &Served<'_>| {
+                other.port == *port && covers(&other.host, host) && is_narrower(&other.host, claim)
+            };
+            let Some(team) = fleet.teams.team_of_app(app) else { continue };
+            if old.admit(host, app) && !new.admit(host, app) && !served.iter().any(is_between) {
+                warnings.insert(format!(
+                    "app {app} of team {team} no longer gets the requests for {host} on port {port}, because another team owns it; \
+                     to keep them, add it to the app's `hosts`"
+                ));
+            }
+        }
+    }
+    warnings.into_iter().collect()
+}
+
+/// A host, a wildcard or a path prefix of an app.
+struct Served<'a> {
+    app: &'a AppName,
+    port: u16,
+    host: String,
+}
+
+/// The teams that own each host: those whose apps name it, or else those that are granted it.
+struct Owners<'a> {
+    fleet: &'a Fleet,
+    by_host: BTreeMap<&'a str, BTreeSet<&'a str>>,
+}
+
+impl<'a> Owners<'a> {
+    fn of(fleet: &'a Fleet, served: &'a [Served<'a>]) -> Self {
+        let (mut by_host, mut by_apps) =
+            (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::<_, BTreeSet<_>>::new());
+        for (name, team) in fleet.teams.iter() {
+            for host in granted_hosts(team) {
+                by_host.entry(host).or_default().insert(name);
+            }
+        }
+        for Served { app, host, .. } in served {
+            if let Some(team) = fleet.teams.team_of_app(app) {
+                by_apps.entry(host.as_str()).or_default().insert(team);
+            }
+        }
+        by_host.extend(by_apps);
+        by_host.remove(ANY_HOST);
+        Self { fleet, by_host }
+    }
+
+    /// Whether the app may get the requests for `host` through a wider claim.
+    fn admit(&self, host: &str, app: &AppName) -> bool {
+        let wider = self.by_host.iter().filter(|(claim, _)| covers(claim, host));
+        let narrowest = wider.reduce(|one, other| if is_narrower(other.0, one.0) { other } else { one });
+        self.fleet
+            .teams
+            .team_of_app(app)
+            .zip(narrowest)
+            .is_none_or(|(team, (_, owners))| owners.contains(team))
+    }
 }

@@ -273,7 +273,7 @@ fn a_grant_reports_the_traffic_that_it_takes_from_the_wildcard_of_another_team()
     let mut grant = |team: &str, host: &str| {
         let before = Fleet::clone(&fixture.0.fleet);
         fixture.grant(team, &format!("host={host}"));
-        lost_traffic(&before, &fixture.0.fleet, team)
+        lost_traffic(&before, &fixture.0.fleet)
     };
     let [warning] = &grant("bank", "pay.shop.test")[..] else { panic!() };
     assert!(
@@ -287,6 +287,40 @@ fn a_grant_reports_the_traffic_that_it_takes_from_the_wildcard_of_another_team()
         ("bank", "a.test"),
     ] {
         assert_eq!(grant(team, host), [""; 0], "{host}");
+    }
+}
+
+#[test]
+fn a_revocation_and_an_assignment_report_the_traffic_that_they_end() {
+    let mut fixture = TestFleet::with_teams();
+    fixture.grant("shop", "host=both.shop.test");
+    fixture.grant("bank", "host=both.shop.test");
+    fixture.deploy(Some("shop"), spec("web", http_listener(443, &["*.shop.test"])));
+    fixture.deploy(None, spec("www", http_listener(80, &["www.shop.test"])));
+    fixture.deploy(None, spec("all", http_listener(81, &["*.test"])));
+    let mut lost = |change: TeamChange| {
+        let before = Fleet::clone(&fixture.0.fleet);
+        fixture.write(None, Change::Team(change)).unwrap();
+        lost_traffic(&before, &fixture.0.fleet).join("\n")
+    };
+    let assign = |app: &str| TeamChange::Assign {
+        name: "bank".to_owned(),
+        objects: [Object::App(spec(app, json!({})).name)].into(),
+    };
+    let revoke = [Grant::Host("both.shop.test".to_owned())].into();
+    let revoke = TeamChange::Update {
+        name: "shop".to_owned(),
+        grant: BTreeSet::new(),
+        revoke,
+        quotas: BTreeMap::new(),
+    };
+    for (change, expected) in [
+        (revoke, "app web of team shop no longer gets the requests for both.shop.test on port 443"),
+        (assign("www"), "app web of team shop no longer gets the requests for www.shop.test on port 443"),
+        (assign("all"), "app all of team bank no longer gets the requests for *.shop.test on port 81"),
+    ] {
+        let warnings = lost(change);
+        assert!(warnings.starts_with(expected), "{warnings}");
     }
 }
 

@@ -220,10 +220,11 @@ async fn negotiate(
     let own_deadline = worker.clock.after(worker_config.local.generation.config.timeouts.tls_handshake);
     worker.clock.set(timer, own_deadline.min(progress.deadline));
     let settings = worker_config.shared.tls().ok_or(HandshakeError::UnknownName)?.current();
-    let is_app_known = || !worker_config.shared.protocol.is_http() || port.has_one_app_for(name);
+    let unassigned =
+        || worker_config.shared.protocol.is_http().then(|| port.unassigned_share(name)).flatten();
     if let Some(shared) = progress.guard.shared()
         && let Err(reason) =
-            shared.admit_handshake(worker, &binding, worker_config, client.peer, is_app_known()).await
+            shared.admit_handshake(worker, &binding, worker_config, client.peer, unassigned()).await
     {
         reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
         return Err(HandshakeError::AlreadyHandled);

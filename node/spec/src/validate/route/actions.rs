@@ -243,6 +243,14 @@ fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Finding
             findings
                 .add(&path, WRONG_VALUE, format!("`{name}` has more than one `*`"))
                 .help("write one pattern for each start, such as \"x-internal-*\"");
+        } else if name.contains(".*") || name.contains(['^', '$', '|']) {
+            findings
+                .add(
+                    &path,
+                    WRONG_VALUE,
+                    format!("`{name}` looks like a regular expression, but would be matched literally"),
+                )
+                .help("write `*` for any text, as in \"x-internal-*\"");
         }
     }
 }

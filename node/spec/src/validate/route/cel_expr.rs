@@ -249,7 +249,8 @@ fn type_of_call(call: &CallExpr, scope: &mut Vec<(String, Type)>) -> Result<Type
         },
         ("startsWith" | "endsWith" | "contains" | "matches", [_, _]) => {
             let subject = call.target.as_deref().or(call.args.first());
-            for text in call.args.last().into_iter().flat_map(string_literals) {
+            let joined = call.args.last().and_then(joined_literals);
+            for text in call.args.last().into_iter().flat_map(string_literals).chain(joined.as_deref()) {
                 check_search(subject.is_some_and(is_path), name, text)?;
             }
             all(Type::Text).map(|()| Type::Bool)
@@ -297,6 +298,15 @@ fn string_literals(expr: &IdedExpr) -> impl Iterator<Item = &str> {
         Expr::Literal(LiteralValue::String(text)) => Some(text.inner()),
         _ => None,
     })
+}
+
+/// Returns the value of an operand that consists only of string literals and `+`.
+fn joined_literals(expr: &IdedExpr) -> Option<String> {
+    match &expr.expr {
+        Expr::Literal(LiteralValue::String(text)) => Some(text.inner().to_owned()),
+        Expr::Call(call) if call.func_name == op::ADD => call.args.iter().map(joined_literals).collect(),
+        _ => None,
+    }
 }
 
 /// Checks that a request variable in a CEL expression can ever equal the string literal that it is compared with.
@@ -398,6 +408,7 @@ mod tests {
                 "['a', '('].exists(p, request.path.matches(p))",
                 "`(` is not a valid regular expression: unclosed group",
             ),
+            ("request.path.matches('^/a' + '(')", "`^/a(` is not a valid regular expression: unclosed group"),
             ("request.path.all(c, true)", "cannot iterate over a string"),
             ("[1].exists(n, request.path)", "found a string where a boolean is expected"),
         ] {
