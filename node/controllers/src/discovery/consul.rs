@@ -92,6 +92,8 @@ struct QueryResponse<T> {
     index: u64,
     /// Whether the Consul server that responded has a Raft leader, and has had contact with it recently.
     has_leader: bool,
+    /// Whether it may come from the agent's streaming view (Consul 1.10), which always says that there is no leader.
+    may_be_streamed: bool,
     /// Whether Consul has omitted results that the ACL token may not read.
     is_filtered: bool,
 }
@@ -203,6 +205,11 @@ impl ConsulWatcher {
         let path = format!("/v1/health/service/{name}?{tags}{}", datacenter_parameter(datacenter.as_deref()));
         let index = if self.subscription.may_block() && !wait.is_zero() { self.index } else { 0 };
         let mut response = get::<Vec<Instance>>(client, &format!("{path}stale&"), index, wait).await?;
+        if !response.has_leader && response.may_be_streamed {
+            let path = format!("/v1/status/leader?{}", datacenter_parameter(datacenter.as_deref()));
+            let leader = client.get::<String>(path.trim_end_matches(['?', '&']), Duration::ZERO).await;
+            response.has_leader = leader.is_ok_and(|leader| !leader.body().is_empty());
+        }
         if response.index < self.index || response.body.is_empty() && !response.has_leader {
             response = get(client, &path, 0, Duration::ZERO).await?;
         }
@@ -269,6 +276,9 @@ async fn get<T: DeserializeOwned>(
         index: index.context("the response has no valid X-Consul-Index header")?.max(1),
         has_leader: header("x-consul-knownleader") != Some("false")
             && silence.is_none_or(|millis| Duration::from_millis(millis) < LAST_CONTACT_MAX),
+        may_be_streamed: !wait.is_zero()
+            && header("x-consul-query-backend") != Some("blocking-query")
+            && silence.unwrap_or(0) == 0,
         is_filtered: header("x-consul-results-filtered-by-acls") == Some("true"),
     })
 }
@@ -412,7 +422,7 @@ mod tests {
             ),
             // Consul has been restored from a snapshot.
             (&[("index=7", zero, INSTANCE), (leader, zero, INSTANCE)], "10.0.0.1"),
-            (&[("index=1", no_leader, INSTANCE)], "10.0.0.1"),
+            (&[("index=1", no_leader, INSTANCE), ("/v1/status/leader", INDEX_7, r#""""#)], "10.0.0.1"),
             (&[("index=9", filtered, "[]")], "the token may not read the service"),
             (&[(stale, "Server: other", "[]")], "no valid X-Consul-Index"),
             (&[(stale, INDEX_7, "[]"), (leader, INDEX_7, INSTANCE)], "10.0.0.1"),
@@ -448,7 +458,11 @@ mod tests {
             (INDEX_7, "[]", Some("no healthy instance")),
             (INDEX_7, &without_port, Some("no healthy instance")),
             (INDEX_7, INSTANCE, None),
-            ("X-Consul-Index: 7\r\nX-Consul-KnownLeader: false", INSTANCE, Some("no contact")),
+            (
+                "X-Consul-Index: 7\r\nX-Consul-KnownLeader: false\r\nX-Consul-Query-Backend: blocking-query",
+                INSTANCE,
+                Some("no contact"),
+            ),
             ("X-Consul-Index: 7\r\nX-Consul-LastContact: 45000", INSTANCE, Some("no contact")),
             ("X-Consul-Index: 7\r\nX-Consul-LastContact: 80", INSTANCE, None),
         ] {
@@ -456,6 +470,23 @@ mod tests {
             let reason = watcher.stale_reason();
             assert_eq!(reason.is_some(), expected.is_some(), "{headers} {body}: {reason:?}");
             assert!(reason.unwrap_or_default().contains(expected.unwrap_or_default()), "{headers} {body}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_streamed_response_says_nothing_about_the_leader() {
+        let server = MockServer::start().await;
+        let watcher = &mut watcher(&server, "web?dc=ams&address=lan");
+        next(watcher, &server, &[("stale", INDEX_7, INSTANCE)]).await;
+        let streamed = "X-Consul-Index: 7\r\nX-Consul-KnownLeader: false\r\nX-Consul-LastContact: 0\r\nX-Consul-Query-Backend: streaming";
+        for (leader, is_stale) in [(r#""10.0.0.9:8300""#, false), (r#""""#, true)] {
+            next(
+                watcher,
+                &server,
+                &[("index=7", streamed, INSTANCE), ("/v1/status/leader?dc=ams", INDEX_7, leader)],
+            )
+            .await;
+            assert_eq!(watcher.stale_reason().is_some(), is_stale, "{leader}");
         }
     }
 

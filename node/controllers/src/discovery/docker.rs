@@ -44,7 +44,7 @@ type Containers = BTreeMap<String, Result<Option<SocketAddr>, String>>;
 pub(super) struct DockerWatcher {
     query: Query,
     containers: Containers,
-    /// The Docker engine that was last queried for containers, and the stream of its container events. The stream is
+    /// The Docker engine that was last queried for containers, and the stream of its events. The stream is
     /// `None` if the engine refused the subscription. The whole field is `None` initially and after a failure.
     connection: Option<(Engine, Option<EventStream>)>,
     subscriptions: RateLimit,
@@ -66,7 +66,7 @@ impl Watcher for DockerWatcher {
 
     async fn next(&mut self) -> anyhow::Result<Snapshot> {
         let (engine, events) = match self.connection.take() {
-            Some((engine, Some(mut events))) => match wait_for_change(&mut events).await {
+            Some((engine, Some(mut events))) => match self.wait_for_change(&mut events).await {
                 true => {
                     sleep(DEBOUNCE).await;
                     (engine, Some(events))
@@ -86,17 +86,14 @@ impl DockerWatcher {
     async fn connect(&mut self, limit: Duration) -> anyhow::Result<(Engine, Option<EventStream>)> {
         self.subscriptions.acquire(SUBSCRIBE_INTERVAL).await;
         let engine = Engine::new(spawn_blocking(|| address::client(|name| env::var(name).ok())).await??);
-        let events = timeout(limit, engine.events(&self.query.filter())).await;
+        let events = timeout(limit, engine.events()).await;
         let events = events.map_err(|_| anyhow!("the container engine has stopped responding"))?.ok();
         Ok((engine, events))
     }
-}
 
-/// Waits for a Docker event or for the poll interval to elapse. Returns false if the event stream has ended.
-async fn wait_for_change(events: &mut EventStream) -> bool {
-    tokio::select! {
-        is_open = events.wait_for_event() => is_open,
-        () = sleep(POLL_INTERVAL) => true,
+    /// Waits for a Docker event or for the poll interval to elapse. Returns false if the event stream has ended.
+    async fn wait_for_change(&mut self, events: &mut EventStream) -> bool {
+        timeout(POLL_INTERVAL, events.wait_for_event(&self.query, &self.containers)).await.unwrap_or(true)
     }
 }
 

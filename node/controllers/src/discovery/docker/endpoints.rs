@@ -46,6 +46,13 @@ impl Query {
         Ok(Self { labels, port, is_udp: false, family: Family::Any })
     }
 
+    pub(super) fn selects(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.labels.iter().all(|wanted| match wanted.split_once('=') {
+            Some((name, value)) => labels.get(name).is_some_and(|found| found == value),
+            None => labels.contains_key(wanted),
+        })
+    }
+
     /// Returns the container labels to match as the value of the Docker API's `filters` parameter.
     pub(super) fn filter(&self) -> Value {
         serde_json::json!({ "label": self.labels })

@@ -1,9 +1,8 @@
 //! A minimal client for the Docker Engine API.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context as _;
-use bytes::Bytes;
 use flotilla_proxy::upstream::one_shot::ResponseBody;
 use http::StatusCode;
 use http_body_util::BodyExt as _;
@@ -11,7 +10,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-use super::endpoints::ContainerDetails;
+use super::{
+    Containers,
+    endpoints::{ContainerDetails, Query},
+};
 use crate::discovery::client::{Client, has_status, percent_encode};
 
 pub(super) struct Engine {
@@ -65,10 +67,9 @@ impl Engine {
         }
     }
 
-    /// Opens the Docker Engine event stream for the containers that match the filter.
-    pub(super) async fn events(&self, filter: &Value) -> anyhow::Result<EventStream> {
-        let mut filter = filter.clone();
-        filter["type"] = json!(["container"]);
+    /// Subscribes to the events of all containers and networks. A filter by label would drop those of networks.
+    pub(super) async fn events(&self) -> anyhow::Result<EventStream> {
+        let filter = json!({ "type": ["container", "network"] });
         let path = format!("/events?filters={}", percent_encode(&filter.to_string()));
         self.client.stream(&path).await.map(EventStream)
     }
@@ -81,23 +82,70 @@ impl Engine {
     }
 }
 
-/// The Docker engine's stream of container events.
+/// The Docker engine's stream of events.
 pub(super) struct EventStream(ResponseBody);
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Event {
+    action: String,
+    actor: Actor,
+}
+
+#[derive(Deserialize)]
+struct Actor {
+    #[serde(rename = "ID")]
+    id: String,
+    /// The labels of a container, or for a network the id of the `container`.
+    #[serde(rename = "Attributes")]
+    attributes: BTreeMap<String, String>,
+}
+
 impl EventStream {
-    /// Waits for the next Docker event that affects service discovery. Returns false if the stream has ended.
-    pub(super) async fn wait_for_event(&mut self) -> bool {
+    /// Waits for an event of a container that has the labels or is known. Returns false if the stream has ended.
+    pub(super) async fn wait_for_event(&mut self, query: &Query, known: &Containers) -> bool {
         loop {
             let Some(Ok(frame)) = self.0.frame().await else { return false };
-            // Ignore `exec_*` events: health checks generate them constantly, and they do not change a container's state.
-            let is_relevant = |text: &Bytes| {
-                String::from_utf8_lossy(text)
-                    .lines()
-                    .any(|line| !line.is_empty() && !line.contains("\"exec_"))
-            };
-            if frame.data_ref().is_some_and(is_relevant) {
+            let mut lines = frame.data_ref().into_iter().flat_map(|text| text.split(|&byte| byte == b'\n'));
+            if lines.any(|line| !line.trim_ascii().is_empty() && is_relevant(line, query, known)) {
                 return true;
             }
         }
+    }
+}
+
+fn is_relevant(line: &[u8], query: &Query, known: &Containers) -> bool {
+    // A part of an event only costs a listing.
+    let Ok(Event { action, actor }) = serde_json::from_slice(line) else { return true };
+    let container = actor.attributes.get("container").unwrap_or(&actor.id);
+    // Health checks generate `exec_*` events constantly, and they do not change a container's state.
+    !action.starts_with("exec_")
+        && (known.contains_key(container)
+            || known.contains_key(&actor.id)
+            || query.selects(&actor.attributes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_events_of_labeled_containers_and_of_their_networks_are_relevant() {
+        let (query, known) =
+            (Query::parse("app=web,public").unwrap(), Containers::from([("a".to_owned(), Ok(None))]));
+        for (action, id, attributes, expected) in [
+            ("start", "b", json!({ "app": "web", "public": "" }), true),
+            ("start", "b", json!({ "app": "web" }), false),
+            ("start", "b", json!({ "app": "db", "public": "" }), false),
+            ("exec_die", "a", json!({ "app": "web", "public": "" }), false),
+            ("disconnect", "bridge", json!({ "container": "a" }), true),
+            ("disconnect", "bridge", json!({ "container": "b" }), false),
+            ("connect", "a", json!({}), true),
+        ] {
+            let event =
+                json!({ "Action": action, "Actor": { "ID": id, "Attributes": attributes } }).to_string();
+            assert_eq!(is_relevant(event.as_bytes(), &query, &known), expected, "{event}");
+        }
+        assert!(is_relevant(b"{\"Action\":", &query, &known));
     }
 }
