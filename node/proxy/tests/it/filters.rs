@@ -29,6 +29,8 @@ const COMMON: &str = r#"
     (import "env" "proxy_http_call" (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_send_local_response" (func $reply (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))
+    (import "env" "proxy_register_shared_queue" (func $register (param i32 i32 i32) (result i32)))
+    (import "env" "proxy_enqueue_shared_queue" (func $enqueue (param i32 i32 i32) (result i32)))
     (memory (export "memory") 1)
     (data (i32.const 0) "x-word") (data (i32.const 16) "content-length") (data (i32.const 32) "changed")
     (func (export "proxy_abi_version_0_2_1"))
@@ -479,5 +481,29 @@ async fn a_filter_responds_from_a_timer_while_the_target_is_silent() {
     for version in BOTH_VERSIONS {
         let response = send_request(version, listen, TestRequest::get("/")).await;
         assert_eq!((response.status, response.text()), (429, "changed"), "{version:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_instance_that_has_trapped_leaves_a_queue_notification_to_another() {
+    // A request adds an item and traps. A notification calls the pool.
+    let functions = r#"(data (i32.const 128) "default")
+        (data (i32.const 144) "\03\00\00\00\07\00\00\00\03\00\00\00\05\00\00\00\01\00\00\00\0a\00\00\00\01\00\00\00"
+            ":method\00GET\00:path\00/\00:authority\00a\00")
+        (func (export "proxy_on_configure") (param i32 i32) (result i32)
+            (i32.eqz (call $register (i32.const 0) (i32.const 6) (i32.const 64))))
+        (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
+            (drop (call $enqueue (i32.load (i32.const 64)) (i32.const 0) (i32.const 6)))
+            unreachable)
+        (func (export "proxy_on_queue_ready") (param i32 i32)
+            (drop (call $call (i32.const 128) (i32.const 7) (i32.const 144) (i32.const 61) (i32.const 0) (i32.const 0)
+                (i32.const 0) (i32.const 0) (i32.const 5000) (i32.const 256))))"#;
+    let origin =
+        Origin::respond_once("HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n", AfterResponse::Close)
+            .await;
+    let (_proxy, listen) = start_with_filter(&origin, functions).await;
+    for items in 1..=6 {
+        assert_eq!(get(&mut connect(listen).await, "/").await.0, 500);
+        eventually("the item is announced", || origin.accepted() == items).await;
     }
 }

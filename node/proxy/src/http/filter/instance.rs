@@ -5,6 +5,7 @@ use std::{
     future::{pending, poll_fn},
     rc::{Rc, Weak},
     sync::Arc,
+    task::Poll,
     time::Duration,
 };
 
@@ -201,11 +202,17 @@ async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>
                 None => pending().await,
             }
         };
+        // A request may crash the instance meanwhile, and the notification is then left to another one.
+        let queue_ready =
+            poll_fn(|cx| match handle.upgrade().is_some_and(|handle| !handle.borrow().has_crashed()) {
+                true => shared.poll_queues(&queues, cx).map(Event::QueueReady),
+                false => Poll::Ready(Event::Changed),
+            });
         // Cancel-safe: a queue notification stays pending until it is taken here, and `timer` holds the time of the
         // next tick.
         let event = tokio::select! {
             () = next => Event::Tick,
-            queue = poll_fn(|cx| shared.poll_queues(&queues, cx)) => Event::QueueReady(queue),
+            event = queue_ready => event,
             () = changed.notified() => Event::Changed,
         };
         let (Some(local), Some(handle), Some(worker)) = (local.upgrade(), handle.upgrade(), worker.upgrade())
