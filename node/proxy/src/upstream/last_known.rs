@@ -32,8 +32,9 @@ use crate::{Concern, config::Family, limit::lock};
 /// How long after the start the files of unused targets are kept for apps that have yet to start. Later, their
 /// addresses may belong to other servers.
 const STARTUP_PERIOD: Duration = Duration::from_secs(600);
-/// How long a target waits for its file, and then for its source before it uses that file.
-const PATIENCE: Duration = Duration::from_secs(1);
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a source may take to report anything before it counts as failed. The built-in ones time out earlier.
+const SOURCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Minimum interval between two writes of one file.
 const WRITE_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -111,7 +112,7 @@ impl Store {
                 |error| warn!(file = %path.display(), %error, "ignoring invalid stored endpoints"),
             )?)
         });
-        entry.stored = timeout(PATIENCE, read).await.ok().and_then(Result::ok).unwrap_or_default();
+        entry.stored = timeout(READ_TIMEOUT, read).await.ok().and_then(Result::ok).unwrap_or_default();
         entry.stored.retain(|row| row.boot.is_none() || row.boot == entry.boot);
         entry
     }
@@ -159,9 +160,9 @@ impl Entry {
         Answer { addresses: addresses.collect(), zones: Arc::new(zones.collect()) }
     }
 
-    /// Puts the stored addresses in use if the source is slow to respond, and then stores every change.
+    /// Stores every change. The stored addresses may belong to other servers by now, so a source that is only slow is awaited.
     pub(super) async fn follow(mut self, publisher: &Publisher) -> Infallible {
-        let is_late = timeout(PATIENCE, publisher.changed.notified()).await.is_err();
+        let is_late = timeout(SOURCE_TIMEOUT, publisher.changed.notified()).await.is_err();
         if is_late && publisher.has_addresses() {
             publisher.report(Report::Failed("the source has not responded yet".to_owned()));
         }

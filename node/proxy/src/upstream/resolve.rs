@@ -316,9 +316,6 @@ struct Schedule {
 
 impl Schedule {
     /// Returns the report on a DNS lookup, and the delay until the next one.
-    ///
-    /// NXDOMAIN is treated like any other failure, so the last known addresses stay in use for a limited time, contrary
-    /// to RFC 8767 §4. A service registry that loses its records must not take down endpoints that still work.
     fn update(&mut self, answer: Result<DnsAnswer, LookupError>, query: &Query) -> (Report, Duration) {
         match answer {
             Ok(DnsAnswer { addresses, ttl, is_partial, problem }) => {
@@ -336,7 +333,8 @@ impl Schedule {
             Err(error) => {
                 let is_no_response = matches!(error, LookupError::NoResponse(_));
                 let wait = self.back_off(if is_no_response { NO_RESPONSE_BACKOFF_MAX } else { BACKOFF_MAX });
-                (Report::Failed(error.to_string()), wait)
+                let report = if error.is_answer() { Report::Absent } else { Report::Failed };
+                (report(error.to_string()), wait)
             }
         }
     }

@@ -37,6 +37,10 @@ enum Reply {
     Alias(String, u8, Vec<IpAddr>),
     /// The test DNS server returns these addresses only over TCP; its UDP response is truncated.
     Long(Vec<IpAddr>),
+    /// Like Consul, it returns only three of these addresses to a query without EDNS.
+    Limited(Vec<IpAddr>),
+    /// It responds to a query with EDNS with FORMERR.
+    WithoutEdns(Vec<IpAddr>),
     /// The test DNS server has these addresses for the name, but does not respond to AAAA queries.
     SilentV6(Vec<IpAddr>),
     /// The test DNS server has these addresses for the name, but responds to AAAA queries with SERVFAIL.
@@ -131,6 +135,14 @@ impl NameServer {
         self.put(name, Reply::Code(code));
     }
 
+    pub(crate) fn set_limited(&self, name: &str, addresses: &str) {
+        self.put(name, Reply::Limited(ips(addresses)));
+    }
+
+    pub(crate) fn set_without_edns(&self, name: &str, addresses: &str) {
+        self.put(name, Reply::WithoutEdns(ips(addresses)));
+    }
+
     /// Sets the SRV records of `name` on the test DNS server, each written as `priority weight port host`.
     pub(crate) fn set_service(&self, name: &str, records: &[&str]) {
         let record = |record: &&str| {
@@ -160,7 +172,7 @@ impl NameServer {
             labels.push(String::from_utf8_lossy(&packet[at + 1..end]).to_lowercase());
             at = end;
         }
-        let (kind, question_end) = (packet[at + 2], at + 5);
+        let (kind, question_end, has_edns) = (packet[at + 2], at + 5, packet[11] > 0);
         let (mut flags, mut code, mut records) = ([0x81, 0x80], 0, Vec::new());
         match table.get(&labels.join(".")) {
             Some(Reply::Silence) => return None,
@@ -168,7 +180,18 @@ impl NameServer {
             Some(Reply::FailingV6(_)) if kind == AAAA => code = 2,
             Some(Reply::Long(_)) if !is_stream => flags[0] |= 2,
             Some(Reply::Lame) => flags = [0x81, 0],
-            Some(Reply::Addresses(all) | Reply::SilentV6(all) | Reply::FailingV6(all) | Reply::Long(all)) => {
+            Some(Reply::WithoutEdns(_)) if has_edns => code = 1,
+            Some(Reply::Limited(all)) if !has_edns => {
+                records.extend(of_kind(all, kind).take(3).map(|data| record(&[0xC0, 12], kind, 1, &data)));
+            }
+            Some(
+                Reply::Limited(all)
+                | Reply::WithoutEdns(all)
+                | Reply::Addresses(all)
+                | Reply::SilentV6(all)
+                | Reply::FailingV6(all)
+                | Reply::Long(all),
+            ) => {
                 records.extend(of_kind(all, kind).map(|data| record(&[0xC0, 12], kind, 1, &data)));
             }
             Some(Reply::Alias(to, seconds, all)) => {

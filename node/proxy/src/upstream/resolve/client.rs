@@ -2,7 +2,7 @@
 //! one fails, as in resolv.conf(5).
 //!
 //! [`classify_response`] and [`merge_responses`], which are pure, interpret the responses. The hickory crate implements
-//! the wire format.
+//! the wire format. Its resolver is not used, because it finds other addresses than glibc for some names.
 
 use std::{
     io,
@@ -69,11 +69,24 @@ pub(super) enum LookupError {
     NxDomain,
     #[error("the name has no addresses")]
     NoRecords,
+    /// The service has no SRV targets, or none of them exists.
+    #[error("{0}")]
+    NoHosts(String),
     #[error("{0}")]
     Failed(String),
     /// No DNS server responded.
     #[error("{0}")]
     NoResponse(String),
+}
+
+impl LookupError {
+    /// Whether DNS works, and says that there are no addresses.
+    pub(super) fn is_answer(&self) -> bool {
+        match self {
+            Self::NxDomain | Self::NoRecords | Self::NoHosts(_) => true,
+            Self::Failed(_) | Self::NoResponse(_) => false,
+        }
+    }
 }
 
 /// Queries the DNS servers listed in `order` until one gives a definitive answer. An unresponsive server is moved to
@@ -105,7 +118,10 @@ pub(super) async fn query_servers(
                     order.retain(|other| *other != server);
                     order.push(server);
                 }
-                result @ (Ok(_) | Err(LookupError::NxDomain | LookupError::NoRecords)) => return result,
+                result @ (Ok(_)
+                | Err(LookupError::NxDomain | LookupError::NoRecords | LookupError::NoHosts(_))) => {
+                    return result;
+                }
             }
         }
     }
@@ -255,22 +271,31 @@ async fn exchange(
     let mut message = Message::query();
     message.metadata.recursion_desired = true;
     message.add_query(Query::query(name.clone(), record_type));
-    if servers.use_edns {
-        let mut edns = Edns::new();
-        edns.set_max_payload(EDNS_PAYLOAD_BYTES);
-        message.set_edns(edns);
+    // Without EDNS, Consul returns three random instances and does not mark the response as truncated.
+    let mut edns = Edns::new();
+    edns.set_max_payload(EDNS_PAYLOAD_BYTES);
+    message.set_edns(edns);
+    let response = exchange_message(servers, server, &message).await?;
+    // A server without EDNS support should respond with FORMERR (RFC 6891 §7), but not all do.
+    if matches!(response.response_code, ResponseCode::FormErr | ResponseCode::NotImp) {
+        message.edns = None;
+        return exchange_message(servers, server, &message).await;
     }
+    Ok(response)
+}
+
+async fn exchange_message(
+    servers: &ResolvConf,
+    server: SocketAddr,
+    message: &Message,
+) -> io::Result<Message> {
     if !servers.use_tcp {
-        let response = exchange_udp(server, &message).await?;
-        if response.response_code == ResponseCode::FormErr && message.edns.take().is_some() {
-            // A server without EDNS support responds with FORMERR (RFC 6891 §7).
-            return exchange_udp(server, &message).await;
-        }
+        let response = exchange_udp(server, message).await?;
         if !response.truncation {
             return Ok(response);
         }
     }
-    exchange_tcp(server, &message).await
+    exchange_tcp(server, message).await
 }
 
 async fn exchange_udp(server: SocketAddr, query: &Message) -> io::Result<Message> {

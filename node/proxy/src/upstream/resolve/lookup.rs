@@ -17,7 +17,10 @@ use super::{
     client::{self, LookupError, Records},
     resolv_conf::SystemConfig,
 };
-use crate::{config::Family, upstream::scale_to};
+use crate::{
+    config::Family,
+    upstream::{life_cycle::ABSENT_HOLD, scale_to},
+};
 
 /// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;
@@ -49,6 +52,14 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
+    fn record_absent(&mut self, name: &str) {
+        for kind in [RecordType::A, RecordType::AAAA] {
+            if let Some((_, until)) = self.0.get_mut(&(name.to_owned(), kind)) {
+                *until = (Instant::now() + ABSENT_HOLD).min(*until);
+            }
+        }
+    }
+
     /// Returns the addresses of a DNS answer, and caches them. Those of a query that failed come from the cache, for
     /// the duration `stale` after they would have been refreshed.
     fn complete(&mut self, name: &str, host: &HostAnswer, query: &Query) -> Vec<ResolvedAddress> {
@@ -131,6 +142,9 @@ async fn look_up_srv(
         let failed =
             HostAnswer { addresses: Vec::new(), ttl, missing: vec![RecordType::A, RecordType::AAAA] };
         let host = answer.as_ref().unwrap_or(&failed);
+        if answer.as_ref().is_err_and(LookupError::is_answer) {
+            family_cache.record_absent(name);
+        }
         let found = family_cache.complete(name, host, query);
         ttl = ttl.min(host.ttl);
         match &answer {
@@ -138,13 +152,16 @@ async fn look_up_srv(
             Err(error) => {
                 let reason = format!("{name}: {error}");
                 // A record whose host does not exist is the zone's own business.
-                if !found.is_empty() || matches!(error, LookupError::Failed(_) | LookupError::NoResponse(_)) {
+                if !found.is_empty() || !error.is_answer() {
                     (problem, is_partial) = (Some(reason.clone()), true);
                 }
-                failure = Some(match error {
+                failure = failure.max(Some(match error {
                     LookupError::NoResponse(_) => LookupError::NoResponse(reason),
-                    _ => LookupError::Failed(reason),
-                });
+                    LookupError::Failed(_) => LookupError::Failed(reason),
+                    LookupError::NxDomain | LookupError::NoRecords | LookupError::NoHosts(_) => {
+                        LookupError::NoHosts(reason)
+                    }
+                }));
             }
         }
         addresses.extend(found.into_iter().map(|one| ResolvedAddress {
@@ -155,7 +172,7 @@ async fn look_up_srv(
     }
     if addresses.iter().all(|address| address.is_stale) {
         return Err(
-            failure.unwrap_or_else(|| LookupError::Failed("the service has no SRV targets".to_owned()))
+            failure.unwrap_or_else(|| LookupError::NoHosts("the service has no SRV targets".to_owned()))
         );
     }
     Ok(DnsAnswer { addresses, ttl: Duration::from_secs(ttl.into()), is_partial, problem })

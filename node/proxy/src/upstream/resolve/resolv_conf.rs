@@ -77,7 +77,6 @@ pub(super) struct ResolvConf {
     pub(super) attempts: u32,
     /// Whether lookups rotate through the DNS servers round robin, instead of always starting with the first.
     pub(super) rotate: bool,
-    pub(super) use_edns: bool,
     /// Whether DNS queries use TCP only (the `use-vc` option of `/etc/resolv.conf`).
     pub(super) use_tcp: bool,
     /// Whether DNS queries for AAAA records are suppressed (the `no-aaaa` option of `/etc/resolv.conf`).
@@ -96,7 +95,6 @@ impl Default for ResolvConf {
             timeout: Duration::from_secs(5),
             attempts: 2,
             rotate: false,
-            use_edns: false,
             use_tcp: false,
             no_aaaa: false,
             no_tld_query: false,
@@ -158,7 +156,6 @@ impl ResolvConf {
                 "timeout" => self.timeout = Duration::from_secs(number(30).max(1).into()),
                 "attempts" => self.attempts = number(5).max(1),
                 "rotate" => self.rotate = true,
-                "edns0" => self.use_edns = true,
                 "use-vc" => self.use_tcp = true,
                 "no-aaaa" => self.no_aaaa = true,
                 "no-tld-query" => self.no_tld_query = true,
@@ -265,7 +262,6 @@ mod tests {
                 timeout: Duration::from_secs(2),
                 attempts: 3,
                 rotate: true,
-                use_edns: true,
                 use_tcp: true,
                 no_aaaa: true,
                 no_tld_query: true,

@@ -166,6 +166,18 @@ mod cache_entry {
     }
 
     #[test]
+    fn a_name_that_no_longer_exists_keeps_its_addresses_only_briefly() {
+        for absent in [LookupError::NxDomain, LookupError::NoRecords, LookupError::NoHosts(String::new())] {
+            let (mut cache, now) = (CacheEntry::default(), Instant::now());
+            cache.update(Ok(complete_answer("1.1.1.1", 10 * SECOND)), now, &query());
+            let kept = [9, 38, 39].map(|at| {
+                cache.update(Err(absent.clone()), now + at * SECOND, &query()).0.answer.addresses.len()
+            });
+            assert_eq!(kept, [1, 1, 0], "{absent:?}");
+        }
+    }
+
+    #[test]
     fn backoff_is_cut_short_when_the_stale_answer_expires() {
         let question = Query { stale: SECOND / 2, ..query() };
         let mut cache = CacheEntry::default();
@@ -403,6 +415,13 @@ async fn a_resolver_that_starts_during_an_outage_uses_the_stored_answers() {
     drop((name, resolver));
     server.silence("web.test");
     let resolver = start();
-    wait_for_state(&mut resolver.watch(query()), Err("the source has not responded yet"), "10.0.0.1 fd00::1")
-        .await;
+    let mut name = resolver.watch(query());
+    assert!(tokio::time::timeout(2 * SECOND, name.changed()).await.is_err(), "the server may only be slow");
+    server.answer_code("web.test", 2);
+    wait_for_state(
+        &mut name,
+        Err("DNS server 127.0.0.1: error response: Server Failure"),
+        "10.0.0.1 fd00::1",
+    )
+    .await;
 }

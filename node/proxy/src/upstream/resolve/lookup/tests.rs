@@ -197,3 +197,16 @@ async fn a_short_name_is_tried_in_each_search_domain() {
         );
     }
 }
+
+#[tokio::test]
+async fn edns_is_used_unless_the_server_rejects_it() {
+    let (server, addresses) = (NameServer::start().await, "10.0.0.1 10.0.0.2 10.0.0.3 10.0.0.4");
+    for set in [NameServer::set_limited, NameServer::set_without_edns] {
+        set(&server, NAME, addresses);
+        let system = system_config(&[&server], "");
+        assert_eq!(
+            lookup_text(&system, &query(NAME, Family::V4), &mut FamilyCache::default()).await,
+            addresses
+        );
+    }
+}
