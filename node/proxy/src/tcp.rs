@@ -291,36 +291,35 @@ async fn connect(
     let deadline = worker.clock.after(timeouts.connect);
     let mut attempts = Attempts::for_session(worker, pool, key, deadline);
     attempts.attempt_log = attempt_log;
-    let mut chosen = match attempts.pick(worker) {
-        Ok(chosen) => chosen,
-        Err(PickError::NoEndpoint) => return Err(no_target(&local.metrics)),
-        Err(PickError::AtCapacity) => {
-            Box::pin(wait_for_capacity(worker, &config, timer, &mut attempts)).await?
+    let mut picked = attempts.pick(worker);
+    let (upstream, chosen) = loop {
+        let mut chosen = match picked {
+            Ok(chosen) => chosen,
+            Err(PickError::NoEndpoint) => return Err(no_target(&local.metrics)),
+            Err(PickError::AtCapacity) => {
+                Box::pin(wait_for_capacity(worker, &config, timer, &mut attempts)).await?
+            }
+        };
+        match attempts.connect(worker, timer, &mut chosen).await {
+            Ok(upstream) => break (upstream, chosen),
+            Err(ConnectError::AtCapacity) => picked = Err(PickError::AtCapacity),
+            Err(ConnectError::Aborted) => return Err(CloseReason::Cut),
+            Err(ConnectError::Failed | ConnectError::Timeout) => return Err(CloseReason::NoTarget),
+            Err(ConnectError::Overloaded) => return Err(CloseReason::Busy),
         }
     };
-    match attempts.connect(worker, timer, &mut chosen).await {
-        Ok(upstream) => {
-            attempts.report(worker, &chosen, Outcome::Success);
-            attempt_log
-                .into_iter()
-                .for_each(|attempt_log| attempt_log.set_last_target(&chosen.in_flight.0.address));
-            Ok(Session {
-                upstream,
-                idle: timeouts.tcp_idle,
-                metrics: Rc::clone(&config.app_metrics),
-                send_proxy: pool.config.send_proxy,
-                _upstream_guard: UpstreamGuard::new(&local.metrics),
-                _generation: guard,
-                _health_watch: attempts
-                    .session_token(&chosen)
-                    .map(|down_token| HealthWatch::new(down_token, timer)),
-                in_flight: chosen.in_flight,
-            })
-        }
-        Err(ConnectError::Aborted) => Err(CloseReason::Cut),
-        Err(ConnectError::Failed | ConnectError::Timeout) => Err(CloseReason::NoTarget),
-        Err(ConnectError::Overloaded) => Err(CloseReason::Busy),
-    }
+    attempts.report(worker, &chosen, Outcome::Success);
+    attempt_log.into_iter().for_each(|attempt_log| attempt_log.set_last_target(&chosen.in_flight.0.address));
+    Ok(Session {
+        upstream,
+        idle: timeouts.tcp_idle,
+        metrics: Rc::clone(&config.app_metrics),
+        send_proxy: pool.config.send_proxy,
+        _upstream_guard: UpstreamGuard::new(&local.metrics),
+        _generation: guard,
+        _health_watch: chosen.session_token().map(|down_token| HealthWatch::new(down_token, timer)),
+        in_flight: chosen.in_flight,
+    })
 }
 
 /// Waits until an endpoint is below its concurrency limit.

@@ -6,13 +6,14 @@
 //! - If the app configures the number of responses per client datagram, each datagram is a separate request. It goes to
 //!   the generation and the target that are chosen at that moment, and the session ends with the last response.
 //! - Otherwise all datagrams of a client belong to one session, which stays on its generation and its target until the
-//!   idle timeout.
+//!   idle timeout. It ends earlier if that target is silent, and down or no longer in the pool.
 //!
 //! One task per port and worker handles all sessions: it receives client datagrams in batches, polls the sockets of all
 //! targets at once, and sends the responses in batches, too.
 
 use std::{
-    collections::{HashMap, VecDeque},
+    cell::LazyCell,
+    collections::{HashMap, HashSet, VecDeque},
     future::poll_fn,
     io,
     net::SocketAddr,
@@ -37,12 +38,13 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     metrics::Outcome,
     net::{
+        address::Address,
         close::CloseReason,
         datagrams::{self, BATCH, Reply},
         socket::{PortSockets, self_connect::reject_self_connect},
     },
     runtime::{
-        clock::{Expiry, NEVER, Timer, millis},
+        clock::{Expiry, NEVER, TICK, Timer, millis},
         descriptors::is_shortage,
         epoll_set,
     },
@@ -369,7 +371,7 @@ impl Relay {
     }
 
     /// Opens the upstream socket of a UDP session, and returns the session id.
-    fn open(&mut self, flow: FlowKey, target: &crate::net::address::Address) -> io::Result<usize> {
+    fn open(&mut self, flow: FlowKey, target: &Address) -> io::Result<usize> {
         let address = target.inet().ok_or(io::ErrorKind::Unsupported)?;
         let socket =
             Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), Some(Protocol::UDP))?;
@@ -411,7 +413,7 @@ impl Relay {
     fn send_to_target(&mut self, id: usize, bytes: &[u8], segment: usize) {
         let session = &mut self.sessions[id];
         let Some(state) = &mut session.state else { return };
-        if state.on_request(bytes, segment) {
+        if state.on_request(bytes, segment, self.worker.clock.now()) {
             session.last_active = self.worker.clock.now();
         }
         let send = || datagrams::send(session.socket.as_fd(), bytes, segment);
@@ -614,15 +616,28 @@ impl Relay {
     fn sweep(&mut self) {
         let now = self.worker.clock.now();
         self.close_banned();
+        let (worker, port) = (Rc::clone(&self.worker), Rc::clone(&self.port));
+        let usable = LazyCell::new(|| usable_targets(&worker, &port));
+        // A closing port starts no session in its place.
+        let may_move = !self.is_closing;
+        let is_stranded = |state: &SessionState| {
+            state
+                .silent_target(now)
+                .is_some_and(|target| may_move && !usable.is_empty() && !usable.contains(target))
+        };
         let step = self.sessions.capacity() / SWEEP_STEPS + 1;
         for id in self.sweep_cursor..self.sweep_cursor + step {
             let Some(session) = self.sessions.get(id) else { continue };
             let idle_millis = now.saturating_sub(session.last_active);
             match &session.state {
                 None if idle_millis >= IDLE_SOCKET_MILLIS => drop(self.remove(id)),
-                Some(state) if state.has_lost_endpoint() => self.close_session(id, CloseReason::Cut),
+                Some(state) if state.has_lost_endpoint() || is_stranded(state) => {
+                    self.close_session(id, CloseReason::Cut)
+                }
+                // The time of the last activity may be a tick too early.
                 Some(state)
-                    if state.idle_timeout > Duration::ZERO && idle_millis >= millis(state.idle_timeout) =>
+                    if state.idle_timeout > Duration::ZERO
+                        && idle_millis >= millis(state.idle_timeout.saturating_add(TICK)) =>
                 {
                     self.close_session(id, CloseReason::Idle);
                 }
@@ -642,4 +657,18 @@ impl Relay {
             self.generations.retain(|(generation, _)| uses(*generation));
         }
     }
+}
+
+/// Returns the addresses that a new session on the port could get, in all generations that serve it.
+fn usable_targets(worker: &Worker, port: &Rc<LocalPort>) -> HashSet<Address> {
+    let current = port.first().map(|binding| binding.current_config(worker));
+    let mut usable = HashSet::new();
+    for config in
+        std::iter::successors(current.as_ref(), |config| config.split.as_ref().map(|(_, older)| older))
+    {
+        let Some(pool) = config.shared.session_pool else { continue };
+        let set = config.local.pools[pool].upstream.set().load();
+        usable.extend(set.available.iter().map(|&index| set.endpoints[index as usize].address.clone()));
+    }
+    usable
 }

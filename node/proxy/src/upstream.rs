@@ -117,8 +117,8 @@ pub struct Endpoint {
     /// A token that is cancelled to close the endpoint's sessions when health checks mark it down; `None` if its
     /// sessions are to stay open.
     pub(crate) down_token: Option<Arc<CancellationToken>>,
-    /// A flag that is set when service discovery removes the endpoint; `None` for static addresses and those from DNS.
-    pub(crate) is_removed: Option<Arc<AtomicBool>>,
+    /// Cancelled when DNS or service discovery removes the endpoint; `None` for static addresses.
+    pub(crate) removal: Option<Arc<CancellationToken>>,
 }
 
 impl PartialEq for Endpoint {
@@ -132,14 +132,14 @@ impl PartialEq for Endpoint {
             keeps_sessions,
             dual_stack,
             down_token,
-            is_removed,
+            removal,
         } = self;
         (address, target, *weight, *is_half_open, *dual_stack)
             == (&other.address, &other.target, other.weight, other.is_half_open, other.dual_stack)
             && *keeps_sessions == other.keeps_sessions
             && stats.as_ref().map(Arc::as_ptr) == other.stats.as_ref().map(Arc::as_ptr)
             && down_token.as_ref().map(Arc::as_ptr) == other.down_token.as_ref().map(Arc::as_ptr)
-            && is_removed.as_ref().map(Arc::as_ptr) == other.is_removed.as_ref().map(Arc::as_ptr)
+            && removal.as_ref().map(Arc::as_ptr) == other.removal.as_ref().map(Arc::as_ptr)
     }
 }
 
@@ -220,7 +220,7 @@ impl Endpoint {
             keeps_sessions: false,
             dual_stack: None,
             down_token: None,
-            is_removed: None,
+            removal: None,
         }
     }
 
@@ -262,7 +262,7 @@ pub struct EndpointStatus {
     pub last_error: Option<String>,
     /// Whether the endpoint is temporarily ejected after consecutive failures, regardless of its health checks.
     pub ejected: bool,
-    /// Whether service discovery lists the endpoint as shutting down, or has already replaced it. It gets new traffic
+    /// Whether service discovery lists the endpoint as shutting down. It gets new traffic
     /// only while no other endpoint is available.
     pub is_terminating: bool,
 }

@@ -290,6 +290,11 @@ impl Mux {
         }
     }
 
+    /// Whether the connection's flow-control window has room for body data.
+    pub fn has_send_window(&self) -> bool {
+        self.send_window > 0
+    }
+
     /// Whether the HTTP/2 connection's write buffer exceeds its limit, because the peer keeps sending without reading.
     #[inline]
     pub fn is_backlogged(&self) -> bool {

@@ -236,7 +236,7 @@ fn fail_closed(
 /// previous deadline.
 fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Duration) -> u64 {
     let previous = connection.deadline.hard_deadline();
-    let until = connection.worker.clock.now().saturating_add(millis(timeout));
+    let until = connection.worker.clock.after_millis(millis(timeout));
     connection.deadline.set_hard_deadline(previous.min(until));
     previous
 }

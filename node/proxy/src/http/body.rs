@@ -19,7 +19,7 @@ use flotilla_http::{
 use tokio::io::AsyncWrite;
 
 use super::{
-    disconnect::DisconnectWatch,
+    disconnect::{BlockedUpload, DisconnectWatch},
     splice::{self, RemainingBody},
 };
 use crate::{
@@ -89,13 +89,14 @@ pub(crate) trait BodySource {
 pub(crate) struct BodyDecoder {
     decoder: h1::Decoder,
     pub(super) sender: DisconnectWatch,
+    pub(super) blocked: Option<Box<BlockedUpload>>,
 }
 
 impl Recycle for BodyDecoder {
     fn recycle(&mut self) {
-        let BodyDecoder { decoder, sender } = self;
+        let BodyDecoder { decoder, sender, blocked } = self;
         decoder.recycle();
-        *sender = DisconnectWatch::default();
+        (*sender, *blocked) = (DisconnectWatch::default(), None);
     }
 }
 

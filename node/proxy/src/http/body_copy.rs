@@ -22,6 +22,7 @@ use crate::{
     metrics::{AppMetrics, LocalCounter},
     net::close::CloseReason,
     runtime::{clock::Expiry, read_buf::ReadBuffer},
+    tcp::linger::SendQueues,
     upstream::conn::UpstreamIo,
     worker::Worker,
 };
@@ -59,6 +60,7 @@ pub(super) struct CopyState {
     /// Whether the rest of the request body cannot be sent because the upstream endpoint is not accepting more data.
     /// This is tracked only after the response is complete; until then it is `None`.
     is_upload_blocked: Option<bool>,
+    send_queue: SendQueues,
 }
 
 fn client_disconnected() -> CloseAction {
@@ -83,20 +85,27 @@ impl<C: Downstream> BodyCopy<'_, C> {
             return Poll::Ready(close);
         }
         self.state.has_waited = true;
-        if self.upstream_response.upload != UploadState::Sending
-            && self.request_reader().poll_disconnected(cx).is_ready()
-        {
+        if self.poll_disconnected(cx).is_ready() {
             return Poll::Ready(Some(client_disconnected()));
         }
         if self.request_writer.bytes_written() + self.response_writer.bytes_written() != before {
+            self.state.send_queue = SendQueues::default();
             self.deadline.extend(&self.worker.clock);
         }
-        self.deadline.poll_expired(&self.worker.clock, cx).map(|expired| {
+        loop {
+            let expired = ready!(self.deadline.poll_expired(&self.worker.clock, cx));
             if expired == Expiry::Deadline {
+                // A slow client reads from the socket's buffer for long before it has room for another write.
+                if self.worker.clock.now() < self.deadline.hard_deadline()
+                    && self.state.send_queue.are_draining([self.io.unacked_bytes(), 0])
+                {
+                    self.deadline.extend(&self.worker.clock);
+                    continue;
+                }
                 self.worker.limit_metrics.body_idle.inc();
             }
-            Some(CloseAction::Reset(expired.into()))
-        })
+            return Poll::Ready(Some(CloseAction::Reset(expired.into())));
+        }
     }
 
     /// Forwards the rest of the request body upstream after the complete response has been sent to the client. If
@@ -149,14 +158,24 @@ impl<C: Downstream> BodyCopy<'_, C> {
         })
     }
 
-    fn request_reader(&mut self) -> BodyReader<'_, C> {
-        BodyReader {
-            io: self.io,
+    fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut reader = BodyReader {
+            io: &mut *self.io,
             read_buf: self.read_buf,
             decoder: self.upload,
             buffers: &self.worker.buffers,
             received: &self.metrics.received_client,
+        };
+        if self.upstream_response.upload != UploadState::Sending {
+            return reader.poll_disconnected(cx);
         }
+        // Otherwise reading the body reports it.
+        if !self.request_writer.is_blocked(&reader) {
+            return Poll::Pending;
+        }
+        ready!(reader.poll_aborted(cx, &self.worker.clock));
+        self.upstream_response.conn.stream.reset_on_drop();
+        Poll::Ready(())
     }
 
     /// Sends more of the request body upstream. Fails if reading the body from the client fails.
@@ -201,7 +220,10 @@ impl<C: Downstream> BodyCopy<'_, C> {
                 // If the shutdown fails, reading the response reports the error.
                 let _shutdown: Poll<_> = Pin::new(&mut upstream_response.conn.stream).poll_shutdown(cx);
             }
-            Poll::Ready(Err(TransferError::Source(error))) => return Err(error),
+            Poll::Ready(Err(TransferError::Source(error))) => {
+                upstream_response.conn.stream.reset_on_drop();
+                return Err(error);
+            }
             Poll::Pending => {}
         }
         Ok(())

@@ -67,8 +67,7 @@ impl Deadline {
 
     /// Extends the connection's inactivity deadline after data was transferred.
     pub(crate) fn extend(&self, clock: &Clock) {
-        let deadline = clock.now().saturating_add(self.timeout_ms);
-        clock.set(&self.timer, deadline.min(self.hard_deadline));
+        clock.set(&self.timer, clock.after_millis(self.timeout_ms).min(self.hard_deadline));
     }
 
     /// Resets a connection's deadline so that it can be reused for another request. Returns `false` if the deadline's

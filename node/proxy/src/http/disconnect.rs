@@ -11,7 +11,17 @@ use std::{
 };
 
 use super::body::BodyReader;
-use crate::net::body_io::{BodyIo, Disconnected};
+use crate::{
+    net::body_io::{BodyIo, Disconnected},
+    runtime::clock::Clock,
+};
+
+/// An upload that is not being read, because the endpoint accepts no more of it.
+#[derive(Default)]
+pub(super) struct BlockedUpload {
+    since_tick: Option<u64>,
+    reset: Option<Disconnected>,
+}
 
 /// Tracks whether the peer that sends an HTTP body is still connected, as far as is known.
 #[derive(Default)]
@@ -46,6 +56,22 @@ impl DisconnectWatch {
 }
 
 impl<R: BodyIo> BodyReader<'_, R> {
+    /// Polls until the peer aborts a body, without reading any of it.
+    pub(crate) fn poll_aborted(&mut self, cx: &mut Context<'_>, clock: &Clock) -> Poll<()> {
+        if self.io.is_framed() {
+            return self.io.poll_peer_closed(cx);
+        }
+        let BlockedUpload { since_tick, reset } = &mut **self.decoder.blocked.get_or_insert_default();
+        // Watching takes a file descriptor, and most uploads end before the next tick.
+        if !clock.has_ticked(since_tick, cx.waker()) {
+            return Poll::Pending;
+        }
+        let watch = || self.io.watch_disconnect().unwrap_or_else(|| Box::pin(std::future::pending()));
+        ready!(reset.get_or_insert_with(watch).as_mut().poll(cx));
+        self.decoder.blocked = None;
+        Poll::Ready(())
+    }
+
     /// Polls until the peer that sends an HTTP body has disconnected. Bytes that it sends meanwhile are kept in the
     /// read buffer, as many as fit.
     pub(crate) fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {

@@ -9,6 +9,7 @@ use std::{cell::Cell, future::poll_fn, pin::pin, rc::Rc, task::Poll, time::Durat
 
 use flotilla_http::head::{Head, MalformedHead};
 use quinn::{Connection as Quic, ConnectionError, RecvStream, SendStream};
+use tokio::time::sleep;
 
 use super::{
     connection::{CloseAction, Connection, malformed_head_response},
@@ -46,6 +47,8 @@ const STREAM_ID_MAX: u64 = (1 << 62) - 4;
 const CONTROL_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between sending the final GOAWAY and closing the HTTP/3 connection.
 const FINAL_GOAWAY_WAIT: Duration = Duration::from_millis(200);
+/// How often a client whose request is waiting gets a packet, so that neither its idle timeout nor a NAT ends the connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Serves one HTTP/3 connection until it closes.
 pub(crate) async fn serve(
@@ -175,7 +178,12 @@ impl Session {
         let Session { quic, state, .. } = self;
         // Both futures are cancel-safe: a stream stays in the accept queue until it is returned.
         let (mut request, mut uni) = (pin!(quic.accept_bi()), pin!(quic.accept_uni()));
+        let mut keepalive = pin!(sleep(KEEPALIVE_INTERVAL));
         poll_fn(|cx| {
+            while !state.streams.is_idle() && keepalive.as_mut().poll(cx).is_ready() {
+                control.send_keepalive();
+                keepalive.set(sleep(KEEPALIVE_INTERVAL));
+            }
             control.poll_flush(cx);
             match request.as_mut().poll(cx) {
                 Poll::Ready(Ok((send, recv))) => return Poll::Ready(Event::Request(send, recv)),

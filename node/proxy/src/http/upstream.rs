@@ -9,6 +9,7 @@
 
 use std::{
     future::poll_fn,
+    pin::pin,
     rc::Rc,
     task::{Context, Poll},
     time::Duration,
@@ -31,10 +32,10 @@ use crate::{
     metrics::{AppMetrics, Outcome},
     net::stream::Stream,
     rules::{error::ProxyError, headers, policy::Policy},
-    runtime::clock::Expiry,
+    runtime::clock::{Clock, Expiry},
     upstream::{
         conn::UpstreamConn,
-        conn_pool::{InFlight, PendingConnect},
+        conn_pool::{InFlight, LocalEndpoint, PendingConnect},
         connect::{Attempts, ConnectError, PickedEndpoint},
         h2::ClientConn,
         pool::PickError,
@@ -62,6 +63,10 @@ pub(crate) trait RequestSource: BodySource {
     /// Returns `Ready` once the originator of the upstream request, such as a client, has stopped waiting for the
     /// response. Called only while the request body is not being read.
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()>;
+    /// Like [`RequestSource::poll_disconnected`], while the body waits for the endpoint to accept more of it.
+    fn poll_aborted(&mut self, cx: &mut Context<'_>, _: &Clock) -> Poll<()> {
+        self.poll_disconnected(cx)
+    }
     /// Forwards an interim (1xx) response to the originator of the upstream request, such as a client.
     fn send_interim(&mut self, response: &mut Head);
     /// Signals the originator of the upstream request, such as a client, to send the request body (`100 Continue`).
@@ -168,7 +173,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
         let mut source = ReplayBody::new(source, req.replay_bytes_max.max(REPLAY_BYTES_MAX));
         let (conn, upload) = loop {
             let is_reused = state.pooled.is_some();
-            let Some(mut conn) = state.get_connection(deadline, &req).await? else { continue };
+            let Some(mut conn) = state.get_connection(deadline, &req, &mut source).await? else { continue };
             if conn.is_http2() && req.request.method() == b"CONNECT" {
                 return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 targets\n"));
             }
@@ -218,7 +223,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
                 }
             }
             req.rewind(conn, is_recorded);
-            Box::pin(state.retry_after_backoff(deadline)).await?;
+            Box::pin(state.retry_after_backoff(deadline, &mut source)).await?;
         };
         Ok(state.finish(&req, conn, upload))
     }
@@ -238,6 +243,9 @@ struct RetryState<'a> {
     /// authentication.
     lease: Option<Box<Lease>>,
     required_protocol: UpstreamProtocol,
+    /// The endpoint that has not started HTTP/2 for this request, and gets it in HTTP/1.1 instead. It may just as well be
+    /// down, so only its response is remembered.
+    fallback: Option<Rc<LocalEndpoint>>,
     /// The number of the current attempt to send the request upstream, starting at 1.
     attempt_number: u32,
     /// Whether the current attempt has been resent after its pooled connection closed. That happens once, because the
@@ -315,6 +323,7 @@ impl<'a> RetryState<'a> {
             pooled,
             lease,
             required_protocol,
+            fallback: None,
             attempt_number,
             has_met_stale: false,
             transparent_retries: 0,
@@ -336,51 +345,65 @@ impl<'a> RetryState<'a> {
         &mut self,
         deadline: &mut Deadline,
         req: &UpstreamRequest<'_>,
+        source: &mut impl RequestSource,
     ) -> Result<Option<UpstreamConn>, ProxyError> {
         if let Some(conn) = self.pooled.take() {
             self.worker_config.local.metrics.pool_hit.inc();
             return Ok(Some(conn));
         }
         // Boxed: the future is large, and rarely needed when connections are reused.
-        Box::pin(self.connect(deadline, req)).await
+        Box::pin(self.connect(deadline, req, source)).await
     }
 
     async fn connect(
         &mut self,
         deadline: &mut Deadline,
         req: &UpstreamRequest<'_>,
+        source: &mut impl RequestSource,
     ) -> Result<Option<UpstreamConn>, ProxyError> {
         let (worker, metrics) = (self.worker, &self.worker_config.local.metrics);
         let endpoint = &self.picked.in_flight.0;
         let opening = match self.lease {
-            None => endpoint.begin_h2_connect(endpoint.protocol(self.required_protocol, worker.clock.now())),
-            Some(_) => None,
+            None if !self.is_fallback() => {
+                endpoint.begin_h2_connect(endpoint.protocol(self.required_protocol, worker.clock.now()))
+            }
+            Some(_) | None => None,
         };
-        match self.attempts.connect(worker, &deadline.timer, &mut self.picked).await {
+        let connecting = self.attempts.connect(worker, &deadline.timer, &mut self.picked);
+        let error = match unless_disconnected(source, connecting).await? {
             Ok(stream) => {
                 metrics.pool_new.inc();
-                Ok(handshake(
-                    worker,
-                    metrics,
-                    &self.picked,
-                    self.required_protocol,
-                    stream,
-                    opening,
-                    self.lease.as_deref_mut(),
-                )
-                .await)
-            }
-            Err(error) => {
-                drop(opening);
-                let reason = matches!(error, ConnectError::Failed | ConnectError::Timeout)
-                    .then_some(RetryReason::Connect);
-                if !self.retries.try_retry(worker, req, req.can_resend(), self.attempt_number, reason) {
-                    return Err(error.into());
+                if self.is_fallback() {
+                    return Ok(Some(UpstreamConn::new(stream, metrics)));
                 }
-                self.retry_after_backoff(deadline).await?;
-                Ok(None)
+                let lease = self.lease.as_deref_mut();
+                let handshake =
+                    handshake(worker, metrics, &self.picked, self.required_protocol, stream, opening, lease);
+                let conn = worker
+                    .clock
+                    .timeout_at(&deadline.timer, deadline.hard_deadline(), handshake)
+                    .await
+                    .map_err(expiry_error)?;
+                self.fallback = conn.is_none().then(|| Rc::clone(&self.picked.in_flight.0));
+                return Ok(conn);
             }
+            Err(error) => error,
+        };
+        drop(opening);
+        let reason =
+            matches!(error, ConnectError::Failed | ConnectError::Timeout).then_some(RetryReason::Connect);
+        if error == ConnectError::AtCapacity {
+            self.continue_with(Err(PickError::AtCapacity), deadline, source).await?;
+        } else if self.retries.try_retry(worker, req, req.can_resend(), self.attempt_number, reason) {
+            self.retry_after_backoff(deadline, source).await?;
+        } else {
+            return Err(error.into());
         }
+        Ok(None)
+    }
+
+    fn is_fallback(&self) -> bool {
+        self.fallback.as_ref().is_some_and(|endpoint| Rc::ptr_eq(endpoint, &self.picked.in_flight.0))
     }
 
     fn start_connect_timeout(&self, deadline: &mut Deadline) -> u64 {
@@ -389,14 +412,44 @@ impl<'a> RetryState<'a> {
     }
 
     /// Waits for the backoff delay, then picks the endpoint for the next attempt.
-    async fn retry_after_backoff(&mut self, deadline: &mut Deadline) -> Result<(), ProxyError> {
-        self.retries.backoff(self.worker, deadline, self.attempt_number).await?;
+    async fn retry_after_backoff(
+        &mut self,
+        deadline: &mut Deadline,
+        source: &mut impl RequestSource,
+    ) -> Result<(), ProxyError> {
+        unless_disconnected(source, self.retries.backoff(self.worker, deadline, self.attempt_number))
+            .await??;
         (self.attempt_number, self.has_met_stale) = (self.attempt_number + 1, false);
         let until = self.start_connect_timeout(deadline);
-        self.picked =
-            self.attempts.pick_for_retry(self.worker, &self.picked, until).ok_or(ProxyError::NoTarget)?;
-        self.pooled =
-            checkout(self.worker, &self.picked, self.required_protocol, self.lease.as_deref_mut()).await;
+        let picked = self.attempts.pick_for_retry(self.worker, &mut self.picked, until);
+        self.continue_with(picked, deadline, source).await
+    }
+
+    /// Moves the request to the endpoint that was picked after a failure, or to the first that has capacity.
+    async fn continue_with(
+        &mut self,
+        picked: Result<PickedEndpoint, PickError>,
+        deadline: &mut Deadline,
+        source: &mut impl RequestSource,
+    ) -> Result<(), ProxyError> {
+        let (worker, worker_config, policy) = (self.worker, self.worker_config, self.policy);
+        self.picked = match picked {
+            Ok(picked) => picked,
+            Err(PickError::NoEndpoint) => return Err(ProxyError::NoTarget),
+            Err(PickError::AtCapacity) => {
+                pending_queue::wait_for_endpoint(
+                    worker,
+                    worker_config,
+                    policy,
+                    deadline,
+                    &mut self.attempts,
+                    source,
+                )
+                .await?
+            }
+        };
+        self.fallback = None;
+        self.pooled = checkout(worker, &self.picked, self.required_protocol, self.lease.as_deref_mut()).await;
         Ok(())
     }
 
@@ -437,6 +490,9 @@ impl<'a> RetryState<'a> {
         can_resend: bool,
     ) -> Result<(), ProxyError> {
         if failure.is_endpoint_fault() {
+            if !matches!(failure, AttemptError::ResponseTimeout) {
+                self.picked.in_flight.0.forget_protocol();
+            }
             self.attempts.report(self.worker, &self.picked, Outcome::Failed);
         }
         if self.retries.try_retry(self.worker, req, can_resend, self.attempt_number, failure.retry_reason()) {
@@ -456,6 +512,9 @@ impl<'a> RetryState<'a> {
             self.worker_config.local.metrics.retries_ok.inc();
         }
         self.attempts.report_response(self.worker, &self.picked, req.response.status());
+        if self.is_fallback() {
+            self.picked.in_flight.0.mark_http1_only(self.worker.clock.now());
+        }
         if let Some(lease) = &self.lease {
             lease.record(req.response);
         }
@@ -484,6 +543,18 @@ impl<'a> RetryState<'a> {
             _ => false,
         }
     }
+}
+
+async fn unless_disconnected<T>(
+    source: &mut impl RequestSource,
+    work: impl Future<Output = T>,
+) -> Result<T, ProxyError> {
+    let mut work = pin!(work);
+    poll_fn(|cx| match work.as_mut().poll(cx) {
+        Poll::Ready(output) => Poll::Ready(Ok(output)),
+        Poll::Pending => source.poll_disconnected(cx).map(|()| Err(ProxyError::ClientDisconnected)),
+    })
+    .await
 }
 
 /// Takes an upstream connection from the connection pool, or waits for an HTTP/2 connection that another request is
@@ -528,10 +599,10 @@ async fn handshake(
         let _peer_is_http1 = Box::pin(h2_conn.peer_is_http1()).await;
     }
     if let Some(lease) = lease {
-        let is_http2 = Box::pin(endpoint.confirm_http2(&h2_conn, worker.clock.now())).await;
+        let is_http2 = Box::pin(endpoint.confirm_http2(&h2_conn)).await;
         return is_http2.then(|| lease.open_stream(h2_conn));
     }
-    Box::pin(endpoint.add_multiplexed(h2_conn, worker.clock.now())).await
+    Box::pin(endpoint.add_multiplexed(h2_conn)).await
 }
 
 /// The app's retry settings and its retry budget.
@@ -591,11 +662,14 @@ impl RetryPolicy<'_> {
         let delay = retry::backoff(self.config, attempts, worker.random());
         deadline.start(&worker.clock, TimeoutKind::Upstream, Duration::ZERO);
         let until = deadline.timer.deadline();
-        match worker.clock.timeout_at(&deadline.timer, until, tokio::time::sleep(delay)).await {
-            Ok(()) => Ok(()),
-            Err(Expiry::Deadline) => Err(ProxyError::ResponseTimeout),
-            Err(Expiry::Aborted) => Err(ProxyError::Aborted),
-        }
+        worker.clock.timeout_at(&deadline.timer, until, tokio::time::sleep(delay)).await.map_err(expiry_error)
+    }
+}
+
+fn expiry_error(expiry: Expiry) -> ProxyError {
+    match expiry {
+        Expiry::Deadline => ProxyError::ResponseTimeout,
+        Expiry::Aborted => ProxyError::Aborted,
     }
 }
 

@@ -1,23 +1,23 @@
 //! A worker thread's coarse clock and timer wheel, both advanced by the same periodic tick.
 //!
 //! A session or connection owns a single [`Timer`] for its whole lifetime, and changes its deadline by writing a value
-//! to memory. Handling a request or copying data therefore never updates a timer queue. The cost is resolution: a
-//! deadline fires up to one [`TICK`] late.
+//! to memory. Handling a request or copying data therefore never updates a timer queue. Only a deadline
+//! that is less than one [`TICK`] away gets a timer of the runtime, so that it fires on time.
 
 use std::{
     cell::{Cell, RefCell},
     future::Future,
-    pin::pin,
+    pin::{Pin, pin},
     rc::{Rc, Weak},
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::client::Client;
 
-/// The tick interval of the timer wheel, and so the resolution of all request and session timeouts.
+/// The tick interval of the timer wheel.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// Sentinel deadline for a timer that never expires.
 pub(crate) const NEVER: u64 = u64::MAX;
@@ -33,7 +33,7 @@ const STALL_MAX: u64 = 60_000;
 const BACKLOG_MILLIS: u64 = 1_000;
 
 /// The coarse clock and timer wheel of one worker. It counts milliseconds since the worker started, and advances only
-/// on ticks.
+/// on ticks and when a deadline expires.
 pub(crate) struct Clock {
     start: Instant,
     now: Cell<u64>,
@@ -75,6 +75,8 @@ struct TimerEntry {
     /// Whether the timer was aborted because its client was banned.
     is_banned: Cell<bool>,
     waker: RefCell<Option<Waker>>,
+    /// Waits for the part of a tick that is left until the deadline.
+    remainder: Cell<Option<Pin<Box<Sleep>>>>,
 }
 
 impl Clock {
@@ -111,7 +113,15 @@ impl Clock {
     /// Returns the deadline that lies the duration `after` in the future, in milliseconds of the worker's clock.
     /// Returns `NEVER` if `after` is zero, which disables the timeout.
     pub(crate) fn after(&self, after: Duration) -> u64 {
-        if after.is_zero() { NEVER } else { self.now.get().saturating_add(millis(after)) }
+        self.after_millis(if after.is_zero() { NEVER } else { millis(after) })
+    }
+
+    /// Reads the system's clock, because [`Clock::now`] is up to a tick behind, and the deadline would be as much too early.
+    pub(crate) fn after_millis(&self, after: u64) -> u64 {
+        if after == NEVER {
+            return NEVER;
+        }
+        (millis(self.start.elapsed()) + 1).max(self.now.get()).saturating_add(after)
     }
 
     /// Whether the worker thread has had no timer, and so no session or request, for a whole rotation of the timer
@@ -134,6 +144,7 @@ impl Clock {
             client: Cell::new(None),
             is_banned: Cell::new(false),
             waker: RefCell::new(None),
+            remainder: Cell::new(None),
         });
         // Many timers are dropped before the next tick. Check them then, so they do not stay for a whole rotation.
         self.insert(&entry, self.ticks.get() + 1);
@@ -145,7 +156,7 @@ impl Clock {
     pub(crate) fn set(&self, Timer(entry): &Timer, deadline: u64) {
         entry.deadline.set(deadline);
         let scheduled = entry.scheduled.get();
-        if scheduled == NEVER || tick_of(deadline) < scheduled {
+        if scheduled == NEVER || tick_of(deadline).max(self.ticks.get() + 1) < scheduled {
             self.schedule(entry);
         }
     }
@@ -157,7 +168,7 @@ impl Clock {
         if gap > STALL_MIN {
             self.last_stall.set((self.stall_at(elapsed), elapsed));
         }
-        self.now.set(elapsed);
+        self.now.set(elapsed.max(self.now.get()));
         let target = elapsed / millis(TICK);
         // After a long stall, one rotation of the wheel reaches every entry.
         let first = self.ticks.get().max(target.saturating_sub(SLOTS)) + 1;
@@ -172,9 +183,10 @@ impl Clock {
                     continue;
                 }
                 entry.scheduled.set(NEVER);
-                if entry.deadline.get() <= elapsed {
+                if entry.deadline.get() < elapsed + millis(TICK) {
                     entry.wake();
-                } else {
+                }
+                if entry.deadline.get() > elapsed {
                     self.schedule(&entry);
                 }
             }
@@ -245,11 +257,25 @@ impl Clock {
         if entry.is_aborted.get() {
             return Poll::Ready(Expiry::Aborted);
         }
-        if entry.deadline.get() <= self.now.get() {
+        let left = entry.deadline.get().saturating_sub(self.now.get());
+        if left == 0 || left < millis(TICK) && self.poll_remainder(entry, cx).is_ready() {
             return Poll::Ready(Expiry::Deadline);
         }
         entry.register(cx.waker());
         Poll::Pending
+    }
+
+    #[cold]
+    fn poll_remainder(&self, entry: &TimerEntry, cx: &Context<'_>) -> Poll<()> {
+        let at = self.start + Duration::from_millis(entry.deadline.get());
+        let current = entry.remainder.take().filter(|sleep| sleep.deadline() == at);
+        let mut sleep = current.unwrap_or_else(|| Box::pin(sleep_until(at)));
+        let polled = sleep.as_mut().poll(&mut Context::from_waker(cx.waker()));
+        match polled {
+            Poll::Ready(()) => self.now.set(entry.deadline.get()),
+            Poll::Pending => entry.remainder.set(Some(sleep)),
+        }
+        polled
     }
 
     #[inline(never)]
@@ -296,6 +322,7 @@ impl Timer {
         self.0.deadline.set(NEVER);
         self.0.client.set(None);
         self.0.waker.take();
+        self.0.remainder.take();
         !self.0.is_aborted.get()
     }
 
@@ -327,6 +354,7 @@ impl Drop for Timer {
     /// holds the entry.
     fn drop(&mut self) {
         self.0.waker.take();
+        self.0.remainder.take();
     }
 }
 
@@ -355,9 +383,9 @@ pub(crate) fn millis(duration: Duration) -> u64 {
     duration.as_secs().saturating_mul(1000).saturating_add(duration.subsec_millis().into())
 }
 
-/// Rounds a deadline, given in milliseconds of the worker's clock, up to the index of a timer wheel tick.
+/// Rounds a deadline, given in milliseconds of the worker's clock, down to the index of a timer wheel tick.
 fn tick_of(at: u64) -> u64 {
-    at.div_ceil(millis(TICK))
+    at / millis(TICK)
 }
 
 fn slot_index(tick: u64) -> usize {
@@ -426,21 +454,33 @@ mod tests {
         assert_eq!(clock.wheel.borrow().iter().flatten().count(), 0);
     }
 
-    #[test]
-    fn a_deadline_fires_at_most_one_tick_late_and_never_early() {
-        for (deadline, tick_ms, want) in [
-            (250, 200, false),
-            (250, 300, true),
-            (60_000, 59_900, false),
-            (60_000, 60_000, true),
-            (NEVER, 10_000_000, false),
-        ] {
-            let clock = Clock::new();
-            let timer = clock.timer();
-            clock.set(&timer, deadline);
-            clock.tick(clock.start + Duration::from_millis(tick_ms));
-            assert_eq!(expired(&clock, &timer), want, "{deadline} at {tick_ms}");
-        }
+    #[tokio::test(start_paused = true)]
+    async fn a_deadline_is_never_early_and_at_most_two_milliseconds_late() {
+        let clock = Clock::new();
+        let tick = async {
+            let mut ticks = tokio::time::interval(TICK);
+            loop {
+                clock.tick(ticks.tick().await);
+            }
+        };
+        let check = async {
+            // The pauses move each start to another point between two ticks.
+            for (pause, timeout) in
+                (0..100).zip([1, 40, 99, 100, 101, 250, 6_400, 60_000].into_iter().cycle())
+            {
+                tokio::time::sleep(Duration::from_millis(pause)).await;
+                let (start, timeout) = (Instant::now(), Duration::from_millis(timeout));
+                let (timer, deadline) = (clock.timer(), clock.after(timeout));
+                let ended = clock.timeout_at(&timer, deadline, std::future::pending::<()>()).await;
+                assert_eq!((ended, clock.now() >= deadline), (Err(Expiry::Deadline), true));
+                let elapsed = start.elapsed();
+                assert!(
+                    (timeout..=timeout + Duration::from_millis(2)).contains(&elapsed),
+                    "{timeout:?}: {elapsed:?}"
+                );
+            }
+        };
+        tokio::select! { () = tick => {}, () = check => {} }
     }
 
     #[test]

@@ -109,7 +109,7 @@ async fn upstream_socket_options_are_deferred_until_they_are_needed() {
     let timer = worker.clock.timer();
     let deferred =
         DeferredOptions { keepalive: Some(TcpKeepalive::new().with_time(Duration::from_secs(10))) };
-    let (idle, prefixes, start) = (Duration::from_secs(60), [Bytes::new(), Bytes::new()], Instant::now());
+    let (idle, prefixes) = (Duration::from_secs(60), [Bytes::new(), Bytes::new()]);
     let session = copy_bidirectional(&worker, &timer, &streams, idle, &metrics, prefixes, Some(deferred));
     let script = async {
         for (message, want) in [(b"one", (false, false)), (b"two", (true, false))] {
@@ -118,6 +118,7 @@ async fn upstream_socket_options_are_deferred_until_they_are_needed() {
             upstream.read_exact(&mut got).await.unwrap();
             assert_eq!((&got, options()), (message, want));
         }
+        let start = Instant::now();
         worker.clock.tick(start + KEEPALIVE_DELAY + TICK);
         while !options().1 {
             tokio::task::yield_now().await;

@@ -17,6 +17,8 @@ use crate::{
 /// Maximum size of a datagram that is buffered until its response arrives, so that it can be retried on another target.
 /// Datagrams of request-response protocols are shorter than this.
 const RETRY_BYTES_MAX: usize = 2_048;
+/// How long a target may take to prove with a response that it still serves a session.
+const SILENT_AFTER_MILLIS: u64 = 1_000;
 
 /// The key that identifies a UDP session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -60,6 +62,8 @@ pub(super) struct SessionState {
     responses_per_request: u32,
     pending_responses: u64,
     has_response: bool,
+    /// When the client sent the first datagram since the last response.
+    unanswered_since: Option<u64>,
     /// Whether the UDP session's first datagram is a retry after another upstream target refused it, and so has already
     /// been counted in the metrics.
     is_counted: bool,
@@ -108,6 +112,7 @@ impl SessionState {
             responses_per_request: config.shared.udp_responses,
             pending_responses: 0,
             has_response: false,
+            unanswered_since: None,
             is_banned: false,
             is_counted: !tried.is_empty(),
             received: 0,
@@ -124,7 +129,8 @@ impl SessionState {
 
     /// Records a datagram from the client of a UDP session. Returns whether the session's idle timeout should be reset:
     /// false while an earlier datagram still awaits its response.
-    pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize) -> bool {
+    pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize, now: u64) -> bool {
+        self.unanswered_since.get_or_insert(now);
         let datagrams = bytes.len().div_ceil(segment.max(1)).max(1) as u64;
         if !mem::take(&mut self.is_counted) {
             self.metrics.received_client.add(bytes.len() as u64);
@@ -147,6 +153,7 @@ impl SessionState {
         self.metrics.sent_client.add(length as u64);
         self.udp.received_upstream.add(datagrams);
         self.sent += length as u64;
+        self.unanswered_since = None;
         self.pending_responses = self.pending_responses.saturating_sub(datagrams);
         if !self.has_response {
             self.has_response = true;
@@ -166,6 +173,12 @@ impl SessionState {
     /// and the client's datagrams would keep the session from ever timing out.
     pub(super) fn has_lost_endpoint(&self) -> bool {
         self.responses_per_request == 0 && self.picked.is_removed()
+    }
+
+    /// Returns the target's address if the session stays with it although it does not respond.
+    pub(super) fn silent_target(&self, now: u64) -> Option<&Address> {
+        let is_silent = self.unanswered_since.is_some_and(|since| now >= since + SILENT_AFTER_MILLIS);
+        (is_silent && self.responses_per_request == 0).then(|| &self.picked.endpoint().address)
     }
 
     /// Whether the UDP session has received all the response datagrams that it expects from its target.

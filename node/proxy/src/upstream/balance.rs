@@ -1,6 +1,6 @@
 //! Load balancing strategies, which pick an endpoint for the next session or request.
 //!
-//! A strategy reads only the counters of the current worker thread. It need not consider health, because it is offered
+//! A strategy runs on each worker thread. It need not consider health, because it is offered
 //! only available endpoints. Nor does it track retries, because the caller passes in the endpoints that were already
 //! tried.
 
@@ -16,10 +16,10 @@ mod round_robin;
 
 pub use super::hash_key::{hash, mix};
 
-/// The inputs of a load balancing decision. They are local to one worker; nothing here is shared or locked.
+/// The inputs of a load balancing decision. Reading them takes no lock.
 pub struct Candidates<'a> {
     pub set: &'a EndpointSet,
-    /// Number of requests or sessions that this worker has in progress at an endpoint, by index in `set.endpoints`.
+    /// Number of requests or sessions that all workers have in progress at an endpoint, by index in `set.endpoints`.
     pub pending: &'a dyn Fn(usize) -> u32,
     /// Returns the expected response time of an endpoint in microseconds: a peak EWMA in which failures count as slow
     /// responses. Returns `None` before the endpoint's first response, and always `None` unless

@@ -159,6 +159,16 @@ impl UpstreamConn {
     }
 }
 
+impl UpstreamIo {
+    /// Lets the endpoint learn of the close at once. A FIN would wait behind the data that it has not read.
+    pub(crate) fn reset_on_drop(&self) {
+        if let UpstreamIo::Http1(stream) = self {
+            let _already_closed =
+                socket2::SockRef::from(stream.tcp()).set_linger(Some(std::time::Duration::ZERO));
+        }
+    }
+}
+
 impl BodyIo for UpstreamIo {
     fn is_framed(&self) -> bool {
         matches!(self, UpstreamIo::Http2(_))

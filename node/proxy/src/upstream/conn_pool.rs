@@ -1,14 +1,17 @@
 //! The per-worker state of an endpoint: its in-flight request count and its connection pool.
 //!
 //! The state is keyed by address and settings rather than by generation, so that counts and pooled connections survive
-//! a traffic shift to a new generation. Nothing here is shared between workers.
+//! a traffic shift to a new generation. Only one counter is shared between workers.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::HashMap,
     ops::Deref,
     rc::Rc,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
     task::{Context, Waker},
     time::Duration,
 };
@@ -164,6 +167,10 @@ pub(crate) struct LocalEndpoint {
     /// Per-target request metrics, registered on first use if the app enables them.
     request_metrics: OnceCell<Rc<TargetDetailMetrics>>,
     pending: Cell<u32>,
+    /// The part of `pending` that `node_pending` includes.
+    published: Cell<u32>,
+    /// The requests and sessions that all workers have at this address for the app.
+    pub(super) node_pending: Arc<AtomicU32>,
     /// The endpoint's expected response time, tracked only while the load balancing strategy needs it.
     latency: Cell<Latency>,
     /// Number of consecutive connection pool cleanups that found this endpoint unused.
@@ -235,6 +242,8 @@ impl LocalEndpoint {
             target_metrics,
             request_metrics: OnceCell::new(),
             pending: Cell::new(0),
+            published: Cell::new(0),
+            node_pending: Arc::default(),
             latency: Cell::default(),
             unused_sweeps: Cell::new(0),
             idle: RefCell::default(),
@@ -258,6 +267,17 @@ impl LocalEndpoint {
 
     pub(crate) fn pending(&self) -> u32 {
         self.pending.get()
+    }
+
+    /// Returns the number of requests and sessions in progress on the node, for load balancing.
+    pub(crate) fn load(&self) -> u32 {
+        self.node_pending.load(Relaxed) + (self.pending.get() - self.published.get())
+    }
+
+    /// Lets the other workers see this one's requests and sessions.
+    pub(super) fn publish_load(&self) {
+        let pending = self.pending.get();
+        self.node_pending.fetch_add(pending.wrapping_sub(self.published.replace(pending)), Relaxed);
     }
 
     /// Whether this address recently lost a Happy Eyeballs race to another address of the same host.
@@ -306,6 +326,18 @@ impl LocalEndpoint {
     /// HTTP/1.1 from the start, because a request with a large body could not be retried after such a rejection.
     pub(crate) fn mark_http1_required(&self, now: u64) {
         self.http1_required_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+    }
+
+    /// Records that the endpoint has not started HTTP/2, and has then responded to the request in HTTP/1.
+    pub(crate) fn mark_http1_only(&self, now: u64) {
+        self.force_h1_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+    }
+
+    /// After a failure, the next server at this address may be another one.
+    pub(crate) fn forget_protocol(&self) {
+        for until in [&self.force_h1_until, &self.force_h2_until, &self.http1_required_until] {
+            until.set(0);
+        }
     }
 
     /// Whether HTTP/2 must be used because the endpoint recently rejected HTTP/1.1 in ALPN.
@@ -397,13 +429,9 @@ impl LocalEndpoint {
     }
 
     /// Adds an upstream HTTP/2 connection to the pool and opens one stream on it. Returns `None` if the connection was
-    /// opened with prior knowledge of HTTP/2, but the endpoint responded in HTTP/1.
-    pub(crate) async fn add_multiplexed(
-        &self,
-        mut client_conn: ClientConn,
-        now: u64,
-    ) -> Option<UpstreamConn> {
-        if !self.confirm_http2(&client_conn, now).await {
+    /// opened with prior knowledge of HTTP/2, but the endpoint did not start it.
+    pub(crate) async fn add_multiplexed(&self, mut client_conn: ClientConn) -> Option<UpstreamConn> {
+        if !self.confirm_http2(&client_conn).await {
             return None;
         }
         let conn = client_conn.new_stream();
@@ -412,15 +440,11 @@ impl LocalEndpoint {
     }
 
     /// Checks that a new upstream connection really uses HTTP/2. Returns false if HTTP/2 was assumed rather than
-    /// negotiated, and the endpoint responded in HTTP/1.
-    pub(crate) async fn confirm_http2(&self, client_conn: &ClientConn, now: u64) -> bool {
+    /// negotiated, and the endpoint responded in HTTP/1 or closed the connection.
+    pub(crate) async fn confirm_http2(&self, client_conn: &ClientConn) -> bool {
         let EndpointSettings { protocol, is_grpc, .. } = self.settings;
         let is_guess = protocol == UpstreamProtocol::Auto && !is_grpc && !self.settings.uses_tls();
-        let is_wrong = is_guess && self.multiplexed.is_empty() && client_conn.peer_is_http1().await;
-        if is_wrong {
-            self.force_h1_until.set(now + PROTOCOL_FALLBACK_MILLIS);
-        }
-        !is_wrong
+        !(is_guess && self.multiplexed.is_empty() && client_conn.peer_is_http1().await)
     }
 
     /// Whether connections to `other` and to this endpoint are interchangeable: they differ at most in how they are pooled.
@@ -477,10 +501,7 @@ impl LocalEndpoint {
 }
 
 /// Counts one in-flight request or session at an endpoint, and holds its concurrency permit if there is a limit.
-pub(crate) struct InFlight(
-    pub(crate) Rc<LocalEndpoint>,
-    #[expect(dead_code, reason = "the permit is released on drop")] Option<Permit>,
-);
+pub(crate) struct InFlight(pub(crate) Rc<LocalEndpoint>, Option<Permit>);
 
 impl InFlight {
     pub(crate) fn new(endpoint: &Rc<LocalEndpoint>, permit: Option<Permit>) -> InFlight {
@@ -488,12 +509,19 @@ impl InFlight {
         endpoint.target_metrics.load.inc();
         InFlight(Rc::clone(endpoint), permit)
     }
+
+    pub(super) fn release_permit(&mut self) {
+        self.1 = None;
+    }
 }
 
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.pending.set(self.0.pending.get() - 1);
         self.0.target_metrics.load.dec();
+        if self.0.published.get() > self.0.pending.get() {
+            self.0.publish_load();
+        }
     }
 }
 

@@ -15,15 +15,13 @@
 //! TLS handshake if the pool uses TLS: a path that only carries small packets is unusable.
 
 use std::{
+    future::poll_fn,
     io,
     net::SocketAddr,
     path::Path,
     pin::pin,
     rc::Rc,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -52,8 +50,10 @@ use crate::{
     },
     upstream::{
         Endpoint,
+        balance::mix,
         concurrency_limit::{self, ConcurrencyLimits, Permit},
         conn_pool::{DialKey, InFlight, LocalEndpoint},
+        discovery,
         endpoint_stats::EndpointStats,
         pool::{EndpointView, LocalPool, PickError},
         scale_to,
@@ -74,6 +74,10 @@ const FAMILY_PREFERENCE_TTL: Duration = Duration::from_secs(60);
 /// (tcp(7), TCP_USER_TIMEOUT).
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much of an upload may wait in the socket (tcp(7), TCP_NOTSENT_LOWAT). By default that is megabytes, and an endpoint
+/// that reads slowly seems to read nothing until a third of them has left.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 /// ALPN protocol ID of HTTP/1.1 (RFC 7301 §6).
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// Delay before retrying a connect to a Unix socket whose listen backlog is full.
@@ -92,6 +96,8 @@ pub(crate) enum ConnectError {
     /// Connecting failed for every upstream endpoint that could be tried.
     Failed,
     Timeout,
+    /// The untried endpoints are at their concurrency limit: see [`Attempts::wait_for_capacity`].
+    AtCapacity,
     /// This process has no file descriptor left for the app.
     Overloaded,
     Aborted,
@@ -105,6 +111,7 @@ pub(crate) struct Attempts<'a> {
     key: Option<u64>,
     /// Indexes of the endpoints that were tried. The vector is not allocated until the first attempt has failed.
     tried: Vec<u32>,
+    has_failed: bool,
     deadline: u64,
     options: SocketOptionTiming,
     /// HTTP version that the request requires of the upstream connection, if the version is negotiated by ALPN.
@@ -199,9 +206,22 @@ type IndexAndPermit = (u32, Option<Permit>);
 /// An upstream endpoint that the load balancer picked for a session or request.
 pub(crate) struct PickedEndpoint {
     pub(crate) in_flight: InFlight,
+    view: Rc<EndpointView>,
     index: u32,
     /// When the load balancer picked the endpoint; `None` unless response times are measured.
     picked_at: Option<Instant>,
+}
+
+impl PickedEndpoint {
+    fn endpoint(&self) -> &Endpoint {
+        &self.view.set.endpoints[self.index as usize]
+    }
+
+    /// Returns the cancellation token that closes a session when the endpoint becomes unhealthy; `None` if sessions are
+    /// configured to stay open in that case.
+    pub(crate) fn session_token(&self) -> Option<&Arc<CancellationToken>> {
+        self.endpoint().down_token.as_ref()
+    }
 }
 
 /// The upstream endpoint of an established session. While this value lives, the session counts as in flight at the
@@ -209,7 +229,8 @@ pub(crate) struct PickedEndpoint {
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
     stats: Option<Arc<EndpointStats>>,
-    is_removed: Option<Arc<AtomicBool>>,
+    /// `None` for an address from DNS, because many servers return another subset of the addresses each time.
+    removal: Option<Arc<CancellationToken>>,
     is_half_open: bool,
     picked_at: Option<Instant>,
     /// The app name with which per-target metrics are labelled; `None` if they are disabled for the app.
@@ -223,7 +244,7 @@ impl SessionEndpoint {
 
     /// Whether service discovery has removed the session's endpoint.
     pub(crate) fn is_removed(&self) -> bool {
-        self.is_removed.as_ref().is_some_and(|is_removed| is_removed.load(Relaxed))
+        self.removal.as_ref().is_some_and(|removal| removal.is_cancelled())
     }
 
     /// Records a session's success or failure in the statistics of its upstream endpoint, as [`Attempts::report`] does.
@@ -252,6 +273,7 @@ impl<'a> Attempts<'a> {
             view: pool.view(services),
             key,
             tried: Vec::new(),
+            has_failed: false,
             deadline,
             options: SocketOptionTiming::Now,
             required_protocol: UpstreamProtocol::Auto,
@@ -312,8 +334,12 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// A sticky session waits for its own endpoint only, so it must not hold up the requests that can use others.
+    /// A sticky session waits for its own endpoint only, and a retry for the untried ones, so they must not hold up the
+    /// requests that can use others.
     fn lane(&self) -> Lane {
+        if self.has_failed && !self.tried.is_empty() {
+            return Some(self.tried.iter().fold(0, |lane, &index| lane | 1 << (mix(index.into()) % 64)));
+        }
         self.key.filter(|key| self.view.sticky.as_ref().is_some_and(|sticky| sticky.endpoint(*key).is_some()))
     }
 
@@ -331,11 +357,16 @@ impl<'a> Attempts<'a> {
 
     fn start_attempt(&self, (index, permit): IndexAndPermit) -> PickedEndpoint {
         let in_flight = InFlight::new(&self.view.endpoints[index as usize], permit);
+        // Without a choice, requests are spared the counter that all workers write. Sessions may outlast that.
+        if self.view.endpoints.len() > 1 || self.options == SocketOptionTiming::Later {
+            in_flight.0.publish_load();
+        }
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_attempt(&in_flight.0.address);
         }
         PickedEndpoint {
             in_flight,
+            view: Rc::clone(&self.view),
             index,
             picked_at: (self.pool.tracks_latency || self.pool.has_target_metrics).then(Instant::now),
         }
@@ -366,7 +397,7 @@ impl<'a> Attempts<'a> {
         if !is_slow(picked.0) {
             return picked;
         }
-        self.pick_other_family(services, picked.0)
+        self.pick_other_family(services, &self.view.set.endpoints[picked.0 as usize])
             .filter(|(fallback, _)| !is_slow(*fallback))
             .unwrap_or(picked)
     }
@@ -383,8 +414,7 @@ impl<'a> Attempts<'a> {
         let waiting = PendingGuard::acquire(services, pending).ok_or(QueueError::Full)?;
         let lane = self.lane();
         let attempt = || {
-            // Addresses may have been added in the meantime.
-            self.view = self.pool.view(services);
+            self.refresh_view(services);
             match self.pick_bypassing_queue(services) {
                 Err(PickError::AtCapacity) => None,
                 decided => Some(decided),
@@ -399,27 +429,42 @@ impl<'a> Attempts<'a> {
     pub(crate) fn pick_for_retry(
         &mut self,
         services: &Services,
-        failed: &PickedEndpoint,
+        failed: &mut PickedEndpoint,
         deadline: u64,
-    ) -> Option<PickedEndpoint> {
+    ) -> Result<PickedEndpoint, PickError> {
         self.deadline = deadline;
-        if let Some(next) = self.pick_replacement(services, failed) {
-            return Some(next);
+        match self.pick_replacement(services, failed) {
+            Err(PickError::NoEndpoint) => self.pick_again(services, failed),
+            picked => picked,
         }
+    }
+
+    /// Picks among all endpoints. The request bypasses the queue, because it was already admitted once.
+    fn pick_again(
+        &mut self,
+        services: &Services,
+        failed: &mut PickedEndpoint,
+    ) -> Result<PickedEndpoint, PickError> {
         self.tried.clear();
-        self.pick_bypassing_queue(services).ok()
+        self.refresh_view(services);
+        failed.in_flight.release_permit();
+        self.pick_bypassing_queue(services)
+    }
+
+    /// Switches to the endpoints that the pool has now.
+    fn refresh_view(&mut self, services: &Services) {
+        let old = std::mem::replace(&mut self.view, self.pool.view(services));
+        if !Rc::ptr_eq(&old, &self.view) {
+            let tried = self.tried.drain(..).map(|index| old.set.endpoints[index as usize].address.clone());
+            let tried = Vec::from_iter(tried);
+            self.exclude(&tried);
+        }
     }
 
     /// Sets the deadline for connecting to an upstream endpoint. Used when the request had to wait before an endpoint
     /// could be picked for it.
     pub(crate) fn set_deadline(&mut self, deadline: u64) {
         self.deadline = deadline;
-    }
-
-    /// Returns the cancellation token that closes a session when its upstream endpoint, `picked`, becomes unhealthy;
-    /// `None` if sessions are configured to stay open in that case.
-    pub(crate) fn session_token(&self, picked: &PickedEndpoint) -> Option<&Arc<CancellationToken>> {
-        self.view.set.endpoints[picked.index as usize].down_token.as_ref()
     }
 
     /// Records that an upstream attempt to the endpoint `picked` got an HTTP response with this `status`. Logs the
@@ -433,7 +478,7 @@ impl<'a> Attempts<'a> {
 
     /// Reports the success or failure of an attempt at the picked endpoint. Call this once per attempt.
     pub(crate) fn report(&self, services: &Services, picked: &PickedEndpoint, outcome: Outcome) {
-        let Endpoint { stats, is_half_open, .. } = &self.view.set.endpoints[picked.index as usize];
+        let Endpoint { stats, is_half_open, .. } = picked.endpoint();
         if let Some(stats) = stats {
             stats.report(services.index, outcome, *is_half_open);
         }
@@ -453,10 +498,10 @@ impl<'a> Attempts<'a> {
     /// or failure.
     #[cfg(target_os = "linux")]
     pub(crate) fn session_endpoint(&self, picked: PickedEndpoint) -> SessionEndpoint {
-        let Endpoint { stats, is_half_open, is_removed, .. } =
-            &self.view.set.endpoints[picked.index as usize];
+        let Endpoint { stats, is_half_open, removal, target, .. } =
+            &picked.view.set.endpoints[picked.index as usize];
         SessionEndpoint {
-            is_removed: is_removed.clone(),
+            removal: removal.clone().filter(|_| discovery::parse_target(target).is_some()),
             in_flight: picked.in_flight,
             stats: stats.clone(),
             is_half_open: *is_half_open,
@@ -475,19 +520,30 @@ impl<'a> Attempts<'a> {
     ) -> Result<Stream, ConnectError> {
         let mut had_other_failure = false;
         loop {
-            let is_dual_stack = self.view.set.endpoints[picked.index as usize].dual_stack.is_some();
+            let is_dual_stack = picked.endpoint().dual_stack.is_some();
             let until = self.attempt_deadline(services.clock.now(), if is_dual_stack { 2 } else { 1 });
             let result = match is_dual_stack {
                 false => {
-                    let endpoint = &picked.in_flight.0;
+                    let (endpoint, removal) = (&picked.in_flight.0, picked.endpoint().removal.as_deref());
                     let options = self.socket_options(services, endpoint);
-                    connect(&services.clock, timer, until, endpoint, options, self.required_protocol).await
+                    connect(
+                        &services.clock,
+                        timer,
+                        until,
+                        (endpoint, removal),
+                        options,
+                        self.required_protocol,
+                    )
+                    .await
                 }
                 // Box the race: few targets are dual-stack names, and this keeps the future small for all others.
                 true => Box::pin(self.race(services, timer, until, picked)).await,
             };
-            let mut error = match result {
+            // During backoff, endpoints that still refuse connections were already reported as failed.
+            let is_news = self.backoff.is_zero() && !matches!(result, Err(AttemptError::Removed));
+            let error = match result {
                 Ok(stream) => return Ok(stream),
+                Err(AttemptError::Removed) => ConnectError::Failed,
                 Err(AttemptError::Refused) => {
                     self.pool.upstream.failures.record(picked.in_flight.0.address.inet());
                     ConnectError::Failed
@@ -506,20 +562,24 @@ impl<'a> Attempts<'a> {
                     return Err(ConnectError::Overloaded);
                 }
             };
-            // During backoff, endpoints that still refuse connections were already reported as failed.
-            if self.backoff.is_zero() {
+            if is_news {
                 self.report(services, picked, Outcome::Failed);
             }
             if services.clock.now() >= self.deadline {
-                error = ConnectError::Timeout;
-            } else if let Some(next) = self.pick_replacement(services, picked) {
-                *picked = next;
-                continue;
-            } else if !had_other_failure && let Some(next) = self.pick_after_backoff(services, timer).await {
-                *picked = next;
-                continue;
+                return Err(ConnectError::Timeout);
             }
-            return Err(error);
+            let next = match self.pick_replacement(services, picked) {
+                Err(PickError::NoEndpoint)
+                    if !had_other_failure && self.back_off(services, timer).await.is_some() =>
+                {
+                    self.pick_again(services, picked)
+                }
+                next => next,
+            };
+            *picked = next.map_err(|reason| match reason {
+                PickError::NoEndpoint => error,
+                PickError::AtCapacity => ConnectError::AtCapacity,
+            })?;
         }
     }
 
@@ -528,21 +588,17 @@ impl<'a> Attempts<'a> {
         SocketOptions { timing: self.options, ceiling }
     }
 
-    /// After every endpoint has refused the connection, picks an endpoint again following an exponential backoff.
+    /// Waits with an exponential backoff after every endpoint has refused the connection.
     /// Returns `None` if time has run out or too many requests are already backing off.
-    async fn pick_after_backoff(&mut self, services: &Services, timer: &Timer) -> Option<PickedEndpoint> {
+    async fn back_off(&mut self, services: &Services, timer: &Timer) -> Option<()> {
         let delay = if self.backoff.is_zero() { REFUSED_BACKOFF_MIN } else { self.backoff * 2 };
         if delay * 2 > REFUSED_RETRY_MAX {
             return None;
         }
         self.backoff = delay;
-        let retry_permit =
+        let _retry_permit =
             self.pool.apps.slots(&self.pool.app).connect_retries.try_acquire(CONNECT_RETRIES_WAITING_MAX)?;
-        services.clock.timeout_at(timer, self.deadline, sleep(delay)).await.ok()?;
-        drop(retry_permit);
-        self.tried.clear();
-        self.view = self.pool.view(services);
-        self.pick_bypassing_queue(services).ok()
+        services.clock.timeout_at(timer, self.deadline, sleep(delay)).await.ok()
     }
 
     /// Runs a Happy Eyeballs race: connects to the endpoint `picked` and, after the Connection Attempt Delay, also to
@@ -559,15 +615,19 @@ impl<'a> Attempts<'a> {
     ) -> Result<Stream, AttemptError> {
         let (clock, options, required_protocol) =
             (&services.clock, self.socket_options(services, &picked.in_flight.0), self.required_protocol);
-        let first = Rc::clone(&picked.in_flight.0);
-        let mut primary = pin!(connect(clock, timer, until, &first, options, required_protocol));
+        let (first, removal) = (Rc::clone(&picked.in_flight.0), picked.endpoint().removal.clone());
+        let mut primary =
+            pin!(connect(clock, timer, until, (&first, removal.as_deref()), options, required_protocol));
         if let Either::Left((result, _)) = select(&mut primary, pin!(sleep(ATTEMPT_DELAY))).await {
             return result;
         }
-        let Some(fallback) = self.pick_other_family(services, picked.index) else { return primary.await };
+        let Some(fallback) = self.pick_other_family(services, picked.endpoint()) else {
+            return primary.await;
+        };
         let fallback = self.start_attempt(fallback);
-        let second = Rc::clone(&fallback.in_flight.0);
-        let secondary = pin!(connect(clock, timer, until, &second, options, required_protocol));
+        let (second, removal) = (Rc::clone(&fallback.in_flight.0), fallback.endpoint().removal.clone());
+        let secondary =
+            pin!(connect(clock, timer, until, (&second, removal.as_deref()), options, required_protocol));
         match select(primary, secondary).await {
             Either::Left((Ok(stream), _)) => {
                 first.app_metrics.connects_lost.inc();
@@ -601,9 +661,8 @@ impl<'a> Attempts<'a> {
 
     /// Picks an untried upstream endpoint that belongs to the same host but to the other IP address family (IPv4 or
     /// IPv6).
-    fn pick_other_family(&self, services: &Services, original: u32) -> Option<IndexAndPermit> {
+    fn pick_other_family(&self, services: &Services, original: &Endpoint) -> Option<IndexAndPermit> {
         let set = &self.view.set;
-        let original = &set.endpoints[original as usize];
         let family = |endpoint: &Endpoint| endpoint.address.inet().map(|address| address.is_ipv6());
         let is_other_family = |index: &u32| {
             let candidate = &set.endpoints[*index as usize];
@@ -619,15 +678,24 @@ impl<'a> Attempts<'a> {
     }
 
     /// Marks the endpoint whose connection attempt failed as tried, and picks another endpoint of the pool.
-    fn pick_replacement(&mut self, services: &Services, failed: &PickedEndpoint) -> Option<PickedEndpoint> {
-        self.tried.push(failed.index);
-        if self.view.set.endpoints[failed.index as usize].dual_stack.is_some()
-            && let Some(fallback) = self.pick_other_family(services, failed.index)
+    fn pick_replacement(
+        &mut self,
+        services: &Services,
+        failed: &mut PickedEndpoint,
+    ) -> Result<PickedEndpoint, PickError> {
+        self.has_failed = true;
+        self.refresh_view(services);
+        self.exclude(std::slice::from_ref(&failed.endpoint().address));
+        if failed.endpoint().dual_stack.is_some()
+            && let Some(fallback) = self.pick_other_family(services, failed.endpoint())
         {
-            return Some(self.start_attempt(fallback));
+            return Ok(self.start_attempt(fallback));
         }
-        // The request may bypass the queue, because it was already admitted once.
-        self.pick_bypassing_queue(services).ok()
+        let picked = self.pick(services);
+        if matches!(picked, Err(PickError::AtCapacity)) {
+            failed.in_flight.release_permit();
+        }
+        picked
     }
 
     /// Returns the deadline of the next upstream connection attempt. While untried endpoints remain, the attempt gets
@@ -651,7 +719,7 @@ pub(crate) async fn preconnect(
     endpoint: &LocalEndpoint,
 ) -> Option<Stream> {
     let options = SocketOptions { timing: SocketOptionTiming::Now, ceiling: services.descriptors.halved() };
-    connect(&services.clock, timer, until, endpoint, options, UpstreamProtocol::Auto).await.ok()
+    connect(&services.clock, timer, until, (endpoint, None), options, UpstreamProtocol::Auto).await.ok()
 }
 
 enum AttemptError {
@@ -659,6 +727,8 @@ enum AttemptError {
     Refused,
     /// This machine lacks a resource.
     Shortage,
+    /// The source no longer lists the address, so another server may have it.
+    Removed,
     Failed,
     Expired(Expiry),
 }
@@ -667,7 +737,7 @@ async fn connect(
     clock: &Clock,
     timer: &Timer,
     until: u64,
-    endpoint: &LocalEndpoint,
+    (endpoint, removal): (&LocalEndpoint, Option<&CancellationToken>),
     options: SocketOptions,
     required_protocol: UpstreamProtocol,
 ) -> Result<Stream, AttemptError> {
@@ -690,7 +760,14 @@ async fn connect(
             dialed => dialed,
         }
     };
-    match clock.timeout_at(timer, until, dialed).await {
+    let mut removed = removal.map(|removal| Box::pin(removal.cancelled()));
+    let mut dialed = pin!(dialed);
+    // The removal is polled first, so that a connection which completes after it sends nothing.
+    let unless_removed = poll_fn(|cx| match removed.as_mut().map(|removed| removed.as_mut().poll(cx)) {
+        Some(Poll::Ready(())) => Poll::Ready(None),
+        Some(Poll::Pending) | None => dialed.as_mut().poll(cx).map(Some),
+    });
+    match clock.timeout_at(timer, until, unless_removed).await.transpose().ok_or(AttemptError::Removed)? {
         Ok(Ok(stream)) => {
             metrics.connects_ok.inc();
             metrics.connect_duration.record(start.elapsed());
@@ -699,6 +776,7 @@ async fn connect(
         Ok(Err(error)) if is_shortage(&error) => Err(AttemptError::Shortage),
         Ok(Err(error)) => {
             metrics.connects_failed.inc();
+            endpoint.forget_protocol();
             tracing::debug!(endpoint = %endpoint.address, %error, "connect failed");
             // A Unix socket does not exist yet while its server is starting.
             let is_refused =
@@ -755,6 +833,8 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+        #[cfg(target_os = "linux")]
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         if let Some(keepalive) = &endpoint.keepalive() {
             socket.set_tcp_keepalive(keepalive)?;
         }

@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::net::body_io::BodyIo;
 
 mod connection;
+mod keepalive;
 mod websocket;
 
 pub(crate) use connection::ClientConn;

@@ -283,7 +283,7 @@ impl LocalPool {
         random: u64,
     ) -> Option<u32> {
         let now = services.clock.now();
-        let pending = |endpoint: usize| view.endpoints[endpoint].pending();
+        let pending = |endpoint: usize| view.endpoints[endpoint].load();
         let latency = |endpoint: usize| view.endpoints[endpoint].latency(now);
         let set = &*view.set;
         let candidates = Candidates { set, pending: &pending, latency: &latency, key, tried, random };

@@ -7,10 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     net::SocketAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::Arc,
 };
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
@@ -30,6 +27,7 @@ use super::{
     OnChange, PoolContext, Upstream, Weights,
     balance::Layout,
     breaker::{self, Circuit, Transition},
+    discovery,
     endpoint_stats::EndpointStats,
     health::{self, Health},
     health_check::Probe,
@@ -79,6 +77,8 @@ pub(super) struct PoolTask {
     outcome_notify: Arc<Notify>,
     /// Number of the pool's endpoints that outlier detection currently has ejected.
     ejected: usize,
+    /// The endpoints that have left since the last publication.
+    removed: Vec<EndpointState>,
     targets: Vec<Target>,
     /// The pool's upstream endpoints, by address. If several targets resolve to one address, it is health-checked and
     /// load-balanced as a single endpoint.
@@ -125,9 +125,8 @@ struct EndpointState {
     /// A token that is cancelled to close the endpoint's sessions when it is marked down; `None` if sessions stay open
     /// on an endpoint that is down.
     session_token: Option<Arc<CancellationToken>>,
-    /// Set when service discovery removes the endpoint, so that its UDP sessions end; `None` for static addresses and
-    /// addresses from DNS.
-    is_removed: Option<Arc<AtomicBool>>,
+    /// See [`super::Endpoint::removal`].
+    removal: Option<Arc<CancellationToken>>,
     /// When service discovery added the endpoint. While this is set, its server may still be starting, so it is
     /// health-checked more often. `None` once it has passed a health check.
     starting_since: Option<Instant>,
@@ -167,6 +166,7 @@ impl PoolTask {
             workers,
             outcome_notify: Arc::default(),
             ejected: 0,
+            removed: Vec::new(),
             targets: config.targets.iter().map(|target| Target::new(target, zone, &mut watch)).collect(),
             endpoints: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -223,60 +223,61 @@ impl PoolTask {
             let timer = async { tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await };
             // All arms are cancel-safe: a token, sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
-                () = stop.cancelled() => return,
-                Some((name, target)) = name_updates.next() => {
-                    self.targets[target].update(self.mode, &self.endpoints);
-                    self.reconcile();
-                    self.settle_targets();
-                    name_updates.push(next_name_update(name, target));
-                    true
-                }
-                Some((address, outcome)) = checks.next() => {
-                    let mut has_changed = self.record_check(address, outcome);
-                    // Results that arrive together are published in one batch.
-                    while let Some(Some((address, outcome))) = checks.next().now_or_never() {
-                        has_changed |= self.record_check(address, outcome);
-                    }
-                    has_changed | self.settle_targets()
-                }
-                Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
-                requests = upstream.check_requests.next() => {
-                    let known = requests.into_iter().filter(|request| self.endpoints.contains_key(&request.address));
-                    requested_checks.extend(known.map(|request| self.recheck(&request.address).map(|result| (request, result))));
-                    false
-                }
-                Some((request, result)) = requested_checks.next() => self.answer(request, result),
-                refusing = upstream.failures.next(self.rounds.failures_due_at) => {
-                    self.record_client_failures(&refusing);
-                    false
-                }
-                Some((due_at, address)) = self.suspended.next() => {
-                    self.resume_checks(due_at, address);
-                    false
-                }
-                () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
-                    let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
-                    rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| {
-                        let now = Instant::now();
-                        self.recheck(address).map(move |result| result.is_ok().then_some(now))
-                    }));
-                    false
-                }
-                Some(passed_at) = rechecks.next() => {
-                    if passed_at.is_some() {
-                        *crate::limit::lock(&upstream.recheck_passed_at) = passed_at;
-                    }
-                    false
-                }
-                () = outcome_notify.notified() => self.evaluate_outcomes(),
-                () = upstream.weights_changed.notified() => {
-                    self.apply_weights();
-                    true
-                }
-                // The timer fires for a due check (which changes nothing yet), a slow start step, or the end of an
-                // ejection.
-                () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
-            };
+                            () = stop.cancelled() => return,
+                            Some((name, target)) = name_updates.next() => {
+                                self.targets[target].update(self.mode, &self.endpoints);
+                                self.reconcile();
+                                self.settle_targets();
+                                name_updates.push(next_name_update(name, target));
+                                true
+                            }
+                            Some((address, outcome)) = checks.next() => {
+                                let mut has_changed = self.record_check(address, outcome);
+                                // Results that arrive together are published in one batch.
+                                while let Some(Some((address, outcome))) = checks.next().now_or_never() {
+                                    has_changed |= self.record_check(address, outcome);
+                                }
+                                self.settle_targets();
+            has_changed
+                            }
+                            Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
+                            requests = upstream.check_requests.next() => {
+                                let known = requests.into_iter().filter(|request| self.endpoints.contains_key(&request.address));
+                                requested_checks.extend(known.map(|request| self.recheck(&request.address).map(|result| (request, result))));
+                                false
+                            }
+                            Some((request, result)) = requested_checks.next() => self.answer(request, result),
+                            refusing = upstream.failures.next(self.rounds.failures_due_at) => {
+                                self.record_client_failures(&refusing);
+                                false
+                            }
+                            Some((due_at, address)) = self.suspended.next() => {
+                                self.resume_checks(due_at, address);
+                                false
+                            }
+                            () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
+                                let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
+                                rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| {
+                                    let now = Instant::now();
+                                    self.recheck(address).map(move |result| result.is_ok().then_some(now))
+                                }));
+                                false
+                            }
+                            Some(passed_at) = rechecks.next() => {
+                                if passed_at.is_some() {
+                                    *crate::limit::lock(&upstream.recheck_passed_at) = passed_at;
+                                }
+                                false
+                            }
+                            () = outcome_notify.notified() => self.evaluate_outcomes(),
+                            () = upstream.weights_changed.notified() => {
+                                self.apply_weights();
+                                true
+                            }
+                            // The timer fires for a due check (which changes nothing yet), a slow start step, or the end of an
+                            // ejection.
+                            () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
+                        };
             if has_changed {
                 // An endpoint that has become usable may allow the ejection of another one.
                 self.evaluate_outcomes();
@@ -288,17 +289,10 @@ impl PoolTask {
         }
     }
 
-    /// Removes the endpoints that are replaced, and reports the stale ones that are vacant. Returns whether any was removed.
-    fn settle_targets(&mut self) -> bool {
+    /// Reports the stale endpoints that are vacant, and ends the replacements that are over.
+    fn settle_targets(&mut self) {
         self.withdraw(|_, state| state.health.is_vacant());
-        let mut has_changed = false;
-        for target in &mut self.targets {
-            has_changed |= target.remove_replaced(&self.endpoints);
-        }
-        if has_changed {
-            self.reconcile();
-        }
-        has_changed
+        self.targets.iter_mut().for_each(|target| target.settle(&self.endpoints));
     }
 
     /// Applies the load balancing weights that operators have set for upstream targets, in place of the configured
@@ -374,7 +368,7 @@ impl PoolTask {
                         target: target.label.clone(),
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
                         session_token: self.config.closes_sessions.then(Arc::default),
-                        is_removed: target.is_discovered.then(Arc::default),
+                        removal: target.source.is_some().then(Arc::default),
                         starting_since: target.is_discovered.then(Instant::now),
                         ejection: Ejection::default(),
                         circuit: Circuit::default(),
@@ -382,7 +376,7 @@ impl PoolTask {
                 });
             }
         }
-        before.into_values().for_each(EndpointState::remove);
+        self.removed.extend(before.into_values());
         let is_stale =
             is_checked && self.targets.iter().any(|target| target.is_discovered && target.is_stale);
         self.rounds.set_stale(is_stale, Instant::now());
@@ -659,18 +653,15 @@ impl EndpointState {
         is_new && self.is_down()
     }
 
-    /// Ends the sessions of an endpoint that service discovery has removed: always its UDP sessions, and also its TCP
+    /// Cancels the connects to a removed endpoint. If service discovery has removed it, also ends its sessions: always its UDP sessions, and also its TCP
     /// sessions if the pool sets `close_sessions`. A removed endpoint is no longer health-checked, so no failed check
     /// would end them.
     ///
     /// Sessions are not ended when an address merely disappears from a DNS answer, because many DNS servers return a
     /// different subset of the addresses each time.
     fn remove(self) {
-        let Some(is_removed) = self.is_removed else { return };
-        is_removed.store(true, Relaxed);
-        if let Some(session_token) = self.session_token {
-            session_token.cancel();
-        }
+        let sessions = self.session_token.filter(|_| discovery::parse_target(&self.target).is_some());
+        self.removal.into_iter().chain(sessions).for_each(|token| token.cancel());
     }
 }
 

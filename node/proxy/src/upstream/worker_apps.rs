@@ -6,8 +6,8 @@ use std::{
     collections::{BTreeSet, HashMap},
     rc::{Rc, Weak},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        self, Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -15,8 +15,9 @@ use metrics::Counter;
 
 use crate::{
     config::PoolConfig,
-    limit::{memory::Account, slots::AppSlots},
+    limit::{lock, memory::Account, slots::AppSlots},
     metrics::{AppMetrics, LocalCounter, TargetMetrics},
+    net::address::Address,
     runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
     upstream::{
@@ -33,9 +34,27 @@ pub(crate) struct RequestCounts {
     apps: Mutex<HashMap<Arc<str>, Arc<AtomicU64>>>,
     /// Connections and UDP sessions of all apps on which a client has sent something.
     sessions: Arc<AtomicU64>,
+    in_progress: Mutex<HashMap<AppEndpoint, sync::Weak<AtomicU32>>>,
 }
 
+type AppEndpoint = (Arc<str>, Address);
+
 impl RequestCounts {
+    /// Returns the counter of an app's requests and sessions at an address, which outlasts config generations.
+    fn in_progress(&self, key: AppEndpoint) -> Arc<AtomicU32> {
+        let mut counters = lock(&self.in_progress);
+        counters.get(&key).and_then(sync::Weak::upgrade).unwrap_or_else(|| {
+            if counters.len() == counters.capacity() {
+                counters.retain(|_, counter| counter.strong_count() > 0);
+                let used = counters.len();
+                counters.reserve(used);
+            }
+            let counter = Arc::default();
+            counters.insert(key, Arc::downgrade(&counter));
+            counter
+        })
+    }
+
     fn counter(&self, app: &Arc<str>) -> Arc<AtomicU64> {
         Arc::clone(self.apps().entry(Arc::clone(app)).or_default())
     }
@@ -178,7 +197,9 @@ impl LocalApps {
             return existing;
         }
         let target_metrics = services.registry.add(TargetMetrics::new(app, &endpoint.target));
-        let local = Rc::new(LocalEndpoint::new(key, metrics, target_metrics));
+        let mut local = LocalEndpoint::new(key, metrics, target_metrics);
+        local.node_pending = self.request_counts.in_progress((Arc::clone(app), endpoint.address.clone()));
+        let local = Rc::new(local);
         endpoints.add(&local);
         local
     }

@@ -92,7 +92,7 @@ async fn preconnect_one(worker: Rc<Worker>, endpoint: Rc<LocalEndpoint>) {
     endpoint.finish_preconnect(true, now);
     if endpoint.detect_http2(&stream, endpoint.preconnect_protocol()) {
         let client_conn = ClientConn::open(&worker, &endpoint.app_metrics, stream, None);
-        let _first_stream = endpoint.add_multiplexed(client_conn, now).await;
+        let _first_stream = endpoint.add_multiplexed(client_conn).await;
     } else {
         endpoint.checkin(UpstreamConn::new(stream, &endpoint.app_metrics), now);
     }

@@ -13,7 +13,10 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::*;
+use crate::{
+    dual_stack::{black_hole, dual_stack_listeners},
+    support::*,
+};
 
 /// A fake service discovery source whose endpoints are set by the test. Each endpoint is stored with the query that
 /// returns it: `NAME/tcp` or `NAME/udp`.
@@ -198,4 +201,19 @@ async fn a_terminating_endpoint_ranks_below_the_ready_ones_of_other_targets() {
         }
         assert_eq!(greetings, [expected.as_bytes().to_vec()].into(), "backup: {is_backup}");
     }
+}
+
+#[tokio::test]
+async fn a_connect_to_a_removed_endpoint_moves_to_the_one_that_replaces_it() {
+    let ((_, old), new, registry) =
+        (dual_stack_listeners(1).await, Origin::greeter("new").await, Registry::default());
+    let _queued = black_hole(&old, 1).await;
+    registry.set(&[("web/tcp", old.local_addr().unwrap())]);
+    let (mut config, listen) = tcp_app(unchecked_pool(&["custom:test:web"]));
+    config.timeouts.connect = HOUR;
+    let _proxy = registry.serve(&config).await;
+    let mut client = connect(listen).await;
+    assert!(timeout(Duration::from_millis(300), client.readable()).await.is_err());
+    registry.set(&[("web/tcp", new.address)]);
+    assert_eq!(receive(&mut client, 3).await, b"new");
 }

@@ -190,7 +190,7 @@ async fn an_in_flight_response_completes_and_the_next_request_goes_to_the_new_ad
 }
 
 #[tokio::test]
-async fn the_old_address_serves_until_the_new_one_has_passed_its_first_check() {
+async fn a_new_address_that_replaces_the_only_one_serves_before_its_first_check() {
     let [first, second] = same_port_listeners().await;
     let port = first.local_addr().unwrap().port();
     let origin = |listener, name: &'static str| {
@@ -208,14 +208,11 @@ async fn the_old_address_serves_until_the_new_one_has_passed_its_first_check() {
     let fixture = DnsFixture::with_check(Http, port, Some(check)).await;
     let endpoints = || fixture.proxy.status().remove(0).targets.remove(0).endpoints;
     eventually("the old address is checked", || endpoints()[0].available == Some(true)).await;
-    // The check of the new address waits in the listen backlog.
     fixture.dns_server.set("web.test", SECOND);
-    eventually("both addresses are known", || endpoints().len() == 2).await;
-    let mut client = connect(fixture.listen).await;
-    assert_eq!(get(&mut client, "/").await, (200, "old".to_owned()));
+    let _unanswered_check = second.accept().await.unwrap();
     let _new = origin(second, "new");
-    fixture.set_addresses(SECOND).await;
-    assert_eq!(get(&mut client, "/").await, (200, "new".to_owned()));
+    assert_eq!(Vec::from_iter(endpoints().iter().map(|one| one.available)), [None]);
+    assert_eq!(get(&mut connect(fixture.listen).await, "/").await, (200, "new".to_owned()));
 }
 
 #[tokio::test]

@@ -1040,3 +1040,89 @@ async fn a_target_that_requires_http_1_1_gets_the_request_again_with_its_body() 
         assert_eq!(origin.accepted(), before + 1, "the next request starts in HTTP/1.1");
     }
 }
+
+#[tokio::test]
+async fn a_closed_connection_is_no_evidence_of_http1() {
+    let (target, call) = (
+        tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
+        "POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ncontent-length: 2\r\n\r\nhi",
+    );
+    let change = |app: &mut AppConfig| app.pools.get_mut("default").unwrap().protocol = Auto;
+    let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), change).await;
+    // A port forwarder while its server restarts, an HTTP/1 server, and the forwarder again.
+    let http1 = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+    for (connections, expected) in [
+        (&[("PRI", ""), ("POST", "")][..], 502),
+        (&[("PRI", ""), ("POST", http1)], 200),
+        (&[("POST", "")], 502),
+        (&[("PRI", ""), ("POST", "")], 502),
+    ] {
+        let mut client = connect(listen).await;
+        send(&mut client, call).await;
+        for (method, response) in connections {
+            let (mut upstream, _) = target.accept().await.unwrap();
+            assert!(read_head(&mut upstream).await.unwrap().starts_with(method), "{connections:?}");
+            receive(&mut upstream, 2).await;
+            send(&mut upstream, response).await;
+        }
+        assert_eq!(status(&read_response(&mut client).await.0), expected, "{connections:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_connection_whose_window_is_used_up_is_retired() {
+    let origin = Origin::new(|stream| {
+        Box::pin(async move {
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+            while let Some((kind, flags, stream, _)) = peer.next_frame().await {
+                if kind == DATA && flags & END_STREAM != 0 {
+                    peer.respond(stream).await;
+                }
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
+    let mut client = connect(listen).await;
+    for _ in 0..6 {
+        assert_eq!(request_status(&mut client, "POST", &"a".repeat(65_535 / 3)).await, 200);
+    }
+    assert_eq!(origin.accepted(), 2);
+}
+
+#[tokio::test]
+async fn a_connection_that_does_not_reply_to_a_ping_gets_no_more_requests() {
+    let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let change = |app: &mut AppConfig| app.timeouts.response_header = Duration::from_millis(500);
+    let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), change).await;
+    let requests = async {
+        loop {
+            assert_eq!(request_status(&mut connect(listen).await, "GET", "").await, 504);
+        }
+    };
+    let frozen = async {
+        let mut peer = RawServer::handshake(target.accept().await.unwrap().0, 100).await.unwrap();
+        while peer.next_frame().await.unwrap().0 != PING {}
+        target.accept().await.unwrap();
+    };
+    tokio::select! { () = requests => {}, ended = timeout(TIMEOUT * 3, frozen) => ended.unwrap() }
+}
+
+#[tokio::test]
+async fn a_call_that_times_out_during_the_handshake_is_not_sent() {
+    let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), |app| {
+        app.pools.get_mut("default").unwrap().protocol = Auto;
+        app.timeouts.request = Duration::from_millis(300);
+    })
+    .await;
+    let mut client = connect(listen).await;
+    send(
+        &mut client,
+        "POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ncontent-length: 2\r\n\r\nhi",
+    )
+    .await;
+    assert_eq!(status(&read_response(&mut client).await.0), 504);
+    let mut peer = RawServer::handshake(target.accept().await.unwrap().0, 100).await.unwrap();
+    assert_eq!(peer.next_request().await, None);
+}

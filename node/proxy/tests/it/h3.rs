@@ -715,3 +715,26 @@ async fn aioquic_completes_its_requests_despite_packet_loss() {
     assert_eq!(text.trim(), "20 requests, 4000000 bytes");
     assert!(lost.load(SeqCst) > 20);
 }
+
+#[tokio::test]
+async fn a_waiting_request_outlasts_the_idle_timeout_of_its_client() {
+    const IDLE: Duration = Duration::from_secs(7);
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            tokio::time::sleep(IDLE + Duration::from_secs(1)).await;
+            send(&mut stream, "HTTP/1.1 204 No Content\r\n\r\n").await;
+        })
+    })
+    .await;
+    let (ca, proxy, (app, listen)) = (TestCa::new(), proxy(), app(Protocol::Http, &[origin.address]));
+    ca.issue("web", &["web.test"]);
+    serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
+    let mut transport = quinn::TransportConfig::default();
+    transport.max_idle_timeout(Some(IDLE.try_into().unwrap()));
+    let client =
+        Client::over(connect_quic_with(ca.client(), listen, "web.test", transport).await.unwrap()).await;
+    let mut stream = client.begin(request("GET", "/")).await.unwrap();
+    stream.finish().await.unwrap();
+    assert_eq!(stream.recv_response().await.unwrap().status(), 204);
+}

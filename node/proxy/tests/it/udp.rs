@@ -391,3 +391,62 @@ async fn the_common_log_format_names_the_protocol_of_a_session() {
     eventually("the session is logged", || read().ends_with('\n')).await;
     assert!(read().contains(&format!("\"UDP :{}\"", listen.port())), "{}", read());
 }
+
+#[tokio::test]
+async fn a_session_leaves_a_removed_target_only_if_that_is_silent() {
+    let (silent, responding) = (Target::with_responses("", 0).await, Target::new("old").await);
+    let (new, proxy) = (Target::with_responses("", 0).await, proxy());
+    let (mut app, listen) = udp(&[silent.address], 0);
+    let (sender, caller) = (client(listen).await, client(listen).await);
+    serve(&proxy, &app).await;
+    sender.send(b"a").await.unwrap();
+    eventually("the sender has a session", || silent.clients() == 1).await;
+    for target in [&responding, &new] {
+        app.generation += 1;
+        app.pools.insert("default".to_owned(), pool(&[target.address]));
+        serve(&proxy, &app).await;
+        assert_eq!(round_trip(&caller, "a").await, "olda");
+    }
+    eventually("the sender has moved", || sender.try_send(b"a").is_ok() && new.clients() == 1).await;
+    assert_eq!(round_trip(&caller, "a").await, "olda");
+}
+
+#[tokio::test]
+async fn a_steady_sender_leaves_a_target_that_is_down() {
+    let (mut targets, mut checked, proxy) = (Vec::new(), Vec::new(), proxy());
+    while targets.len() < 2 {
+        let target = Target::with_responses("", 0).await;
+        // The TCP port with that number may be in use.
+        if let Ok(listener) = tokio::net::TcpListener::bind(target.address).await {
+            checked.push(listener);
+            targets.push(target);
+        }
+    }
+    let (mut app, listen) = udp(&[targets[0].address, targets[1].address], 0);
+    let interval = Duration::from_millis(100);
+    app.pools.get_mut("default").unwrap().check =
+        CheckConfig { kind: CheckKind::Tcp, interval, ..CheckConfig::default() };
+    serve(&proxy, &app).await;
+    let sender = client(listen).await;
+    let has_sent_to = |index: usize| sender.try_send(b"a").is_ok() && targets[index].clients() > 0;
+    eventually("the sender has a session", || has_sent_to(0) || has_sent_to(1)).await;
+    let first = usize::from(targets[1].clients() > 0);
+    checked.remove(first);
+    eventually("the sender has moved", || has_sent_to(1 - first)).await;
+}
+
+#[tokio::test]
+async fn a_steady_sender_leaves_a_backup() {
+    let (primary, backup, proxy) =
+        (Target::with_responses("", 0).await, Target::with_responses("", 0).await, proxy());
+    let (mut app, listen) = udp(&[primary.address, backup.address], 0);
+    app.pools.get_mut("default").unwrap().targets[1].backup = true;
+    serve(&proxy, &app).await;
+    let sender = client(listen).await;
+    for (weight, target) in [(0, &backup), (1, &primary)] {
+        proxy.set_weights("web", &[(primary.address.to_string(), weight)].into());
+        let before = target.clients();
+        eventually("the sender has moved", || sender.try_send(b"a").is_ok() && target.clients() > before)
+            .await;
+    }
+}

@@ -19,6 +19,7 @@ use crate::{
         headers::{self, ResponseOptions},
         rewrite::HeaderEdits,
     },
+    runtime::clock::Clock,
 };
 
 /// The client side of a request that is being sent upstream: supplies the request body, and receives interim responses.
@@ -94,6 +95,10 @@ impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
             return Poll::Ready(());
         }
         self.body.poll_disconnected(cx)
+    }
+
+    fn poll_aborted(&mut self, cx: &mut std::task::Context<'_>, clock: &Clock) -> Poll<()> {
+        self.body.poll_aborted(cx, clock)
     }
 
     fn send_interim(&mut self, response: &mut Head) {

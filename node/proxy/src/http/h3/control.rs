@@ -49,6 +49,15 @@ impl ControlSender {
         self.queue(frames::GOAWAY, &[stream_id]);
     }
 
+    /// Makes the client acknowledge a packet, as a PING does, which quinn cannot send on demand. Clients ignore frames of a
+    /// reserved type (RFC 9114 §7.2.8).
+    pub(super) fn send_keepalive(&mut self) {
+        const RESERVED: u64 = 0x21;
+        if self.unsent.is_empty() {
+            self.queue(RESERVED, &[]);
+        }
+    }
+
     fn queue(&mut self, kind: u64, fields: &[u64]) {
         let mut payload = Vec::new();
         fields.iter().for_each(|field| frames::write_varint(*field, &mut payload));

@@ -188,6 +188,13 @@ impl<F: RequestSource> Attempt<'_, F> {
             if self.upload != UploadState::Sending && self.source.poll_disconnected(cx).is_ready() {
                 return Poll::Ready(Err(AttemptError::ClientDisconnected));
             }
+            if self.upload == UploadState::Sending
+                && self.is_blocked
+                && self.source.poll_aborted(cx, &self.worker.clock).is_ready()
+            {
+                self.conn.stream.reset_on_drop();
+                return Poll::Ready(Err(AttemptError::ClientDisconnected));
+            }
             let _flushed: Poll<()> = self.source.poll_flush_interim(cx);
             let expired = ready!(self.deadline.poll_expired(&self.worker.clock, cx));
             self.on_timeout(expired)?;
@@ -215,7 +222,10 @@ impl<F: RequestSource> Attempt<'_, F> {
             ) {
                 Poll::Ready(Ok(())) => self.upload = UploadState::Done,
                 Poll::Ready(Err(TransferError::Destination)) => self.upload = UploadState::Aborted,
-                Poll::Ready(Err(TransferError::Source(error))) => return Err(AttemptError::Body(error)),
+                Poll::Ready(Err(TransferError::Source(error))) => {
+                    self.conn.stream.reset_on_drop();
+                    return Err(AttemptError::Body(error));
+                }
                 Poll::Pending => {}
             },
             UploadState::Done | UploadState::Aborted => {}

@@ -166,6 +166,7 @@ impl From<ConnectError> for ProxyError {
         match unreachable {
             ConnectError::Failed => ProxyError::Unreachable,
             ConnectError::Timeout => ProxyError::ConnectTimeout,
+            ConnectError::AtCapacity => ProxyError::ConcurrencyLimited,
             ConnectError::Overloaded => ProxyError::Overloaded,
             ConnectError::Aborted => ProxyError::Aborted,
         }

@@ -8,7 +8,10 @@ use std::task::{Context, Poll};
 use flotilla_http::{h1::BodyError, head::Head};
 
 use super::RequestSource;
-use crate::http::{body::BodySource, splice::RemainingBody};
+use crate::{
+    http::{body::BodySource, splice::RemainingBody},
+    runtime::clock::Clock,
+};
 
 /// Maximum size of a streamed request body that is buffered for replay, in bytes. A larger body can be sent only once.
 pub(crate) const REPLAY_BYTES_MAX: usize = 64 * 1024;
@@ -118,6 +121,10 @@ impl<F: RequestSource> BodySource for ReplayBody<'_, F> {
 impl<F: RequestSource> RequestSource for ReplayBody<'_, F> {
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.source.poll_disconnected(cx)
+    }
+
+    fn poll_aborted(&mut self, cx: &mut Context<'_>, clock: &Clock) -> Poll<()> {
+        self.source.poll_aborted(cx, clock)
     }
 
     fn send_interim(&mut self, response: &mut Head) {

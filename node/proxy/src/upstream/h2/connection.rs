@@ -12,16 +12,19 @@ use std::{
 
 use flotilla_http::h2::{
     client::{ClientStreams, STREAMS_MAX},
-    frame::{ACK, Frame, H2Error, SETTINGS},
+    frame::{ACK, DATA, Frame, H2Error, HEADERS, SETTINGS},
     window::GROWN_BYTES_MAX,
 };
 use h2::Reason;
 use tokio::{
     io::AsyncWrite,
-    time::{Instant, timeout},
+    time::{Instant, Interval, MissedTickBehavior, interval, timeout},
 };
 
-use super::ClientStreamIo;
+use super::{
+    ClientStreamIo,
+    keepalive::{Action, Keepalive},
+};
 use crate::{
     metrics::AppMetrics,
     net::{body_io::poll_flush_frames, stream::Stream},
@@ -74,6 +77,7 @@ pub(super) struct SharedState {
     speaks_h2: Option<bool>,
     /// The waker of the request that waits until it is known whether the endpoint supports HTTP/2.
     detect_waker: Option<Waker>,
+    keepalive: Keepalive,
 }
 
 /// The task that drives an upstream HTTP/2 connection. Dropping it aborts all requests.
@@ -88,6 +92,8 @@ struct ConnTask {
     /// Whether a write to the upstream HTTP/2 connection has failed. Reading continues, because the endpoint may have
     /// sent a response before the failure.
     write_failed: bool,
+    is_write_blocked: bool,
+    seconds: Interval,
     _active: UpstreamGuard,
 }
 
@@ -112,7 +118,10 @@ impl ClientConn {
             refused_at: None,
             speaks_h2: None,
             detect_waker: None,
+            keepalive: Keepalive::default(),
         }));
+        let mut seconds = interval(Duration::from_secs(1));
+        seconds.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let task = ConnTask {
             state: Rc::clone(&state),
             io,
@@ -120,13 +129,15 @@ impl ClientConn {
             buffers: Rc::clone(&services.buffers),
             opening,
             write_failed: false,
+            is_write_blocked: false,
+            seconds,
             _active: UpstreamGuard::new(metrics),
         };
         spawn_detached(task.run());
         ClientConn { state, is_used: true, last_used_at: 0 }
     }
 
-    /// Waits briefly for the endpoint's reply to the HTTP/2 preface, and returns whether it was in HTTP/1. An endpoint
+    /// Waits briefly for the endpoint's reply to the HTTP/2 preface, and returns whether it was in HTTP/1 or a close. An endpoint
     /// that sends nothing is assumed to be a slow HTTP/2 server.
     pub(crate) async fn peer_is_http1(&self) -> bool {
         let detected = poll_fn(|cx| {
@@ -140,13 +151,14 @@ impl ClientConn {
     /// Whether the upstream HTTP/2 connection can take another request: it is below its stream limit, and its request
     /// bodies are not stalled by flow control. No task is woken when the result changes.
     pub(crate) fn has_capacity(&self) -> bool {
-        let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, .. } =
+        let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, keepalive, .. } =
             &*self.state.borrow();
         // Only one request is sent before the endpoint has advertised its stream limit.
         let max = if speaks_h2.is_some() { streams.mux.peer_streams_max.min(STREAMS_MAX) } else { 1 };
         // Further bodies would block together with the stalled ones (RFC 9113 §5.2.2).
-        let is_stalled =
-            streams.mux.is_backlogged() || stalled_since.is_some_and(|since| since.elapsed() > STALL_TIMEOUT);
+        let is_stalled = streams.mux.is_backlogged()
+            || keepalive.is_suspect()
+            || stalled_since.map_or(!streams.mux.has_send_window(), |since| since.elapsed() > STALL_TIMEOUT);
         *active_requests < max
             && !is_stalled
             && refused_at.is_none_or(|since| since.elapsed() > REFUSED_BACKOFF)
@@ -160,9 +172,12 @@ impl ClientConn {
         ClientStreamIo::new(Rc::clone(&self.state))
     }
 
-    /// Whether the upstream HTTP/2 connection accepts further requests.
+    /// Whether the upstream HTTP/2 connection accepts further requests. Some servers never return the share of the window that
+    /// a rejected body has used.
     pub(crate) fn is_open(&self) -> bool {
-        !self.state.borrow().streams.is_closing
+        let SharedState { streams, active_requests, keepalive, .. } = &*self.state.borrow();
+        !streams.is_closing
+            && (streams.mux.has_send_window() && !keepalive.is_suspect() || *active_requests > 0)
     }
 
     /// Whether the upstream HTTP/2 connection has been idle for `timeout` milliseconds. Requests only set a flag; this
@@ -262,6 +277,7 @@ impl ConnTask {
             if n == 0 {
                 return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
             }
+            self.state.borrow_mut().keepalive.on_activity();
             if let Err(H2Error::Connection(reason) | H2Error::Stream(_, reason)) = self.process_frames() {
                 return Poll::Ready(Ok(reason));
             }
@@ -269,8 +285,23 @@ impl ConnTask {
         if self.state.borrow().speaks_h2.is_some() {
             self.opening = None;
         }
+        self.poll_keepalive(cx)?;
         self.write(cx);
         if self.state.borrow().is_finished() { Poll::Ready(Ok(Reason::NO_ERROR)) } else { Poll::Pending }
+    }
+
+    fn poll_keepalive(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let SharedState { streams, active_requests, keepalive, .. } = &mut *self.state.borrow_mut();
+        while (*active_requests > 0 || keepalive.is_outstanding()) && self.seconds.poll_tick(cx).is_ready() {
+            match keepalive.tick() {
+                Some(Action::Ping) => streams.mux.send_ping([0; 8]),
+                Some(Action::Close) => {
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, "no reply to a PING"));
+                }
+                None => {}
+            }
+        }
+        Ok(())
     }
 
     /// Processes all complete HTTP/2 frames in the upstream connection's read buffer.
@@ -283,6 +314,8 @@ impl ConnTask {
             state.streams.recv_frame(&frame)?;
             if frame.kind == SETTINGS && !frame.has_flag(ACK) {
                 state.set_speaks_h2(true);
+            } else if matches!(frame.kind, HEADERS | DATA) {
+                state.keepalive.on_headers_or_data();
             }
             self.read_buf.consume(length);
         }
@@ -296,8 +329,15 @@ impl ConnTask {
         if self.write_failed {
             return;
         }
-        let SharedState { streams, is_secure, .. } = &mut *self.state.borrow_mut();
+        let SharedState { streams, is_secure, keepalive, .. } = &mut *self.state.borrow_mut();
+        let before = streams.mux.written();
         let flushed = poll_flush_frames(&mut streams.mux, cx, &mut self.io);
+        // A PING may wait behind an upload that the endpoint is reading.
+        if std::mem::replace(&mut self.is_write_blocked, flushed.is_pending())
+            && streams.mux.written() > before
+        {
+            keepalive.on_activity();
+        }
         streams.mux.end_poll(flushed.is_pending());
         if let Poll::Ready(Err(_)) = flushed {
             (self.write_failed, streams.is_closing) = (true, true);

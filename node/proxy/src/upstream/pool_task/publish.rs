@@ -39,6 +39,8 @@ impl PoolTask {
             self.upstream.publish(set);
             self.published = Some(selection);
         }
+        // Only now, so that whoever is interrupted picks from the new set.
+        std::mem::take(&mut self.removed).into_iter().for_each(EndpointState::remove);
         let status = self.status();
         let is_same_status = **old_status.load() == status;
         if !is_same_status {
@@ -75,11 +77,12 @@ impl PoolTask {
                 // A terminating endpoint ranks below the ready ones of all targets, including the backups.
                 let is_terminating = target.is_terminating(target_address);
                 let is_outranked = priority > lowest || is_terminating && has_ready_primary;
+                let stands_in = target.is_replaced && endpoint_state.health.available().is_none();
                 candidates.push(Candidate {
                     weight: if is_terminating && !has_ready_primary && has_ready_backup { 0 } else { weight },
-                    is_backup: target.is_backup || is_outranked || is_fallback,
+                    is_backup: target.is_backup || is_outranked || is_fallback || stands_in,
                     is_local_zone: self.is_local_zone(target, address),
-                    is_passing: endpoint_state.health.available(),
+                    is_passing: endpoint_state.health.available().or(stands_in.then_some(true)),
                     is_ejected: endpoint_state.ejection.is_ejected(),
                     is_circuit_open: endpoint_state.circuit.state.is_open(),
                     slow_start_tenths: self.slow_start_tenths(endpoint_state, now),
@@ -87,7 +90,7 @@ impl PoolTask {
                 endpoints.push(Endpoint {
                     stats: endpoint_state.stats.clone(),
                     down_token: endpoint_state.session_token.clone(),
-                    is_removed: endpoint_state.is_removed.clone(),
+                    removal: endpoint_state.removal.clone(),
                     is_half_open: endpoint_state.circuit.state.is_half_open(),
                     keeps_sessions: self.config.sticky_cookie.is_some()
                         && endpoint_state.is_usable()

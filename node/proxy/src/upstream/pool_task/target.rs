@@ -1,7 +1,7 @@
-//! The addresses of one target of a pool: those that its source lists, and for a moment those that they replace.
+//! The addresses of one target of a pool.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -18,9 +18,6 @@ use crate::{
         resolve::{self, QueryKind, ResolvedAddress, SrvData},
     },
 };
-
-/// The priority of an endpoint that its source no longer lists, which is below that of any SRV record.
-const REPLACED_PRIORITY: u32 = u32::MAX;
 
 /// A configured upstream target, with the addresses that it currently resolves to.
 pub(super) struct Target {
@@ -40,6 +37,9 @@ pub(super) struct Target {
     pub(super) is_stale: bool,
     /// Whether the addresses come from a service discovery source other than DNS.
     pub(super) is_discovered: bool,
+    /// Whether new addresses have replaced all usable ones. The old ones may belong to other servers by now, so the new ones
+    /// get traffic before their first check.
+    pub(super) is_replaced: bool,
 }
 
 /// One address of a target, with its SRV priority, family preference and weight.
@@ -92,6 +92,7 @@ impl Target {
             addresses: Vec::new(),
             zones: Arc::default(),
             is_stale: false,
+            is_replaced: false,
             is_discovered: discovery::parse_target(&config.address).is_some(),
         };
         if target.is_discovered {
@@ -130,13 +131,12 @@ impl Target {
         target
     }
 
-    /// Whether the source lists the endpoint as shutting down, or has already replaced it.
+    /// Whether the source lists the endpoint as shutting down.
     pub(super) fn is_terminating(&self, address: &TargetAddress) -> bool {
-        address.is_replaced() || self.is_discovered && address.priority > 0
+        self.is_discovered && address.priority > 0
     }
 
-    /// Takes the latest addresses of the source. A new endpoint gets no traffic before its first check, so the usable
-    /// ones that it replaces stay until [`Target::remove_replaced`].
+    /// Takes the latest addresses of the source.
     pub(super) fn update(&mut self, mode: ResolveMode, endpoints: &BTreeMap<Address, EndpointState>) {
         let Some((_, name)) = &mut self.source else { return };
         let NameState { resolution, answer, withdrawn } = name.borrow_and_update().clone();
@@ -148,37 +148,18 @@ impl Target {
         let current: Vec<IpAddr> =
             self.addresses.iter().filter_map(|one| Some(one.address.inet()?.ip())).collect();
         let chosen = resolve::select_addresses(mode, &listed, &current);
-        let before =
-            std::mem::replace(&mut self.addresses, target_addresses(&chosen, self.port, self.weight));
-        let listed: HashSet<Address> = self.addresses.iter().map(|one| one.address.clone()).collect();
-        let replaced = before.into_iter().filter(|old| {
-            let state = &endpoints[&old.address];
-            let is_alive = state.is_usable()
-                && !state.health.is_vacant()
-                && !old.address.inet().is_some_and(is_withdrawn);
-            is_alive && !listed.contains(&old.address)
-        });
-        let demote =
-            |old| TargetAddress { priority: REPLACED_PRIORITY, family: FamilyPreference::SingleStack, ..old };
-        self.addresses.extend(replaced.map(demote));
+        self.is_replaced |= self.addresses.iter().any(|old| endpoints[&old.address].is_usable());
+        self.addresses = target_addresses(&chosen, self.port, self.weight);
         (self.resolution, self.zones, self.is_stale) =
             (resolution, answer.zones, chosen.iter().any(|one| one.is_stale));
     }
 
-    /// Removes the replaced endpoints once a listed one is usable or all have been checked, and returns whether it has.
-    pub(super) fn remove_replaced(&mut self, endpoints: &BTreeMap<Address, EndpointState>) -> bool {
-        // Replaced endpoints are at the end of the list.
-        if !self.addresses.last().is_some_and(TargetAddress::is_replaced) {
-            return false;
-        }
-        let mut listed =
-            self.addresses.iter().filter(|one| !one.is_replaced()).map(|one| &endpoints[&one.address]);
-        let is_settled = listed.clone().any(EndpointState::is_usable)
-            || listed.all(|one| one.health.available().is_some());
-        if is_settled {
-            self.addresses.retain(|one| !one.is_replaced());
-        }
-        is_settled
+    /// Ends a replacement once an endpoint is usable or all have been checked.
+    pub(super) fn settle(&mut self, endpoints: &BTreeMap<Address, EndpointState>) {
+        let listed = || self.addresses.iter().map(|one| &endpoints[&one.address]);
+        self.is_replaced = self.is_replaced
+            && !listed().any(EndpointState::is_usable)
+            && listed().any(|one| one.health.available().is_none());
     }
 }
 
@@ -193,10 +174,6 @@ impl TargetAddress {
             weight,
             is_stale: false,
         }
-    }
-
-    fn is_replaced(&self) -> bool {
-        self.priority == REPLACED_PRIORITY
     }
 }
 

@@ -1,0 +1,75 @@
+//! Tests that a request ends at the target when its client has left, whatever the request is waiting for.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_proxy::config::{Protocol, RetryOn};
+use tokio::{io::Interest, net::TcpListener, sync::mpsc, time::timeout};
+
+use crate::{
+    any_client::{Site, Version},
+    dual_stack::{black_hole, dual_stack_listeners},
+    support::*,
+};
+
+const LENGTH: usize = 1 << 30;
+/// An upload that takes nothing for this long is blocked.
+const PAUSE: Duration = Duration::from_millis(500);
+
+#[tokio::test]
+async fn a_blocked_http1_upload_ends_with_its_client() {
+    for response in ["", "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n"] {
+        let target = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (_proxy, listen) = serve_targets(Protocol::Http, &[target.local_addr().unwrap()]).await;
+        let mut client = connect(listen).await;
+        send(&mut client, format!("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {LENGTH}\r\n\r\n")).await;
+        let (mut upstream, _) = target.accept().await.unwrap();
+        read_head(&mut upstream).await.unwrap();
+        send(&mut upstream, response).await;
+        while timeout(PAUSE, send(&mut client, vec![0; 64 << 10])).await.is_ok() {}
+        reset(client);
+        timeout(TIMEOUT, upstream.ready(Interest::ERROR)).await.expect(response).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_blocked_multiplexed_upload_ends_with_its_client() {
+    for version in [Version::Http2, Version::Http3] {
+        let target = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let site = Site::new(&[target.local_addr().unwrap()], |_| ()).await;
+        let (client, (body, chunks)) = (site.client(version).await, mpsc::channel(1));
+        let block = async {
+            let (upstream, _) = target.accept().await.unwrap();
+            for _ in 0..8 {
+                let _blocked = timeout(PAUSE / 4, body.send(Bytes::from(vec![0; 1 << 20]))).await;
+            }
+            tokio::time::sleep(PAUSE).await;
+            upstream
+        };
+        let upstream = tokio::select! {
+            upstream = block => upstream,
+            response = client.post(&[], LENGTH, chunks) => panic!("{response:?}"),
+        };
+        drop(client);
+        let ended = timeout(TIMEOUT, upstream.ready(Interest::ERROR)).await;
+        assert!(ended.is_ok(), "{version:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_connects_or_backs_off_ends_with_its_client() {
+    let ((_, full), closing) = (dual_stack_listeners(1).await, Origin::greeter("").await);
+    let _queued = black_hole(&full, 1).await;
+    for target in [full.local_addr().unwrap(), closing.address] {
+        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[target]));
+        app.timeouts.connect = HOUR;
+        (app.retry.attempts, app.retry.on, app.retry.backoff) =
+            (2, vec![RetryOn::Reset], (HOUR * 24, HOUR * 24));
+        serve(&proxy, &app).await;
+        let mut client = connect(listen).await;
+        send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        assert!(timeout(PAUSE, read_head(&mut client)).await.is_err(), "{target}");
+        reset(client);
+        eventually("the request ends", || proxy.connections() == 0).await;
+    }
+}
