@@ -22,6 +22,7 @@ use crate::{
     runtime::clock::millis,
 };
 
+mod backoff;
 pub(crate) mod complete_body;
 pub(crate) mod conditional;
 mod directives;

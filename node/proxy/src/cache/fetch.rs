@@ -10,7 +10,7 @@ use super::{
     CachePolicy,
     complete_body::CompleteBody,
     fill::FillWriter,
-    freshness::{Credentials, Freshness},
+    freshness::{self, Credentials, Freshness, RequestTraits},
     partition::{Key, Partition},
     purge::has_tag,
     response::{Body, CachedResponse, Metadata},
@@ -54,6 +54,8 @@ pub(crate) struct Lookup<'a> {
     /// The request head as the client sent it; `None` if the request is not authenticated.
     pub(crate) sent_request: Option<&'a Head>,
     pub(crate) credentials: Credentials,
+    /// Whether the request's route has `share_cache`.
+    pub(crate) shares_cache: bool,
     pub(crate) now: u64,
 }
 
@@ -147,6 +149,11 @@ impl Registration {
 }
 
 impl Lookup<'_> {
+    pub(crate) fn traits(&self) -> RequestTraits {
+        let Lookup { request, credentials, shares_cache, .. } = *self;
+        RequestTraits { credentials, forbids_storing: freshness::forbids_storing(request), shares_cache }
+    }
+
     /// Returns for how many milliseconds a cached response has been stale, or `None` while it is fresh. Returns
     /// `u64::MAX` if this proxy may have missed a cache purge that covers the response.
     pub(crate) fn staleness(&self, response: &CachedResponse) -> Option<u64> {
@@ -251,6 +258,7 @@ impl Fetch {
             selector: Arc::clone(&self.selector),
             vary: Vary::new(head, request),
             freshness,
+            credentials: self.credentials,
             requested_at: self.requested_at,
             received_at: now,
         };
@@ -309,9 +317,12 @@ impl Fetch {
     /// `outdated`, which the upstream's response has superseded.
     pub(crate) fn remove_outdated(self, outdated: &Arc<CachedResponse>) {
         self.publish(Outcome::Private);
-        self.partition.update(&self.partition.fetches(), &self.key, |resource| {
-            resource.variants.retain(|stored| !Arc::ptr_eq(outdated, stored));
-        });
+        self.remove(outdated);
+    }
+
+    /// Removes a cached response for the URL of this fetch.
+    pub(crate) fn remove(&self, response: &Arc<CachedResponse>) {
+        self.partition.remove(&self.key, response);
     }
 
     fn is(&self, registration: &Registration) -> bool {

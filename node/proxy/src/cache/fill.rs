@@ -3,7 +3,7 @@
 //!
 //! The whole body is buffered so that it can be stored in the cache. If it turns out to be too large to cache, only the
 //! bytes that the slowest client has not read yet are buffered. A client that falls too far behind the others is
-//! detached, and continues with a fetch of its own.
+//! detached, and continues with a fetch of its own. So does one that has joined a body that stalls.
 
 use std::{
     collections::VecDeque,
@@ -314,7 +314,29 @@ impl BodyCursor {
         }
     }
 
-    /// Returns what is left to read, if this cursor was detached for being too slow and has no more bytes.
+    /// Whether this cursor has been polled in vain, and nothing has arrived since.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.rest
+            .as_ref()
+            .is_some_and(|it| matches!(it.fill.state().readers[it.slot], Position::At(_, Some(_))))
+    }
+
+    /// Detaches a cursor that has read all that has arrived. Does nothing if chunks were freed while it was the only
+    /// reader: they have no hash, and the fetch has become the client's own.
+    pub(crate) fn detach(&mut self) {
+        let Some(FillReader { fill, slot, range }) = &self.rest else { return };
+        let state = fill.state();
+        if range.start < state.received || state.freed.length + state.buffered() != state.received {
+            return;
+        }
+        let (mut prefix, chunks) = (state.freed.clone(), state.chunks.clone());
+        // Other workers must not wait for the hash.
+        drop(state);
+        chunks.iter().for_each(|(_, bytes)| prefix.extend(bytes));
+        fill.state().readers[*slot] = Position::Detached(Box::new(prefix));
+    }
+
+    /// Returns what is left to read, if this cursor was detached and has no more bytes.
     pub(crate) fn remainder(&self) -> Option<Remainder> {
         let FillReader { fill, slot, range } = self.rest.as_ref().filter(|_| self.bytes.is_empty())?;
         match &fill.state().readers[*slot] {

@@ -1,4 +1,8 @@
 //! Decides whether a response may be stored, and for how long it may be served (RFC 9111 §3 and §4.2).
+//!
+//! A request with credentials stores a response, or is served one, only by consent: the target has stated a positive
+//! lifetime, or the route has `share_cache`. Neither `public` nor a validator is consent, because frameworks put both on
+//! personal files by default.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -44,6 +48,8 @@ pub(crate) struct RequestTraits {
     pub(crate) credentials: Credentials,
     /// Whether the request has `Cache-Control: no-store`.
     pub(crate) forbids_storing: bool,
+    /// Whether the request's route declares that its responses are the same for every user.
+    pub(crate) shares_cache: bool,
 }
 
 /// How long a cached response may be served. All times are in milliseconds.
@@ -78,11 +84,16 @@ pub(crate) struct Arrival {
 }
 
 impl RequestTraits {
-    pub(crate) fn of(request: &Head, credentials: Credentials) -> RequestTraits {
-        let forbids_storing =
-            directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"));
-        RequestTraits { credentials, forbids_storing }
+    /// Whether a 304 to this request would confirm a body that was fetched with the credentials `stored`. The files of
+    /// two users can have the same validators, which are often made of only a time and a size.
+    pub(crate) fn may_validate(self, stored: Credentials) -> bool {
+        self.shares_cache || self.credentials.max(stored) == Credentials::None
     }
+}
+
+/// Whether a request has `Cache-Control: no-store`.
+pub(super) fn forbids_storing(request: &Head) -> bool {
+    directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"))
 }
 
 /// Computes how long a complete response to a GET request may be served from the cache. Returns `None` if the response
@@ -95,13 +106,7 @@ pub(crate) fn evaluate(
     arrival: Arrival,
 ) -> Option<Freshness> {
     let directives = Directives::of(response);
-    let is_public = directives.public
-        || directives.s_maxage.is_some()
-        || directives.is_targeted && directives.max_age.is_some();
-    if request.forbids_storing
-        || is_forbidden(&directives, response)
-        || has(response, b"set-cookie") && !is_public
-    {
+    if request.forbids_storing || is_forbidden(&directives, response) {
         return None;
     }
     let date = first_date(response, b"date").unwrap_or(arrival.unix_seconds);
@@ -110,15 +115,18 @@ pub(crate) fn evaluate(
         Some(seconds) => seconds * 1000,
         None => implicit_lifetime(config, &directives, response, date)?,
     };
-    let credentials_max = match explicit {
-        _ if is_public && credential_headers.are_in_vary_of(response) => Credentials::Authenticated,
-        _ if is_public => Credentials::Rewritten,
-        // Two clients' pages may have the same modification time, but not the same entity tag.
-        Some(seconds) if seconds > 0 || has(response, b"etag") => Credentials::Cookie,
-        // A page that depends on a cookie often has no cache headers at all.
-        Some(_) | None => Credentials::None,
+    let has_consent = request.shares_cache || explicit.is_some_and(|seconds| seconds > 0);
+    let is_public = directives.public
+        || directives.s_maxage.is_some()
+        || directives.is_targeted && directives.max_age.is_some();
+    let credentials_max = match (has_consent, is_public || request.shares_cache) {
+        (false, _) => Credentials::None,
+        // RFC 9111 §3.5: a lifetime is not enough for an authenticated request.
+        (true, false) => Credentials::Cookie,
+        (true, true) if credential_headers.are_in_vary_of(response) => Credentials::Authenticated,
+        (true, true) => Credentials::Rewritten,
     };
-    if request.credentials > credentials_max {
+    if request.credentials > credentials_max || has(response, b"set-cookie") && !(has_consent && is_public) {
         return None;
     }
     let stated_age =
@@ -218,7 +226,8 @@ mod tests {
     use super::*;
 
     const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
-    const ANONYMOUS: RequestTraits = RequestTraits { credentials: Credentials::None, forbids_storing: false };
+    const ANONYMOUS: RequestTraits =
+        RequestTraits { credentials: Credentials::None, forbids_storing: false, shares_cache: false };
 
     /// Computes the cache freshness of a test response that arrives at [`DATE`]. In `response`, the status and the
     /// headers are separated by `|`.
@@ -290,6 +299,7 @@ mod tests {
             &[
                 ("200|cache-control: max-age=5|set-cookie: a=b", None),
                 ("200|cache-control: max-age=5, public|set-cookie: a=b", Some(5)),
+                ("200|cache-control: max-age=0, public|etag: \"a\"|set-cookie: a=b", None),
             ],
         );
         check(

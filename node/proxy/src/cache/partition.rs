@@ -205,6 +205,13 @@ impl Partition {
         self.resources.remove(key);
     }
 
+    /// Removes one of the cached responses for a URL.
+    pub(crate) fn remove(&self, key: &[u8], response: &Arc<CachedResponse>) {
+        self.update(&self.fetches(), &key.into(), |resource| {
+            resource.variants.retain(|stored| !Arc::ptr_eq(response, stored));
+        });
+    }
+
     pub(super) fn clear(&self) {
         self.fetches().values_mut().flatten().for_each(Registration::cancel);
         self.resources.clear();
@@ -330,6 +337,7 @@ mod tests {
             request: &request,
             sent_request: None,
             credentials,
+            shares_cache: false,
             now: 0,
         };
         let Start::Fetch(fetch) = lookup.start(Collapse::Never, &mut None) else {

@@ -1,7 +1,7 @@
 //! A cached response: its head, its body, and the data that determines whether it may be served.
 
 use std::sync::{
-    Arc, Weak,
+    Arc, Mutex, MutexGuard, PoisonError, Weak,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
@@ -9,6 +9,7 @@ use flotilla_http::head::{Head, HeaderField, KnownHeader};
 
 use super::{
     CachePolicy,
+    backoff::Backoff,
     complete_body::CompleteBody,
     conditional::opaque,
     directives,
@@ -37,6 +38,7 @@ pub(crate) struct CachedResponse {
     pub(crate) metadata: Metadata,
     /// When a soft purge marked the cached response stale instead of removing it; `u64::MAX` = never.
     expired_at: AtomicU64,
+    backoff: Mutex<Backoff>,
     /// The cache memory reserved for this response, excluding its body; `None` until the response is stored in the
     /// cache.
     pub(super) memory: Option<Reservation>,
@@ -59,6 +61,8 @@ pub(crate) struct Metadata {
     pub(super) selector: Arc<[u8]>,
     pub(crate) vary: Vary,
     pub(crate) freshness: Freshness,
+    /// The credentials of the request that fetched the response.
+    pub(crate) credentials: Credentials,
     pub(crate) requested_at: u64,
     pub(super) received_at: u64,
 }
@@ -86,6 +90,7 @@ impl CachedResponse {
             body,
             metadata,
             expired_at: AtomicU64::new(u64::MAX),
+            backoff: Mutex::default(),
             memory: None,
         }
     }
@@ -110,6 +115,11 @@ impl CachedResponse {
         let expired_at = Some(self.expired_at.load(Relaxed)).filter(|at| *at != u64::MAX);
         let by_age = self.age(now).checked_sub(self.metadata.freshness.lifetime);
         by_age.max(expired_at.map(|at| now.saturating_sub(at)))
+    }
+
+    /// The failed background refreshes of this response. A successful one replaces the response.
+    pub(crate) fn backoff(&self) -> MutexGuard<'_, Backoff> {
+        self.backoff.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn expire(&self, now: u64) {
@@ -142,6 +152,15 @@ impl CachedResponse {
     pub(crate) fn has_other_etag(&self, newer: &Head) -> bool {
         let [own, other] = [&self.head, newer].map(|head| head.get_all_named(b"etag").next().map(opaque));
         own.zip(other).is_some_and(|(own, other)| own != other)
+    }
+
+    /// Whether the body of the upstream response `newer` can be sent to a client that has received this head.
+    pub(crate) fn describes_body_of(&self, newer: &Head) -> bool {
+        let [own, other] = [&self.head, newer].map(|head| head.get_all_named(b"content-encoding"));
+        self.head.status() == newer.status()
+            && self.length().is_none_or(|length| newer.framing().content_length == Some(length))
+            && !self.has_other_etag(newer)
+            && own.eq(other)
     }
 
     /// Returns the cached response's head, updated with the headers of the 304 response that revalidated it (RFC 9111

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_http::head::Head;
+use flotilla_http::head::{Head, protected::is_same_variable};
 
 use super::directives;
 use crate::config::AccessConfig;
@@ -113,17 +113,26 @@ fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
 
 /// Whether the `Vary` header of a response lists the request header `name`.
 pub(super) fn varies_on(response: &Head, name: &[u8]) -> bool {
-    directives::list(response, b"vary").any(|listed| listed.eq_ignore_ascii_case(name))
+    directives::list(response, b"vary").any(|listed| is_same_variable(listed, name))
 }
 
 /// Joins all values of the request header `name` into one, for comparing requests by `Vary`. Case and whitespace are
 /// normalized only where they are known to be insignificant.
+///
+/// An alias such as `Accept_Language` is included with its spelling and its position, because a target may read it
+/// instead of the header, merge the two, or ignore it.
 fn normalized(request: &Head, name: &[u8]) -> Option<Vec<u8>> {
-    let mut lines = request.get_all_named(name);
-    let mut value = lines.next()?.to_vec();
+    let mut lines = request.iter().filter(|header| is_same_variable(header.name, name)).map(|header| {
+        match header.name.eq_ignore_ascii_case(name) {
+            true => header.value.to_vec(),
+            // No header value contains NUL.
+            false => [b"\0", header.name, b":", header.value, b"\0"].concat(),
+        }
+    });
+    let mut value = lines.next()?;
     for line in lines {
         value.extend_from_slice(b", ");
-        value.extend_from_slice(line);
+        value.extend(line);
     }
     if matches!(name, b"accept-encoding" | b"accept-language") {
         value.retain(|byte| !byte.is_ascii_whitespace());

@@ -32,6 +32,9 @@ use crate::{
     support::*,
 };
 
+mod refresh;
+mod sharing;
+
 const CHUNKED_HEAD: &str = "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n";
 const FRESH: &str = "x-respond: cache-control: max-age=600\r\n";
 /// A request header that makes the test target pass the request to the test instead of responding; see
@@ -187,6 +190,11 @@ async fn a_response_is_served_only_for_its_own_url_and_varying_headers() {
         ("/%61", ""),
         ("/a", "host: other.test\r\n"),
         ("/a", "host: web.test:81\r\n"),
+        ("/a", "accept-language: de\r\naccept_language: en\r\n"),
+        ("/a", "accept_language: en\r\naccept-language: de\r\n"),
+        ("/a", "accept-language: de, en\r\n"),
+        ("/a", "Accept_Language: de\r\n"),
+        ("/a", "accept.language: de\r\n"),
         ("/a", "accept-language: de\r\n"),
     ];
     for _round in 0..2 {
@@ -298,6 +306,35 @@ async fn a_stuck_request_delays_others_only_for_the_lock_timeout() {
     let site = Cached::new(short_lock_timeout).await;
     let _stuck = (site.begin("GET /", MANUAL).await, site.target.next_request().await);
     assert_eq!([site.get("/", FRESH).await, site.get("/", "").await], ["1", "1"]);
+}
+
+#[tokio::test]
+async fn a_client_that_has_joined_a_stalled_body_continues_with_its_own_fetch_if_that_is_the_same() {
+    let cases = [
+        ("abc", "200 OK", "abcdef", true),
+        ("", "200 OK", "abcdef", true),
+        ("abc", "200 OK", "ABCDEF", false),
+        ("abc", "200 OK", "abcdefg", false),
+        ("abc", "200 OK\r\netag: \"b\"", "abcDEF", false),
+        ("", "200 OK\r\ncontent-encoding: gzip", "abcdef", false),
+        ("", "404 Not Found", "absent", false),
+    ];
+    let checks = cases.map(async |(start, head, body, is_same)| {
+        let site = Cached::new(short_lock_timeout).await;
+        let mut first = site.begin("GET /", MANUAL).await;
+        let (_, mut stalled) = site.target.next_request().await;
+        let whole = response("200 OK\r\ncache-control: max-age=600\r\netag: \"a\"", "abcdef");
+        send(&mut stalled, whole.replace("abcdef", start)).await;
+        let mut second = site.begin("GET /", &format!("{MANUAL}connection: close\r\n")).await;
+        assert!(cache_status(&read_head(&mut second).await.unwrap()).contains("collapsed"));
+        assert_eq!(receive(&mut second, start.len()).await, start.as_bytes());
+        site.target.respond(head, body).await;
+        let rest = &"abcdef"[start.len()..];
+        assert_eq!(read_to_end(&mut second).await.ok(), is_same.then(|| rest.into()), "{head} {body}");
+        send(&mut stalled, rest).await;
+        assert_eq!(read_response(&mut first).await.1, "abcdef");
+    });
+    futures_util::future::join_all(checks).await;
 }
 
 #[tokio::test]
@@ -818,15 +855,15 @@ async fn a_response_replaces_an_older_one_that_matches_some_of_the_same_requests
 
 #[tokio::test]
 async fn a_304_can_extend_vary_but_not_shorten_it() {
-    let (site, ann) = (Cached::new(|_| ()).await, format!("{MANUAL}cookie: id=ann\r\n"));
+    let (site, ann) = (Cached::new(|_| ()).await, format!("{MANUAL}x-user: ann\r\n"));
     for (head, body) in [
-        ("200 OK\r\ncache-control: max-age=0\r\netag: \"ann\"\r\nvary: cookie", "ann"),
+        ("200 OK\r\ncache-control: max-age=0\r\netag: \"ann\"\r\nvary: x-user", "ann"),
         ("304 Not Modified\r\ncache-control: max-age=600\r\nvary: x-language", ""),
     ] {
         assert_eq!(tokio::join!(site.get("/", &ann), site.target.respond(head, body)).0, "ann");
     }
-    assert!(site.is_hit("/", "cookie: id=ann\r\n").await);
-    for other in ["", "cookie: id=bob\r\n", "cookie: id=ann\r\nx-language: fr\r\n"] {
+    assert!(site.is_hit("/", "x-user: ann\r\n").await);
+    for other in ["", "x-user: bob\r\n", "x-user: ann\r\nx-language: fr\r\n"] {
         assert_ne!(site.get("/", other).await, "ann", "{other}");
     }
 }

@@ -21,7 +21,7 @@ use crate::{
         conditional::{Conditions, Selection},
         fetch::{Collapse, Lookup, Outcome, Start},
         fill::BodyCursor,
-        freshness::{Credentials, Freshness, RequestTraits},
+        freshness::{Credentials, Freshness},
         key::{self, Selector},
         partition::Resource,
         response::CachedResponse,
@@ -79,6 +79,8 @@ pub(super) struct CacheExchange {
     /// Whether the request's method is not known to be safe (RFC 9110 §9.2.1).
     is_unsafe: bool,
     credentials: Credentials,
+    /// Whether the request's route has `share_cache`.
+    shares_cache: bool,
     /// The original head of an authenticated request, as the client sent it; `None` for other requests.
     sent_request: Option<Head>,
     conditions: Conditions,
@@ -91,6 +93,8 @@ pub(super) struct CacheExchange {
     fetch: Option<OwnFetch>,
     /// The read position in the cached body that is sent to the client, if the response is served from the cache.
     body: BodyCursor,
+    /// The response that `body` belongs to, if that was still being received.
+    streamed: Option<Arc<CachedResponse>>,
     /// The upstream endpoint that responded to the request; `None` if no endpoint has responded.
     pub(super) endpoint: Option<Address>,
     /// The cache status of the request, such as hit or miss; `None` if the cache has not handled the request.
@@ -167,6 +171,7 @@ pub(super) fn look_up<C: Downstream>(
     } else if is_authenticated {
         cache.credentials = Credentials::Authenticated;
     }
+    cache.shares_cache = generation.policies.of(route).shares_cache;
     let selector = Selector {
         policy: policy.id,
         route: route.filter(|index| *index < policy.scope.routes),
@@ -188,9 +193,13 @@ pub(super) fn look_up<C: Downstream>(
     match stored.map(|stored| (stored, lookup.staleness(stored))) {
         Some((stored, None)) => return cache.respond(stored, CacheResult::Hit, now, bufs),
         Some((stored, Some(staleness))) if staleness < stored.metadata.freshness.while_revalidating => {
-            let context = FetchContext::new(connection, &worker_config, route);
-            RepeatedRequest::new(request, *client_info, cache.destination)
-                .revalidate(context, &lookup, stored);
+            let number = generation.config.generation;
+            if stored.backoff().allows_refresh(number, now) {
+                let context = FetchContext::new(connection, &worker_config, route);
+                RepeatedRequest::new(request, *client_info, cache.destination)
+                    .revalidate(context, &lookup, stored);
+            }
+            cache.hides_failure = stored.backoff().hides_failure(number);
             return cache.respond(stored, CacheResult::Stale, now, bufs);
         }
         Some(_) | None => {}
@@ -303,7 +312,12 @@ pub(super) fn handle_response<C: Downstream>(
             &mut exchange.permit,
             now,
         ),
-        None => Fetched::Unstored(upstream),
+        None => {
+            if let Some(stale) = cache.stale.take_if(|_| store::ends_stale_serving(status)) {
+                policy.app.partition.load().remove(&cache.identity[..cache.key_len], &stale);
+            }
+            Fetched::Unstored(upstream)
+        }
     };
     let (response, result, keep_readable) = match fetched {
         Fetched::Stored(response, cursor) => (response, CacheResult::Miss, Some(cursor)),
@@ -366,7 +380,8 @@ impl CacheExchange {
     fn lookup<'a>(&'a self, policy: &'a Arc<CachePolicy>, request: &'a Head, now: u64) -> Lookup<'a> {
         let (key, selector) = self.identity.split_at(self.key_len);
         let sent_request = self.sent_request.as_ref();
-        Lookup { policy, key, selector, request, sent_request, credentials: self.credentials, now }
+        let CacheExchange { credentials, shares_cache, .. } = *self;
+        Lookup { policy, key, selector, request, sent_request, credentials, shares_cache, now }
     }
 
     fn forward(&mut self, reason: ForwardReason) {
@@ -413,7 +428,7 @@ impl CacheExchange {
             Start::Stored(response) => self.respond(&response, CacheResult::Hit, now, bufs),
             Start::Join(outcome) => Next::Wait(outcome),
             Start::Fetch(fetch) => {
-                let traits = RequestTraits::of(&bufs.request, self.credentials);
+                let traits = self.lookup(policy, &bufs.request, now).traits();
                 let mut fetch = OwnFetch::new(fetch, traits, self.stale.clone());
                 // A 304 for the client's own copy could not be stored.
                 if expects_storable || self.stale.is_some() {
@@ -489,7 +504,7 @@ impl CacheExchange {
     /// can no longer be read or cannot serve the requested range soon.
     fn respond(
         &mut self,
-        cached: &CachedResponse,
+        cached: &Arc<CachedResponse>,
         result: CacheResult,
         now: u64,
         bufs: &mut RequestBuffers,
@@ -505,6 +520,7 @@ impl CacheExchange {
         }
         let Some(body) = BodyCursor::new(&cached.body, range) else { return Next::Forward };
         status::add_served(cached, (result, self.reason), upstream_status, now, head);
+        self.streamed = (!body.is_end()).then(|| Arc::clone(cached));
         (self.body, self.result) = (body, Some(result));
         Next::Respond
     }

@@ -1,5 +1,5 @@
 //! The requests that the cache repeats in the background: to refresh a stale response while it is still served
-//! (`stale-while-revalidate`, RFC 5861 §3), and for a client that was too slow to share a response with others.
+//! (`stale-while-revalidate`, RFC 5861 §3), and for a client that was detached from a response that it shared.
 
 use std::{rc::Rc, sync::Arc, task::Poll};
 
@@ -15,7 +15,6 @@ use crate::{
         CachePolicy,
         fetch::{Collapse, Lookup, Start},
         fill::{BodyCursor, Prefix, Remainder},
-        freshness::RequestTraits,
         response::CachedResponse,
     },
     http::{
@@ -58,12 +57,18 @@ impl RepeatedRequest {
     }
 
     /// Starts revalidating `stale`, unless another request is already doing so.
-    pub(super) fn revalidate(mut self, context: FetchContext, lookup: &Lookup<'_>, stale: &CachedResponse) {
+    pub(super) fn revalidate(
+        mut self,
+        mut context: FetchContext,
+        lookup: &Lookup<'_>,
+        stale: &CachedResponse,
+    ) {
         let mut stored = None;
         let Start::Fetch(fetch) = lookup.start(Collapse::By(stale.metadata.vary.clone()), &mut stored) else {
             return;
         };
-        let mut fetch = OwnFetch::new(fetch, RequestTraits::of(&self.request, lookup.credentials), stored);
+        context.refreshed.clone_from(&stored);
+        let mut fetch = OwnFetch::new(fetch, lookup.traits(), stored);
         fetch.replace_conditions(&mut self.request);
         let (policy, guard) = (Arc::clone(lookup.policy), context.worker_config.local.users.acquire());
         spawn_detached(async move {
@@ -73,16 +78,21 @@ impl RepeatedRequest {
                     let now = policy.app.millis_at(Instant::now());
                     fetch.complete(context, (&self.request, &mut response), upstream, &mut self.permit, now);
                 }
-                Err(error) => fetch.fail(&error),
+                Err(error) => {
+                    context.record_refresh(error.status_and_body().0);
+                    fetch.fail(&error);
+                }
             }
         });
     }
 
-    /// Starts fetching the body again, and returns the remainder. Reading it fails if the body has another start.
+    /// Starts fetching the body of `first` again, and returns the remainder. Reading it fails if the new body has
+    /// another start, or does not fit the head that the client has received.
     pub(super) fn resume(
         mut self,
         context: FetchContext,
         policy: &CachePolicy,
+        first: Arc<CachedResponse>,
         Remainder { after, range }: Remainder,
     ) -> BodyCursor {
         let ((writer, cursor), guard) =
@@ -90,7 +100,9 @@ impl RepeatedRequest {
         spawn_detached(async move {
             let (_guard, mut response) = (guard, Head::default());
             let Ok(upstream) = self.send(&context, &mut response).await else { return };
-            let (200, Ok(framing)) = (response.status(), headers::check_response(&response, false)) else {
+            let is_same = first.describes_body_of(&response);
+            drop(first);
+            let (true, Ok(framing)) = (is_same, headers::check_response(&response, false)) else {
                 return;
             };
             let keeps_alive = !headers::closes_connection(&response) && framing != Framing::UntilClose;

@@ -104,6 +104,8 @@ impl Download {
                 self.finish(last, reader.trailers());
             }
             reader.consume(reader.bytes().len());
+        } else if self.storing.is_some() {
+            context.record_truncated_refresh();
         }
         upstream.release(worker, has_ended && keeps_alive);
     }

@@ -5,20 +5,28 @@ use std::{
     io,
     os::fd::AsFd as _,
     rc::Rc,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
 use flotilla_http::h1::BodyError;
 
-use super::{background::RepeatedRequest, store::FetchContext};
+use super::{
+    background::{Destination, RepeatedRequest},
+    store::FetchContext,
+};
 use crate::{
-    cache::fill::BodyCursor,
+    cache::{
+        CacheResult,
+        fill::{BodyCursor, Remainder},
+        response::CachedResponse,
+    },
     http::{
         body::{BodyReader, BodySource, MessageWriter, TransferError},
         body_copy::poll_transformed,
         compress::Compressor,
         connection::{CloseAction, Connection, Downstream},
-        deadline::TimeoutKind,
+        deadline::{Deadline, TimeoutKind},
         filter::Direction,
         forward::{
             Exchange, KeepAlive, RequestBuffers,
@@ -41,6 +49,41 @@ struct CountedBody {
     /// The pipe through which a cached response body is sent with `vmsplice(2)` and `splice(2)`. It is held only while
     /// it contains bytes that did not fit in the client socket's send buffer.
     pipe: Option<Pipe>,
+}
+
+/// What a client of a response that is still being received needs to continue with a fetch of its own.
+struct Resumption {
+    context: FetchContext,
+    destination: Destination,
+    response: Arc<CachedResponse>,
+    /// Expires when the body has stalled for `lock_timeout`; `None` if the client's own request is fetching it.
+    stall: Option<Deadline>,
+}
+
+impl Resumption {
+    fn new<C>(connection: &Connection<C>, exchange: &mut Exchange) -> Option<Box<Resumption>> {
+        let response = exchange.cache.as_mut()?.streamed.take()?;
+        let (cache, policy) = (exchange.cache.as_ref()?, exchange.policy().cache.as_ref()?);
+        let clock = &connection.worker.clock;
+        let mut stall = (cache.result == Some(CacheResult::Collapsed)).then(|| Deadline::new(clock));
+        stall.iter_mut().for_each(|stall| stall.start(clock, TimeoutKind::Body, policy.config.lock_timeout));
+        let context = FetchContext::new(connection, &exchange.worker_config, exchange.route);
+        Some(Box::new(Resumption { context, destination: cache.destination, response, stall }))
+    }
+
+    /// Returns what is left to fetch once the client has fallen behind the others, or the body has stalled.
+    fn poll_remainder(&self, cx: &Context<'_>, cursor: &mut BodyCursor) -> Option<Remainder> {
+        if let Some(stall) = &self.stall {
+            let clock = &self.context.worker.clock;
+            if !cursor.is_waiting() {
+                stall.extend(clock);
+            }
+            if stall.poll_expired(clock, cx) == Poll::Ready(Expiry::Deadline) {
+                cursor.detach();
+            }
+        }
+        cursor.remainder()
+    }
 }
 
 impl CountedBody {
@@ -122,9 +165,7 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     let worker_config = Rc::clone(&exchange.worker_config);
     let (policy, metrics) =
         (worker_config.local.generation.policies.of(exchange.route), &worker_config.local.metrics);
-    let streamed = exchange.cache.as_ref().filter(|cache| !cache.body.is_end());
-    let mut resumption = streamed
-        .map(|cache| (FetchContext::new(connection, &worker_config, exchange.route), cache.destination));
+    let mut resumption = Resumption::new(connection, exchange);
     let Connection { io, read_buf, worker, deadline, client_info, .. } = connection;
     let cursor =
         exchange.cache.as_mut().filter(|_| !plan.end_stream).map(|cache| std::mem::take(&mut cache.body));
@@ -139,11 +180,12 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     let (mut is_truncated, mut has_waited) = (false, false);
     let disconnected = || Some(CloseAction::Reset(CloseReason::ClientReset));
     let abort = poll_fn(|cx| {
-        if let Some((remainder, cache)) = body.cursor.remainder().zip(policy.cache.as_ref())
-            && let Some((context, destination)) = resumption.take()
+        if let Some(remainder) = resumption.as_ref().and_then(|it| it.poll_remainder(cx, &mut body.cursor))
+            && let Some((resumption, cache)) = resumption.take().zip(policy.cache.as_ref())
         {
-            body.cursor =
-                RepeatedRequest::new(request, *client_info, destination).resume(context, cache, remainder);
+            let Resumption { context, destination, response, .. } = *resumption;
+            body.cursor = RepeatedRequest::new(request, *client_info, destination)
+                .resume(context, cache, response, remainder);
         }
         let (before, sent) = (writer.bytes_written(), &metrics.sent_client);
         let spliced = if may_splice {

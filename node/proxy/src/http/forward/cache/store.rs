@@ -1,8 +1,9 @@
 //! Stores the response to a request that missed the cache, or refreshes a stale cached response.
 
-use std::{rc::Rc, sync::Arc};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use flotilla_http::{h1::Framing, head::Head};
+use tokio::time::Instant;
 
 use super::download::{Download, Storing};
 use crate::{
@@ -33,6 +34,8 @@ pub(super) struct FetchContext {
     is_secure: bool,
     /// The absolute deadline of the request, in milliseconds of the worker's clock.
     hard_deadline: u64,
+    /// The stale response that this fetch refreshes in the background; `None` if the fetch has a client.
+    pub(super) refreshed: Option<Arc<CachedResponse>>,
 }
 
 /// A request that the HTTP cache forwards upstream, and whose response may be cached.
@@ -70,6 +73,37 @@ impl FetchContext {
             route,
             is_secure: connection.client_info.is_secure(),
             hard_deadline: connection.deadline.hard_deadline(),
+            refreshed: None,
+        }
+    }
+
+    /// Counts a background refresh for the rollout gate, without latency because no client waits for it. Successes
+    /// count too, because the gate compares the error rates of forwarded requests.
+    pub(super) fn record_refresh(&self, status: u16) {
+        if matches!(status, 408 | 429 | 500..) {
+            self.back_off(status);
+        }
+        if let (Some(_), Some(stats)) = (&self.refreshed, &self.worker_config.stats) {
+            stats.record_request(status, Duration::ZERO, None);
+        }
+    }
+
+    /// Counts a background refresh whose body was truncated or has stalled.
+    pub(super) fn record_truncated_refresh(&self) {
+        self.back_off(502);
+        if let (Some(_), Some(stats)) = (&self.refreshed, &self.worker_config.stats) {
+            stats.record_reset();
+        }
+    }
+
+    fn back_off(&self, status: u16) {
+        let generation = &self.worker_config.local.generation;
+        if let (Some(stale), Some(app)) = (&self.refreshed, &generation.policies.app_cache) {
+            stale.backoff().record_failure(
+                generation.config.generation,
+                status,
+                app.millis_at(Instant::now()),
+            );
         }
     }
 
@@ -102,12 +136,13 @@ impl OwnFetch {
         OwnFetch { fetch, traits, stale, is_validating: false, has_replaced_conditions: false }
     }
 
-    /// Replaces the client's preconditions with the validators of the stale response, if there is one.
+    /// Replaces the client's preconditions with the validators of the stale response, if the request may validate one.
     pub(super) fn replace_conditions(&mut self, request: &mut Head) {
         request.remove_named(b"if-none-match");
         request.remove_named(b"if-modified-since");
         self.has_replaced_conditions = true;
-        self.is_validating = self.stale.as_ref().is_some_and(|stale| stale.add_validators(request));
+        let stale = self.stale.as_ref().filter(|stale| self.traits.may_validate(stale.metadata.credentials));
+        self.is_validating = stale.is_some_and(|stale| stale.add_validators(request));
     }
 
     /// Ends an upstream fetch for the cache that failed with `error` before a response arrived. If no target was
@@ -134,10 +169,15 @@ impl OwnFetch {
         // The client may have logged in on another stream since the lookup.
         self.traits.forbids_storing |= upstream.is_private();
         let status = response.status();
+        if let Some(stale) = self.stale.take_if(|_| ends_stale_serving(status)) {
+            self.fetch.remove(&stale);
+        }
         let Ok(framing) = headers::check_response(response, matches!(status, 204 | 304)) else {
+            context.record_refresh(502);
             self.fetch.publish(Outcome::ServerError);
             return Fetched::Unstored(upstream);
         };
+        context.record_refresh(status);
         let keeps_alive = !headers::closes_connection(response) && framing != Framing::UntilClose;
         if let Some(stale) = self.stale.clone().filter(|_| status == 304 && self.is_validating) {
             context.prepare(request, response, &upstream);
@@ -255,10 +295,15 @@ impl OwnFetch {
             // These depend on the request, and say nothing about the responses that others get.
             206 | 304 | 400 | 406 | 408 | 412 | 416 | 431 => self.fetch.publish(Outcome::Private),
             // One client's rejection does not supersede the response that is stored for all.
-            401 | 403 | 407 | 428 | 429 | 511 => self.fetch.mark_uncacheable(None, now),
+            407 | 428 | 429 | 511 => self.fetch.mark_uncacheable(None, now),
             _ => self.fetch.mark_uncacheable(self.stale.as_ref(), now),
         }
     }
+}
+
+/// Whether a status means that a stale response has been withdrawn: the resource is gone, or is no longer public.
+pub(super) fn ends_stale_serving(status: u16) -> bool {
+    matches!(status, 401 | 403 | 404 | 410)
 }
 
 /// Whether a status counts as an error for `stale-if-error` (RFC 5861 §4).
