@@ -1,12 +1,9 @@
-//! The auth providers of apps: their settings, keys, password files and caches. `http::auth` runs them on requests.
+//! The auth providers of apps. [`state`] holds their files, keys and caches, and `http::auth` runs them on requests.
 
 use std::sync::Arc;
 
 use flotilla_http::head::{KnownHeader, header_kind};
-use tokio_util::{
-    sync::{CancellationToken, DropGuard},
-    task::TaskTracker,
-};
+use tokio_util::task::TaskTracker;
 
 use crate::{
     app_group::Membership,
@@ -21,6 +18,7 @@ pub(crate) mod jwks;
 pub(crate) mod jwt;
 mod oidc;
 mod sign;
+pub(crate) mod state;
 
 pub use sign::{Sign, Signers, UnsignedRequest};
 
@@ -32,11 +30,11 @@ pub(crate) use oidc::{LoginRule, Logins, PathPrefixes, load_client_secret};
 
 use api_key::ApiKeyAuth;
 use basic::BasicAuth;
-use jwks::{JwksCache, JwksSource};
+use jwks::Jwks;
+use state::AuthState;
 
-/// The auth providers of an app or a route. Generations with the same settings share them, including their caches.
+/// The auth providers of an app or a route.
 pub(crate) struct Auth {
-    app: Arc<str>,
     pub(crate) config: AccessConfig,
     login_rule: Option<LoginRule>,
     pub(crate) basic: Option<BasicAuth>,
@@ -49,8 +47,7 @@ pub(crate) struct Auth {
 /// Verifies JWTs, and keeps the key set (JWKS) up to date.
 pub(crate) struct JwtAuth {
     pub(crate) config: JwtConfig,
-    pub(crate) keys: Arc<JwksCache>,
-    _stop: DropGuard,
+    pub(crate) keys: Jwks,
 }
 
 /// The upstream pools of the external authorization services, as indexes into the config generation's list of pools.
@@ -65,6 +62,7 @@ pub(crate) struct AuthPools {
 pub(crate) struct AuthContext<'a> {
     pub(crate) app: &'a Arc<str>,
     pub(crate) membership: &'a Arc<Membership>,
+    pub(crate) state: &'a AuthState,
     pub(crate) signers: &'a Signers,
     pub(crate) sessions: &'a Arc<flotilla_oidc::SessionStore>,
     pub(crate) tasks: &'a TaskTracker,
@@ -88,27 +86,15 @@ impl AuthPools {
 
 impl Auth {
     /// Creates the auth providers of an app. Returns `None` if its access settings contain nothing but IP allow and
-    /// deny lists. The providers of the latest config generation, passed as `previous`, are reused if the settings are
-    /// the same.
+    /// deny lists.
     pub(crate) fn compile(
         config: &AccessConfig,
-        previous: Option<&Arc<Auth>>,
         context: &AuthContext<'_>,
     ) -> Result<Option<Arc<Auth>>, String> {
         if !config.has_auth() {
             return Ok(None);
         }
         let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc: _, signer, api_key, oidc } = config;
-        if let Some(previous) = previous.filter(|previous| previous.has_config(config)) {
-            // A file may have changed since. Reload it now, so that no generation is prepared that would fail to load
-            // after a restart.
-            previous.basic.as_ref().map_or(Ok(()), BasicAuth::reload)?;
-            previous.api_key.as_ref().map_or(Ok(()), ApiKeyAuth::reload)?;
-            let keys = previous.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
-            keys.map_or(Ok(()), |keys| keys.reload(context.app))
-                .map_err(|error| format!("access: {error}"))?;
-            return Ok(Some(Arc::clone(previous)));
-        }
         let signer = match signer {
             None => None,
             Some(name) => {
@@ -116,13 +102,12 @@ impl Auth {
             }
         };
         Ok(Some(Arc::new(Auth {
-            app: Arc::clone(context.app),
             login_rule: oidc.as_ref().map(LoginRule::compile).transpose()?,
             basic: basic
                 .as_ref()
-                .map(|basic| BasicAuth::compile(basic, Arc::clone(context.membership)))
+                .map(|basic| BasicAuth::compile(basic, context.app, context.membership, context.state))
                 .transpose()?,
-            api_key: api_key.as_ref().map(ApiKeyAuth::compile).transpose()?,
+            api_key: api_key.as_ref().map(|keys| ApiKeyAuth::compile(keys, context.state)).transpose()?,
             jwt: jwt.as_ref().map(|jwt| JwtAuth::start(jwt, context)).transpose()?,
             forward: forward.clone(),
             signer,
@@ -141,47 +126,12 @@ impl Auth {
     pub(crate) fn login_rule(&self) -> Option<&LoginRule> {
         self.login_rule.as_ref()
     }
-
-    /// Whether authentication uses a file of API keys, passwords or JWT keys, which [`Auth::refresh`] must poll for
-    /// changes.
-    pub(crate) fn has_files(&self) -> bool {
-        let keys = self.jwt.as_ref().map(|jwt_auth| &jwt_auth.keys);
-        self.api_key.is_some()
-            || self.basic.as_ref().is_some_and(BasicAuth::has_file)
-            || keys.is_some_and(|keys| keys.has_file())
-    }
-
-    /// Reloads the auth providers' files, such as password and API key files, if they have changed. If a file is
-    /// invalid, its last valid content stays in use.
-    pub(crate) fn refresh(&self) {
-        if let Some(basic) = &self.basic {
-            basic.refresh(&self.app);
-        }
-        if let Some(api_key) = &self.api_key {
-            api_key.refresh(&self.app);
-        }
-        if let Some(jwt_auth) = &self.jwt {
-            jwt_auth.keys.refresh(&self.app);
-        }
-    }
 }
 
 impl JwtAuth {
     fn start(config: &JwtConfig, context: &AuthContext<'_>) -> Result<JwtAuth, String> {
-        let origin = JwksSource::compile(config).and_then(|origin| JwksCache::new(origin, context.app));
-        let keys = Arc::new(origin.map_err(|error| format!("access: {error}"))?);
-        let stop = CancellationToken::new();
-        let (task_keys, cancel, app) = (Arc::clone(&keys), stop.clone(), Arc::clone(context.app));
-        let (refresh, floor, membership) =
-            (config.refresh, config.refresh_floor, Arc::clone(context.membership));
-        context.tasks.spawn_on(
-            async move {
-                let _stopped =
-                    cancel.run_until_cancelled(task_keys.run(app, &membership, refresh, floor)).await;
-            },
-            context.runtime,
-        );
-        Ok(JwtAuth { config: config.clone(), keys, _stop: stop.drop_guard() })
+        let keys = Jwks::compile(config, context).map_err(|error| format!("access: {error}"))?;
+        Ok(JwtAuth { config: config.clone(), keys })
     }
 }
 

@@ -18,7 +18,10 @@ use tokio::time::Instant;
 
 use crate::{
     app_group::{GroupConfig, Groups, Membership},
-    auth::{Auth, AuthContext},
+    auth::{
+        AuthContext,
+        state::{AuthState, Reload},
+    },
     certificate::store,
     config::{AppSettings, NamesPolicy, Protocol, TransportProtocol},
     generation::{
@@ -108,7 +111,7 @@ pub(crate) struct ControlState {
     /// may be listed several times.
     tls: Vec<Weak<Tls>>,
     transports: Vec<Weak<UpstreamTransport>>,
-    auth: Vec<Weak<Auth>>,
+    pub(crate) auth: Arc<AuthState>,
     /// Overrides of the configured load balancing weights of upstream targets, by app name.
     weights: BTreeMap<Arc<str>, Arc<Weights>>,
     groups: Groups,
@@ -128,7 +131,7 @@ pub(crate) struct ControlState {
 pub(crate) struct Reloadables {
     tls: Vec<Arc<Tls>>,
     transports: Vec<Arc<UpstreamTransport>>,
-    auth: Vec<Arc<Auth>>,
+    auth: Vec<Arc<dyn Reload>>,
 }
 
 impl Reloadables {
@@ -152,7 +155,7 @@ impl Reloadables {
     pub(crate) fn refresh(&self) {
         self.tls.iter().for_each(|tls| tls.refresh());
         self.transports.iter().for_each(|transport| transport.refresh());
-        self.auth.iter().for_each(|auth| auth.refresh());
+        self.auth.iter().for_each(|file| file.reload_if_changed());
     }
 }
 
@@ -385,6 +388,7 @@ impl ControlState {
         let auth_context = AuthContext {
             app: &config.app,
             membership: &app.membership,
+            state: &self.auth,
             signers: compiler.signers,
             sessions: compiler.sessions,
             tasks: compiler.tasks,
@@ -398,7 +402,6 @@ impl ControlState {
             crate::rules::policy::has_cache(config).then(|| compiler.caches.of_app(&config.app)),
         )
         .map_err(PrepareError::Invalid)?;
-        self.auth.extend(policy_state.auth.iter().filter(|auth| auth.has_files()).map(Arc::downgrade));
         app.policy_state = policy_state;
         let resources = AppResources {
             connection_limit: Arc::clone(&app.connection_limit),
@@ -613,6 +616,7 @@ impl ControlState {
     }
 
     pub(crate) fn forget_policy_state(&mut self, app: &str) {
+        self.auth.forget(app);
         self.apps.get_mut(app).into_iter().for_each(|app| app.policy_state = PolicyState::default());
     }
 
@@ -927,7 +931,7 @@ impl ControlState {
         Reloadables {
             tls: upgrade_and_prune(&mut self.tls),
             transports: upgrade_and_prune(&mut self.transports),
-            auth: upgrade_and_prune(&mut self.auth),
+            auth: self.auth.prune(),
         }
     }
 

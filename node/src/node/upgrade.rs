@@ -109,6 +109,7 @@ pub(super) struct NewProcess {
     version: String,
     reload_drain: Option<Duration>,
     needs_restart: bool,
+    reads_auth_state: bool,
     /// What this process served when it handed over.
     served: Option<LastKnownGood>,
 }
@@ -256,6 +257,7 @@ impl Node {
             version: String::new(),
             reload_drain: None,
             needs_restart: false,
+            reads_auth_state: false,
             served: None,
         };
         let data_dir = self.shared.config.data_dir.clone();
@@ -290,8 +292,13 @@ impl Node {
             Ok(apps) => {
                 let (served, ticket_keys) = (served.clone(), self.shared.ticket_keys.export());
                 let checks = self.shared.checks.save();
+                let auth = if new_process.reads_auth_state {
+                    self.shared.proxy.export_auth_state()
+                } else {
+                    Vec::new()
+                };
                 let handoff =
-                    move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys, checks);
+                    move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys, checks, &auth);
                 tokio::task::spawn_blocking(handoff).await.context("failed to wait for the new process")?
             }
             Err(err) => Err(new_process.abort(&format!("{err:#}"))),
@@ -440,7 +447,8 @@ impl NewProcess {
             .and_then(|()| self.channel.send_bytes(fleet))
             .and_then(|()| self.channel.receive::<ChildMessage>());
         match handshake {
-            Ok(ChildMessage::Understands { version, reload_drain, workers }) => {
+            Ok(ChildMessage::Understands { version, reload_drain, workers, reads_auth_state }) => {
+                self.reads_auth_state = reads_auth_state;
                 (self.version, self.reload_drain) = (version, reload_drain);
                 self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
             }
@@ -475,6 +483,7 @@ impl NewProcess {
         own: Vec<(std::net::SocketAddr, OwnedFd)>,
         ticket_keys: KeySet,
         checks: SavedChecks,
+        auth: &[u8],
     ) -> Result<Self, String> {
         let node = served.map_or(0, |served| served.identity.node.0);
         let encode = |served: &LastKnownGood| encode_fleet(&served.fleet.node_view(served.identity.node));
@@ -486,6 +495,7 @@ impl NewProcess {
             own: own.iter().map(|(address, _)| *address).collect(),
             ticket_keys,
             checks: Some(checks),
+            auth_bytes: auth.len(),
         };
         let sockets: Vec<OwnedFd> = apps
             .into_iter()
@@ -497,6 +507,7 @@ impl NewProcess {
             .set_timeout(HANDOFF_TIMEOUT)
             .and_then(|()| self.channel.send(&handoff))
             .and_then(|()| self.channel.send_bytes(&fleet))
+            .and_then(|()| self.channel.send_bytes(auth))
             .and_then(|()| self.channel.send_sockets(&sockets))
             .and_then(|()| self.channel.receive::<ChildMessage>());
         drop(sockets);

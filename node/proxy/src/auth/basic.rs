@@ -3,63 +3,67 @@
 //! Computing a hash takes tens of milliseconds by design, so hashes are computed off the worker threads, and only a few
 //! at a time. A client that guesses passwords delays other uncached checks, but not users whose credentials are cached.
 //!
-//! The control task reloads the password file when it changes. Results that were cached for the old hashes are then
-//! discarded.
+//! A result depends only on the password and the user's hash, and is cached under both. It therefore never expires, and
+//! is unaffected by changes to other users.
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{Arc, Mutex, PoisonError},
+    path::Path,
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
-use arc_swap::ArcSwap;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use quick_cache::unsync::Cache;
+use serde::Deserialize as _;
+use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::sync::Semaphore;
 
+use super::state::{AuthState, Key, Retained, Watched};
 use crate::{
     app_group::Membership,
     config::BasicConfig,
-    filesystem::watch::{self, ChangeDetector, DisplayPath, FileStamp},
+    filesystem::watch::{self, DisplayPath},
+    limit::lock,
     secret::Secret,
 };
 
-/// Maximum number of password hashes that are computed concurrently for Basic authentication.
+/// Maximum number of password hashes that are computed concurrently for one app.
 const CONCURRENT_HASHES_MAX: usize = 2;
-/// Maximum number of Basic auth password checks that may be queued or running.
+/// Maximum number of different credentials whose checks may be queued or running for one app.
 const PENDING_CHECKS_MAX: usize = 256;
-/// Maximum number of cached password verification results for Basic authentication, in total over both halves of the
-/// cache (recent and older entries).
+/// Maximum number of correct credentials that are cached for one app, and likewise of wrong ones.
 const CACHE_ENTRIES_MAX: usize = 10_000;
-/// How long the result of a Basic auth password check is cached. After that the password is verified again, even though
-/// its stored hash is unchanged.
-const CACHE_TTL: Duration = Duration::from_secs(300);
 
-/// A keyed hash of a Basic auth user name and password, which reveals neither. It is the key under which verification
-/// results are cached.
+/// A salted digest of a user name, a password and the user's hash.
 type Fingerprint = [u8; 32];
-type Hash = Secret<Arc<str>>;
+/// The bcrypt hashes, by user name.
+type Users = BTreeMap<String, Secret<String>>;
 
-/// Verifies the Basic auth credentials for one app.
+/// Verifies the Basic auth credentials for an app or a route.
 pub(crate) struct BasicAuth {
     pub(crate) challenge: String,
     pub(crate) timeout: Duration,
-    config: BasicConfig,
-    users: ArcSwap<Users>,
-    stamps: ChangeDetector,
-    secret: [u8; 32],
-    hash_permits: Arc<Semaphore>,
-    queue_permits: Arc<Semaphore>,
+    file: Option<Arc<Watched<Users>>>,
+    inline: Users,
+    checks: Arc<Checks>,
     membership: Arc<Membership>,
 }
 
-/// The Basic auth users with their password hashes, and a cache of password verification results.
-struct Users {
-    hashes: BTreeMap<String, Hash>,
-    /// A dummy bcrypt hash that the passwords of unknown Basic auth users are verified against, so that response time
-    /// does not reveal which user names exist.
-    dummy_hash: Hash,
-    cache: Mutex<VerdictCache>,
+/// The password checks of one app.
+struct Checks {
+    results: Mutex<Results>,
+    hash_permits: Arc<Semaphore>,
+}
+
+struct Results {
+    salt: [u8; 32],
+    /// Separate from `wrong`, so that guesses evict no user.
+    correct: Cache<Fingerprint, ()>,
+    wrong: Cache<Fingerprint, ()>,
+    /// Requests with the same credentials take turns at one lock, so only the first computes the hash.
+    pending: HashMap<Fingerprint, Weak<tokio::sync::Mutex<()>>>,
 }
 
 /// Why Basic authentication failed.
@@ -72,132 +76,146 @@ pub(crate) enum BasicAuthError {
 }
 
 impl BasicAuth {
-    pub(super) fn compile(config: &BasicConfig, membership: Arc<Membership>) -> Result<BasicAuth, String> {
-        let stamps = ChangeDetector::new(file_stamps(config));
-        let users = Users::read(config)?;
-        let mut secret = [0; 32];
-        secret.copy_from_slice(&Sha256::digest(seed()));
+    pub(super) fn compile(
+        config: &BasicConfig,
+        app: &Arc<str>,
+        membership: &Arc<Membership>,
+        state: &AuthState,
+    ) -> Result<BasicAuth, String> {
+        let file = config.file.as_ref().map(|path| state.watch("password file", path, read_users));
+        let key = Key { source: "passwords".to_owned(), settings: String::new() };
         Ok(BasicAuth {
             challenge: format!("WWW-Authenticate: Basic realm=\"{}\", charset=\"UTF-8\"\r\n", config.realm),
             timeout: config.timeout,
-            config: config.clone(),
-            users: ArcSwap::from_pointee(users),
-            stamps,
-            secret,
-            hash_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)),
-            queue_permits: Arc::new(Semaphore::new(PENDING_CHECKS_MAX)),
-            membership,
+            file: file.transpose()?,
+            inline: inline_users(config)?,
+            checks: state.share(app, key, Checks::new),
+            membership: Arc::clone(membership),
         })
-    }
-
-    pub(super) fn has_file(&self) -> bool {
-        self.config.file.is_some()
-    }
-
-    /// Reloads the Basic auth password file if it has changed. If the file is invalid, its last valid content stays in
-    /// use.
-    pub(super) fn refresh(&self, app: &str) {
-        if !self.stamps.detect_change(file_stamps(&self.config)) {
-            return;
-        }
-        match self.reload() {
-            Ok(()) => tracing::info!(app, "password file reloaded"),
-            Err(error) => {
-                self.stamps.concern.raise(&format!(
-                    "failed to reload the password file; keeping the old passwords: {error}"
-                ));
-            }
-        }
-    }
-
-    /// Reloads the Basic auth password file, whether or not it has changed. Cached verification results are kept if the
-    /// password hashes are the same.
-    pub(super) fn reload(&self) -> Result<(), String> {
-        let users = Users::read(&self.config)?;
-        if users.hashes != self.users.load().hashes {
-            self.users.store(Arc::new(users));
-        }
-        Ok(())
     }
 
     /// Verifies the Basic auth credentials in the value of an `Authorization` header.
     pub(crate) async fn verify(&self, authorization: Option<&[u8]>) -> Result<(), BasicAuthError> {
-        let Some((name, password)) = authorization.and_then(parse_credentials) else {
-            return Err(BasicAuthError::Denied);
-        };
-        let fingerprint = self.fingerprint(&name, &password);
-        let (users, now) = (self.users.load_full(), Instant::now());
-        if let Some(is_valid) = users.cache().get(&fingerprint, now) {
-            return if is_valid { Ok(()) } else { Err(BasicAuthError::Denied) };
+        let (name, password) = authorization.and_then(parse_credentials).ok_or(BasicAuthError::Denied)?;
+        let file = self.file.as_ref().map(|file| file.value.load_full());
+        let lists = [file.as_deref().unwrap_or(&self.inline), &self.inline];
+        let own_hash = lists.iter().find_map(|users| users.get(&name));
+        let salt = lock(&self.checks.results).salt;
+        let hash_bytes = own_hash.map(|hash| hash.reveal().as_bytes()).unwrap_or_default();
+        let fingerprint = fingerprint([&salt, name.as_bytes(), &password, hash_bytes]);
+        let cached = || lock(&self.checks.results).get(&fingerprint);
+        if let Some(result) = cached() {
+            return result;
         }
-        let queue_permit =
-            Arc::clone(&self.queue_permits).try_acquire_owned().map_err(|_| BasicAuthError::Busy)?;
-        let hash_permit =
-            Arc::clone(&self.hash_permits).acquire_owned().await.map_err(|_| BasicAuthError::Busy)?;
+        let pending = lock(&self.checks.results).join(fingerprint)?;
+        let turn = pending.lock_owned().await;
+        if let Some(result) = cached() {
+            return result;
+        }
+        // An unknown user is checked against another's hash, so that the time does not reveal which names exist.
+        let hash = own_hash.or_else(|| lists.iter().find_map(|users| users.values().next()));
+        let (hash, is_known) = (hash.ok_or(BasicAuthError::Denied)?.clone(), own_hash.is_some());
+        let checks = Arc::clone(&self.checks);
+        let hash_permit = Arc::clone(&checks.hash_permits).acquire_owned().await;
         // Each app has few checks in this queue, so the apps of a group take turns.
         let group_permit = match self.membership.password_checks() {
             Some(permits) => permits.acquire_owned().await.ok(),
             None => None,
         };
-        let user_hash = users.hashes.get(&name);
-        let (hash, is_known) = (user_hash.unwrap_or(&users.dummy_hash).clone(), user_hash.is_some());
-        // The computation continues if the client stops waiting, and holds its permits until it finishes.
+        // If the client stops waiting, the computation keeps its permits and still caches its result.
         let computed = tokio::task::spawn_blocking(move || {
-            let _permits = (queue_permit, hash_permit, group_permit);
-            bcrypt::verify(&password, hash.reveal()).unwrap_or(false)
+            let _permits = (turn, hash_permit, group_permit);
+            if bcrypt::verify(&password, hash.reveal()).unwrap_or(false) && is_known {
+                lock(&checks.results).correct.insert(fingerprint, ());
+                return Ok(());
+            }
+            lock(&checks.results).wrong.insert(fingerprint, ());
+            Err(BasicAuthError::Denied)
         });
-        let is_valid = computed.await.unwrap_or(false) && is_known;
-        users.cache().insert(fingerprint, is_valid, now);
-        if is_valid { Ok(()) } else { Err(BasicAuthError::Denied) }
+        computed.await.unwrap_or(Err(BasicAuthError::Busy))
+    }
+}
+
+impl Checks {
+    fn new() -> Checks {
+        let [correct, wrong] = [CACHE_ENTRIES_MAX; 2].map(Cache::new);
+        let results =
+            Results { salt: Sha256::digest(seed()).into(), correct, wrong, pending: HashMap::new() };
+        Checks { results: Mutex::new(results), hash_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)) }
+    }
+}
+
+impl Retained for Checks {
+    fn export(&self) -> Option<Value> {
+        let results = lock(&self.results);
+        let correct: Vec<_> = results.correct.iter().map(|(key, ())| hex::encode(key)).collect();
+        Some(json!([results.salt, correct]))
     }
 
-    fn fingerprint(&self, name: &str, password: &[u8]) -> Fingerprint {
-        let mut hash = Sha256::new();
-        hash.update(self.secret);
-        hash.update((name.len() as u64).to_be_bytes());
-        hash.update(name);
-        hash.update(password);
-        hash.finalize().into()
+    fn import(&self, saved: &Value) {
+        let Ok((salt, correct)) = <(_, Vec<&str>)>::deserialize(saved) else { return };
+        let mut results = lock(&self.results);
+        results.salt = salt;
+        let correct = correct.iter().filter_map(|key| hex::FromHex::from_hex(key).ok());
+        correct.for_each(|key| results.correct.insert(key, ()));
+    }
+}
+
+impl Results {
+    fn get(&self, fingerprint: &Fingerprint) -> Option<Result<(), BasicAuthError>> {
+        let correct = self.correct.get(fingerprint).map(|()| Ok(()));
+        correct.or_else(|| self.wrong.get(fingerprint).map(|()| Err(BasicAuthError::Denied)))
+    }
+
+    /// Returns the lock of the pending check of these credentials, or of a new one.
+    fn join(&mut self, fingerprint: Fingerprint) -> Result<Arc<tokio::sync::Mutex<()>>, BasicAuthError> {
+        if let Some(pending) = self.pending.get(&fingerprint).and_then(Weak::upgrade) {
+            return Ok(pending);
+        }
+        self.pending.retain(|_, pending| pending.strong_count() > 0);
+        if self.pending.len() >= PENDING_CHECKS_MAX {
+            return Err(BasicAuthError::Busy);
+        }
+        let pending = Arc::default();
+        self.pending.insert(fingerprint, Arc::downgrade(&pending));
+        Ok(pending)
     }
 }
 
 /// Checks that the users and password hashes of a Basic auth configuration can be loaded.
 pub(crate) fn validate_passwords(config: &BasicConfig) -> Result<(), String> {
-    Users::read(config).map(drop)
+    config.file.as_deref().map(read_users).transpose().and(inline_users(config)).map(drop)
 }
 
-fn file_stamps(config: &BasicConfig) -> Vec<FileStamp> {
-    config.file.clone().map(FileStamp::from_path).into_iter().collect()
-}
-
-impl Users {
-    fn read(config: &BasicConfig) -> Result<Users, String> {
-        let mut hashes: BTreeMap<String, Hash> = BTreeMap::new();
-        if let Some(path) = &config.file {
-            let content = watch::read(path)?;
-            let in_file = |reason: String| format!("{}{reason}", DisplayPath(path));
-            let lines = parse_htpasswd(content.reveal()).map_err(in_file)?;
-            for (line, name, hash) in lines {
-                check_hash(hash).map_err(|reason| in_file(format!(":{line}: user `{name}`: {reason}")))?;
-                // As in nginx and Apache, the first entry wins if a user is listed twice.
-                hashes.entry(name.to_owned()).or_insert_with(|| Secret::new(hash.into()));
-            }
-        }
-        for (name, hash) in &config.users {
-            check_hash(hash).map_err(|reason| format!("user `{name}`: {reason}"))?;
-            hashes.entry(name.clone()).or_insert_with(|| Secret::new(hash.as_str().into()));
-        }
-        let dummy_hash = hashes.values().next().ok_or("basic: no users are configured")?.clone();
-        Ok(Users { hashes, dummy_hash, cache: Mutex::default() })
+fn read_users(path: &Path) -> Result<Users, String> {
+    let (content, mut users) = (watch::read(path)?, Users::new());
+    let in_file = |reason: String| format!("{}{reason}", DisplayPath(path));
+    for (line, name, hash) in parse_htpasswd(content.reveal()).map_err(in_file)? {
+        check_hash(hash).map_err(|reason| in_file(format!(":{line}: user `{name}`: {reason}")))?;
+        // As in nginx and Apache, the first entry wins if a user is listed twice.
+        users.entry(name.to_owned()).or_insert_with(|| Secret::new(hash.to_owned()));
     }
-
-    fn cache(&self) -> std::sync::MutexGuard<'_, VerdictCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
-    }
+    Ok(users)
 }
 
-/// Returns random bytes for the key that hashes credentials in the password verification cache, so that an attacker
-/// cannot compute the hashes of guessed credentials.
+fn inline_users(config: &BasicConfig) -> Result<Users, String> {
+    if config.users.is_empty() && config.file.is_none() {
+        return Err("basic: no users are configured".to_owned());
+    }
+    let user = |(name, hash): (&String, &String)| {
+        check_hash(hash).map_err(|reason| format!("user `{name}`: {reason}"))?;
+        Ok((name.clone(), Secret::new(hash.clone())))
+    };
+    config.users.iter().map(user).collect()
+}
+
+fn fingerprint(parts: [&[u8]; 4]) -> Fingerprint {
+    let add =
+        |hash: Sha256, part: &[u8]| hash.chain_update((part.len() as u64).to_be_bytes()).chain_update(part);
+    parts.into_iter().fold(Sha256::new(), add).finalize().into()
+}
+
+/// Returns random bytes for the salt of fingerprints.
 fn seed() -> Vec<u8> {
     use std::hash::{BuildHasher as _, RandomState};
     (0..4_u64).flat_map(|n| RandomState::new().hash_one(n).to_be_bytes()).collect()
@@ -266,38 +284,25 @@ fn parse_credentials(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((String::from_utf8(decoded).ok()?, password))
 }
 
-/// A cache of password verification results, kept in two maps. New results go into the newer map; when it is full, it
-/// replaces the older map, whose results are dropped.
-#[derive(Default)]
-struct VerdictCache {
-    newer: HashMap<Fingerprint, (bool, Instant)>,
-    older: HashMap<Fingerprint, (bool, Instant)>,
-}
-
-impl VerdictCache {
-    fn get(&self, fingerprint: &Fingerprint, now: Instant) -> Option<bool> {
-        let &(is_valid, since) = self.newer.get(fingerprint).or_else(|| self.older.get(fingerprint))?;
-        (now.saturating_duration_since(since) < CACHE_TTL).then_some(is_valid)
-    }
-
-    fn insert(&mut self, fingerprint: Fingerprint, is_valid: bool, now: Instant) {
-        if self.newer.len() >= CACHE_ENTRIES_MAX / 2 {
-            self.older = std::mem::take(&mut self.newer);
-        }
-        self.newer.insert(fingerprint, (is_valid, now));
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use futures_util::{
+        FutureExt as _,
+        future::{join, join_all},
+    };
+
     use super::*;
+
+    fn compile(config: &BasicConfig) -> Result<BasicAuth, String> {
+        BasicAuth::compile(config, &"web".into(), &Arc::default(), &AuthState::default())
+    }
 
     fn basic(users: &[(&str, &str)]) -> BasicAuth {
         let users = users
             .iter()
             .map(|(name, password)| ((*name).to_owned(), bcrypt::hash(password, 4).unwrap()))
             .collect();
-        BasicAuth::compile(&BasicConfig { users, ..BasicConfig::default() }, Arc::default()).unwrap()
+        compile(&BasicConfig { users, ..BasicConfig::default() }).unwrap()
     }
 
     #[tokio::test]
@@ -316,7 +321,7 @@ mod tests {
             _ = &mut waiting => panic!("the group had no permit"),
             result = alone.verify(Some(&ann)) => assert!(result.is_ok()),
         }
-        assert_eq!(in_group.hash_permits.available_permits(), CONCURRENT_HASHES_MAX - 1);
+        assert_eq!(in_group.checks.hash_permits.available_permits(), CONCURRENT_HASHES_MAX - 1);
         permits.add_permits(others);
         assert!(waiting.await.is_ok());
     }
@@ -349,23 +354,43 @@ mod tests {
     async fn a_full_queue_rejects_guesses_but_not_cached_credentials() {
         let basic = basic(&[("ann", "secret")]);
         assert_eq!(basic.verify(Some(&credentials("ann:secret"))).await, Ok(()));
-        let _permits = Arc::clone(&basic.queue_permits).try_acquire_many_owned(256).unwrap();
+        let _pending = Vec::from_iter((0..=255).map(|n| lock(&basic.checks.results).join([n; 32]).unwrap()));
         assert_eq!(basic.verify(Some(&credentials("ann:guess"))).await, Err(BasicAuthError::Busy));
         assert_eq!(basic.verify(Some(&credentials("ann:secret"))).await, Ok(()));
     }
 
-    #[test]
-    fn the_cache_is_bounded_and_its_entries_expire() {
-        let mut cache = VerdictCache::default();
-        let now = Instant::now();
-        for number in 0..100_000_u32 {
-            let mut fingerprint = [0; 32];
-            fingerprint[..4].copy_from_slice(&number.to_be_bytes());
-            cache.insert(fingerprint, true, now);
-            assert_eq!(cache.get(&fingerprint, now), Some(true));
-            assert_eq!(cache.get(&fingerprint, now + CACHE_TTL), None);
+    #[tokio::test]
+    async fn requests_with_the_same_credentials_share_a_check_that_outlives_the_first() {
+        let (basic, ann) = (basic(&[("ann", "secret")]), credentials("ann:secret"));
+        basic.verify(Some(&ann)).now_or_never();
+        // A second computation would wait for this permit forever.
+        let others = Arc::clone(&basic.checks.hash_permits).acquire_many_owned(2);
+        let requests = join_all((0..2 * PENDING_CHECKS_MAX).map(|_| basic.verify(Some(&ann))));
+        let both = tokio::time::timeout(Duration::from_secs(30), join(others, requests));
+        assert!(both.await.unwrap().1.iter().all(Result::is_ok));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_result_lasts_as_long_as_the_hash_of_its_user() {
+        let [first, second] = ["secret", "other"].map(|password| bcrypt::hash(password, 4).unwrap());
+        let start = |state: &AuthState, users: &[(&str, &String)]| {
+            let users = users.iter().map(|(name, hash)| ((*name).to_owned(), (*hash).clone())).collect();
+            let config = BasicConfig { users, ..BasicConfig::default() };
+            BasicAuth::compile(&config, &"web".into(), &Arc::default(), state).unwrap()
+        };
+        let (old, new, ann) = (AuthState::default(), AuthState::default(), credentials("ann:secret"));
+        let without_ann = start(&old, &[("bob", &first)]);
+        assert_eq!(without_ann.verify(Some(&ann)).await, Err(BasicAuthError::Denied));
+        assert_eq!(start(&old, &[("ann", &first)]).verify(Some(&ann)).await, Ok(()));
+        assert_eq!(without_ann.verify(Some(&ann)).await, Err(BasicAuthError::Denied));
+        assert_eq!(start(&old, &[("ann", &second)]).verify(Some(&ann)).await, Err(BasicAuthError::Denied));
+        tokio::time::advance(Duration::from_secs(3600)).await;
+        let successors = [&old, &new].map(|state| start(state, &[("ann", &first), ("bob", &second)]));
+        new.import(&old.export());
+        for basic in successors {
+            basic.checks.hash_permits.forget_permits(usize::MAX);
+            assert_eq!(basic.verify(Some(&ann)).now_or_never(), Some(Ok(())));
         }
-        assert!(cache.newer.len() + cache.older.len() <= CACHE_ENTRIES_MAX);
     }
 
     #[tokio::test]
@@ -381,7 +406,7 @@ mod tests {
         std::fs::write(file.path(), content).unwrap();
         let users = [("ann".to_owned(), third.clone()), ("joe".to_owned(), third)].into();
         let config = BasicConfig { file: Some(file.path().to_owned()), users, ..BasicConfig::default() };
-        let basic = BasicAuth::compile(&config, Arc::default()).unwrap();
+        let basic = compile(&config).unwrap();
         for (text, expected) in [
             ("ann:newer", Ok(())),
             ("ann:secret", Err(BasicAuthError::Denied)),
@@ -413,7 +438,7 @@ mod tests {
             ("ann:$2y$05$hidden", "malformed bcrypt hash"),
         ] {
             std::fs::write(file.path(), format!("# staff\n{line}\n")).unwrap();
-            let error = BasicAuth::compile(&config, Arc::default()).map(drop).unwrap_err();
+            let error = compile(&config).map(drop).unwrap_err();
             assert!(error.contains(expected) && !error.contains("hidden"), "{line}: {error}");
         }
     }

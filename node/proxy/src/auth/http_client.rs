@@ -1,17 +1,16 @@
 //! Sends single HTTP requests to JWKS servers and OpenID providers. Redirects are not followed.
 
-use std::{fmt, path::PathBuf};
+use std::{fmt, path::Path, sync::Arc};
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
 
+use super::state::{AuthState, Watched};
 use crate::{
     app_group::Membership,
-    filesystem::watch::{ChangeDetector, FileStamp},
     net::socket::mark::Mark,
     tls::upstream::{client_config_for, watched_ca_path},
     upstream::{connect_within, one_shot},
@@ -21,46 +20,13 @@ use crate::{
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
 /// The CA certificates against which the certificate of a JWKS server or an OpenID provider is verified.
-pub(crate) struct RootCerts {
-    /// Path of the CA bundle; empty for the system's root certificates.
-    file: PathBuf,
-    /// The kind of server that the CA certificates verify, such as `JWKS server`, for log messages.
-    server: &'static str,
-    tls: ArcSwap<ClientConfig>,
-    stamps: ChangeDetector,
-}
+pub(super) type RootCerts = Watched<ClientConfig>;
 
-impl RootCerts {
-    pub(super) fn load(file: PathBuf, server: &'static str) -> Result<RootCerts, String> {
-        let stamps = ChangeDetector::new(vec![FileStamp::from_path(watched_ca_path(&file))]);
-        let tls = ArcSwap::new(client_config_for(&file)?);
-        Ok(RootCerts { file, server, tls, stamps })
-    }
-
-    /// Reloads the CA file if it has changed, and returns whether new certificates were loaded. If the file is invalid,
-    /// the previous certificates stay in use.
-    pub(super) fn reload_if_changed(&self, app: &str) -> bool {
-        if !self.stamps.detect_change(vec![FileStamp::from_path(watched_ca_path(&self.file))]) {
-            return false;
-        }
-        let (result, server) = (self.reload(), self.server);
-        match &result {
-            Ok(()) => tracing::info!(app, "reloaded CA certificates for the {server}"),
-            Err(error) => {
-                let message = format!(
-                    "failed to reload CA certificates for the {server}, keeping the previous ones: {error}"
-                );
-                self.stamps.concern.raise(&message);
-            }
-        }
-        result.is_ok()
-    }
-
-    /// Reloads the CA file, whether or not it has changed.
-    pub(super) fn reload(&self) -> Result<(), String> {
-        self.tls.store(client_config_for(&self.file)?);
-        Ok(())
-    }
+/// Loads a CA bundle, or the system's root certificates if there is none.
+pub(super) fn root_certs(ca: Option<&Path>, state: &AuthState) -> Result<Arc<RootCerts>, String> {
+    let ca = ca.map(Path::to_owned).unwrap_or_default();
+    let path = watched_ca_path(&ca);
+    state.watch("CA certificates", &path, move |_| client_config_for(&ca).map(Arc::unwrap_or_clone))
 }
 
 /// Sends a request with an absolute URL on a new connection, with TLS if `roots` is given, and reads the whole response.
@@ -87,7 +53,7 @@ pub(super) async fn send(
             Some(roots) => {
                 let name = ServerName::try_from(host.to_owned())
                     .map_err(|_| format!("`{host}` is not a valid server name"))?;
-                let stream = TlsConnector::from(roots.tls.load_full()).connect(name, stream).await?;
+                let stream = TlsConnector::from(roots.value.load_full()).connect(name, stream).await?;
                 one_shot::send(stream, request).await?
             }
         };

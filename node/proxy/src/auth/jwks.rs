@@ -1,32 +1,31 @@
-//! The JWKS that JWTs are verified against. It is fetched and periodically refreshed in the background.
+//! The JWKS that JWTs are verified against. It is a file, or is fetched and refreshed in the background.
 //!
 //! Worker threads read the latest key set without a lock. A token with an unknown `kid` triggers a refresh, but at most
 //! once every few seconds, so that made-up key IDs cannot cause one fetch each.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
+use flotilla_oidc::jwt::KeySet;
 use http::{Request, Uri, header};
+use serde_json::Value;
 use tokio::{
     sync::{Notify, watch},
-    time::Instant,
+    time::{Instant, sleep_until, timeout},
 };
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
+    AuthContext,
     http_client::{self, RedactedUri, RootCerts},
-    jwt::KeySet,
+    state::{Key, Retained, Watched},
 };
 use crate::{
     app_group::Membership,
     config::JwtConfig,
     filesystem::{
         self,
-        watch::{ChangeDetector, DisplayPath, FileStamp, strip_bom},
+        watch::{DisplayPath, strip_bom},
     },
 };
 
@@ -37,220 +36,191 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum time between two JWKS fetches, regardless of the server's `Cache-Control`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
-/// The latest JWKS of an app, and the state needed to refresh it.
-pub(crate) struct JwksCache {
-    source: JwksSource,
-    key_set: ArcSwapOption<KeySet>,
+pub(crate) enum Jwks {
+    File(Arc<Watched<KeySet>>),
+    Url(Arc<Fetcher>),
+}
+
+/// Owns the task that refreshes a JWKS.
+pub(crate) struct Fetcher {
+    remote: Arc<Remote>,
+    _task: AbortOnDropHandle<()>,
+}
+
+struct Remote {
+    app: Arc<str>,
+    uri: Uri,
+    roots: Option<Arc<RootCerts>>,
+    membership: Arc<Membership>,
+    latest: ArcSwapOption<Document>,
     refresh_requested: Notify,
-    /// Number of finished JWKS fetches, including failed ones.
-    fetch_count: watch::Sender<u64>,
+    /// Signals the end of every fetch, including a failed one.
+    fetched: watch::Sender<()>,
 }
 
-/// Where a JWKS is loaded from.
-pub(crate) enum JwksSource {
-    File { path: PathBuf, stamps: ChangeDetector },
-    Url { uri: Uri, tls: Option<Arc<RootCerts>> },
+struct Document {
+    text: String,
+    keys: Arc<KeySet>,
 }
 
-impl JwksSource {
-    pub(super) fn compile(config: &JwtConfig) -> Result<JwksSource, String> {
-        let JwtConfig { jwks, ca, .. } = config;
+impl Jwks {
+    /// A file must be valid now. A URL is fetched later, because its server may still be starting.
+    pub(super) fn compile(config: &JwtConfig, context: &AuthContext<'_>) -> Result<Jwks, String> {
+        let JwtConfig { jwks, ca, refresh, refresh_floor, .. } = config;
         if !jwks.contains("://") {
-            let path = PathBuf::from(jwks);
-            let stamps = ChangeDetector::new(vec![FileStamp::from_path(path.clone())]);
-            return Ok(JwksSource::File { path, stamps });
+            let app = Arc::clone(context.app);
+            let load = move |path: &Path| read_key_set(path).inspect(|keys| log_skipped(keys, &app));
+            return context.state.watch("JWKS", Path::new(jwks), load).map(Jwks::File);
         }
         let uri: Uri = jwks.parse().map_err(|error| format!("jwks is not a valid URL: {error}"))?;
-        let jwks = RedactedUri(&uri);
-        let tls = match (uri.scheme_str(), ca) {
-            (Some("http"), _) => None,
-            (Some("https"), ca) => {
-                Some(Arc::new(RootCerts::load(ca.clone().unwrap_or_default(), "JWKS server")?))
-            }
-            _ => return Err(format!("jwks `{jwks}`: scheme must be http or https")),
+        let roots = match uri.scheme_str() {
+            Some("http") => None,
+            Some("https") => Some(http_client::root_certs(ca.as_deref(), context.state)?),
+            _ => return Err(format!("jwks `{}`: scheme must be http or https", RedactedUri(&uri))),
         };
         if uri.host().is_none() {
-            return Err(format!("jwks `{jwks}`: URL has no host"));
+            return Err(format!("jwks `{}`: URL has no host", RedactedUri(&uri)));
         }
-        Ok(JwksSource::Url { uri, tls })
-    }
-
-    fn root_certs(&self) -> Option<&RootCerts> {
-        match self {
-            JwksSource::File { .. } => None,
-            JwksSource::Url { uri: _, tls } => tls.as_deref(),
-        }
-    }
-
-    /// Reads the JWKS from its file. Returns `None` if the source is a URL.
-    fn read_file(&self) -> Option<Result<KeySet, String>> {
-        match self {
-            JwksSource::File { path, stamps: _ } => Some(read_key_set(path)),
-            JwksSource::Url { .. } => None,
-        }
-    }
-
-    /// Fetches the JWKS. Also returns the `max-age` of the response, if it has one.
-    async fn fetch(&self, membership: &Membership) -> Result<(KeySet, Option<Duration>), String> {
-        let (bytes, age) = match self {
-            JwksSource::File { path, stamps: _ } => {
-                // Health checks run on this thread, so it must not block on disk I/O.
-                let path = path.clone();
-                let set = tokio::task::spawn_blocking(move || read_key_set(&path)).await;
-                return Ok((set.map_err(|error| error.to_string())??, None));
-            }
-            JwksSource::Url { uri, tls } => {
-                let fetched = tokio::time::timeout(FETCH_TIMEOUT, get(uri, tls.as_deref(), membership));
-                fetched.await.map_err(|_| format!("no response within {FETCH_TIMEOUT:?}"))??
-            }
+        let start = || {
+            let remote = Arc::new(Remote {
+                app: Arc::clone(context.app),
+                uri,
+                roots,
+                membership: Arc::clone(context.membership),
+                latest: ArcSwapOption::empty(),
+                refresh_requested: Notify::new(),
+                fetched: watch::Sender::default(),
+            });
+            let run = Arc::clone(&remote).run(*refresh, *refresh_floor);
+            Fetcher { remote, _task: AbortOnDropHandle::new(context.tasks.spawn_on(run, context.runtime)) }
         };
-        Ok((KeySet::parse(&strip_bom(bytes.into()))?, age))
-    }
-}
-
-/// Checks that a file contains a usable JWKS.
-pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
-    read_key_set(path).map(drop)
-}
-
-fn read_key_set(path: &Path) -> Result<KeySet, String> {
-    KeySet::parse(filesystem::watch::read(path)?.reveal())
-        .map_err(|error| format!("{}: {error}", DisplayPath(path)))
-}
-
-impl JwksCache {
-    /// Creates the JWKS cache of an app. A JWKS file is read immediately and must be valid, because no request could be
-    /// authenticated without it. A JWKS URL is fetched later, because its server may still be starting.
-    pub(super) fn new(source: JwksSource, app: &str) -> Result<JwksCache, String> {
-        let initial = source.read_file().transpose()?;
-        let (key_set, refresh_requested, fetch_count) =
-            (ArcSwapOption::empty(), Notify::new(), watch::Sender::new(0));
-        let keys = JwksCache { source, key_set, refresh_requested, fetch_count };
-        if let Some(key_set) = initial {
-            keys.store(key_set, app);
-        }
-        Ok(keys)
-    }
-
-    fn store(&self, set: KeySet, app: &str) {
-        let already_logged = self.key_set.load().as_ref().is_some_and(|before| before.skipped == set.skipped);
-        if !set.skipped.is_empty() && !already_logged {
-            tracing::warn!(app, skipped = set.skipped.join("; "), "skipped unusable keys in the JWKS");
-        }
-        self.key_set.store(Some(Arc::new(set)));
-    }
-
-    /// Whether a JWKS file or CA file is configured, which [`JwksCache::refresh`] must check for changes.
-    pub(super) fn has_file(&self) -> bool {
-        matches!(self.source, JwksSource::File { .. }) || self.source.root_certs().is_some()
-    }
-
-    /// Checks the JWKS file, or the CA file used to verify the JWKS server, for changes. A change triggers a new JWKS
-    /// fetch.
-    pub(super) fn refresh(&self, app: &str) {
-        let has_changed = match &self.source {
-            JwksSource::File { path, stamps } => {
-                stamps.detect_change(vec![FileStamp::from_path(path.clone())])
-            }
-            JwksSource::Url { tls, .. } => tls.as_ref().is_some_and(|roots| roots.reload_if_changed(app)),
-        };
-        if has_changed {
-            self.refresh_requested.notify_one();
-        }
-    }
-
-    /// Reloads the JWKS file or CA file, whether or not it has changed.
-    pub(super) fn reload(&self, app: &str) -> Result<(), String> {
-        if let Some(set) = self.source.read_file() {
-            self.store(set?, app);
-        }
-        self.source.root_certs().map_or(Ok(()), RootCerts::reload)
+        let intervals = format!("{} {}", refresh.as_millis(), refresh_floor.as_millis());
+        let key = Key::fetched("jwks", jwks, ca.as_deref(), intervals);
+        Ok(Jwks::Url(context.state.share(context.app, key, start)))
     }
 
     /// Returns the latest JWKS; `None` before the first fetch has succeeded.
     pub(crate) fn key_set(&self) -> Option<Arc<KeySet>> {
-        self.key_set.load_full()
+        match self {
+            Jwks::File(file) => Some(file.value.load_full()),
+            Jwks::Url(fetcher) => fetcher.remote.latest.load().as_ref().map(|it| Arc::clone(&it.keys)),
+        }
     }
 
-    /// Returns a receiver that is notified of finished JWKS fetches, to pass to [`JwksCache::refetch`]. Call this
-    /// before reading the key set, so that a fetch in between is not missed.
-    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.fetch_count.subscribe()
+    /// Returns the receiver for [`Jwks::refetch`]. Call this before reading the key set, so that a refresh in between
+    /// is not missed.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        match self {
+            Jwks::File(file) => file.checked.subscribe(),
+            Jwks::Url(fetcher) => fetcher.remote.fetched.subscribe(),
+        }
     }
 
-    /// Requests a JWKS refresh, and waits until the receiver `watch` reports a finished fetch. A fetch that finished at
-    /// any time after `watch` was created counts.
-    pub(crate) async fn refetch(&self, mut watch: watch::Receiver<u64>) {
-        self.refresh_requested.notify_one();
+    /// Requests a refresh, and waits until one has ended since `watch` was created.
+    pub(crate) async fn refetch(&self, mut watch: watch::Receiver<()>) {
+        if let Jwks::Url(fetcher) = self {
+            fetcher.remote.refresh_requested.notify_one();
+        }
         // The sender lives as long as `self`, so this cannot fail.
         let _closed = watch.changed().await;
     }
+}
 
-    /// Refreshes the JWKS in a loop, for as long as this future is polled.
-    pub(super) async fn run(
-        &self,
-        app: Arc<str>,
-        membership: &Membership,
-        refresh: Duration,
-        min_interval: Duration,
-    ) {
+impl Retained for Fetcher {
+    fn export(&self) -> Option<Value> {
+        self.remote.latest.load().as_ref().map(|document| document.text.as_str().into())
+    }
+
+    fn import(&self, saved: &Value) {
+        let saved = saved.as_str().and_then(|text| Document::parse(text.as_bytes()).ok());
+        self.remote.latest.rcu(|latest| latest.clone().or_else(|| saved.clone()));
+    }
+}
+
+impl Remote {
+    async fn run(self: Arc<Self>, refresh: Duration, floor: Duration) {
         let (mut backoff, concern) = (INITIAL_BACKOFF, crate::Concern::default());
-        // A JWKS file was already read by the constructor.
-        if self.key_set.load().is_some() {
-            self.wait_for_next_fetch(Instant::now(), refresh, min_interval).await;
-        }
         loop {
             let started = Instant::now();
-            let wait = match self.source.fetch(membership).await {
-                Ok((set, age)) => {
-                    self.store(set, &app);
+            let wait = match self.fetch().await {
+                Ok(age) => {
                     concern.clear();
                     backoff = INITIAL_BACKOFF;
                     // Refresh before the key set becomes stale.
-                    age.map_or(refresh, |age| age.min(AGE_MAX).mul_f64(0.8)).clamp(min_interval, AGE_MAX)
+                    age.map_or(refresh, |age| age.min(AGE_MAX).mul_f64(0.8)).min(AGE_MAX).max(floor)
                 }
                 Err(error) => {
-                    concern.raise(&format!("failed to fetch the JWKS of app {app}: {error}"));
-                    crate::metrics::jwks_fetch_failed(&app);
+                    concern.raise(&format!("failed to fetch the JWKS of app {}: {error}", self.app));
+                    crate::metrics::jwks_fetch_failed(&self.app);
                     let wait = backoff;
                     backoff = (backoff * 2).min(refresh.max(INITIAL_BACKOFF));
                     wait
                 }
             };
-            self.fetch_count.send_modify(|fetch_count| *fetch_count += 1);
-            self.wait_for_next_fetch(started, wait, min_interval).await;
+            self.fetched.send_replace(());
+            let floor = if self.latest.load().is_some() { floor } else { floor.min(INITIAL_BACKOFF) };
+            sleep_until(started + floor.min(wait)).await;
+            let new_roots = async {
+                self.roots.as_ref()?.reloaded.notified().await;
+                Some(())
+            };
+            // Cancel-safe: a `Notify` stores an early notification.
+            tokio::select! {
+                () = sleep_until(started + wait) => {}
+                () = self.refresh_requested.notified() => {}
+                Some(()) = new_roots => {}
+            }
         }
     }
 
-    async fn wait_for_next_fetch(&self, started: Instant, wait: Duration, min_interval: Duration) {
-        // Both arms are cancel-safe: an early refresh request stays stored in the `Notify`.
-        tokio::select! {
-            () = tokio::time::sleep_until(started + wait) => {}
-            () = self.wait_for_refresh_request(started, min_interval) => {}
+    /// Replaces the keys with the server's, even if it has none left. Returns the `max-age` of the response.
+    async fn fetch(&self) -> Result<Option<Duration>, String> {
+        let request = Request::get(&self.uri).header(header::ACCEPT, "application/json").body(Vec::new());
+        let request = request.map_err(|error| error.to_string())?;
+        let response =
+            timeout(FETCH_TIMEOUT, http_client::send(request, self.roots.as_deref(), &self.membership));
+        let response = response.await.map_err(|_| format!("no response within {FETCH_TIMEOUT:?}"))??;
+        if response.status() != 200 {
+            return Err(format!("{}: status {}", RedactedUri(&self.uri), response.status().as_u16()));
         }
-    }
-
-    /// Waits until a JWKS refresh is requested, but at least until `min_interval` after `started`.
-    async fn wait_for_refresh_request(&self, started: Instant, min_interval: Duration) {
-        let min_interval =
-            if self.key_set.load().is_some() { min_interval } else { min_interval.min(INITIAL_BACKOFF) };
-        tokio::time::sleep_until(started + min_interval).await;
-        self.refresh_requested.notified().await;
+        let document = Document::parse(&strip_bom(response.body().to_vec()))?;
+        let before = self.latest.swap(Some(Arc::clone(&document)));
+        if before.is_none_or(|before| before.keys.skipped != document.keys.skipped) {
+            log_skipped(&document.keys, &self.app);
+        }
+        if document.keys.is_empty() {
+            return Err("it has no usable key, so all tokens are rejected".to_owned());
+        }
+        Ok(response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?)))
     }
 }
 
-async fn get(
-    uri: &Uri,
-    roots: Option<&RootCerts>,
-    membership: &Membership,
-) -> Result<(Bytes, Option<Duration>), String> {
-    let request = Request::get(uri).header(header::ACCEPT, "application/json").body(Vec::new());
-    let response = http_client::send(request.map_err(|error| error.to_string())?, roots, membership).await?;
-    if response.status() != 200 {
-        return Err(format!("{}: status {}", RedactedUri(uri), response.status().as_u16()));
+impl Document {
+    fn parse(json: &[u8]) -> Result<Arc<Document>, String> {
+        let keys = Arc::new(KeySet::parse(json)?);
+        Ok(Arc::new(Document { text: String::from_utf8_lossy(json).into_owned(), keys }))
     }
-    let age = response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?));
-    Ok((response.into_body(), age))
+}
+
+/// Checks that a file contains a JWKS.
+pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
+    read_key_set(path).map(drop)
+}
+
+/// Reads a JWKS file. An empty set revokes all keys, but one with only unusable keys is a mistake.
+fn read_key_set(path: &Path) -> Result<KeySet, String> {
+    let error = match KeySet::parse(filesystem::watch::read(path)?.reveal()) {
+        Ok(keys) if !keys.is_empty() || keys.skipped.is_empty() => return Ok(keys),
+        Ok(keys) => format!("no key in the set can be used: {}", keys.skipped.join("; ")),
+        Err(error) => error,
+    };
+    Err(format!("{}: {error}", DisplayPath(path)))
+}
+
+fn log_skipped(keys: &KeySet, app: &str) {
+    if !keys.skipped.is_empty() {
+        tracing::warn!(app, skipped = keys.skipped.join("; "), "skipped unusable keys in the JWKS");
+    }
 }
 
 /// Parses `max-age` from a `Cache-Control` value (RFC 9111 §5.2.2.1).

@@ -11,12 +11,12 @@ use std::{
 use flotilla_http::head::Head;
 use flotilla_oidc::{Endpoint, Environment, HttpClient, RelyingParty, Secrets, Settings, User};
 use flotilla_spec::OidcHeaderPart;
+use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    AuthContext, Claims,
-    http_client::{self, RootCerts},
-    may_be_copied,
+    AuthContext, Claims, http_client, may_be_copied,
+    state::{Key, Retained},
 };
 use crate::{
     config::{AppSettings, OidcClientConfig, OidcConfig, PortConfig, RoutePolicy},
@@ -102,7 +102,12 @@ impl Logins {
         let start = |(client, settings): (&OidcClientConfig, Settings)| {
             let environment =
                 environment(client, context).map_err(|error| format!("access: oidc: {error}"))?;
-            Ok::<_, String>(RelyingParty::start(settings, environment))
+            let key = Key::fetched("oidc", &client.issuer, client.ca.as_deref(), client.path.clone());
+            Ok::<_, String>(context.state.retain(
+                context.app,
+                key,
+                RelyingParty::start(settings, environment),
+            ))
         };
         let clients: Vec<_> = by_path.into_values().map(start).collect::<Result<_, _>>()?;
         let discover =
@@ -126,6 +131,16 @@ impl Logins {
     pub(crate) fn endpoint_of(&self, host: &str, path: &str) -> Option<(&Arc<RelyingParty>, Endpoint)> {
         let base = self.prefixes.base(host, path);
         self.clients.iter().find_map(|client| Some((client, client.endpoint(base, path)?)))
+    }
+}
+
+impl Retained for RelyingParty {
+    fn export(&self) -> Option<Value> {
+        self.export_metadata()
+    }
+
+    fn import(&self, saved: &Value) {
+        self.import_metadata(saved);
     }
 }
 
@@ -190,8 +205,7 @@ impl LoginRule {
     }
 }
 
-/// Loads an OAuth client secret. If `path` refers to a cluster secret, later updates of that secret take effect; if it
-/// is a regular file, the file is read only once.
+/// Loads an OAuth client secret. An update of a cluster secret takes effect at once, without a reload.
 pub(crate) fn load_client_secret(path: &Path) -> Result<SecretValue, String> {
     match path.to_str().filter(|path| SecretValue::is_reference(path)) {
         Some(reference) => SecretValue::resolve(reference),
@@ -217,12 +231,12 @@ fn settings(config: &OidcClientConfig, app: &str) -> Settings {
 }
 
 fn environment(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<Environment, String> {
-    let (secret, key, app) =
-        (load_client_secret(&config.client_secret)?, config.key.clone(), Arc::clone(context.app));
+    let secret = context.state.watch("OIDC client secret", &config.client_secret, load_client_secret)?;
+    let (key, app) = (config.key.clone(), Arc::clone(context.app));
     Ok(Environment {
         secrets: Box::new(move || Secrets {
             cluster_key: key.current(),
-            client_secret: secret.with(|secret| String::from_utf8_lossy(secret).into_owned()),
+            client_secret: secret.value.load().with(|secret| String::from_utf8_lossy(secret).into_owned()),
         }),
         http: provider_client(config, context)?,
         store: Arc::clone(context.sessions),
@@ -237,18 +251,15 @@ fn environment(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<E
 /// plain `http` endpoints fail.
 fn provider_client(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<HttpClient, String> {
     let requires_tls = config.issuer.starts_with("https:");
-    let roots = requires_tls.then(|| RootCerts::load(config.ca.clone().unwrap_or_default(), "OIDC provider"));
-    let roots = roots.transpose()?.map(Arc::new);
-    let (app, membership) = (Arc::clone(context.app), Arc::clone(context.membership));
+    let roots = requires_tls.then(|| http_client::root_certs(config.ca.as_deref(), context.state));
+    let (roots, membership) = (roots.transpose()?, Arc::clone(context.membership));
     let (tasks, runtime) = (context.tasks.clone(), context.runtime.clone());
     Ok(Box::new(move |request| {
-        let (roots, app, membership) = (roots.clone(), Arc::clone(&app), Arc::clone(&membership));
+        let (roots, membership) = (roots.clone(), Arc::clone(&membership));
         let call = async move {
             if request.uri().scheme_str() != Some(if requires_tls { "https" } else { "http" }) {
                 return Err("the provider's endpoints must have the same URL scheme as its issuer".to_owned());
             }
-            let reload = move || roots.inspect(|roots| _ = roots.reload_if_changed(&app));
-            let roots = tokio::task::spawn_blocking(reload).await.map_err(|error| error.to_string())?;
             let response = http_client::send(request, roots.as_deref(), &membership).await?;
             Ok(response.map(Vec::from))
         };

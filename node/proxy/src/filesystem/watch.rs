@@ -37,6 +37,11 @@ impl FileStamp {
         FileStamp { path: name.into(), state: StampKind::Stored(version) }
     }
 
+    /// Whether this is an empty file on disk.
+    pub(crate) fn is_empty(&self) -> bool {
+        matches!(self.state, StampKind::Disk(Some((_, _, 0, _, _))))
+    }
+
     pub(crate) fn from_path(path: PathBuf) -> FileStamp {
         if let Some(entry) = filesystem::entry(&path) {
             return FileStamp { path, state: StampKind::Memory(entry) };

@@ -25,7 +25,7 @@ use crate::{
     api::context::NodeContext,
     config::{ClientSecretSource, OidcConfig, Remote},
     error::status,
-    host::{clock, http_client},
+    host::{blocking, clock, http_client},
     security::{Caller, oidc_users},
     telemetry::metrics,
 };
@@ -68,11 +68,10 @@ pub(crate) struct OidcSession {
     client_secret: Option<String>,
 }
 
-/// Reads the dashboard's OAuth client secret. If it is stored as a cluster secret, later updates take effect; if it is
-/// in a file, the file is read only once.
+/// Reads the dashboard's OAuth client secret. Updates of its cluster secret or file take effect.
 struct ClientSecret {
     source: ClientSecretSource,
-    from_file: OnceLock<String>,
+    from_file: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
     shared: NodeContext,
 }
 
@@ -192,13 +191,13 @@ impl ClientSecret {
                 let content = self.shared.secrets.read(name);
                 parse_secret(&content.with_context(|| format!("secret `{name}` does not exist"))?)
             }
-            (ClientSecretSource::File(_), Some(secret)) => Ok(secret.clone()),
+            (ClientSecretSource::File(_), Some(secret)) => Ok(secret()),
             (ClientSecretSource::File(path), None) => {
+                let parse = |content: &[u8]| parse_secret(content).map_err(|error| error.to_string());
+                let watch = || self.shared.proxy.watch_credential("dashboard's client secret", path, parse);
                 // Unauthenticated clients see this error, so it does not name the path.
-                let secret = parse_secret(
-                    &crate::host::blocking::read_file(path).context("failed to read its file")?,
-                )?;
-                Ok(self.from_file.get_or_init(|| secret).clone())
+                let secret = blocking::in_place(watch).map_err(anyhow::Error::msg)?;
+                Ok(self.from_file.get_or_init(|| secret)())
             }
         }
     }

@@ -76,6 +76,7 @@ impl OldProcess {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             reload_drain: config.reload_drain,
             workers: Some(config.workers),
+            reads_auth_state: true,
         })?;
         Ok(this)
     }
@@ -115,7 +116,7 @@ impl OldProcess {
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;
-        let Handoff { node, fleet_bytes, apps, own, ticket_keys, checks } =
+        let Handoff { node, fleet_bytes, apps, own, ticket_keys, checks, auth_bytes } =
             self.channel.receive().context("failed to receive the handoff")?;
         context.ticket_keys.import(ticket_keys);
         if let Some(checks) = checks {
@@ -123,6 +124,8 @@ impl OldProcess {
         }
         let fleet =
             self.channel.receive_bytes(fleet_bytes).context("failed to receive the final fleet state")?;
+        let auth = self.channel.receive_bytes(auth_bytes);
+        proxy.import_auth_state(&auth.context("failed to receive the authentication state")?);
         let count = apps.iter().map(|(_, _, sockets)| sockets).sum::<usize>() + own.len();
         let mut sockets =
             self.channel.receive_sockets(count).context("failed to receive the sockets")?.into_iter();

@@ -61,6 +61,9 @@ pub(super) enum ChildMessage {
         /// The new settings that concern the old process. Versions before 0.5 send neither.
         reload_drain: Option<Duration>,
         workers: Option<usize>,
+        /// Whether the new process reads [`Handoff::auth_bytes`]. Versions before 0.5 do not.
+        #[serde(default)]
+        reads_auth_state: bool,
     },
     /// The new process of a binary upgrade has loaded all app configurations, and is ready to take over traffic from
     /// the old process.
@@ -94,6 +97,8 @@ pub(super) struct Handoff {
     pub(super) ticket_keys: KeySet,
     /// Absent before version 0.5.
     pub(super) checks: Option<SavedChecks>,
+    /// Size in bytes of the proxy's authentication state, which follows the cluster state.
+    pub(super) auth_bytes: usize,
 }
 
 /// One end of the Unix socket between the old and the new process of a binary upgrade.

@@ -1,0 +1,117 @@
+//! Tests that credentials can be revoked, and that fetched keys outlive a rollout and a hot restart.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_proxy::config::{ApiKeyConfig, BasicConfig, JwtAlgorithm, JwtConfig, Protocol::Http};
+use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
+use serde_json::json;
+
+use crate::support::*;
+
+const KEYS: &str = r#"{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}"#;
+const NO_KEYS: &str = r#"{"keys": []}"#;
+
+fn jwt(jwks: String) -> JwtConfig {
+    let (algorithms, refresh) = (vec![JwtAlgorithm::Hs256], Duration::from_millis(100));
+    JwtConfig { jwks, algorithms, refresh, refresh_floor: refresh, ..JwtConfig::default() }
+}
+
+fn token() -> String {
+    let claims = json!({ "exp": get_current_timestamp() + 600 });
+    format!("Bearer {}", encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret")).unwrap())
+}
+
+async fn status_for(listen: SocketAddr, authorization: &str) -> u16 {
+    let mut client = connect(listen).await;
+    send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\nauthorization: {authorization}\r\n\r\n")).await;
+    status(&read_response(&mut client).await.0)
+}
+
+async fn wait_for_status(listen: SocketAddr, authorization: &str, expected: u16) {
+    let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
+    while status_for(listen, authorization).await != expected {
+        assert!(tokio::time::Instant::now() < deadline, "`{authorization}` never got {expected}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test]
+async fn the_last_entry_of_a_file_can_be_removed() {
+    let users = format!("ann:{}", bcrypt::hash("secret", 4).unwrap());
+    let ann = format!("Basic {}", STANDARD.encode("ann:secret"));
+    let (proxy, origin) = (proxy(), Origin::http("ok").await);
+    let check = async |name: &str, before: &str, after: &str, authorization: &str| {
+        let temporary = tempfile::NamedTempFile::new().unwrap();
+        let file = temporary.path().to_owned();
+        let (mut config, listen) = app(Http, &[origin.address]);
+        config.app = name.into();
+        match name {
+            "jwks" => config.access.jwt = Some(jwt(file.display().to_string())),
+            "keys" => config.access.api_key = Some(ApiKeyConfig { file, header: "authorization".into() }),
+            _ => config.access.basic = Some(BasicConfig { file: Some(file), ..BasicConfig::default() }),
+        }
+        std::fs::write(&temporary, before).unwrap();
+        serve(&proxy, &config).await;
+        wait_for_status(listen, authorization, 200).await;
+        std::fs::write(&temporary, after).unwrap();
+        wait_for_status(listen, authorization, 401).await;
+        config.generation += 1;
+        serve(&proxy, &config).await;
+        assert_eq!(status_for(listen, authorization).await, 401, "{name}");
+    };
+    let token = token();
+    tokio::join!(
+        check("comment", &users, "# staff\n", &ann),
+        check("empty", &users, "", &ann),
+        check("keys", "one", "", "Bearer one"),
+        check("jwks", KEYS, NO_KEYS, &token),
+    );
+}
+
+#[tokio::test]
+async fn fetched_keys_pass_to_the_successors_of_their_app_until_the_server_removes_them() {
+    let body = Arc::new(Mutex::new(KEYS));
+    let served = Arc::clone(&body);
+    let server = Origin::new(move |mut stream| {
+        let body = *served.lock().unwrap();
+        Box::pin(async move {
+            let Ok(_) = read_head(&mut stream).await else { return };
+            send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
+                .await;
+        })
+    })
+    .await;
+    let (old, new, origin, token) = (proxy(), proxy(), Origin::http("ok").await, token());
+    let start = async |proxy, generation, jwt: &JwtConfig| {
+        let (mut config, listen) = app(Http, &[origin.address]);
+        (config.generation, config.access.jwt) = (generation, Some(jwt.clone()));
+        serve(proxy, &config).await;
+        listen
+    };
+    let mut jwt = jwt(format!("http://{}/keys", server.address));
+    wait_for_status(start(&old, 1, &jwt).await, &token, 200).await;
+    *body.lock().unwrap() = "down for maintenance";
+    jwt.leeway *= 2;
+    assert_eq!(status_for(start(&old, 2, &jwt).await, &token).await, 200);
+    jwt.refresh *= 2;
+    assert_eq!(status_for(start(&old, 3, &jwt).await, &token).await, 200);
+
+    let listen = start(&new, 3, &jwt).await;
+    assert_eq!(status_for(listen, &token).await, 503);
+    let saved = old.export_auth_state();
+    new.import_auth_state(&saved);
+    assert_eq!(status_for(listen, &token).await, 200);
+
+    old.forget_app("web");
+    assert_eq!(status_for(start(&old, 4, &jwt).await, &token).await, 503);
+
+    *body.lock().unwrap() = NO_KEYS;
+    wait_for_status(listen, &token, 401).await;
+    new.import_auth_state(&saved);
+    assert_eq!(status_for(listen, &token).await, 401, "an import replaces nothing newer");
+}
