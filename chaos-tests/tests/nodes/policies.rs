@@ -10,7 +10,7 @@ use flotilla_chaos_tests::{
     process::{SOON, TestFleet},
     spec,
 };
-use jsonwebtoken::{EncodingKey, Header, encode};
+use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::json;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -800,4 +800,29 @@ async fn an_error_page_keeps_only_the_headers_that_the_rules_leave() {
     let counts =
         ["sorry", "x-target", "x-added", "x-content-type-options"].map(|text| response.matches(text).count());
     assert_eq!(counts, [1, 0, 1, 1], "{response}");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn an_app_and_a_route_each_accept_only_the_jwt_algorithms_that_they_list() {
+    let Some(site) = Site::start().await else { return };
+    let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let [x, y] = [1..49, 49..97].map(|range| URL_SAFE_NO_PAD.encode(&pair.public_key_raw()[range]));
+    let keys =
+        site.fleet.file("keys.json", &json!({ "kty": "EC", "crv": "P-384", "x": x, "y": y }).to_string());
+    let key = EncodingKey::from_ec_der(&pair.serialize_der());
+    let token = encode(&Header::new(Algorithm::ES384), &json!({ "exp": u32::MAX }), &key).unwrap();
+    for (of_app, of_route) in [("ES384", "PS256"), ("PS256", "ES384")] {
+        site.apply(&format!(
+            "access.jwt = {{ jwks = '{keys}', algorithms = ['{of_app}'] }}
+            [[app.route]]
+            match.path = '/api'
+            access = {{ inherit = false, jwt = {{ jwks = '{keys}', algorithms = ['RS256', '{of_route}'] }} }}"
+        ))
+        .await;
+        for (path, listed) in [("/", of_app), ("/api", of_route)] {
+            let status = if listed == "ES384" { 200 } else { 401 };
+            site.check(path, &[&format!("-Hauthorization: Bearer {token}")], status, &[]).await;
+        }
+    }
 }

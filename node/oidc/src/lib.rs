@@ -3,7 +3,7 @@
 //! Sessions and unfinished logins are encrypted and stored in the browser, so any process with the same [`Secrets`] can
 //! continue them. The only shared server-side state is a [`SessionStore`], which records logouts and ensures that each
 //! refresh token is used by only one process. The crate opens no sockets: its users, the proxy and the dashboard, pass
-//! requests in and provide the HTTP client.
+//! requests in and provide the HTTP client. The proxy also verifies bearer tokens with [`jwt`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,6 +15,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::task::TaskTracker;
 
 mod cookie;
+pub mod jwt;
 mod login;
 mod logout;
 mod message;
@@ -57,7 +58,7 @@ pub struct Settings {
     pub uses_userinfo: bool,
     /// The OpenID Connect claims that access or an identity header depends on. If the ID token lacks one and the
     /// UserInfo response is unusable, the login fails: the session would still lack the claim after the provider has
-    /// recovered. With `exp`, the ID token is renewed before it expires.
+    /// recovered. With `exp`, the ID token is renewed before it expires, and the session ends if it cannot be.
     pub required_claims: BTreeSet<String>,
     /// Whether the access token is kept in the session cookie, so that it can be passed to upstream servers.
     pub keeps_access_token: bool,

@@ -70,6 +70,12 @@ impl RelyingParty {
         }
     }
 
+    /// Returns the 401 page for a request without a session that cannot be redirected. It links to the login.
+    pub fn login_required_page(&self, request: &Request<'_>) -> Response {
+        let login = self.login_url(request, &request.return_path());
+        Response::page(401, "Sign-in required", "You are not signed in to this site.", &[("Sign in", &login)])
+    }
+
     /// Returns the 403 page for a signed-in user who lacks a required claim. It links to a new login, which fetches the
     /// user's current claims, and to the logout.
     pub fn access_denied_page(&self, request: &Request<'_>) -> Response {
@@ -183,6 +189,12 @@ impl RelyingParty {
                 "the UserInfo response is unusable, and the ID token lacks the required claim `{name}`"
             )));
         }
+        // The next request would start another login, without end.
+        if session.validity(&self.settings, request.now) == Validity::Expired {
+            return Err(ProviderError::InvalidToken(
+                "it has expired, and cannot be passed on; check the clocks".to_owned(),
+            ));
+        }
         Ok(session)
     }
 
@@ -247,4 +259,22 @@ impl RelyingParty {
 /// origin and path prefix, so that a `state` is valid only on the site where its login started.
 fn state_purpose(request: &Request<'_>) -> String {
     format!("state {}{}", request.origin, request.base)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::{
+        message::tests::request,
+        relying_party::tests::{renewal, start_requiring},
+    };
+
+    #[tokio::test]
+    async fn a_login_fails_instead_of_looping_if_the_id_token_to_pass_on_has_expired() {
+        for (expires, is_accepted) in [(1_001, true), (1_000, false)] {
+            let party = start_requiring("exp", vec![renewal(json!({ "exp": expires, "nonce": "" }))]);
+            assert_eq!(party.create_session(&request(&[]), &Default::default()).await.is_ok(), is_accepted);
+        }
+    }
 }

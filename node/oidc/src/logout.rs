@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use serde_json::json;
 use tracing::{debug, warn};
 
@@ -26,14 +27,14 @@ impl RelyingParty {
     }
 
     /// Returns the lookup keys for checking whether an OpenID Connect session has been logged out: digests of its id,
-    /// its `sid` if any, and its `sub`.
+    /// its `sid` or the lack of one, and its `sub`.
     pub(crate) fn revocation_keys(&self, session: &Session) -> impl Iterator<Item = Digest> {
-        let ids = [
-            ("session", Some(&session.id)),
-            ("sid", session.provider_session.as_ref()),
-            ("sub", Some(&session.subject)),
-        ];
-        ids.into_iter().filter_map(|(kind, id)| Some(Digest::of(&self.settings, &[kind, id?])))
+        let at_provider: [&str; 2] = match &session.provider_session {
+            Some(id) => ["sid", id],
+            None => ["sub without sid", &session.subject],
+        };
+        let ids = [["session", &session.id], at_provider, ["sub", &session.subject]];
+        ids.into_iter().map(|kind_and_id| Digest::of(&self.settings, &kind_and_id))
     }
 
     /// Handles a logout request: ends the user's OpenID Connect session on all nodes, and redirects the browser to the
@@ -77,7 +78,14 @@ impl RelyingParty {
         let (token, secret) =
             (form_value(body, "logout_token").unwrap_or_default(), (self.secrets)().client_secret);
         let result = match self.provider.verify_logout_token(&token, &secret, request.now).await {
-            Ok((LoggedOut::ProviderSession(id), issued_at)) => self.revoke(["sid", &id], issued_at).await,
+            Ok((LoggedOut::ProviderSession { id, subject }, issued_at)) => {
+                let ids =
+                    [Some(["sid", &id]), subject.as_deref().map(|subject| ["sub without sid", subject])];
+                join_all(ids.into_iter().flatten().map(|id| self.revoke(id, issued_at)))
+                    .await
+                    .into_iter()
+                    .collect()
+            }
             Ok((LoggedOut::Subject(id), issued_at)) => self.revoke(["sub", &id], issued_at).await,
             Err(error) => {
                 debug!(app = self.settings.realm, error, "rejected an OIDC logout token");
@@ -98,7 +106,7 @@ impl RelyingParty {
     }
 
     /// Records the logout of all OpenID Connect sessions that match an identifier and began at or before
-    /// `issued_until`. `kind_and_id` is the identifier's type (`session`, `sid` or `sub`) and its value.
+    /// `issued_until`. `kind_and_id` is the identifier's type, such as `session` or `sub`, and its value.
     pub(crate) async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
         let (key, lifetime) =
             (Digest::of(&self.settings, &kind_and_id), self.settings.session_lifetime + CLOCK_MARGIN);

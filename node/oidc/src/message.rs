@@ -56,14 +56,28 @@ impl<'a> Request<'a> {
     pub fn is_navigation(&self) -> bool {
         match self.header("sec-fetch-mode") {
             _ if self.is_prefetch() => false,
+            // A navigation gets this mode when a service worker fetches it with other options. It keeps its headers.
+            Some("same-origin") => self.accepts_html() && self.header("upgrade-insecure-requests").is_some(),
             Some(mode) => mode == "navigate",
             // Browsers send Fetch Metadata only to secure origins.
             None => {
-                self.header_values("accept").any(|accept| accept.contains("text/html"))
+                self.accepts_html()
                     && self.header("x-requested-with") != Some("XMLHttpRequest")
                     && self.header("upgrade").is_none()
             }
         }
+    }
+
+    /// Whether a browser may show the response as a page. A service worker can respond to a navigation with the result
+    /// of any `fetch`.
+    pub fn may_be_displayed(&self) -> bool {
+        let is_plain_fetch =
+            self.header("sec-fetch-dest") == Some("empty") && self.header("accept") == Some("*/*");
+        self.is_navigation() || self.accepts_html() || is_plain_fetch
+    }
+
+    fn accepts_html(&self) -> bool {
+        self.header_values("accept").any(|accept| accept.contains("text/html"))
     }
 
     pub(crate) fn is_prefetch(&self) -> bool {
@@ -164,6 +178,8 @@ pub(crate) mod tests {
         for (headers, expected) in [
             (&[("Sec-Fetch-Mode", "navigate")][..], true),
             (&[html], true),
+            (&[html, ("Sec-Fetch-Mode", "same-origin"), ("Upgrade-Insecure-Requests", "1")], true),
+            (&[html, ("Sec-Fetch-Mode", "same-origin")], false),
             (&[html, ("X-Requested-With", "org.example.webview")], true),
             (&[html, ("Sec-Fetch-Mode", "cors")], false),
             (&[("Sec-Fetch-Mode", "navigate"), ("Sec-Purpose", "prefetch;prerender")], false),

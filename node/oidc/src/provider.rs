@@ -25,9 +25,9 @@ use crate::{
 };
 
 mod id_token;
-mod jwt;
 pub(crate) mod logout_token;
 mod metadata;
+mod signature;
 #[cfg(test)]
 mod tests;
 mod token_endpoint;
@@ -58,8 +58,8 @@ pub(crate) struct Provider {
     /// Trial and error is necessary because the discovery document lists only the methods that the provider supports,
     /// not the one registered for this client.
     needs_secret_in_body: AtomicBool,
-    /// The OpenID provider's discovery document and signing keys from the last successful fetch, and the time of that
-    /// fetch.
+    /// The OpenID provider's discovery document and signing keys from the last successful fetch, and the time at which
+    /// they become stale.
     metadata: watch::Sender<Option<(Arc<Metadata>, Instant)>>,
     /// When the last fetch of the OpenID provider's discovery document ended, successfully or not. This mutex is held
     /// for the duration of a fetch.
@@ -122,9 +122,19 @@ impl Provider {
     pub(crate) async fn metadata(&self) -> Result<Arc<Metadata>, ProviderError> {
         let cached = self.metadata.borrow().clone();
         match cached {
-            Some((metadata, fetched)) if fetched.elapsed() < METADATA_MAX_AGE => Ok(metadata),
+            Some((metadata, stale_at)) if Instant::now() < stale_at => Ok(metadata),
             Some((metadata, _)) if self.last_discovery.try_lock().is_err() => Ok(metadata),
             Some(_) | None => self.discover().await,
+        }
+    }
+
+    pub(crate) fn export_metadata(&self) -> Option<Value> {
+        self.metadata.borrow().as_ref().map(|(metadata, _)| metadata.documents.to_vec().into())
+    }
+
+    pub(crate) fn import_metadata(&self, saved: &Value) {
+        if let Ok(metadata) = Metadata::parse([saved[0].clone(), saved[1].clone()], &self.settings) {
+            self.metadata.send_modify(|known| _ = known.get_or_insert((Arc::new(metadata), Instant::now())));
         }
     }
 
@@ -265,9 +275,10 @@ impl Provider {
         let mut last = self.last_discovery.lock().await;
         let Settings { realm, issuer, .. } = &*self.settings;
         if last.is_none_or(|last| last.elapsed() >= DISCOVERY_INTERVAL_MIN) {
-            match Metadata::fetch(&self.settings, &self.transport).await {
+            let jwks = self.metadata.borrow().as_ref().map(|(metadata, _)| metadata.documents[1].clone());
+            match Metadata::fetch(&self.settings, &self.transport, jwks.unwrap_or_default()).await {
                 Ok(metadata) => {
-                    self.metadata.send_replace(Some((Arc::new(metadata), Instant::now())));
+                    self.metadata.send_replace(Some((Arc::new(metadata), Instant::now() + METADATA_MAX_AGE)));
                     self.discovery_error.send_replace(String::new());
                 }
                 Err(error) => {
@@ -302,7 +313,9 @@ impl Provider {
         result.map_err(|rejection| match rejection {
             // The published keys may lag behind a key rotation.
             Rejection::Signature(reason) | Rejection::Malformed(reason) => {
-                unavailable(format!("failed to verify the ID token: {reason}"))
+                let cause =
+                    metadata.keys_error.as_ref().map(|error| format!(" ({error})")).unwrap_or_default();
+                unavailable(format!("failed to verify the ID token: {reason}{cause}"))
             }
             Rejection::Invalid(reason) => ProviderError::InvalidToken(reason.to_owned()),
         })

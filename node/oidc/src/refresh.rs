@@ -19,8 +19,12 @@ const WAIT: Duration = Duration::from_secs(3);
 /// than usual but not zero, because the provider may have recovered, and may reject the user.
 const WAIT_WHILE_FAILING: Duration = Duration::from_secs(1);
 /// Maximum number of successive OIDC token refreshes that one request follows. A request with an outdated session
-/// cookie reaches the current session by applying the result of each later refresh in turn.
-const CATCH_UP_MAX: usize = 16;
+/// cookie reaches the current session by applying the result of each later refresh in turn. An older cookie is
+/// rejected. Results are kept for an hour, so that takes tokens that live for about 30 s or less.
+const CATCH_UP_MAX: usize = 128;
+/// The type of a revocation for the cookies of a session whose claims have since changed. Its cutoff is the refresh count
+/// of the last such cookie, instead of a time.
+const OUTDATED_CLAIMS: &str = "outdated claims";
 
 impl RelyingParty {
     /// Refreshes the tokens of an OpenID Connect session if that is due. Returns the session to use for the request,
@@ -33,18 +37,24 @@ impl RelyingParty {
         let mut cookie = None;
         for _ in 0..CATCH_UP_MAX {
             match session.validity(&self.settings, now) {
-                Validity::Valid => break,
+                Validity::Valid => return Some((session, cookie)),
                 Validity::Expired => return None,
                 Validity::RefreshDue => match self.wait_for_refresh(&session, now).await {
                     RefreshOutcome::Refreshed(sealed) => {
                         (session, cookie) = (self.open_session(&sealed)?, Some(sealed));
                     }
                     RefreshOutcome::Rejected => return None,
-                    RefreshOutcome::Unavailable => break,
+                    RefreshOutcome::Unavailable if self.has_outdated_claims(&session) => return None,
+                    RefreshOutcome::Unavailable => return Some((session, cookie)),
                 },
             }
         }
-        Some((session, cookie))
+        None
+    }
+
+    fn has_outdated_claims(&self, session: &Session) -> bool {
+        let key = Digest::of(&self.settings, &[OUTDATED_CLAIMS, &session.id]);
+        self.store.is_revoked([key], session.refresh_count)
     }
 
     /// Starts refreshing the tokens of an OpenID Connect session, unless a refresh is already running, and waits for
@@ -72,13 +82,21 @@ impl RelyingParty {
     /// Refreshes the tokens of an OpenID Connect session, unless another node is already doing so.
     ///
     /// If the provider rejects the refresh, the session is revoked as in a logout. Sessions stay valid while the
-    /// provider is unreachable, so the session's cookie could otherwise be used again during a later outage.
+    /// provider is unreachable, so the session's cookie could otherwise be used again during a later outage. For the
+    /// same reason, a change of the claims is recorded, for longer than the result of the refresh is kept.
     async fn run_refresh(self: Arc<Self>, key: Digest, session: Session, now: u64) {
-        let id = session.id.clone();
-        let refresh = Box::pin(self.refresh(session, now));
-        if self.store.refresh_once(key, refresh).await == Some(RefreshOutcome::Rejected) {
-            let _logged = self.revoke(["session", &id], u64::MAX).await;
-        }
+        let refresh = Box::pin(self.refresh(session.clone(), now));
+        let has_changed = |sealed: &str| {
+            self.open_session(sealed).is_some_and(|new| !new.has_claims_of(&session, &self.settings))
+        };
+        let (kind, cutoff) = match self.store.refresh_once(key, refresh).await {
+            Some(RefreshOutcome::Rejected) => ("session", u64::MAX),
+            Some(RefreshOutcome::Refreshed(sealed)) if has_changed(&sealed) => {
+                (OUTDATED_CLAIMS, session.refresh_count)
+            }
+            Some(RefreshOutcome::Refreshed(_) | RefreshOutcome::Unavailable) | None => return,
+        };
+        let _logged = self.revoke([kind, &session.id], cutoff).await;
     }
 
     async fn refresh(&self, session: Session, now: u64) -> RefreshOutcome {

@@ -124,6 +124,17 @@ impl RelyingParty {
         self.provider.metadata().await.map(drop).map_err(|_| self.provider.discovery_error.borrow().clone())
     }
 
+    /// Returns the provider's last known discovery document and keys, for [`RelyingParty::import_metadata`].
+    pub fn export_metadata(&self) -> Option<Value> {
+        self.provider.export_metadata()
+    }
+
+    /// Uses the discovery document and keys that another client has exported, until this one has fetched its own.
+    /// Ignores them if they are invalid or belong to another issuer.
+    pub fn import_metadata(&self, saved: &Value) {
+        self.provider.import_metadata(saved);
+    }
+
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -160,6 +171,10 @@ impl RelyingParty {
             return Err(NoSession::Ended);
         }
         let (session, sealed) = self.keep_fresh(session, request.now).await.ok_or(NoSession::Ended)?;
+        // A refresh may have added the `sid` that a logout names.
+        if sealed.is_some() && self.is_logged_out(&session) {
+            return Err(NoSession::Ended);
+        }
         let renewed_cookies = sealed.map(|sealed| RenewedCookies {
             values: self.session_cookies(request, &session, &sealed),
             store: Arc::clone(&self.store),
@@ -240,78 +255,4 @@ impl Endpoint {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Mutex;
-
-    use serde_json::json;
-
-    use super::*;
-    use crate::{message::tests::request, seal::tests::settings, session::Tokens};
-
-    /// Starts an OpenID Connect client whose mock provider responds to token requests with `responses`, each a status
-    /// and a body, in order.
-    fn start(responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
-        let responses = Mutex::new(responses.into_iter());
-        let discovery = json!({
-            "issuer": "https://id.example",
-            "authorization_endpoint": "https://id.example/auth",
-            "token_endpoint": "https://id.example/token",
-            "jwks_uri": "https://id.example/keys",
-            "response_types_supported": ["code"],
-            "subject_types_supported": ["public"],
-            "id_token_signing_alg_values_supported": ["RS256"],
-        });
-        let environment = Environment {
-            secrets: Box::new(|| Secrets { cluster_key: [1; 32], client_secret: "secret".to_owned() }),
-            http: Box::new(move |request| {
-                let (status, body) = match request.uri().path() {
-                    "/token" => responses.lock().unwrap().next().unwrap(),
-                    "/keys" => (200, json!({ "keys": [] })),
-                    _ => (200, discovery.clone()),
-                };
-                let response =
-                    http::Response::builder().status(status).header("content-type", "application/json");
-                Box::pin(std::future::ready(Ok(response.body(body.to_string().into_bytes()).unwrap())))
-            }),
-            store: Arc::default(),
-            tasks: Default::default(),
-            runtime: tokio::runtime::Handle::current(),
-            on_event: Box::new(drop),
-        };
-        RelyingParty::start(settings(), environment)
-    }
-
-    /// Authenticates a test request with the cookie of an OpenID Connect session whose tokens are due for a refresh.
-    async fn authenticate_due(party: &Arc<RelyingParty>, session_id: &str) -> Result<User, NoSession> {
-        let tokens = Tokens {
-            id_token: None,
-            access_token: String::new(),
-            refresh_token: Some("refresh".to_owned()),
-            expires_in: None,
-            userinfo: None,
-        };
-        let session = Session::new(session_id.to_owned(), tokens, &party.settings, 0);
-        let set = party.session_cookies(&request(&[]), &session, &party.seal_session(&session).unwrap());
-        let cookie = set[0].split(';').next().unwrap();
-        party.authenticate(&request(&[(b"cookie", cookie.as_bytes())])).await
-    }
-
-    #[tokio::test]
-    async fn a_response_does_not_renew_the_cookie_of_a_session_that_was_logged_out_during_its_request() {
-        let party =
-            start(vec![(200, json!({ "access_token": "a", "token_type": "Bearer", "expires_in": 60 }))]);
-        let cookies = authenticate_due(&party, "ann").await.unwrap().renewed_cookies.unwrap();
-        party.revoke(["session", "bob"], u64::MAX).await.unwrap();
-        assert_eq!(cookies.values().len(), 1);
-        party.revoke(["session", "ann"], u64::MAX).await.unwrap();
-        assert!(cookies.values().is_empty());
-    }
-
-    #[tokio::test]
-    async fn a_disabled_user_is_rejected_on_the_first_request_after_an_outage() {
-        let party = start(vec![(503, Value::Null), (400, json!({ "error": "invalid_grant" }))]);
-        assert!(authenticate_due(&party, "ann").await.is_ok());
-        assert!(party.provider.transport.is_failing());
-        assert_eq!(authenticate_due(&party, "bob").await.err(), Some(NoSession::Ended));
-    }
-}
+pub(crate) mod tests;

@@ -5,16 +5,10 @@
 
 use std::time::Duration;
 
-use base64::{
-    Engine as _, alphabet,
-    engine::{
-        GeneralPurpose,
-        general_purpose::{NO_PAD, URL_SAFE_NO_PAD},
-    },
-};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
 
-use crate::Settings;
+use crate::{Settings, jwt::decode_lenient};
 
 /// A JSON object of OpenID Connect claims.
 pub(crate) type Claims = Map<String, Value>;
@@ -58,7 +52,7 @@ pub(crate) struct Session {
     #[prost(bytes = "vec", repeated, tag = "7")]
     id_token: Vec<Vec<u8>>,
     /// The user's claims from the OpenID provider's UserInfo endpoint, as JSON. Claims that have the same value in the
-    /// ID token are omitted.
+    /// ID token are omitted, except for the email address and its verification.
     #[prost(bytes = "vec", tag = "8")]
     userinfo: Vec<u8>,
     #[prost(string, optional, tag = "9")]
@@ -74,6 +68,9 @@ pub(crate) struct Session {
     /// The claims of the ID token that UserInfo has also reported. If it stops doing so, they no longer hold.
     #[prost(string, repeated, tag = "13")]
     confirmed_claims: Vec<String>,
+    /// When the provider last returned tokens; zero if a node of version 0.4 received them.
+    #[prost(uint64, tag = "14")]
+    received_at: u64,
 }
 
 /// The verified tokens from a response of the OpenID provider's token endpoint.
@@ -104,8 +101,7 @@ impl Session {
         let mut session = Session { id, created_at: now, lifetime, ..Session::default() };
         session.store_tokens(tokens, settings, now);
         let claims = session.id_token_claims();
-        let text = |name: &str| claims.get(name).and_then(Value::as_str).map(str::to_owned);
-        (session.subject, session.provider_session) = (text("sub").unwrap_or_default(), text("sid"));
+        session.subject = text(&claims, "sub").unwrap_or_default().to_owned();
         session.issued_at = seconds(&claims, "iat").unwrap_or(now);
         session
     }
@@ -129,13 +125,26 @@ impl Session {
 
     pub(crate) fn validity(&self, settings: &Settings, now: u64) -> Validity {
         let is_due = now >= self.refresh_at || settings.keeps_access_token && self.access_token.is_none();
-        match (is_due, &self.refresh_token) {
+        let id_token_due_at = self.id_token_due_at(settings).filter(|due_at| now >= *due_at);
+        let lacks_token = id_token_due_at.is_some() || is_due && settings.keeps_access_token;
+        // A refresh need not return an ID token (OpenID Connect Core §12.2).
+        let is_renewable =
+            self.refresh_token.is_some() && id_token_due_at.is_none_or(|due_at| self.received_at < due_at);
+        match is_renewable {
             _ if now >= self.expires_at(settings) => Validity::Expired,
-            (true, Some(_)) => Validity::RefreshDue,
-            // Only a new login can replace the access token that upstream servers need.
-            (true, None) if settings.keeps_access_token => Validity::Expired,
-            (true, None) | (false, _) => Validity::Valid,
+            true if is_due || lacks_token => Validity::RefreshDue,
+            // Only a new login can replace the token that upstream servers need.
+            false if lacks_token => Validity::Expired,
+            true | false => Validity::Valid,
         }
+    }
+
+    /// Whether two sessions agree in the claims about the user that access or an identity header depends on.
+    pub(crate) fn has_claims_of(&self, other: &Session, settings: &Settings) -> bool {
+        let [own, other] = [self, other].map(|session| Value::Object(session.claims()));
+        let mut names =
+            settings.required_claims.iter().filter(|name| !PROTOCOL_CLAIMS.contains(&name.as_str()));
+        names.all(|name| find_claim(&own, name) == find_claim(&other, name))
     }
 
     /// Returns the claims about the user of this OIDC session: those in the ID token, merged with those from the
@@ -166,25 +175,33 @@ impl Session {
         self.id_token.get(1).and_then(|payload| serde_json::from_slice(payload).ok()).unwrap_or_default()
     }
 
+    /// Returns when the ID token must be replaced; `None` if it is not passed on. That is shortly before it expires, or
+    /// at its expiry if the provider had no newer one by then.
+    fn id_token_due_at(&self, settings: &Settings) -> Option<u64> {
+        let claims = settings.required_claims.contains("exp").then(|| self.id_token_claims())?;
+        let expires = seconds(&claims, "exp")?;
+        let early = expires - refresh_margin(expires.saturating_sub(seconds(&claims, "iat")?));
+        Some(if self.received_at < early { early } else { expires })
+    }
+
     fn store_tokens(&mut self, tokens: Tokens, settings: &Settings, now: u64) {
         let Tokens { id_token, access_token, refresh_token, expires_in, userinfo } = tokens;
         let is_renewed = id_token.is_some();
         if let Some(token) = id_token {
-            self.id_token = token.split('.').map(decode_part).collect();
+            self.id_token = token.split('.').map(|part| decode_lenient(part).unwrap_or_default()).collect();
             self.confirmed_claims.clear();
         }
         let claims = self.id_token_claims();
+        self.provider_session = self.provider_session.take().or(text(&claims, "sid").map(str::to_owned));
         // Earlier UserInfo claims are kept, but must not override those of a newer ID token.
         let earlier = || {
             let mut earlier: Claims = serde_json::from_slice(&self.userinfo).ok().filter(|_| is_renewed)?;
-            earlier.retain(|name, _| !claims.contains_key(name));
+            earlier.retain(|name, value| claims.get(name).is_none_or(|newer| newer == value));
             Some(earlier)
         };
         if let Some(mut userinfo) = userinfo.or_else(earlier) {
             userinfo.retain(|name, value| !value.is_null() && !PROTOCOL_CLAIMS.contains(&&**name));
-            if let Some(value) = userinfo.get_mut("email_verified") {
-                *value = is_true(value).into();
-            }
+            bind_email_verification(&mut userinfo, &claims);
             let is_new = |name: &&String| claims.contains_key(*name) && !self.confirmed_claims.contains(name);
             let confirmed: Vec<_> = userinfo.keys().filter(is_new).cloned().collect();
             self.confirmed_claims.extend(confirmed.into_iter().filter(|name| name != "email_verified"));
@@ -192,21 +209,23 @@ impl Session {
             for name in &self.confirmed_claims {
                 userinfo.entry(name).or_insert(Value::Null);
             }
-            userinfo.retain(|name, value| claims.get(name) != Some(value));
+            // The address stays with its verification, because the next ID token may have another one.
+            userinfo.retain(|name, value| {
+                matches!(&**name, "email" | "email_verified") || claims.get(name) != Some(value)
+            });
             self.userinfo = Value::Object(userinfo).to_string().into_bytes();
         }
         self.refresh_token = refresh_token.or(self.refresh_token.take());
         self.access_token = settings.keeps_access_token.then_some(access_token);
         let of_id_token = || seconds(&claims, "exp")?.checked_sub(seconds(&claims, "iat")?);
         let stated = expires_in.map(|lifetime| lifetime.as_secs()).filter(|seconds| *seconds > 0);
-        let needs_id_token =
-            is_renewed && self.refresh_token.is_some() && settings.required_claims.contains("exp");
-        let lifetimes =
-            stated.into_iter().chain(of_id_token().filter(|_| stated.is_none() || needs_id_token));
-        let lifetime = lifetimes.min().unwrap_or(0).max(1);
+        let lifetime = stated.or_else(of_id_token).unwrap_or(0).max(1);
         let lifetime =
             lifetime.min(if self.refresh_token.is_some() { REFRESH_INTERVAL_MAX_SECONDS } else { u64::MAX });
-        self.refresh_at = now.saturating_add(lifetime - (lifetime / 10).min(REFRESH_MARGIN_MAX_SECONDS));
+        self.received_at = now;
+        let id_token_due_at = self.id_token_due_at(settings).filter(|due_at| *due_at > now);
+        self.refresh_at =
+            now.saturating_add(lifetime - refresh_margin(lifetime)).min(id_token_due_at.unwrap_or(u64::MAX));
     }
 }
 
@@ -217,16 +236,42 @@ pub fn find_claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
     claims.get(name).or_else(|| name.match_indices('.').find_map(nested))
 }
 
+/// Adjusts the `email_verified` of a UserInfo response, so that neither it nor the ID token verifies an address that only
+/// the other has.
+fn bind_email_verification(userinfo: &mut Claims, id_token: &Claims) {
+    let is_in_id_token =
+        |address: &str| text(id_token, "email").is_some_and(|own| own.eq_ignore_ascii_case(address));
+    let is_verified = match (userinfo.remove("email_verified"), text(userinfo, "email")) {
+        (Some(stated), Some(_)) => Some(is_true(&stated)),
+        (Some(stated), None) => (!is_true(&stated)).then_some(false),
+        (None, Some(address)) => {
+            let stated = id_token.get("email_verified").filter(|stated| !stated.is_null());
+            stated.map(|stated| is_true(stated) && is_in_id_token(address))
+        }
+        (None, None) => None,
+    };
+    userinfo.extend(is_verified.map(|is_verified| ("email_verified".to_owned(), is_verified.into())));
+}
+
+fn refresh_margin(lifetime_seconds: u64) -> u64 {
+    (lifetime_seconds / 10).min(REFRESH_MARGIN_MAX_SECONDS)
+}
+
+fn text<'a>(claims: &'a Claims, name: &str) -> Option<&'a str> {
+    claims.get(name)?.as_str()
+}
+
 /// Cognito sends booleans as strings.
 fn is_true(value: &Value) -> bool {
     *value == true || *value == "true"
 }
 
-/// Decodes one of the three parts of a JWT, or a parameter of a JWK; empty if it is not base64url.
-pub(crate) fn decode_part(part: &str) -> Vec<u8> {
-    const LENIENT: GeneralPurpose =
-        GeneralPurpose::new(&alphabet::URL_SAFE, NO_PAD.with_decode_allow_trailing_bits(true));
-    LENIENT.decode(part.trim_end_matches('=')).unwrap_or_default()
+/// Returns the values of the `aud` claim, which is a string or an array (RFC 7519 §4.1.3).
+pub(crate) fn audiences(claims: &Claims) -> &[Value] {
+    match claims.get("aud") {
+        Some(Value::Array(audiences)) => audiences,
+        audience => audience.map_or(&[], std::slice::from_ref),
+    }
 }
 
 /// Returns the JWT claim `name` as a timestamp, in whole seconds since the Unix epoch. Some providers send an RFC 3339
@@ -239,161 +284,4 @@ pub(crate) fn seconds(claims: &Claims, name: &str) -> Option<u64> {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-    use crate::seal::tests::settings;
-
-    fn id_token(claims: &Value) -> String {
-        format!("e30.{}.c2ln", URL_SAFE_NO_PAD.encode(claims.to_string()))
-    }
-
-    fn tokens(refresh_token: Option<&str>) -> Tokens {
-        Tokens {
-            id_token: Some(id_token(
-                &json!({ "sub": "ann", "sid": "s", "iat": 7, "exp": 607, "name": "Ann" }),
-            )),
-            access_token: "access".to_owned(),
-            refresh_token: refresh_token.map(str::to_owned),
-            expires_in: Some(Duration::from_secs(100)),
-            userinfo: json!({ "sub": "bob", "name": "Ann", "groups": ["staff"] }).as_object().cloned(),
-        }
-    }
-
-    #[test]
-    fn a_session_is_refreshed_before_its_tokens_expire_and_ends_with_its_lifetime() {
-        use Validity::{Expired, RefreshDue, Valid};
-        for (refresh_token, keeps_access_token, now, expected) in [
-            (Some("r"), false, 1_089, Valid),
-            (Some("r"), false, 1_090, RefreshDue),
-            (Some("r"), false, 4_600, Expired),
-            (None, false, 4_599, Valid),
-            (None, true, 1_089, Valid),
-            (None, true, 1_090, Expired),
-        ] {
-            let settings = Settings { keeps_access_token, ..settings() };
-            let session = Session::new(String::new(), tokens(refresh_token), &settings, 1_000);
-            assert_eq!(session.validity(&settings, now), expected, "{refresh_token:?} at {now}");
-        }
-    }
-
-    #[test]
-    fn changed_settings_apply_to_existing_sessions_but_never_extend_them() {
-        let session = Session::new(String::new(), tokens(Some("r")), &settings(), 1_000);
-        let lasting = |seconds| Settings { session_lifetime: Duration::from_secs(seconds), ..settings() };
-        assert_eq!((session.expires_at(&lasting(60)), session.expires_at(&lasting(9_999))), (1_060, 4_600));
-        let passing = Settings { keeps_access_token: true, ..settings() };
-        assert_eq!(session.validity(&passing, 1_000), Validity::RefreshDue);
-    }
-
-    #[test]
-    fn userinfo_verifies_an_email_address_only_with_true() {
-        for (in_id_token, in_userinfo, expected) in [
-            (false, json!(null), false),
-            (true, json!(null), true),
-            (true, json!(0), false),
-            (true, json!("False"), false),
-            (false, json!("true"), true),
-        ] {
-            let id_token = Some(id_token(&json!({ "sub": "ann", "email_verified": in_id_token })));
-            let userinfo = json!({ "email_verified": in_userinfo }).as_object().cloned();
-            let session = Session::new(
-                String::new(),
-                Tokens { id_token, userinfo, ..tokens(None) },
-                &settings(),
-                1_000,
-            );
-            assert_eq!(session.claims()["email_verified"], expected, "{in_id_token} {in_userinfo}");
-        }
-    }
-
-    #[test]
-    fn userinfo_adds_claims_but_cannot_change_the_subject() {
-        let session = Session::new(String::new(), tokens(None), &settings(), 1_000);
-        assert_eq!(session.userinfo, br#"{"groups":["staff"]}"#);
-        assert_eq!(
-            (&session.claims()["sub"], &session.claims()["groups"]),
-            (&json!("ann"), &json!(["staff"]))
-        );
-        assert_eq!(Some(session.id_token()), tokens(None).id_token);
-    }
-
-    #[test]
-    fn a_new_id_token_overrides_earlier_userinfo_and_long_lived_tokens_are_refreshed_hourly() {
-        let session = Session::new(String::new(), tokens(Some("r")), &settings(), 0);
-        let (id_token, expires_in) =
-            (Some(id_token(&json!({ "groups": [] }))), Some(Duration::from_secs(86_400)));
-        let refreshed = session.refreshed(
-            Tokens { id_token, expires_in, userinfo: None, ..tokens(None) },
-            &settings(),
-            0,
-        );
-        assert_eq!((&refreshed.claims()["groups"], refreshed.refresh_at), (&json!([]), 3_570));
-    }
-
-    #[test]
-    fn a_claim_ends_when_userinfo_stops_reporting_it() {
-        let userinfo =
-            |claims: Value| Tokens { id_token: None, userinfo: claims.as_object().cloned(), ..tokens(None) };
-        let id_token = Some(id_token(&json!({ "groups": ["staff"], "roles": ["ops"] })));
-        let login = Tokens { id_token, ..userinfo(json!({ "groups": ["staff"], "roles": null })) };
-        let mut session = Session::new(String::new(), login, &settings(), 0);
-        for (reported, groups) in [
-            (json!({}), json!(null)),
-            (json!(null), json!(null)),
-            (json!({ "groups": ["staff"] }), json!(["staff"])),
-        ] {
-            session = session.refreshed(userinfo(reported), &settings(), 0);
-            assert_eq!(Value::Object(session.claims()), json!({ "groups": groups, "roles": ["ops"] }));
-        }
-    }
-
-    #[test]
-    fn an_unverified_email_address_is_no_claim() {
-        for (verified, has_email) in [
-            (json!(null), true),
-            (json!(true), true),
-            (json!(false), false),
-            (json!("false"), false),
-            (json!(0), false),
-        ] {
-            let id_token = Some(id_token(&json!({ "email": "a@b", "email_verified": verified })));
-            let session = Session::new(String::new(), Tokens { id_token, ..tokens(None) }, &settings(), 0);
-            assert_eq!(session.claims().contains_key("email"), has_email, "{verified}");
-        }
-    }
-
-    #[test]
-    fn an_id_token_that_is_passed_on_is_renewed_before_it_expires() {
-        let tokens = || Tokens { expires_in: Some(Duration::from_secs(3_000)), ..tokens(Some("r")) };
-        let passing = Settings { required_claims: ["exp".to_owned()].into(), ..settings() };
-        let refresh_at = |settings| Session::new(String::new(), tokens(), &settings, 0).refresh_at;
-        assert_eq!([settings(), passing].map(refresh_at), [2_970, 570]);
-    }
-
-    #[test]
-    fn a_required_claim_may_be_nested_or_have_dots_in_its_name() {
-        let id_token = Some(id_token(
-            &json!({ "realm": { "roles": [] }, "a.example/groups": [], "access": { "a.example": { "roles": [] } } }),
-        ));
-        let session = Session::new(String::new(), Tokens { id_token, ..tokens(None) }, &settings(), 0);
-        for (name, is_missing) in [
-            ("realm.roles", false),
-            ("a.example/groups", false),
-            ("access.a.example.roles", false),
-            ("realm.groups", true),
-        ] {
-            let settings = Settings { required_claims: [name.to_owned()].into(), ..settings() };
-            assert_eq!(session.missing_claim(&settings), is_missing.then_some(name));
-        }
-    }
-
-    #[test]
-    fn a_refresh_keeps_what_the_provider_does_not_replace() {
-        let session = Session::new(String::new(), tokens(Some("r")), &settings(), 1_000);
-        let bare = Tokens { id_token: None, expires_in: None, userinfo: None, ..tokens(None) };
-        let refreshed = session.clone().refreshed(bare, &settings(), 2_000);
-        assert!(refreshed == Session { refresh_at: 2_570, refresh_count: 1, ..session });
-    }
-}
+mod tests;

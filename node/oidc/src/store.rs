@@ -229,7 +229,7 @@ impl SessionStore {
         timeout(CLUSTER_TIMEOUT, receiver).await.ok()?.ok()
     }
 
-    fn refreshes(&self) -> MutexGuard<'_, RefreshTable> {
+    pub(crate) fn refreshes(&self) -> MutexGuard<'_, RefreshTable> {
         self.refreshes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -55,6 +55,20 @@ async fn a_refresh_applies_the_changes_of_an_account() {
     let counters = site.provider.counters().await;
     assert_eq!((counters.refreshes, counters.rejected), (3, 1));
     check_access_denied_page(&site).await;
+    check_service_worker(&site).await;
+}
+
+/// Checks that a page load through a service worker leads to the login, however the worker fetches the page.
+async fn check_service_worker(site: &Site) {
+    let (html, any, empty) = (("accept", "text/html"), ("accept", "*/*"), ("sec-fetch-dest", "empty"));
+    let with_options = [html, empty, ("sec-fetch-mode", "same-origin"), ("upgrade-insecure-requests", "1")];
+    assert!(site.visitor(0).get(FIELDS, &with_options).await.location().starts_with(&site.provider.issuer));
+    for (accept, has_link) in [(html, true), (any, true), (("accept", "application/json"), false)] {
+        let page = site.visitor(0).get(FIELDS, &[accept, empty, ("sec-fetch-mode", "cors")]).await;
+        assert_eq!((page.status, page.header("set-cookie")), (401, ""));
+        assert_eq!(page.header("www-authenticate"), "OIDC login=\"/oauth2/login\"");
+        assert_eq!(page.body.contains("href=\"/oauth2/login?rd=%2Ffields\""), has_link, "{page:?}");
+    }
 }
 
 /// Checks that the 403 page links to an OIDC login that picks up the user's new group membership without waiting for a

@@ -3,11 +3,12 @@
 
 use serde_json::Value;
 
-use super::{
-    LEEWAY_SECONDS, Metadata,
-    jwt::{Jwt, audiences},
+use super::{LEEWAY_SECONDS, Metadata};
+use crate::{
+    Settings,
+    jwt::{Jwt, ParseError},
+    session::{Claims, audiences, seconds},
 };
-use crate::{Settings, session::seconds};
 
 /// The claims of a verified ID token that the caller must compare with those of the login or session.
 #[derive(Debug, PartialEq, Eq)]
@@ -34,30 +35,36 @@ pub(super) fn verify(
     client_secret: &str,
     now: u64,
 ) -> Result<IdToken, Rejection> {
-    let jwt = Jwt::parse(token).ok_or(Rejection::Malformed("it is not a signed JWT"))?;
-    let claim = |name: &str| jwt.claims.get(name).unwrap_or(&Value::Null);
+    let unsupported = Rejection::Invalid("its header has an unsupported `typ`, `cty` or `crit`");
+    let jwt = Jwt::parse_lenient(token).map_err(|error| match error {
+        ParseError::Malformed => Rejection::Malformed("it is not a signed JWT"),
+        ParseError::Critical => unsupported,
+    })?;
+    let claims: Claims = jwt.claims().ok_or(Rejection::Malformed("its payload is not a JSON object"))?;
+    let claim = |name: &str| claims.get(name).unwrap_or(&Value::Null);
     let subject = claim("sub").as_str().ok_or(Rejection::Malformed("`sub` is not a string"))?;
-    let expires = seconds(&jwt.claims, "exp").ok_or(Rejection::Malformed("`exp` is not a time"))?;
-    seconds(&jwt.claims, "iat").ok_or(Rejection::Malformed("`iat` is not a time"))?;
-    if !is_plain_jwt(&jwt.header) {
-        return Err(Rejection::Invalid("its header has an unsupported `typ`, `cty` or `crit`"));
+    let expires = seconds(&claims, "exp").ok_or(Rejection::Malformed("`exp` is not a time"))?;
+    seconds(&claims, "iat").ok_or(Rejection::Malformed("`iat` is not a time"))?;
+    // An access token or a logout token may have the same claims, and differ only in its type (RFC 8725 §3.11).
+    if jwt.is_nested() || !matches!(jwt.media_type().as_deref(), None | Some("jwt" | "jose")) {
+        return Err(unsupported);
     }
-    if !metadata.has_issued(&jwt.claims) {
+    if !metadata.has_issued(&claims) {
         return Err(Rejection::Invalid("`iss` is not the configured issuer"));
     }
-    let audiences = audiences(&jwt.claims);
+    let audiences = audiences(&claims);
     if !audiences.iter().any(|audience| *audience == settings.client_id) {
         return Err(Rejection::Invalid("`aud` does not include this client"));
     }
     // Core §10.1.
-    if jwt.matching_keys(metadata).count() > 1 {
+    if metadata.keys.count_matching(&jwt) > 1 {
         return Err(Rejection::Signature("several keys of the provider match"));
     }
-    jwt.verify_signature(metadata, client_secret).map_err(Rejection::Signature)?;
+    metadata.verify_signature(&jwt, client_secret).map_err(Rejection::Signature)?;
     if expires.saturating_add(LEEWAY_SECONDS) <= now {
         return Err(Rejection::Invalid("it has expired"));
     }
-    if seconds(&jwt.claims, "nbf").is_some_and(|start| start > now + LEEWAY_SECONDS) {
+    if seconds(&claims, "nbf").is_some_and(|start| start > now + LEEWAY_SECONDS) {
         return Err(Rejection::Invalid("it is not valid yet"));
     }
     let is_for_this_client = match claim("azp") {
@@ -70,26 +77,14 @@ pub(super) fn verify(
     Ok(IdToken { subject: subject.to_owned(), nonce: claim("nonce").as_str().map(str::to_owned) })
 }
 
-/// Whether a JOSE header is that of a JWT without nesting, extensions or an explicit type. An access token or a logout
-/// token may have the same claims as an ID token, and differ only in its type (RFC 8725 §3.11).
-fn is_plain_jwt(header: &Value) -> bool {
-    // RFC 7515 §4.1.9.
-    let is_generic = |name: &str| {
-        let name = name.to_ascii_lowercase();
-        matches!(name.strip_prefix("application/").unwrap_or(&name), "jwt" | "jose")
-    };
-    (header["typ"].is_null() || header["typ"].as_str().is_some_and(is_generic))
-        && header["cty"].is_null()
-        && header["crit"].is_null()
-}
-
 #[cfg(test)]
 pub(super) mod tests {
     use serde_json::json;
 
     use super::{Rejection::*, *};
     use crate::{
-        provider::jwt::tests::{SECRET, example, metadata, sign},
+        jwt::tests::{SECRET, example, sign},
+        provider::signature::tests::metadata,
         seal::tests::settings,
     };
 
@@ -146,7 +141,7 @@ pub(super) mod tests {
             ("typ", json!("Application/JOSE"), Ok(())),
             ("typ", json!("at+jwt"), unsupported),
             ("typ", json!("logout+jwt"), unsupported),
-            ("typ", json!(1), unsupported),
+            ("typ", json!(1), Err(Malformed("it is not a signed JWT"))),
             ("cty", json!("JWT"), unsupported),
             ("crit", json!(["exp"]), unsupported),
         ] {

@@ -2,13 +2,11 @@
 
 use serde_json::Value;
 
-use super::{
-    LEEWAY_SECONDS, Metadata, Provider,
-    jwt::{Jwt, audiences},
-};
+use super::{LEEWAY_SECONDS, Metadata, Provider};
 use crate::{
     Settings,
-    session::{Claims, seconds},
+    jwt::Jwt,
+    session::{Claims, audiences, seconds},
 };
 
 const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
@@ -16,9 +14,9 @@ const LOGOUT_EVENT: &str = "http://schemas.openid.net/event/backchannel-logout";
 /// The sessions to end for a verified OpenID Connect back-channel logout token.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum LoggedOut {
-    /// The logout ends the local sessions that were created from one login session at the OpenID provider. Holds the id
-    /// of that session (the `sid` claim).
-    ProviderSession(String),
+    /// The logout ends the sessions that were created from the provider's session `id` (the `sid` claim). Any session
+    /// of `subject` whose ID token had no `sid` may be one of them.
+    ProviderSession { id: String, subject: Option<String> },
     /// The OIDC logout token ends all sessions of the user with this id (the `sub` claim).
     Subject(String),
 }
@@ -32,10 +30,11 @@ impl Provider {
         client_secret: &str,
         now: u64,
     ) -> Result<(LoggedOut, u64), String> {
-        let jwt = Jwt::parse(token).ok_or("the token is not a JWT")?;
-        let logged_out = check_claims(&jwt.claims, &self.settings, now)?;
+        let jwt = Jwt::parse_lenient(token).map_err(|_| "the token is not a supported JWT")?;
+        let claims = jwt.claims().ok_or("the token has no claims")?;
+        let logged_out = check_claims(&claims, &self.settings, now)?;
         let metadata = self.metadata().await.map_err(|error| error.to_string())?;
-        let is_signed = |metadata: &Metadata| jwt.verify_signature(metadata, client_secret).is_ok();
+        let is_signed = |metadata: &Metadata| metadata.verify_signature(&jwt, client_secret).is_ok();
         // The provider may have rotated its keys.
         let is_signed =
             is_signed(&metadata) || self.discover().await.is_ok_and(|metadata| is_signed(&metadata));
@@ -66,9 +65,12 @@ fn check_claims(claims: &Claims, settings: &Settings, now: u64) -> Result<(Logge
     if seconds(claims, "iat").is_some_and(|issued| issued > now + LEEWAY_SECONDS) {
         return Err("`iat` is in the future");
     }
-    let logged_out =
-        text("sid").map(LoggedOut::ProviderSession).or_else(|| text("sub").map(LoggedOut::Subject));
-    Ok((logged_out.ok_or("`sid` and `sub` are missing")?, seconds(claims, "iat").ok_or("`iat` is missing")?))
+    let logged_out = match (text("sid"), text("sub")) {
+        (Some(id), subject) => LoggedOut::ProviderSession { id, subject },
+        (None, Some(subject)) => LoggedOut::Subject(subject),
+        (None, None) => return Err("`sid` and `sub` are missing"),
+    };
+    Ok((logged_out, seconds(claims, "iat").ok_or("`iat` is missing")?))
 }
 
 #[cfg(test)]
@@ -80,11 +82,13 @@ mod tests {
 
     #[test]
     fn only_a_logout_token_for_this_client_is_accepted() {
-        let by_sid = || Ok((LoggedOut::ProviderSession("s".to_owned()), 900));
+        let by_sid = |subject: Option<&str>| {
+            Ok((LoggedOut::ProviderSession { id: "s".to_owned(), subject: subject.map(str::to_owned) }, 900))
+        };
         for (name, value, expected) in [
-            ("aud", json!(["other", "client"]), by_sid()),
-            ("exp", json!(null), by_sid()),
-            ("sub", json!(null), by_sid()),
+            ("aud", json!(["other", "client"]), by_sid(Some("ann"))),
+            ("exp", json!(null), by_sid(Some("ann"))),
+            ("sub", json!(null), by_sid(None)),
             ("sid", json!(null), Ok((LoggedOut::Subject("ann".to_owned()), 900))),
             ("iss", json!("https://id.example/"), Err("`iss` is not the configured issuer")),
             ("aud", json!("other"), Err("`aud` does not include this client")),

@@ -6,7 +6,7 @@ use serde_json::Value;
 use url::Url;
 
 use super::transport::{Transport, parse_json};
-use crate::{Settings, session::Claims};
+use crate::{Settings, jwt::KeySet, session::Claims};
 
 /// Stands for the tenant in the issuer of Entra ID's endpoints for several tenants.
 const TENANT_PLACEHOLDER: &str = "{tenantid}";
@@ -23,7 +23,8 @@ pub(crate) struct Metadata {
     /// The URL of the provider's logout page (RP-Initiated Logout 1.0 §2.1).
     #[serde(default, deserialize_with = "if_valid")]
     pub(crate) end_session_endpoint: Option<Url>,
-    jwks_uri: Url,
+    #[serde(default, deserialize_with = "if_valid")]
+    jwks_uri: Option<Url>,
     #[serde(default, deserialize_with = "if_valid")]
     pub(super) id_token_signing_alg_values_supported: Option<Vec<String>>,
     #[serde(default, deserialize_with = "if_valid")]
@@ -31,9 +32,15 @@ pub(crate) struct Metadata {
     /// Whether the provider's authorization responses have the `iss` parameter (RFC 9207 §3).
     #[serde(default, deserialize_with = "if_valid")]
     pub(super) authorization_response_iss_parameter_supported: Option<bool>,
-    /// The JSON Web Keys from `jwks_uri`. They are parsed on use, so an unsupported key does not affect the others.
+    /// The keys from the last successful fetch of `jwks_uri`.
     #[serde(skip)]
-    pub(super) keys: Vec<Value>,
+    pub(super) keys: KeySet,
+    /// The discovery document and the JWKS as they were fetched. The latter is `null` if there has never been one.
+    #[serde(skip)]
+    pub(super) documents: [Value; 2],
+    /// Why the keys could not be fetched with this document.
+    #[serde(skip)]
+    pub(super) keys_error: Option<String>,
 }
 
 /// Reads a malformed optional field, such as an empty URL, as missing.
@@ -41,23 +48,34 @@ fn if_valid<'de, D: Deserializer<'de>, T: DeserializeOwned>(field: D) -> Result<
     Ok(serde_json::from_value(Value::deserialize(field)?).ok())
 }
 
-/// A JWK Set (RFC 7517 §5).
-#[derive(Deserialize)]
-struct KeySet {
-    keys: Vec<Value>,
-}
-
 impl Metadata {
-    /// Fetches the discovery document of the configured issuer, and then its keys.
-    pub(super) async fn fetch(settings: &Settings, transport: &Transport) -> Result<Metadata, String> {
+    /// Fetches the discovery document of the configured issuer, and then its keys. A provider that may sign with the
+    /// client secret is usable without them, and then keeps its `known_jwks`.
+    pub(super) async fn fetch(
+        settings: &Settings,
+        transport: &Transport,
+        known_jwks: Value,
+    ) -> Result<Metadata, String> {
         let issuer = &settings.issuer;
         let url = format!("{}/.well-known/openid-configuration", issuer.strip_suffix('/').unwrap_or(issuer));
         let url = Url::parse(&url).map_err(|error| format!("invalid issuer: {error}"))?;
-        let metadata: Metadata = get(&url, transport).await.map_err(|error| format!("{url}: {error}"))?;
+        let document = get(&url, transport).await.map_err(|error| format!("{url}: {error}"))?;
+        let mut metadata = Metadata::parse([document, known_jwks], settings)?;
+        match metadata.fetch_keys(transport).await {
+            Ok(fetched) => (metadata.keys, metadata.documents[1]) = fetched,
+            Err(error) if metadata.lists_mac() => metadata.keys_error = Some(error),
+            Err(error) => return Err(error),
+        }
+        Ok(metadata)
+    }
+
+    /// Reads a discovery document, which must be that of the configured issuer, and its JWKS.
+    pub(super) fn parse(documents: [Value; 2], settings: &Settings) -> Result<Metadata, String> {
+        let [discovery, jwks] = &documents;
+        let metadata = Metadata::deserialize(discovery)
+            .map_err(|error| format!("invalid discovery document: {error}"))?;
         metadata.check_issuer(settings)?;
-        let url = &metadata.jwks_uri;
-        let KeySet { keys } = get(url, transport).await.map_err(|error| format!("{url}: {error}"))?;
-        Ok(Metadata { keys, ..metadata })
+        Ok(Metadata { keys: KeySet::of_provider(jwks).unwrap_or_default(), documents, ..metadata })
     }
 
     /// Whether `iss` is this provider, or one of its tenants.
@@ -76,6 +94,12 @@ impl Metadata {
             Some("accounts.google.com") => self.issuer == "https://accounts.google.com",
             iss => iss == Some(&self.issuer),
         }
+    }
+
+    async fn fetch_keys(&self, transport: &Transport) -> Result<(KeySet, Value), String> {
+        let url = self.jwks_uri.as_ref().ok_or("the discovery document has no valid `jwks_uri`")?;
+        let keys = get(url, transport).await.and_then(|jwks| Ok((KeySet::of_provider(&jwks)?, jwks)));
+        keys.map_err(|error| format!("{url}: {error}"))
     }
 
     /// Discovery 1.0 §4.3.
@@ -102,7 +126,7 @@ impl Metadata {
     }
 }
 
-async fn get<T: DeserializeOwned>(url: &Url, transport: &Transport) -> Result<T, String> {
+async fn get(url: &Url, transport: &Transport) -> Result<Value, String> {
     let request = Request::get(url.as_str()).header(header::ACCEPT, "application/json").body(Vec::new());
     let response = transport.send_tracked(request.map_err(|error| error.to_string())?).await?;
     match response.status() {
@@ -116,7 +140,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::{provider::jwt::tests::metadata, seal::tests::settings};
+    use crate::{provider::signature::tests::metadata, seal::tests::settings};
 
     fn of_issuer(issuer: &str) -> Metadata {
         Metadata { issuer: issuer.to_owned(), ..metadata(&[], &[]) }

@@ -2,12 +2,14 @@
 
 use serde_json::json;
 
-use super::{
-    id_token::tests::claims,
-    jwt::tests::{SECRET, discovery_document, sign},
-    *,
+use super::{id_token::tests::claims, signature::tests::discovery_document, *};
+use crate::{
+    jwt::{
+        Jwt,
+        tests::{SECRET, example, sign},
+    },
+    seal::tests::settings,
 };
-use crate::seal::tests::settings;
 
 /// Returns the JSON documents of a working provider by path, whose ID token has `claims`.
 fn documents(claims: &Value) -> Value {
@@ -44,14 +46,15 @@ async fn discovery_checks_only_the_fields_in_use() {
         ("op_tos_uri", json!(""), None),
         ("issuer", json!("https://id.example/"), Some("unexpected issuer")),
         ("jwks_uri", json!("https://id.example/missing"), Some("404")),
-        ("jwks_uri", json!("https://id.example/userinfo"), Some("missing field `keys`")),
+        ("jwks_uri", json!("https://id.example/userinfo"), Some("missing `keys`")),
+        ("jwks_uri", json!(null), Some("no valid `jwks_uri`")),
         ("token_endpoint", json!("/token"), Some("relative URL")),
         ("id_token_signing_alg_values_supported", json!(null), None),
     ] {
         let mut documents = documents(&claims());
+        documents["/.well-known/openid-configuration"] = discovery_document(&["RS256"]);
         documents["/.well-known/openid-configuration"][name] = value;
-        let error =
-            Metadata::fetch(&crate::seal::tests::settings(), &provider(documents).transport).await.err();
+        let error = Metadata::fetch(&settings(), &provider(documents).transport, Value::Null).await.err();
         assert_eq!(error.is_some(), expected.is_some(), "{name}: {error:?}");
         assert!(error.iter().zip(expected).all(|(error, text)| error.contains(text)), "{name}: {error:?}");
     }
@@ -96,5 +99,51 @@ async fn an_unverified_id_token_fails_a_login_and_is_dropped_from_a_refresh() {
         let provider = provider(documents);
         assert!(provider.exchange_code(authorization(), "code", SECRET, 1_000).await.is_err());
         assert_eq!(provider.refresh("token", "ann", SECRET, 1_000).await.unwrap().id_token, None);
+    }
+}
+
+#[tokio::test]
+async fn a_provider_that_signs_with_the_client_secret_needs_no_key_set() {
+    for keys in [json!({}), json!({ "keys": null }), json!([]), json!(null)] {
+        for uri in [json!("https://id.example/keys"), json!(""), json!(null)] {
+            let mut documents = documents(&claims());
+            documents["/keys"] = keys.clone();
+            documents["/.well-known/openid-configuration"]["jwks_uri"] = uri.clone();
+            let login = provider(documents).exchange_code(authorization(), "code", SECRET, 1_000).await;
+            assert!(login.is_ok(), "{keys} at {uri}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn known_keys_are_kept_until_a_key_set_replaces_them() {
+    let (token, key) = example("RS256");
+    for (keys, is_kept) in [(json!(null), true), (json!({ "keys": [] }), false)] {
+        let discovery = discovery_document(&["HS256", "RS256"]);
+        let provider = provider(json!({ "/.well-known/openid-configuration": discovery, "/keys": keys }));
+        let known = json!({ "keys": [key] });
+        let metadata = Metadata::fetch(&settings(), &provider.transport, known).await.unwrap();
+        assert_eq!(metadata.verify_signature(&Jwt::parse(&token).unwrap(), SECRET).is_ok(), is_kept);
+    }
+}
+
+#[tokio::test]
+async fn imported_metadata_of_the_same_issuer_is_used_until_discovery_succeeds() {
+    let (token, key) = example("RS256");
+    let saved = json!([discovery_document(&["RS256"]), { "keys": [key] }]);
+    let mut foreign = saved.clone();
+    foreign[0]["issuer"] = json!("https://other.example");
+    for (documents, saved, is_used) in [
+        (json!({}), &saved, true),
+        (json!({}), &foreign, false),
+        (json!({}), &json!(7), false),
+        (documents(&claims()), &saved, false),
+    ] {
+        let provider = provider(documents);
+        provider.import_metadata(saved);
+        let verifies =
+            |metadata: Arc<Metadata>| metadata.verify_signature(&Jwt::parse(&token).unwrap(), "").is_ok();
+        assert_eq!(provider.metadata().await.is_ok_and(verifies), is_used, "{saved}");
+        assert_eq!(provider.export_metadata().as_ref() == Some(saved), is_used, "{saved}");
     }
 }

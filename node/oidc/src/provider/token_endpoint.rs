@@ -31,7 +31,9 @@ pub(super) enum ClientAuth {
 pub(super) struct TokenError {
     /// The OAuth error code (RFC 6749 §5.2); `None` if there was no error response.
     pub(super) code: Option<String>,
-    /// Whether the provider has rejected the request. Anything else is an outage.
+    /// Whether the status is a 4xx that waiting does not resolve.
+    is_client_error: bool,
+    /// Whether the token endpoint itself has rejected the request. Anything else is an outage.
     pub(super) is_rejection: bool,
     pub(super) message: String,
 }
@@ -87,13 +89,13 @@ impl TokenError {
 
     /// Whether the provider may expect the client's credentials in another place.
     pub(super) fn may_reject_client(&self) -> bool {
-        self.is_rejection && !self.is_invalid_grant()
+        self.is_client_error && !self.is_invalid_grant()
     }
 }
 
 impl From<String> for TokenError {
     fn from(message: String) -> Self {
-        TokenError { code: None, is_rejection: false, message }
+        TokenError { code: None, is_client_error: false, is_rejection: false, message }
     }
 }
 
@@ -104,11 +106,12 @@ pub(super) fn parse_response(response: &Response<Vec<u8>>) -> Result<Tokens, Tok
         let fields = serde_json::from_slice(response.body()).unwrap_or_default();
         let (code, status) = (text(&fields, "error"), format!("the provider returned {}", response.status()));
         let parts = [Some(status), code.clone(), text(&fields, "error_description")];
-        let is_rejection =
+        let is_client_error =
             response.status().is_client_error() && !matches!(response.status().as_u16(), 408 | 429);
         return Err(TokenError {
+            is_rejection: is_client_error && is_rejection(response, code.as_deref()),
             code,
-            is_rejection,
+            is_client_error,
             message: parts.into_iter().flatten().collect::<Vec<_>>().join(": "),
         });
     }
@@ -124,17 +127,54 @@ pub(super) fn parse_response(response: &Response<Vec<u8>>) -> Result<Tokens, Tok
     })
 }
 
+/// Whether a 4xx is an error response of the token endpoint (RFC 6749 §5.2). The error page of a proxy or firewall in
+/// front of it says nothing about the grant.
+fn is_rejection(response: &Response<Vec<u8>>, code: Option<&str>) -> bool {
+    let body = response.body().trim_ascii();
+    match (response.status().as_u16(), code) {
+        (_, Some("temporarily_unavailable" | "server_error")) => false,
+        (_, Some("invalid_grant")) | (400 | 401 | 403, Some(_)) => true,
+        // Some providers send no error code.
+        (400, None) => !body.starts_with(b"<"),
+        (401 | 403, None) => body.is_empty(),
+        _ => false,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn any_client_error_but_a_timeout_or_a_rate_limit_ends_a_refresh_token() {
-        for (status, is_rejected) in
-            [(400, true), (401, true), (403, true), (408, false), (429, false), (302, false)]
-        {
-            let error = parse_response(&Response::builder().status(status).body(Vec::new()).unwrap()).err();
-            assert_eq!(Grant::RefreshToken("").is_rejected_by(&error.unwrap()), is_rejected, "{status}");
+    fn only_an_error_of_the_token_endpoint_itself_ends_a_refresh_token() {
+        for (status, body, is_rejected) in [
+            (400, "", true),
+            (400, "token revoked", true),
+            (400, r#"{"error":"invalid_request"}"#, true),
+            (401, "", true),
+            (403, "", true),
+            (403, r#"{"error":"access_denied"}"#, true),
+            (404, r#"{"error":"invalid_grant"}"#, true),
+            (302, "", false),
+            (400, "<html>", false),
+            (400, r#"{"error":"temporarily_unavailable"}"#, false),
+            (401, "<html>", false),
+            (403, "RBAC: access denied", false),
+            (403, r#"{"message":"Forbidden"}"#, false),
+            (404, "", false),
+            (404, "404 page not found", false),
+            (404, r#"{"error":"Not Found"}"#, false),
+            (405, "", false),
+            (408, "", false),
+            (421, "", false),
+            (429, "", false),
+        ] {
+            let error = parse_response(&Response::builder().status(status).body(body.into()).unwrap()).err();
+            assert_eq!(
+                Grant::RefreshToken("").is_rejected_by(&error.unwrap()),
+                is_rejected,
+                "{status} {body}"
+            );
         }
     }
 

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use jsonwebtoken::{EncodingKey, Header, encode};
+use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::{Value, json};
 
 use super::*;
@@ -67,7 +67,7 @@ fn claims_are_validated() {
         let mut claims = valid_claims();
         claims[field] = value.clone();
         assert_eq!(
-            verify_token(&token_with_claims(&claims), &keys, &config(), NOW),
+            verify_token(&token_with_claims(&claims), &keys, &config(), &[], NOW),
             expected,
             "{field} {value}"
         );
@@ -93,16 +93,16 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
         ("not a JWT", "a.b".to_owned(), Err(JwtError::Malformed)),
         ("too long", "a".repeat(TOKEN_BYTES_MAX + 1), Err(JwtError::Malformed)),
     ] {
-        assert_eq!(verify_token(&token, &set, &config(), NOW), expected, "{what}");
+        assert_eq!(verify_token(&token, &set, &config(), &[], NOW), expected, "{what}");
     }
     // An unsigned token (RFC 8725 §3.1).
     let none = format!("{}.{}.", b64(br#"{"alg":"none"}"#), b64(valid_claims().to_string().as_bytes()));
-    assert_eq!(verify_token(&none, &set, &config(), NOW), Err(JwtError::Malformed));
+    assert_eq!(verify_token(&none, &set, &config(), &[], NOW), Err(JwtError::Algorithm));
     let valid = token_with_claims(&valid_claims());
     let (signed, signature) = valid.rsplit_once('.').unwrap();
     let (header, _) = signed.split_once('.').unwrap();
     let forged = format!("{header}.{}.{signature}", b64(json!({"exp": NOW + 1e6}).to_string().as_bytes()));
-    assert_eq!(verify_token(&forged, &set, &config(), NOW), Err(JwtError::Signature));
+    assert_eq!(verify_token(&forged, &set, &config(), &[], NOW), Err(JwtError::Signature));
 }
 
 /// Returns a test JWT with this JOSE header, signed with the one-letter HMAC secret "s".
@@ -133,7 +133,7 @@ fn a_token_with_an_unsupported_header_parameter_is_rejected() {
         let mut header = json!({ "alg": "HS256", "kid": "a" });
         header[field] = value.clone();
         assert_eq!(
-            verify_token(&token_with_header(&header), &set, &config(), NOW),
+            verify_token(&token_with_header(&header), &set, &config(), &[], NOW),
             expected,
             "{field} {value}"
         );
@@ -143,7 +143,7 @@ fn a_token_with_an_unsupported_header_parameter_is_rejected() {
         &b64(br#"{"alg":"HS256","alg":"HS256"}"#),
         1,
     );
-    assert_eq!(verify_token(&twice, &set, &config(), NOW), Err(JwtError::Malformed), "RFC 7515 §4");
+    assert_eq!(verify_token(&twice, &set, &config(), &[], NOW), Err(JwtError::Malformed), "RFC 7515 §4");
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn a_key_is_selected_by_kid_or_among_the_keys_without_one() {
             Ok(()),
         ),
     ] {
-        assert_eq!(verify_token(&token_with_kid(kid), &keys(&set), &config(), NOW), expected, "{what}");
+        assert_eq!(verify_token(&token_with_kid(kid), &keys(&set), &config(), &[], NOW), expected, "{what}");
     }
 }
 
@@ -200,25 +200,35 @@ fn unusable_keys_are_skipped_and_reported() {
             with("alg", json!("RSA-OAEP")),
             Some("key 1 `r`: its algorithm is not a signature algorithm for this key type"),
         ),
-        (with("alg", json!("ES512")), Some(UNKNOWN)),
-        (with("n", json!("short")), Some("key 1 `r`: it is shorter than 2048 bits")),
+        (
+            with("alg", json!("ES512")),
+            Some("key 1 `r`: its algorithm is not a signature algorithm for this key type"),
+        ),
+        (with("use", json!("jwt-svid")), None),
+        (with("kid", json!(1)), Some("key 1: its `kid` is not a string")),
+        (secret("e", b""), Some("key 1 `e`: its secret is empty")),
+        (with("n", json!("!")), Some("key 1 `r`: its key material is malformed")),
+        (with("n", json!(b64(&[255; 255]))), Some("key 1 `r`: it is shorter than 2048 bits")),
         (with("n", Value::Null), Some(UNKNOWN)),
         (with("kty", json!("EC")), Some(UNKNOWN)),
     ] {
         let set = keys(&[key.clone(), secret("a", b"s")]);
         assert_eq!(set.skipped.first().map(String::as_str), skipped, "{key}");
         assert_eq!(
-            verify_token(&token_with_claims(&valid_claims()), &set, &config(), NOW),
+            verify_token(&token_with_claims(&valid_claims()), &set, &config(), &[], NOW),
             Ok(()),
             "the other keys are still used"
         );
     }
-    assert!(KeySet::parse(secret("a", b"s").to_string().as_bytes()).is_ok(), "a single JWK is accepted");
+    assert!(keys(&[]).is_empty());
+    assert_eq!(keys(&[json!("a secret")]).skipped, [UNKNOWN.replace(" `r`", "")]);
+    assert!(
+        !KeySet::parse(secret("a", b"s").to_string().as_bytes()).unwrap().is_empty(),
+        "a single JWK is accepted"
+    );
     for (json, expected) in [
         (r#"{"keys":"a secret"}"#, "invalid JWKS (RFC 7517): missing `keys` array"),
         ("{\n a secret", "invalid JWKS (RFC 7517): JSON error at line 2, column 2"),
-        (r#"{"keys":[]}"#, "no key in the set can be used: it is empty"),
-        (r#"{"keys":["a secret"]}"#, "no key in the set can be used: key 1: its kind"),
     ] {
         let error = KeySet::parse(json.as_bytes()).map(drop).unwrap_err();
         assert!(error.starts_with(expected) && !error.contains("a secret"), "{error}");
@@ -241,19 +251,19 @@ fn each_key_type_verifies_only_its_own_algorithms() {
     let ec = EncodingKey::from_ec_der(&curve.serialize_der());
     let ed = EncodingKey::from_ed_der(&edwards.serialize_der());
     let signed = |algorithm, kid, key| token(algorithm, Some(kid), &valid_claims(), key);
-    assert_eq!(verify_token(&signed(Algorithm::ES256, "ec", &ec), &set, &config(), NOW), Ok(()));
-    assert_eq!(verify_token(&signed(Algorithm::EdDSA, "ed", &ed), &set, &config(), NOW), Ok(()));
+    assert_eq!(verify_token(&signed(Algorithm::ES256, "ec", &ec), &set, &config(), &[], NOW), Ok(()));
+    assert_eq!(verify_token(&signed(Algorithm::EdDSA, "ed", &ed), &set, &config(), &[], NOW), Ok(()));
     assert_eq!(
-        verify_token(&signed(Algorithm::ES256, "hs", &ec), &set, &config(), NOW),
+        verify_token(&signed(Algorithm::ES256, "hs", &ec), &set, &config(), &[], NOW),
         Err(JwtError::Signature)
     );
     // A public key must not be usable as an HMAC secret (RFC 8725 §2.1).
     let public = EncodingKey::from_secret(point);
     assert_eq!(
-        verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), NOW),
+        verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), &[], NOW),
         Err(JwtError::Signature)
     );
-    assert!(KeySet::parse(br#"{"keys":[{"kty":"future"}]}"#).is_err());
+    assert!(KeySet::parse(br#"{"keys":[{"kty":"future"}]}"#).unwrap().is_empty());
     assert!(KeySet::parse(b"<html>").is_err());
 }
 
@@ -269,5 +279,26 @@ fn a_token_is_extracted_from_its_header() {
         ("x-token", b"\xff", None),
     ] {
         assert_eq!(extract_token(field, value), expected, "{field} {}", value.escape_ascii());
+    }
+}
+
+/// The tokens were signed by Node.js.
+#[test]
+fn an_algorithm_is_accepted_if_either_list_has_it() {
+    use OtherJwtAlgorithm::{Es384, Ps256, Ps384, Ps512, Rs384, Rs512};
+    let examples: Value =
+        serde_json::from_str(include_str!("../../../../oidc/testdata/tokens.json")).unwrap();
+    let config = JwtConfig { audience: vec!["client".to_owned()], ..config() };
+    let check = |name: &str, other| {
+        let (token, key) = (examples[name]["token"].as_str().unwrap(), &examples[name]["key"]);
+        verify_token(token, &keys(std::slice::from_ref(key)), &config, &[other], 950.0)
+    };
+    let others = [Rs384, Rs512, Ps256, Ps384, Ps512, Es384];
+    for listed in others {
+        assert_eq!(["RS256", "ES256", "EdDSA"].map(|name| check(name, listed)), [Ok(()); 3]);
+        for name in others.map(|algorithm| algorithm.name()) {
+            let expected = if name == listed.name() { Ok(()) } else { Err(JwtError::Algorithm) };
+            assert_eq!(check(name, listed), expected, "{name} with {}", listed.name());
+        }
     }
 }

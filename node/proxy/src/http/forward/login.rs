@@ -108,7 +108,7 @@ pub(super) async fn require_session<C: Downstream>(
 }
 
 /// Returns the signed-in user from a request's OpenID Connect session. If there is no session, a browser is redirected
-/// to the OpenID provider to sign in, and any other client gets a 401.
+/// to the OpenID provider to sign in, and any other client gets a 401, with a link to the login if a user may see it.
 async fn authenticate<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
@@ -127,8 +127,14 @@ async fn authenticate<C: Downstream>(
     if request.is_navigation() {
         return Err(respond(with_timeout(connection, TIMEOUT, client.challenge(&request, reason)).await?));
     }
-    let login = client.path_of(Endpoint::Login, &request);
-    Err(challenge::unauthorized(&format!("WWW-Authenticate: OIDC login=\"{login}\"\r\n")))
+    let login = format!("OIDC login=\"{}\"", client.path_of(Endpoint::Login, &request));
+    let unauthorized = challenge::unauthorized(&format!("WWW-Authenticate: {login}\r\n"));
+    if !request.may_be_displayed() || has_error_page(exchange, &unauthorized, head) {
+        return Err(unauthorized);
+    }
+    let mut page = client.login_required_page(&request);
+    page.headers.push(("WWW-Authenticate", login));
+    Err(respond(Some(page)))
 }
 
 /// Returns the 403 for a signed-in user who lacks a required claim. A browser gets a page with links to sign in again
@@ -140,15 +146,19 @@ fn deny<C>(
     logins: &Logins,
     client: &RelyingParty,
 ) -> ProxyError {
-    let (forbidden, pages) =
-        (challenge::forbidden(""), &exchange.worker_config.local.generation.config.error_pages);
+    let forbidden = challenge::forbidden("");
     let Ok(site) = Site::of(head, &connection.client_info, logins) else { return forbidden };
     let headers = header_list(head);
     let request = site.request(head, &headers);
-    match request.is_navigation() && error_page::for_proxy_error(pages, &forbidden, head).is_none() {
+    match request.may_be_displayed() && !has_error_page(exchange, &forbidden, head) {
         true => respond(Some(client.access_denied_page(&request))),
         false => forbidden,
     }
+}
+
+fn has_error_page(exchange: &Exchange, error: &ProxyError, head: &Head) -> bool {
+    let pages = &exchange.worker_config.local.generation.config.error_pages;
+    error_page::for_proxy_error(pages, error, head).is_some()
 }
 
 fn count_denial(exchange: &Exchange) {
@@ -229,6 +239,6 @@ impl SessionCookies {
 }
 
 fn is_cache_control(name: &[u8]) -> bool {
-    let names = ["cache-control", "cdn-cache-control", "surrogate-control", "x-accel-expires"];
-    names.iter().any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
+    let mut names = crate::http::auth::SHARED_CACHE_HEADERS.iter().chain(&["cache-control"]);
+    names.any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
 }
