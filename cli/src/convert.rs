@@ -136,6 +136,7 @@ fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
             upstream: Default::default(),
             route: Vec::new(),
             raw_paths: false,
+            cancel_on_half_close: false,
             compression: None,
             error_page: Vec::new(),
             filter: Vec::new(),

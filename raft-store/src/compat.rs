@@ -15,6 +15,8 @@ use crate::{
     Rejection, SchemaVersion, Store, StoreStatus, TargetSetting, Timestamp, TooNew, Trust, WallClockOffset,
 };
 
+pub(crate) mod schema_version;
+
 pub(crate) mod codec {
     #[doc(hidden)]
     #[deprecated(since = "0.3.0", note = "renamed to `decode_results`")]

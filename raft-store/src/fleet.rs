@@ -15,7 +15,7 @@ use flotilla_spec::{AppName, ModuleDigest};
 use imbl::{OrdMap, Vector};
 use sha2::{Digest as _, Sha256};
 
-use crate::{Change, Command, Rejection, Reply, RequestId, SchemaVersion, Transition};
+use crate::{Change, Command, FormatLevel, Rejection, Reply, RequestId, Transition};
 
 mod acme;
 mod app;
@@ -87,7 +87,7 @@ pub const EVENT_BYTES_MAX: usize = 1 << 10;
 pub const CLIENTS_MAX: usize = 1_024;
 /// Maximum number of apps per region. This is a chosen product limit; the data structures could hold more.
 pub const APPS_MAX: usize = 10_000;
-/// Schema version of a new cluster. Later changes may raise it ([`crate::SchemaVersion`]), and a node rejects state whose
+/// Schema version of a new cluster. Later changes may raise it ([`crate::FormatLevel`]), and a node rejects state whose
 /// schema version is higher than it supports.
 pub const SCHEMA_VERSION: u32 = 1;
 
@@ -212,23 +212,23 @@ impl Fleet {
     /// Applies the Raft command at log index `index` to the cluster state. A rejected command changes only the applied
     /// index, the cluster clock, the cache of replies to recent requests, and the audit log.
     pub fn apply(&mut self, index: u64, command: &Command) -> ApplyResult {
-        self.apply_with(index, command, self.supported_schema_version())
+        self.apply_with(index, command, self.supported_level())
     }
 
     /// Applies the commands of one log entry.
     pub(crate) fn apply_all(&mut self, index: u64, commands: &[Command]) -> Vec<ApplyResult> {
         // An entry may have a command for each member, and the version is computed from all members.
-        let (mut members, mut supported) = (self.members.clone(), self.supported_schema_version());
+        let (mut members, mut supported) = (self.members.clone(), self.supported_level());
         let apply = |command| {
             if !members.ptr_eq(&self.members) {
-                (members, supported) = (self.members.clone(), self.supported_schema_version());
+                (members, supported) = (self.members.clone(), self.supported_level());
             }
             self.apply_with(index, command, supported)
         };
         commands.iter().map(apply).collect()
     }
 
-    fn apply_with(&mut self, index: u64, command: &Command, supported: SchemaVersion) -> ApplyResult {
+    fn apply_with(&mut self, index: u64, command: &Command, supported: FormatLevel) -> ApplyResult {
         self.index = index;
         // A leader that has not applied the whole log yet may use an earlier timestamp than a previous entry.
         self.time = self.time.max(command.time);
@@ -236,7 +236,7 @@ impl Fleet {
             return result;
         }
         // Version 0.1 uses the command's timestamp unchanged, so do the same while any member runs it.
-        let all_have_clocks = supported >= SchemaVersion::V0_2;
+        let all_have_clocks = supported >= FormatLevel::V0_2;
         let time = if all_have_clocks { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
         let result =
@@ -244,7 +244,7 @@ impl Fleet {
         if result.is_ok() {
             self.raise_schema_version(&command.change);
         }
-        if !all_have_clocks && self.supported_schema_version() >= SchemaVersion::V0_2 {
+        if !all_have_clocks && self.supported_level() >= FormatLevel::V0_2 {
             // Until now, members' clocks could differ: one that started from a version 0.1 snapshot has not seen all
             // the timestamps that the others have.
             self.time = self.latest_timestamp().max(command.time);

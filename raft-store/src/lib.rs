@@ -38,8 +38,9 @@ pub use fleet::*;
 pub use log::{LogEnd, LogStore};
 pub use null_store::{NullLogStore, NullStateMachine};
 pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask};
-pub use schema_version::{FIELDS, SchemaVersion, TooNew};
+pub use schema_version::{FIELD_LEVELS, FormatLevel, TooNew};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};
 
 mod compat;
 pub use compat::root::*;
+pub use compat::schema_version::{FIELDS, SchemaVersion};

@@ -5,7 +5,7 @@
 //! nodes of every version keep up to date.
 //!
 //! To add something to the log or to a spec:
-//! 1. Mark it with the schema version of the next release: a spec field with a line in [`FIELDS`]; a command, a
+//! 1. Mark it with the schema version of the next release: a spec field with a line in [`FIELD_LEVELS`]; a command, a
 //!    transition, or a new field or value of one in `required_by_change` or `required_by_transition`. Requests that use
 //!    it are then rejected until all members support it.
 //! 2. If the fleet uses it automatically, keep the old behaviour until `Cluster::schema_version` has reached it. The
@@ -27,18 +27,20 @@ use crate::{
 
 /// A version of the format of Raft log entries and app specs. There is one for each release that extended the format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SchemaVersion {
+#[non_exhaustive]
+pub enum FormatLevel {
     V0_1 = 1,
     V0_2 = 2,
     V0_3 = 3,
+    V0_5 = 4,
 }
 
-impl SchemaVersion {
+impl FormatLevel {
     /// The newest schema version of the Raft log and cluster state that this binary supports.
-    pub const NEWEST: Self = Self::V0_3;
+    pub const NEWEST: Self = Self::V0_5;
 
     /// The release before this one, to which a fleet can return until it uses a newer schema version than that has.
-    pub const PREVIOUS_RELEASE: &str = "0.3";
+    pub const PREVIOUS_RELEASE: &str = "0.4";
 
     /// Returns the Raft log schema version that the Flotilla release `version` supports. Returns [`Self::NEWEST`] for a
     /// release newer than this binary.
@@ -47,82 +49,91 @@ impl SchemaVersion {
         match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
             (0, 0 | 1) => Self::V0_1,
             (0, 2) => Self::V0_2,
-            _ => Self::V0_3,
+            (0, 3 | 4) => Self::V0_3,
+            _ => Self::V0_5,
         }
     }
 }
 
 /// The app spec fields that were added after Flotilla 0.1, as (path, value, schema version that added it). The path is
 /// dotted, such as `route.rewrite.regex`, and a list in the path stands for any of its elements. If a value is given,
-/// only that value is new, and the field itself is older.
-pub const FIELDS: &[(&str, Option<&str>, SchemaVersion)] = &[
-    ("timeouts.stream_idle", None, SchemaVersion::V0_2),
-    ("log", None, SchemaVersion::V0_2),
-    ("trace", None, SchemaVersion::V0_2),
-    ("metrics", None, SchemaVersion::V0_2),
-    ("limits.rate.per", None, SchemaVersion::V0_2),
-    ("route.rewrite.regex", None, SchemaVersion::V0_2),
-    ("route.rewrite.replace", None, SchemaVersion::V0_2),
-    ("hosts", None, SchemaVersion::V0_2),
-    ("tls", None, SchemaVersion::V0_2),
-    ("redirect_https", None, SchemaVersion::V0_2),
-    ("response_headers", None, SchemaVersion::V0_2),
-    ("listen.answers", None, SchemaVersion::V0_2),
-    ("timeouts.udp_idle", None, SchemaVersion::V0_2),
-    ("check.send", None, SchemaVersion::V0_2),
-    ("check.body", None, SchemaVersion::V0_2),
-    ("listen.tls.acme", None, SchemaVersion::V0_2),
-    ("listen.tls.internal", None, SchemaVersion::V0_2),
-    ("listen.tls.http3", None, SchemaVersion::V0_2),
-    ("upstream.tls.internal", None, SchemaVersion::V0_2),
-    ("upstream.tls.insecure_accept_any_certificate", None, SchemaVersion::V0_2),
-    ("access.forward.tls.insecure_accept_any_certificate", None, SchemaVersion::V0_2),
-    ("access.ext_authz.tls.insecure_accept_any_certificate", None, SchemaVersion::V0_2),
-    ("check.close_sessions", None, SchemaVersion::V0_2),
-    ("compression.codings", None, SchemaVersion::V0_2),
-    ("error_page", None, SchemaVersion::V0_2),
-    ("filter", None, SchemaVersion::V0_2),
-    ("raw_paths", None, SchemaVersion::V0_3),
-    ("filter.root_id", None, SchemaVersion::V0_3),
-    ("filter.vm_config", None, SchemaVersion::V0_3),
-    ("listen.tls.client_auth", None, SchemaVersion::V0_3),
-    ("listen.tls.client_crl", None, SchemaVersion::V0_3),
-    ("request_headers", None, SchemaVersion::V0_3),
-    ("cors", None, SchemaVersion::V0_3),
-    ("cache", None, SchemaVersion::V0_3),
-    ("response_headers.hsts_subdomains", None, SchemaVersion::V0_3),
-    ("response_headers.hsts_preload", None, SchemaVersion::V0_3),
-    ("upstream.host", None, SchemaVersion::V0_3),
-    ("check.headers", None, SchemaVersion::V0_3),
-    ("access.api_key", None, SchemaVersion::V0_3),
-    ("access.oidc", None, SchemaVersion::V0_3),
-    ("access.inherit", None, SchemaVersion::V0_3),
-    ("access.jwt.cookie", None, SchemaVersion::V0_3),
-    ("access.jwt.require", None, SchemaVersion::V0_3),
-    ("route.access", None, SchemaVersion::V0_3),
-    ("route.limits", None, SchemaVersion::V0_3),
-    ("route.timeouts", None, SchemaVersion::V0_3),
-    ("route.retry", None, SchemaVersion::V0_3),
-    ("route.cors", None, SchemaVersion::V0_3),
-    ("route.cache", None, SchemaVersion::V0_3),
-    ("route.compression", None, SchemaVersion::V0_3),
-    ("route.log", None, SchemaVersion::V0_3),
-    ("route.filter", None, SchemaVersion::V0_3),
-    ("filter.enabled", None, SchemaVersion::V0_3),
+/// only that value is new, and the field itself is older. New lines go at the end.
+pub const FIELD_LEVELS: &[(&str, Option<&str>, FormatLevel)] = &[
+    ("timeouts.stream_idle", None, FormatLevel::V0_2),
+    ("log", None, FormatLevel::V0_2),
+    ("trace", None, FormatLevel::V0_2),
+    ("metrics", None, FormatLevel::V0_2),
+    ("limits.rate.per", None, FormatLevel::V0_2),
+    ("route.rewrite.regex", None, FormatLevel::V0_2),
+    ("route.rewrite.replace", None, FormatLevel::V0_2),
+    ("hosts", None, FormatLevel::V0_2),
+    ("tls", None, FormatLevel::V0_2),
+    ("redirect_https", None, FormatLevel::V0_2),
+    ("response_headers", None, FormatLevel::V0_2),
+    ("listen.answers", None, FormatLevel::V0_2),
+    ("timeouts.udp_idle", None, FormatLevel::V0_2),
+    ("check.send", None, FormatLevel::V0_2),
+    ("check.body", None, FormatLevel::V0_2),
+    ("listen.tls.acme", None, FormatLevel::V0_2),
+    ("listen.tls.internal", None, FormatLevel::V0_2),
+    ("listen.tls.http3", None, FormatLevel::V0_2),
+    ("upstream.tls.internal", None, FormatLevel::V0_2),
+    ("upstream.tls.insecure_accept_any_certificate", None, FormatLevel::V0_2),
+    ("access.forward.tls.insecure_accept_any_certificate", None, FormatLevel::V0_2),
+    ("access.ext_authz.tls.insecure_accept_any_certificate", None, FormatLevel::V0_2),
+    ("check.close_sessions", None, FormatLevel::V0_2),
+    ("compression.codings", None, FormatLevel::V0_2),
+    ("error_page", None, FormatLevel::V0_2),
+    ("filter", None, FormatLevel::V0_2),
+    ("raw_paths", None, FormatLevel::V0_3),
+    ("filter.root_id", None, FormatLevel::V0_3),
+    ("filter.vm_config", None, FormatLevel::V0_3),
+    ("listen.tls.client_auth", None, FormatLevel::V0_3),
+    ("listen.tls.client_crl", None, FormatLevel::V0_3),
+    ("request_headers", None, FormatLevel::V0_3),
+    ("cors", None, FormatLevel::V0_3),
+    ("cache", None, FormatLevel::V0_3),
+    ("response_headers.hsts_subdomains", None, FormatLevel::V0_3),
+    ("response_headers.hsts_preload", None, FormatLevel::V0_3),
+    ("upstream.host", None, FormatLevel::V0_3),
+    ("check.headers", None, FormatLevel::V0_3),
+    ("access.api_key", None, FormatLevel::V0_3),
+    ("access.oidc", None, FormatLevel::V0_3),
+    ("access.inherit", None, FormatLevel::V0_3),
+    ("access.jwt.cookie", None, FormatLevel::V0_3),
+    ("access.jwt.require", None, FormatLevel::V0_3),
+    ("route.access", None, FormatLevel::V0_3),
+    ("route.limits", None, FormatLevel::V0_3),
+    ("route.timeouts", None, FormatLevel::V0_3),
+    ("route.retry", None, FormatLevel::V0_3),
+    ("route.cors", None, FormatLevel::V0_3),
+    ("route.cache", None, FormatLevel::V0_3),
+    ("route.compression", None, FormatLevel::V0_3),
+    ("route.log", None, FormatLevel::V0_3),
+    ("route.filter", None, FormatLevel::V0_3),
+    ("filter.enabled", None, FormatLevel::V0_3),
     // `*` stands for any pool.
-    ("pool.*.limits", None, SchemaVersion::V0_3),
-    ("listen.pool", None, SchemaVersion::V0_3),
-    ("balance.sticky_cookie", None, SchemaVersion::V0_3),
-    ("limits.scope", None, SchemaVersion::V0_3),
-    ("limits.rate.scope", None, SchemaVersion::V0_3),
-    ("limits.rate.headers", None, SchemaVersion::V0_3),
-    ("limits.rate.dry_run", None, SchemaVersion::V0_3),
-    ("limits.rate.ban_for", None, SchemaVersion::V0_3),
-    ("limits.buffer_requests", None, SchemaVersion::V0_3),
-    ("route.rewrite.reverse", None, SchemaVersion::V0_3),
-    ("log.fields", Some("version"), SchemaVersion::V0_3),
+    ("pool.*.limits", None, FormatLevel::V0_3),
+    ("listen.pool", None, FormatLevel::V0_3),
+    ("balance.sticky_cookie", None, FormatLevel::V0_3),
+    ("limits.scope", None, FormatLevel::V0_3),
+    ("limits.rate.scope", None, FormatLevel::V0_3),
+    ("limits.rate.headers", None, FormatLevel::V0_3),
+    ("limits.rate.dry_run", None, FormatLevel::V0_3),
+    ("limits.rate.ban_for", None, FormatLevel::V0_3),
+    ("limits.buffer_requests", None, FormatLevel::V0_3),
+    ("route.rewrite.reverse", None, FormatLevel::V0_3),
+    ("log.fields", Some("version"), FormatLevel::V0_3),
     // In version 0.1 an absent field means 30 s, so its members cannot distinguish the two.
-    ("timeouts.response_header", Some("30s"), SchemaVersion::V0_2),
+    ("timeouts.response_header", Some("30s"), FormatLevel::V0_2),
+    ("cancel_on_half_close", None, FormatLevel::V0_5),
+    ("balance.per_datagram", None, FormatLevel::V0_5),
+    ("pool.*.balance.per_datagram", None, FormatLevel::V0_5),
+    ("route.share_cache", None, FormatLevel::V0_5),
+    ("access.forward.host", None, FormatLevel::V0_5),
+    ("access.forward.request_headers", None, FormatLevel::V0_5),
+    ("route.access.forward.host", None, FormatLevel::V0_5),
+    ("route.access.forward.request_headers", None, FormatLevel::V0_5),
 ];
 
 /// The default of the spec field `balance.panic_threshold` before version 0.3. Older versions omit this value from a
@@ -132,7 +143,7 @@ const OLD_PANIC_THRESHOLD: u32 = 30;
 /// The minimum Raft log schema version that a command needs, and the name of the feature that requires this version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct RequiredVersion {
-    since: SchemaVersion,
+    since: FormatLevel,
     feature: String,
 }
 
@@ -165,16 +176,16 @@ impl fmt::Display for MemberVersions<'_> {
 
 impl Fleet {
     /// The newest schema version of the Raft log and cluster state that every cluster member supports.
-    pub fn supported_schema_version(&self) -> SchemaVersion {
+    pub fn supported_level(&self) -> FormatLevel {
         self.current_members()
-            .map(|(_, member)| SchemaVersion::of(&member.binary_version))
+            .map(|(_, member)| FormatLevel::of(&member.binary_version))
             .min()
-            .unwrap_or(SchemaVersion::V0_1)
+            .unwrap_or(FormatLevel::V0_1)
     }
 
     /// Whether the Flotilla release `version` can load this state and the log that led to it.
     pub fn is_readable_by(&self, version: &str) -> bool {
-        self.cluster.schema_version <= u32::from(SchemaVersion::of(version))
+        self.cluster.schema_version <= u32::from(FormatLevel::of(version))
     }
 
     /// Checks, before a change is proposed to the Raft log, that the software version of every cluster member supports
@@ -186,13 +197,13 @@ impl Fleet {
             let (name, version) = (member.name.clone(), member.binary_version.clone());
             return Err(TooNew::ForNewcomer { name, version });
         }
-        if self.supported_schema_version() == SchemaVersion::NEWEST {
+        if self.supported_level() == FormatLevel::NEWEST {
             return Ok(());
         }
         let Some(RequiredVersion { since, feature }) = required_by_change(change) else { return Ok(()) };
         let members: Vec<_> = self
             .current_members()
-            .filter(|(_, member)| SchemaVersion::of(&member.binary_version) < since)
+            .filter(|(_, member)| FormatLevel::of(&member.binary_version) < since)
             .map(|(_, member)| (member.name.clone(), member.binary_version.clone()))
             .collect();
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
@@ -206,14 +217,10 @@ impl Fleet {
     /// rollouts default to one node at a time while older members remain. For `panic_threshold`, older members keep
     /// using 30, and newer ones use 0 until the spec is applied again after the upgrade.
     pub fn normalize_for_members(&self, spec: &mut AppSpec) {
-        if spec.rollout.parallelism() == MaxParallel::Nodes(1)
-            && self.supported_schema_version() < SchemaVersion::V0_3
-        {
+        if spec.rollout.parallelism() == MaxParallel::Nodes(1) && self.supported_level() < FormatLevel::V0_3 {
             spec.rollout.max_parallel = MaxParallel::Auto.into();
         }
-        if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD
-            && self.supported_schema_version() < SchemaVersion::V0_3
-        {
+        if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD && self.supported_level() < FormatLevel::V0_3 {
             spec.balance.panic_threshold = Balance::PANIC_THRESHOLD_UNSET;
         }
     }
@@ -227,13 +234,9 @@ impl Fleet {
     }
 }
 
-impl From<SchemaVersion> for u32 {
-    fn from(version: SchemaVersion) -> Self {
-        match version {
-            SchemaVersion::V0_1 => 1,
-            SchemaVersion::V0_2 => 2,
-            SchemaVersion::V0_3 => 3,
-        }
+impl From<FormatLevel> for u32 {
+    fn from(level: FormatLevel) -> Self {
+        level as Self
     }
 }
 
@@ -245,74 +248,71 @@ fn required_by_change(change: &Change) -> Option<RequiredVersion> {
             apps.iter().filter_map(|app| required_by_spec(&app.spec)).max_by_key(|required| required.since)
         }
         Change::SetBallot { .. } => Some(RequiredVersion {
-            since: SchemaVersion::V0_2,
+            since: FormatLevel::V0_2,
             feature: "promoting or demoting voters".to_owned(),
         }),
         Change::RestoreApps { apps } => {
             let past = apps.iter().flat_map(|app| &app.past).map(|entry| entry.spec.as_ref());
             let specs = apps.iter().map(|app| &app.apply.spec).chain(past);
             let own = RequiredVersion {
-                since: SchemaVersion::V0_2,
+                since: FormatLevel::V0_2,
                 feature: "restoring app history from a backup".to_owned(),
             };
             specs.filter_map(required_by_spec).chain([own]).max_by_key(|required| required.since)
         }
         Change::Restore(_) => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "port reservations and deferred balancers".to_owned(),
         }),
         Change::Trust(TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. }) => {
-            Some(RequiredVersion { since: SchemaVersion::V0_3, feature: "recovery keys".to_owned() })
+            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "recovery keys".to_owned() })
         }
         Change::Trust(TrustChange::RetireAuthority) => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "tokens that outlive a CA rotation".to_owned(),
         }),
         Change::Team(_) | Change::InTeam { .. } => {
-            Some(RequiredVersion { since: SchemaVersion::V0_3, feature: "teams".to_owned() })
+            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "teams".to_owned() })
         }
-        Change::SetTarget { .. } => Some(RequiredVersion {
-            since: SchemaVersion::V0_2,
-            feature: "manual target overrides".to_owned(),
-        }),
+        Change::SetTarget { .. } => {
+            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "manual target overrides".to_owned() })
+        }
         Change::SetServingTarget { .. } => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "overriding a target that is not in the newest spec".to_owned(),
         }),
         Change::PurgeCache(_) => {
-            Some(RequiredVersion { since: SchemaVersion::V0_3, feature: "the HTTP cache".to_owned() })
+            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "the HTTP cache".to_owned() })
         }
         Change::Tell { .. } => {
-            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "sync events".to_owned() })
+            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "sync events".to_owned() })
         }
         Change::Coordinate { transition, .. } => required_by_transition(transition),
         Change::By { change, .. } => {
-            let own =
-                RequiredVersion { since: SchemaVersion::V0_2, feature: "clusters with mTLS".to_owned() };
+            let own = RequiredVersion { since: FormatLevel::V0_2, feature: "clusters with mTLS".to_owned() };
             required_by_change(change).into_iter().chain([own]).max_by_key(|required| required.since)
         }
         Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) => {
-            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "clusters with mTLS".to_owned() })
+            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "clusters with mTLS".to_owned() })
         }
         Change::ReplaceMember(_) | Change::ClearAlarms { .. } => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "nodes that rejoin in place".to_owned(),
         }),
         Change::Module { .. } => {
-            Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "filters".to_owned() })
+            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "filters".to_owned() })
         }
         Change::Certificate(CertificateChange::PutAll { .. }) => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: format!("more than {CERTIFICATES_MAX} certificates"),
         }),
         Change::Certificate(CertificateChange::Order(
             OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. },
-        )) => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
-            feature: "independent ACME orders".to_owned(),
-        }),
+        )) => {
+            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "independent ACME orders".to_owned() })
+        }
         Change::Certificate(_) => Some(RequiredVersion {
-            since: SchemaVersion::V0_2,
+            since: FormatLevel::V0_2,
             feature: "certificates stored in the fleet".to_owned(),
         }),
         Change::InitCluster { .. }
@@ -333,7 +333,7 @@ fn required_by_change(change: &Change) -> Option<RequiredVersion> {
 fn required_by_transition(transition: &Transition) -> Option<RequiredVersion> {
     match transition {
         Transition::PlaceStable { .. } | Transition::JoinRollout { .. } => Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "nodes that join during a rollout".to_owned(),
         }),
         Transition::Advance { .. }
@@ -361,40 +361,46 @@ fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
 /// example, older versions do not support a percentage in `rollout.max_parallel`. Only values are considered, not which
 /// fields are present. The values that need the newest version are checked first.
 fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
+    if let Some(algorithm) =
+        spec.access_tables().find_map(|(_, access)| access.jwt.as_ref()?.other_algorithms.first())
+    {
+        let feature = format!("the JWT algorithm {}", algorithm.name());
+        return Some(RequiredVersion { since: FormatLevel::V0_5, feature });
+    }
     match spec.rollout.parallelism() {
         MaxParallel::Percent(_) => {
             return Some(RequiredVersion {
-                since: SchemaVersion::V0_3,
+                since: FormatLevel::V0_3,
                 feature: "a percentage in `rollout.max_parallel`".to_owned(),
             });
         }
         // Older versions omit this value from the canonical form, so they would compute another digest.
         MaxParallel::Nodes(1) => {
             return Some(RequiredVersion {
-                since: SchemaVersion::V0_3,
+                since: FormatLevel::V0_3,
                 feature: "an explicit `rollout.max_parallel = 1`".to_owned(),
             });
         }
         MaxParallel::Auto | MaxParallel::Nodes(_) => {}
     }
     if let Some(feature) = new_route_or_pool_value(spec) {
-        return Some(RequiredVersion { since: SchemaVersion::V0_3, feature: feature.to_owned() });
+        return Some(RequiredVersion { since: FormatLevel::V0_3, feature: feature.to_owned() });
     }
     if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD {
         return Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "an explicit `balance.panic_threshold = 30`".to_owned(),
         });
     }
     if spec.listen.iter().any(|listen| listen.hosts.len() > 1_000) {
         return Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "more than 1,000 hosts on a port of one app".to_owned(),
         });
     }
     if flotilla_spec::header_secrets(spec).next().is_some() {
         return Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "a secret as a header value".to_owned(),
         });
     }
@@ -409,7 +415,7 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
         .any(|host| host.starts_with('['))
     {
         return Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: "IPv6 addresses as hosts".to_owned(),
         });
     }
@@ -424,21 +430,21 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
         .or_else(|| used(&flotilla_spec::CONNECTION_PLACEHOLDERS))
     {
         return Some(RequiredVersion {
-            since: SchemaVersion::V0_3,
+            since: FormatLevel::V0_3,
             feature: format!("`{placeholder}` in a header"),
         });
     }
     if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
-        return Some(RequiredVersion { since: SchemaVersion::V0_2, feature: "UDP ports".to_owned() });
+        return Some(RequiredVersion { since: FormatLevel::V0_2, feature: "UDP ports".to_owned() });
     }
     if let Some(variable) = used(&flotilla_spec::REQUEST_PLACEHOLDERS) {
         return Some(RequiredVersion {
-            since: SchemaVersion::V0_2,
+            since: FormatLevel::V0_2,
             feature: format!("`{variable}` in a header"),
         });
     }
     let source = targets_of(spec).find_map(|(_, target)| target.source())?;
-    Some(RequiredVersion { since: SchemaVersion::V0_2, feature: format!("`{source}:` targets") })
+    Some(RequiredVersion { since: FormatLevel::V0_2, feature: format!("`{source}:` targets") })
 }
 
 /// Searches an app spec's routes, pools, listeners and health check for a value that needs Flotilla 0.3 or later.
@@ -477,7 +483,7 @@ fn required_by_fields(spec: &AppSpec) -> Option<RequiredVersion> {
         let name = path.rsplit('.').next().unwrap_or(path);
         text.contains(&format!("\"{name}\":"))
     };
-    let mut candidates = FIELDS.iter().filter(|(path, _, _)| is_named(path)).peekable();
+    let mut candidates = FIELD_LEVELS.iter().filter(|(path, _, _)| is_named(path)).peekable();
     candidates.peek()?;
     let spec: Value = serde_json::from_slice(&json).ok()?;
     let found = candidates.filter(|(path, value, _)| is_set(&spec, path, *value));
@@ -595,12 +601,12 @@ mod tests {
     fn a_change_is_accepted_once_old_members_upgrade_or_leave() {
         let new = apply("stream_idle = \"5m\"");
         let mut log = Log::new(&["0.2.0", "0.1.0", "0.1.0"]);
-        assert_eq!(log.0.supported_schema_version(), SchemaVersion::V0_1);
+        assert_eq!(log.0.supported_level(), FormatLevel::V0_1);
         log.write(Change::UpdateMember { node: NodeId(2), member: member("n2", "0.2.0") });
         log.check(&new, "n3 runs 0.1.0, which does not support `timeouts.stream_idle`: upgrade it first");
         log.write(Change::SetAvailability { node: NodeId(3), availability: Availability::Left });
         log.check(&new, "");
-        assert_eq!(log.0.supported_schema_version(), SchemaVersion::V0_2);
+        assert_eq!(log.0.supported_level(), FormatLevel::V0_2);
         // Downgrade one node to its old binary.
         log.write(Change::UpdateMember { node: NodeId(2), member: member("n2", "0.1.0") });
         log.check(&new, "n2 runs 0.1.0, which does not support `timeouts.stream_idle`: upgrade it first");
@@ -638,7 +644,7 @@ mod tests {
             assert_eq!(spec.to_json(), stored(balance).as_bytes());
             assert_eq!(
                 required_by_spec(&spec).map(|required| required.since),
-                (percent == 30).then_some(SchemaVersion::V0_3)
+                (percent == 30).then_some(FormatLevel::V0_3)
             );
             mixed.0.normalize_for_members(&mut spec);
             assert_eq!(spec.to_json(), stored(if percent == 30 { "" } else { balance }).as_bytes());
@@ -673,7 +679,7 @@ mod tests {
             "route = [{ name = 'a', request_headers.set.x = '{request_id}' }]",
             "route = [{ name = 'a', match.path_regex = '^/(a)', redirect.path = '/b/$1' }]",
         ] {
-            assert_eq!(required(fields), Some(SchemaVersion::V0_3), "{fields}");
+            assert_eq!(required(fields), Some(FormatLevel::V0_3), "{fields}");
         }
     }
 
@@ -731,6 +737,31 @@ mod tests {
     }
 
     #[test]
+    fn the_way_back_to_0_4_is_open_until_a_setting_of_0_5_is_used() {
+        for fields in [
+            "listen = ['http:80']\ncancel_on_half_close = true",
+            "listen = ['udp:514']\nbalance = { policy = 'random', per_datagram = true }",
+            "listen = ['udp:514']\npool.b = { targets = ['b:1'], balance = { policy = 'random', per_datagram = true } }",
+            "listen = ['http:80']\nroute = [{ cache = {}, share_cache = true }]",
+            "listen = ['http:80']\naccess.forward = { targets = ['b:1'], host = 'target' }",
+            "listen = ['http:80']\nroute = [{ access.forward = { targets = ['b:1'], request_headers.set.a = 'b' } }]",
+            "listen = ['http:80']\nroute = [{ access.jwt = { jwks = '/keys', algorithms = ['PS256'] } }]",
+        ] {
+            let text = format!("[[app]]\nname = 'new'\ntargets = ['a:80']\n{fields}");
+            let spec = parse(&text, Format::Toml).unwrap().remove(0);
+            let change = Change::ApplyApps {
+                apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }],
+            };
+            assert!(Log::new(&["0.5.0", "0.4.0"]).0.check_supported(&change).is_err(), "{fields}");
+            let mut upgraded = Log::new(&["0.5.0"]);
+            upgraded.check(&change, "");
+            assert!(upgraded.0.is_readable_by("0.4.0"));
+            upgraded.write(change);
+            assert!(!upgraded.0.is_readable_by("0.4.0"), "{fields}");
+        }
+    }
+
+    #[test]
     fn a_field_in_a_list_is_found() {
         let spec = serde_json::json!({"listen": [80, {"port": 81, "tls": {"acme": true}}]});
         assert!(is_set(&spec, "listen.tls.acme", None));
@@ -744,7 +775,7 @@ mod tests {
                 format!("[[app]]\nname = 'web'\nlisten = [80]\ntargets = ['a:80']\nlog.fields = [{fields}]");
             required_by_fields(&parse(&text, Format::Toml).unwrap()[0]).map(|required| required.since)
         };
-        assert_eq!(required("'time'"), Some(SchemaVersion::V0_2));
-        assert_eq!(required("'time', 'version'"), Some(SchemaVersion::V0_3));
+        assert_eq!(required("'time'"), Some(FormatLevel::V0_2));
+        assert_eq!(required("'time', 'version'"), Some(FormatLevel::V0_3));
     }
 }

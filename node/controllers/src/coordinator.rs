@@ -9,7 +9,7 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    Change, Fleet, NodeId, Presence, SchemaVersion, Timestamp, Transition, Trust, WallClockOffset,
+    Change, Fleet, FormatLevel, NodeId, Presence, Timestamp, Transition, Trust, WallClockOffset,
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use tokio::{
@@ -312,7 +312,7 @@ impl Coordinator {
     fn take_control(&mut self, replica: &Replica, fleet: &Fleet) -> Option<Change> {
         // Members older than 0.2 ignore the offset. While there are any, all nodes display the fleet's clock without an
         // offset.
-        let is_supported = fleet.supported_schema_version() >= SchemaVersion::V0_2;
+        let is_supported = fleet.supported_level() >= FormatLevel::V0_2;
         let day_offset = if is_supported { replica.day_offset() } else { WallClockOffset::default() };
         if fleet.cluster.controller.term < self.term {
             info!(term = self.term, "taking control of rollouts");

@@ -37,7 +37,7 @@ enum Inheritance {
     ReplacesFields,
 }
 
-const ROUTE_FIELDS: [(&str, Inheritance); 18] = [
+const ROUTE_FIELDS: [(&str, Inheritance); 20] = [
     ("tls.client_ca", Inheritance::Adds),
     ("access", Inheritance::Adds),
     ("limits.rate", Inheritance::Adds),
@@ -49,9 +49,11 @@ const ROUTE_FIELDS: [(&str, Inheritance); 18] = [
     ("request_headers", Inheritance::Adds),
     ("rewrite", Inheritance::Replaces),
     ("cache", Inheritance::Replaces),
+    ("share_cache", Inheritance::Replaces),
     ("mirror", Inheritance::Replaces),
     ("timeout", Inheritance::Replaces),
     ("timeouts", Inheritance::ReplacesFields),
+    ("cancel_on_half_close", Inheritance::Replaces),
     ("retry", Inheritance::Replaces),
     ("response_headers", Inheritance::Adds),
     ("compression", Inheritance::Replaces),

@@ -30,7 +30,8 @@ const GROUPS: [Group; 9] = [
     ),
     Group::warning(
         &[Http],
-        "response_headers compression retry balance.hash_on timeouts.request_header timeouts.request_body \
+        "cancel_on_half_close response_headers compression retry balance.hash_on \
+         timeouts.request_header timeouts.request_body \
          timeouts.response_header timeouts.request timeouts.idle timeouts.stream_idle timeouts.tunnel \
          limits.max_header_size limits.max_request_line limits.max_header_fields limits.max_requests_per_connection \
          limits.rate.headers upstream.max_idle upstream.idle_timeout upstream.protocol log.headers log.query",
@@ -40,7 +41,7 @@ const GROUPS: [Group; 9] = [
         "timeouts.connect timeouts.tls_handshake limits.max_pending limits.pending_timeout upstream.tcp_keepalive",
     ),
     Group::warning(&[Tcp], "timeouts.tcp_idle"),
-    Group::warning(&[Udp], "timeouts.udp_idle"),
+    Group::warning(&[Udp], "timeouts.udp_idle balance.per_datagram"),
     Group::error(
         "",
         "raw_paths layers request_headers cors cache error_page trace limits.buffer_requests upstream.host upstream.warm",

@@ -120,6 +120,7 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
         upstream,
         route,
         raw_paths: _,
+        cancel_on_half_close: _,
         request_headers,
         response_headers,
         access,
@@ -343,7 +344,10 @@ impl<'a> Collector<'a> {
         }
         jwt.iter().for_each(|jwt| self.jwt(jwt));
         oidc.iter().filter(|oidc| !oidc.issuer.is_empty()).for_each(|oidc| self.oidc(oidc));
-        if let Some(ForwardAuth { targets, path: _, copy: _, timeout: _, tls }) = forward {
+        if let Some(ForwardAuth { targets, path: _, copy: _, timeout: _, tls, host: _, request_headers }) =
+            forward
+        {
+            self.header_edits("access.forward.request_headers", request_headers);
             self.targets("access.forward.targets", targets);
             self.upstream_tls("access.forward.tls", tls.as_ref());
         }
@@ -361,6 +365,7 @@ impl<'a> Collector<'a> {
             issuer: _,
             audience: _,
             algorithms: _,
+            other_algorithms: _,
             header: _,
             leeway: _,
             refresh: _,
@@ -420,6 +425,7 @@ impl<'a> Collector<'a> {
             retry: _,
             cors: _,
             cache: _,
+            share_cache: _,
             compression: _,
             log: _,
             filter: _,

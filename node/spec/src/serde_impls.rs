@@ -57,6 +57,7 @@ macro_rules! always_a_table {
     )* };
 }
 
+mod jwt;
 mod limits;
 mod listen;
 mod log;
@@ -64,7 +65,7 @@ mod overrides;
 mod rollout;
 mod route;
 
-pub(crate) use self::{limits::LimitsTable, overrides::one_or_more, route::MatchTable};
+pub(crate) use self::{jwt::JwtTable, limits::LimitsTable, overrides::one_or_more, route::MatchTable};
 
 /// Deserializes a type whose string values may be written as bare numbers in an app spec, as in `certificate: 2027`.
 /// Only this crate's own deserializer converts such numbers to strings.
@@ -98,7 +99,6 @@ always_a_table!(
     Metrics,
     Trace,
     Basic,
-    Jwt,
     ForwardAuth,
     ExtAuthz,
     AppSpec,
@@ -126,7 +126,8 @@ always_a_table!(
 table!(AppSpec {
     name;
     description, labels, listen, hosts, tls, redirect_https, request_headers, response_headers, targets, pool, resolve, balance, check, probe,
-    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, access, cors, cache, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
+    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, cancel_on_half_close,
+    access, cors, cache, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
 } this => Self {
     name: this.name.clone(),
     description: String::new(),
@@ -160,6 +161,7 @@ table!(AppSpec {
     trace: None,
     metrics: Default::default(),
     raw_paths: false,
+    cancel_on_half_close: false,
     layers: Vec::new(),
     placement: Default::default(),
     rollout: Default::default(),
@@ -193,15 +195,11 @@ table!(Cache {
 } _this => Self::default());
 table!(Cors { origins; methods, headers, expose, credentials, max_age: DurationText } _this => Self::default());
 table!(Basic { ; realm, users, file, timeout: DurationText } _this => Self::default());
-table!(Jwt {
-    jwks; ca, issuer, audience, algorithms, header, leeway: DurationText, refresh: DurationText,
-    refresh_floor: DurationText, timeout: DurationText, cookie, require
-} _this => Self::default());
-table!(ForwardAuth { targets; path, copy, timeout: DurationText, tls } _this => Self::default());
+table!(ForwardAuth { targets; path, copy, timeout: DurationText, tls, host, request_headers } _this => Self::default());
 table!(ExtAuthz { targets; timeout: DurationText, tls } _this => Self::default());
 table!(Target { address; weight, zone, backup } _this => Self::new("", Self::default_weight()));
 table!(Balance {
-    ; policy, hash_on, slow_start: DurationText, zone_aware, panic_threshold, sticky_cookie
+    ; policy, hash_on, slow_start: DurationText, zone_aware, panic_threshold, sticky_cookie, per_datagram
 } _this => Self::default());
 table!(StickyCookie { name; max_age: DurationText, same_site } _this => Self::new(""));
 table!(Pool { ; targets, resolve, balance, check, outlier, breaker, upstream, limits } _this => Self::default());

@@ -116,6 +116,9 @@ pub struct AppSpec {
     /// Whether paths are matched, rewritten and forwarded exactly as the client sent them, without normalisation.
     #[serde(default)]
     pub raw_paths: bool,
+    /// Whether an HTTP/1 client cancels its request by closing its sending side. A full close looks the same.
+    #[serde(default)]
+    pub cancel_on_half_close: bool,
     /// Default HTTPS redirect for all of the app's plain HTTP listeners that do not set their own. Only in spec files:
     /// parsing moves it into the listeners.
     #[serde(default)]

@@ -118,6 +118,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         limits,
         route: _,
         raw_paths: _,
+        cancel_on_half_close: _,
         access: _,
         compression,
         error_page: _,

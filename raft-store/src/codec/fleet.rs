@@ -434,7 +434,7 @@ impl TryFrom<wire::Fleet> for Fleet {
     type Error = DecodeError;
     fn try_from(wire: wire::Fleet) -> Result<Self, DecodeError> {
         let cluster = required(wire.cluster, "missing cluster")?;
-        if cluster.schema_version > u32::from(crate::SchemaVersion::NEWEST) {
+        if cluster.schema_version > u32::from(crate::FormatLevel::NEWEST) {
             return Err(super::newer_version(&format!("schema version {}", cluster.schema_version)));
         }
         let mut fleet = Self {

@@ -11,7 +11,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, HTTP3_TAKES_UDP, Listen, Protoco
 use imbl::OrdMap;
 
 use super::{Desired, Fleet, GenerationId, NodeId, RolloutState};
-use crate::{Rejection, SchemaVersion};
+use crate::{FormatLevel, Rejection};
 
 type PortKey = (NodeId, PortId);
 
@@ -301,7 +301,7 @@ impl Fleet {
         }
         let is_catch_all = hosts.iter().all(|host| host == ANY_HOST);
         // Members before 0.3 also require equal TLS settings, and cannot change the settings of several apps at once.
-        let is_strict = self.supported_schema_version() < SchemaVersion::V0_3;
+        let is_strict = self.supported_level() < FormatLevel::V0_3;
         let differ = |other: &Listen| {
             flotilla_spec::settings_mismatch(listen, other)
                 .or_else(|| flotilla_spec::tls_mismatch(listen, other).filter(|_| is_strict))

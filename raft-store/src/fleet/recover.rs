@@ -7,7 +7,7 @@ use super::{
     Availability, Cluster, ClusterId, Desired, ExpectedMember, Fleet, Invitation, Invitee, LogPosition,
     NodeId, Promotion, RecoveryPoint, RolloutState, Timestamp, drain::millis, host_of,
 };
-use crate::{Identity, SchemaVersion};
+use crate::{FormatLevel, Identity};
 
 /// Maximum number of previous cluster ids that a cluster retains across disaster recoveries. Nodes that still use one
 /// of these ids are redirected to the recovered cluster.
@@ -47,7 +47,7 @@ impl Fleet {
             .filter(|node| *node != survivor.node && fleet.member(*node).is_ok())
             .collect();
         // Members of older versions would drop this record from a snapshot, and they must be able to rejoin.
-        if self.supported_schema_version() >= SchemaVersion::V0_3 {
+        if self.supported_level() >= FormatLevel::V0_3 {
             fleet.record_recovery(RecoveryPoint { index: self.index, time: at.wall_time }, &others);
         }
         for node in others {
@@ -80,7 +80,7 @@ impl Fleet {
     }
 
     fn record_recovery(&mut self, point: RecoveryPoint, removed: &[NodeId]) {
-        self.cluster.schema_version = self.cluster.schema_version.max(SchemaVersion::V0_3.into());
+        self.cluster.schema_version = self.cluster.schema_version.max(FormatLevel::V0_3.into());
         Arc::make_mut(&mut self.recovery).last = Some(point);
         for node in removed {
             let member = self.members[node].clone();

@@ -6,7 +6,7 @@
 //! module has the old wording.
 
 use super::Fleet;
-use crate::{Rejection, SchemaVersion};
+use crate::{FormatLevel, Rejection};
 
 const RULES: &str = include_str!("released_wording.txt");
 /// Maximum recursion depth when an event or audit message, which may contain other messages, is translated to the
@@ -18,11 +18,7 @@ impl Fleet {
     /// Rewrites the text of an event or audit entry in the wording of the oldest Flotilla version in the cluster, so
     /// that all Raft replicas store the same text.
     pub(super) fn worded_for_members(&self, text: String) -> String {
-        if self.supported_schema_version() >= SchemaVersion::V0_3 {
-            text
-        } else {
-            translate(&text, DEPTH_MAX)
-        }
+        if self.supported_level() >= FormatLevel::V0_3 { text } else { translate(&text, DEPTH_MAX) }
     }
 
     /// Rewrites the error message of a rejected Raft command to the wording used by the oldest Flotilla version in the

@@ -2,7 +2,7 @@
 //! observation periods (bake times) and manual promotion. Performs no I/O.
 
 use flotilla_raft_store::{
-    AppChanged, Cause, Change, Fleet, GenerationId, Promotion, RolloutAction, SchemaVersion,
+    AppChanged, Cause, Change, Fleet, FormatLevel, GenerationId, Promotion, RolloutAction,
 };
 use flotilla_spec::{AppName, MaxParallel, Rollout};
 
@@ -15,7 +15,7 @@ const AUTO_PERCENT: u8 = 25;
 /// `max_parallel = 1`, and the rollout speed must not depend on which member is the leader.
 pub fn parallelism(fleet: &Fleet, policy: &Rollout) -> MaxParallel {
     match policy.parallelism() {
-        MaxParallel::Auto if fleet.supported_schema_version() < SchemaVersion::V0_3 => MaxParallel::Nodes(1),
+        MaxParallel::Auto if fleet.supported_level() < FormatLevel::V0_3 => MaxParallel::Nodes(1),
         value @ (MaxParallel::Auto | MaxParallel::Nodes(_) | MaxParallel::Percent(_)) => value,
     }
 }

@@ -10,7 +10,7 @@ use flotilla_api::v1::{
     PushRestrictionsReply, PushRestrictionsRequest, RestrictionRun,
     restrictions_peer_client::RestrictionsPeerClient,
 };
-use flotilla_raft_store::{Fleet, LastKnownGood, Member, NodeId, SchemaVersion, TooNew};
+use flotilla_raft_store::{Fleet, FormatLevel, LastKnownGood, Member, NodeId, TooNew};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{
@@ -83,7 +83,7 @@ pub fn check_supported(fleet: &Fleet, what: &str) -> Result<(), TooNew> {
 }
 
 fn is_supported_by(member: &Member) -> bool {
-    SchemaVersion::of(&member.binary_version) >= SchemaVersion::V0_3
+    FormatLevel::of(&member.binary_version) >= FormatLevel::V0_3
 }
 
 fn peers(fleet: &Fleet, me: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {

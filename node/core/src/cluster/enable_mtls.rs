@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
-use flotilla_raft_store::{Blob, Change, NewDataKey, NodeId, SchemaVersion, TrustChange};
+use flotilla_raft_store::{Blob, Change, FormatLevel, NewDataKey, NodeId, TrustChange};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -170,8 +170,8 @@ pub fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;
     if finish {
-        let keeps_tokens = fleet.supported_schema_version() >= SchemaVersion::V0_3
-            && tokens::any_pins_old_ca(trust, replica.clocks());
+        let keeps_tokens =
+            fleet.supported_level() >= FormatLevel::V0_3 && tokens::any_pins_old_ca(trust, replica.clocks());
         let change = if keeps_tokens { TrustChange::RetireAuthority } else { TrustChange::DropAuthorities };
         return Ok(Change::Trust(change));
     }

@@ -9,9 +9,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient, set_node_request::Action};
-use flotilla_raft_store::{
-    Availability, Fleet, Identity, KeyDigest, NodeId, OpenError, SchemaVersion, Store,
-};
+use flotilla_raft_store::{Availability, Fleet, FormatLevel, Identity, KeyDigest, NodeId, OpenError, Store};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -133,7 +131,7 @@ pub(crate) fn replaced_id(
     key: Option<&KeyDigest>,
     rejoining: Option<&v1::Rejoining>,
 ) -> Option<NodeId> {
-    if fleet.supported_schema_version() < SchemaVersion::V0_3 {
+    if fleet.supported_level() < FormatLevel::V0_3 {
         return None;
     }
     let by_key = key.and_then(|key| fleet.trust.as_ref()?.node_of(key));
@@ -192,7 +190,7 @@ async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Resu
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
     };
-    if status.nodes.iter().any(|node| SchemaVersion::of(&node.version) < SchemaVersion::V0_3)
+    if status.nodes.iter().any(|node| FormatLevel::of(&node.version) < FormatLevel::V0_3)
         && let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node)
     {
         return Ok(Err(remove_old_member(&membership.connector, &address, old).await));

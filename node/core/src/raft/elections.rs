@@ -23,7 +23,7 @@ use std::{
 use anyhow::{Context as _, anyhow, bail};
 use flotilla_api::v1;
 use flotilla_raft_store::{
-    Availability, LogEnd, Member, NodeId, SchemaVersion,
+    Availability, FormatLevel, LogEnd, Member, NodeId,
     types::{LogId, Timings, Vote},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -429,7 +429,7 @@ pub fn is_down(replica: &Replica, node: NodeId) -> bool {
 
 /// Whether `member` can be the target of a leadership transfer. Nodes of version 0.1 cannot.
 fn supports_transfer(member: &Member) -> bool {
-    SchemaVersion::of(&member.binary_version) >= SchemaVersion::V0_2
+    FormatLevel::of(&member.binary_version) >= FormatLevel::V0_2
 }
 
 /// Returns the most up-to-date healthy voter to transfer leadership to, or `None` if there is no eligible voter.

@@ -161,6 +161,7 @@ pub(super) fn balance(balance: &Balance) {
         hash_on: _,
         slow_start: _,
         zone_aware: _,
+        per_datagram: _,
         panic_threshold: _,
         sticky_cookie: None | Some(StickyCookie { name: _, max_age: _, same_site: _ }),
     } = balance;

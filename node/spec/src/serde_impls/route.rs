@@ -18,7 +18,7 @@ always_a_table!(Route, Respond, Redirect, Rewrite, HeaderEdits, ResponseHeaders)
 
 table!(Route {
     ; name, matches ["match"], pool, split, sticky, respond, redirect, timeout: MaybeDuration, rewrite, request_headers, response_headers,
-    mirror, connect, access, limits, timeouts, retry, cors, cache, compression, log, filter
+    mirror, connect, access, limits, timeouts, retry, cors, cache, share_cache, compression, log, filter
 } _this => Self::default());
 table!(MatchTable { ; host, path, path_prefix: OneOrMany, path_regex, methods, headers, query, expr } _this => Self::default());
 table!(Mirror { pool; percent, max_body_size: SizeText } _this => Self::new(""));

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{AppSpec, Oidc, Target, UpstreamTls, units};
+use crate::{AppSpec, HeaderEdits, Oidc, Target, UpstreamHost, UpstreamTls, units};
 
 /// Access control for an app or a route: by client address, and by the credentials of HTTP requests.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -98,7 +98,7 @@ pub struct Basic {
 
 /// Authentication by signed tokens (JWT, RFC 7519).
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "crate::serde_impls::JwtTable")]
 pub struct Jwt {
     /// Location of the JWKS: an `http` or `https` URL, or a file on each node.
     pub jwks: String,
@@ -110,19 +110,17 @@ pub struct Jwt {
     pub audience: Vec<String>,
     /// Accepted JWT signature algorithms.
     pub algorithms: Vec<JwtAlgorithm>,
+    /// Further accepted algorithms. A spec lists them in `algorithms` too.
+    pub other_algorithms: Vec<OtherJwtAlgorithm>,
     /// Request header that carries the JWT, with or without a `Bearer` prefix.
     pub header: String,
     /// Allowed clock skew between the JWT's issuer and the node.
-    #[serde(deserialize_with = "units::duration")]
     pub leeway: Duration,
     /// How often the JWKS is fetched if its server does not specify a cache lifetime.
-    #[serde(deserialize_with = "units::duration")]
     pub refresh: Duration,
     /// Minimum time between two fetches of the JWKS, however many tokens refer to an unknown key.
-    #[serde(deserialize_with = "units::duration")]
     pub refresh_floor: Duration,
     /// How long a request may wait for the JWKS to be fetched so that its JWT can be verified.
-    #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
     /// Name of a cookie that may carry the JWT, as an alternative to the request header.
     pub cookie: Option<String>,
@@ -145,6 +143,32 @@ pub enum JwtAlgorithm {
     Hs256,
 }
 
+/// A JWT signature algorithm that was added after the exhaustive [`JwtAlgorithm`] had been released.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum OtherJwtAlgorithm {
+    Rs384,
+    Rs512,
+    Ps256,
+    Ps384,
+    Ps512,
+    Es384,
+}
+
+impl OtherJwtAlgorithm {
+    /// Returns the value of `alg` in a token's header (RFC 7518 §3.1).
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Rs384 => "RS384",
+            Self::Rs512 => "RS512",
+            Self::Ps256 => "PS256",
+            Self::Ps384 => "PS384",
+            Self::Ps512 => "PS512",
+            Self::Es384 => "ES384",
+        }
+    }
+}
+
 /// Forward authentication: an HTTP service authorizes each request. A 2xx response allows the request; any other
 /// response is sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
@@ -161,6 +185,10 @@ pub struct ForwardAuth {
     pub timeout: Duration,
     /// TLS for connections to the forward auth service; `None` = unencrypted.
     pub tls: Option<UpstreamTls>,
+    /// The `Host` header of the request to the service.
+    pub host: UpstreamHost,
+    /// Changes to the headers of the request to the service. They do not affect the request to the target.
+    pub request_headers: HeaderEdits,
 }
 
 /// External authorization: a gRPC service authorizes each request, using Envoy's `ext_authz` protocol.
@@ -204,6 +232,7 @@ impl Default for Jwt {
             issuer: None,
             audience: Vec::new(),
             algorithms: vec![JwtAlgorithm::Rs256, JwtAlgorithm::Es256, JwtAlgorithm::EdDsa],
+            other_algorithms: Vec::new(),
             header: "authorization".to_owned(),
             leeway: Duration::from_secs(30),
             refresh: Duration::from_secs(300),
@@ -223,6 +252,8 @@ impl Default for ForwardAuth {
             copy: Vec::new(),
             timeout: Duration::from_secs(1),
             tls: None,
+            host: UpstreamHost::Client,
+            request_headers: HeaderEdits::default(),
         }
     }
 }

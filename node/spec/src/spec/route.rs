@@ -68,6 +68,9 @@ pub struct Route {
     pub cors: Override<Cors>,
     #[serde(default)]
     pub cache: Override<Cache>,
+    /// Declares that the route's responses are the same for every user, so that the cache may share them.
+    #[serde(default)]
+    pub share_cache: bool,
     #[serde(default)]
     pub compression: Override<Compression>,
     /// Whether the route's requests are logged and traced. With `Some(false)`, they are neither written to the access

@@ -133,6 +133,8 @@ pub struct Balance {
     pub panic_threshold: u32,
     /// Sticky sessions by a cookie that the proxy issues; `None` = off.
     pub sticky_cookie: Option<StickyCookie>,
+    /// Whether each UDP datagram is balanced separately, even if no response is expected.
+    pub per_datagram: bool,
 }
 
 /// The sticky session cookie that keeps a client on one target, written as the cookie's name or as a table.
@@ -239,6 +241,7 @@ impl Default for Balance {
             zone_aware: false,
             panic_threshold: Self::PANIC_THRESHOLD_UNSET,
             sticky_cookie: None,
+            per_datagram: false,
         }
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::{
     Findings, MAX_DURATION, MIN_DURATION,
     balance::{invalid_header_name, is_header_name, is_token},
-    upstream::validate_verification,
+    route::validate_header_edits,
+    upstream::{validate_host, validate_verification},
     validate_targets,
 };
 use crate::{
@@ -80,7 +81,9 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
             findings.add("access.api_key.header", WRONG_VALUE, invalid_header_name(header));
         }
     }
-    if let Some(ForwardAuth { targets, path, copy, timeout, tls }) = forward {
+    if let Some(ForwardAuth { targets, path, copy, timeout, tls, host, request_headers }) = forward {
+        validate_host("access.forward.host", host, targets, findings);
+        validate_header_edits("access.forward.request_headers", request_headers, findings);
         validate_verification("access.forward.tls", tls.as_ref(), findings);
         validate_auth_service("access.forward", targets, *timeout, findings);
         if !path.starts_with('/') || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
@@ -134,6 +137,7 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
         issuer: _,
         audience: _,
         algorithms,
+        other_algorithms,
         header,
         leeway,
         refresh,
@@ -166,7 +170,7 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
     if jwks.split_once("://").is_some_and(|(_, rest)| rest.is_empty() || rest.starts_with('/')) {
         findings.add("access.jwt.jwks", WRONG_VALUE, "`jwks` is a URL without a host");
     }
-    if algorithms.is_empty() {
+    if algorithms.is_empty() && other_algorithms.is_empty() {
         findings.add(
             "access.jwt.algorithms",
             MISSING,

@@ -14,8 +14,15 @@ const MAX_COOKIE_NAME_BYTES: usize = 128;
 const MAX_COOKIE_AGE: Duration = Duration::from_secs(400 * 24 * 3600);
 
 pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
-    let Balance { policy, hash_on, slow_start, zone_aware: _, panic_threshold: _, sticky_cookie: _ } =
-        balance;
+    let Balance {
+        policy,
+        hash_on,
+        slow_start,
+        zone_aware: _,
+        panic_threshold: _,
+        sticky_cookie: _,
+        per_datagram,
+    } = balance;
     if let Policy::Custom(name) = policy
         && !is_identifier(name)
     {
@@ -29,6 +36,12 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
         findings
             .add("balance.hash_on", CONTRADICTION, message)
             .help("write `policy = \"maglev\"`, `\"ring_hash\"` or `\"rendezvous\"`");
+    }
+    if *per_datagram && !matches!(policy, Policy::RoundRobin | Policy::Random | Policy::Custom(_)) {
+        let message = format!("`{}` can send all datagrams of a client to one target", policy.name());
+        findings
+            .add("balance.per_datagram", CONTRADICTION, message)
+            .help("write `policy = \"round_robin\"` or `\"random\"`");
     }
     findings.check_duration_or_off("balance.slow_start", *slow_start, MAX_DURATION);
     findings.check_range("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);

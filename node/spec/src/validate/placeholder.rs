@@ -65,6 +65,13 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     for (path, value) in values("request_headers", &spec.request_headers) {
         check_request_header(&path, value, has_claims, findings);
     }
+    for (table, access) in spec.access_tables() {
+        let Some(forward) = &access.forward else { continue };
+        let has_claims = provides_claims(access) || access.inherit && provides_claims(&spec.access);
+        for (path, value) in values(&format!("{table}.forward.request_headers"), &forward.request_headers) {
+            check_request_header(&path, value, has_claims, findings);
+        }
+    }
     for (index, route) in spec.route.iter().enumerate() {
         let at = |field: &str| format!("route[{index}].{field}");
         let has_claims =

@@ -39,6 +39,16 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             }
         }
     }
+    for pool in spec.pools().filter(|pool| pool.balance.per_datagram) {
+        let soft = pool.limits.target_soft.unwrap_or(spec.limits.target_soft);
+        if soft > 0 || pool.limits.target_hard.unwrap_or(spec.limits.target_hard) > 0 {
+            let message = format!(
+                "pool `{}` limits the sessions of a target, but with `per_datagram` each client has one with every target",
+                pool.name
+            );
+            findings.add("balance", CONTRADICTION, message).help("remove `target_soft` and `target_hard`");
+        }
+    }
     let has_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
     if !spec.route.is_empty() && !has_http {
         let message =

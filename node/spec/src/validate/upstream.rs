@@ -30,7 +30,7 @@ pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mu
             .help("leave it out: a request whose target fails can be retried, see `retry`");
     }
     validate_verification("upstream.tls", upstream.tls.as_ref(), findings);
-    validate_host(pool, findings);
+    validate_host("upstream.host", &pool.upstream.host, pool.targets, findings);
     let tls = upstream.tls.as_ref().filter(|tls| tls.enabled);
     if let Some(tls) = tls {
         let is_discovered = |target: &Target| target.address.starts_with("srv:") || target.source().is_some();
@@ -99,15 +99,22 @@ pub(super) fn validate_verification(path: &str, tls: Option<&UpstreamTls>, findi
     }
 }
 
-fn validate_host(pool: &PoolSettings<'_>, findings: &mut Findings) {
-    match &pool.upstream.host {
+pub(super) fn validate_host(
+    path: &str,
+    host: &UpstreamHost,
+    targets: &[crate::Target],
+    findings: &mut Findings,
+) {
+    match host {
         UpstreamHost::Literal(host) if !is_authority(host) => findings
-            .add("upstream.host", WRONG_VALUE, format!("`{host}` is not a host with an optional port"))
+            .add(path, WRONG_VALUE, format!("`{host}` is not a host with an optional port"))
             .help("write \"client\", \"target\", or a value such as \"shop.internal:8080\""),
         UpstreamHost::Target => {
-            if let Some(target) = pool.authorities().find(|host| !is_authority(host)) {
+            if let Some(target) =
+                targets.iter().map(|target| &target.address).find(|host| !is_authority(host))
+            {
                 findings
-                    .add("upstream.host", CONTRADICTION, format!("the target `{target}` has no host name"))
+                    .add(path, CONTRADICTION, format!("the target `{target}` has no host name"))
                     .help("write the value of the header instead, such as `host = \"shop.internal\"`");
             }
         }

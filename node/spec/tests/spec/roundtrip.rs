@@ -151,9 +151,15 @@ fn balance() -> impl Strategy<Value = Balance> {
     let rest = (hash_on(), duration(), any::<bool>(), any::<u32>(), option::of(cookie));
     (policy, option::of(rest)).prop_map(|(policy, rest)| match rest {
         None => Balance { policy, ..Balance::default() },
-        Some((hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie)) => {
-            Balance { policy, hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie }
-        }
+        Some((hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie)) => Balance {
+            policy,
+            hash_on,
+            slow_start,
+            zone_aware,
+            panic_threshold,
+            sticky_cookie,
+            per_datagram: !zone_aware,
+        },
     })
 }
 
@@ -344,6 +350,7 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
             (split, sticky, mirror),
             (rewrite, request_headers, response_headers),
         )| Route {
+            share_cache: name.is_empty(),
             name,
             matches,
             pool,
@@ -462,6 +469,9 @@ fn access() -> impl Strategy<Value = Access> {
         issuer: Some(texts[2].clone()),
         audience,
         algorithms: if is_shared { vec![JwtAlgorithm::Hs256] } else { Jwt::default().algorithms },
+        other_algorithms: Vec::from_iter(
+            (times[0] > times[1]).then_some(flotilla_spec::OtherJwtAlgorithm::Ps256),
+        ),
         header: texts[3].clone(),
         leeway: times[0],
         refresh: times[1],
@@ -473,6 +483,8 @@ fn access() -> impl Strategy<Value = Access> {
     let tls = || option::of(Just(UpstreamTls { ca: Some("a".to_owned()), ..UpstreamTls::default() }));
     let forward = (targets(), text(), texts(), duration(), tls());
     let forward = forward.prop_map(|(targets, path, copy, timeout, tls)| ForwardAuth {
+        host: path.clone().into(),
+        request_headers: HeaderEdits { remove: copy.clone(), ..HeaderEdits::default() },
         targets,
         path,
         copy,
@@ -664,6 +676,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             hosts: Vec::new(),
             tls: None,
             raw_paths: !layers.is_empty(),
+            cancel_on_half_close: layers.len() == 1,
             redirect_https: Default::default(),
             response_headers: Default::default(),
             targets,
@@ -743,6 +756,7 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
             pool: BTreeMap::new(),
             route: Vec::new(),
             raw_paths: false,
+            cancel_on_half_close: false,
             compression: any.compression.map(|_| Compression::default()),
             error_page: Vec::new(),
             filter: Vec::new(),

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_api::v1;
-use flotilla_raft_store::{App, AppChanged, Fleet, Outcome, SchemaVersion};
+use flotilla_raft_store::{App, AppChanged, Fleet, FormatLevel, Outcome};
 use flotilla_spec::Replicas;
 
 use super::{
@@ -25,7 +25,7 @@ pub(crate) fn plan_to_pb(
     let mut apps: Vec<_> = changes.iter().map(|changed| app_plan_to_pb(before, after, changed)).collect();
     if let Some(plan) = apps.iter_mut().find(|plan| plan.outcome() != v1::app_changed::Outcome::Unchanged) {
         plan.warnings.extend(
-            downgrade_warning(before, after, SchemaVersion::PREVIOUS_RELEASE).into_iter().chain(warnings),
+            downgrade_warning(before, after, FormatLevel::PREVIOUS_RELEASE).into_iter().chain(warnings),
         );
     }
     let changed = changes.iter().filter(|changed| changed.outcome == Outcome::Changed).count();

@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_raft_store::{
-    ApplyApp, Change, Command, Fleet, NodeId, Outcome, Rejection, Reply, SchemaVersion,
-};
+use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, FormatLevel, NodeId, Outcome, Rejection, Reply};
 use flotilla_spec::{AppName, AppSpec};
 use tonic::Status;
 
@@ -146,7 +144,7 @@ fn balanced_nodes(control: &ControlPlane) -> BalancedNodes {
 pub(super) fn check_for_older_leader(replica: &Replica, apps: &[v1::AppChange]) -> Result<(), ApiError> {
     let fleet = replica.fleet();
     let leader = replica.leader().and_then(|leader| fleet.members.get(&leader));
-    if leader.is_none_or(|leader| SchemaVersion::of(&leader.binary_version) == SchemaVersion::NEWEST) {
+    if leader.is_none_or(|leader| FormatLevel::of(&leader.binary_version) == FormatLevel::NEWEST) {
         return Ok(());
     }
     let apply = |mut spec| {

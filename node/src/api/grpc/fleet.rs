@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
 use flotilla_raft_store::{
-    Change, Fleet, GenerationId, NodeId, Rejection, Reply, RolloutAction, SchemaVersion,
+    Change, Fleet, FormatLevel, GenerationId, NodeId, Rejection, Reply, RolloutAction,
 };
 use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
@@ -560,7 +560,7 @@ impl fleet_server::Fleet for Service {
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> RpcResult<v1::Node> {
         // A leader older than 0.3 would treat the name of a removed node as a prefix.
         let fleet = self.shared.replica()?.fleet();
-        if fleet.supported_schema_version() < SchemaVersion::V0_3
+        if fleet.supported_level() < FormatLevel::V0_3
             && let Err(error @ (ApiError::NodeRemoved(_) | ApiError::AmbiguousNode { .. })) =
                 node_lookup::node_of(&fleet, request.get_ref())
         {

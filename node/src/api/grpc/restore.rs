@@ -6,7 +6,7 @@ use flotilla_api::{
     backup::{self, Backup, BackupKey},
     v1,
 };
-use flotilla_raft_store::{App, CertificateChange, Change, Fleet, Reply, SchemaVersion, TrustChange, codec};
+use flotilla_raft_store::{App, CertificateChange, Change, Fleet, FormatLevel, Reply, TrustChange, codec};
 use flotilla_spec::Listen;
 use futures_util::{Stream, StreamExt as _, future::try_join_all, stream};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -205,7 +205,7 @@ fn open(
     if key.is_none() && !upload.backup_key.is_empty() {
         return Err(ApiError::InvalidBackup("does not match its data key".to_owned()).into());
     }
-    if key.is_some() && fleet.supported_schema_version() < SchemaVersion::V0_3 {
+    if key.is_some() && fleet.supported_level() < FormatLevel::V0_3 {
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
         return Err(status(
             Code::FailedPrecondition,

@@ -35,6 +35,7 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
         upstream: Default::default(),
         route: Vec::new(),
         raw_paths: false,
+        cancel_on_half_close: false,
         access: Default::default(),
         compression: None,
         error_page: Vec::new(),

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::Context as _;
 use flotilla_proxy::certificate::{self, CertificateInfo, select::Validity};
 use flotilla_raft_store::{
-    Availability, Certificate, CertificateChange, Challenge, OpenOrder, OrderChange, Origin, SchemaVersion,
+    Availability, Certificate, CertificateChange, Challenge, FormatLevel, OpenOrder, OrderChange, Origin,
     Timestamp,
 };
 use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
@@ -57,7 +57,7 @@ impl AcmeClient {
         let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
         let not_before = Timestamp(self.replica.now().0.saturating_add(after));
         let (host, problem, ends) = (host.to_owned(), failure.message, ends_order);
-        let change = match fleet.supported_schema_version() >= SchemaVersion::V0_3 {
+        let change = match fleet.supported_level() >= FormatLevel::V0_3 {
             true => OrderChange::RecordFailure { host, problem, not_before, ends },
             false => OrderChange::Fail { host, problem, not_before, ends },
         };

@@ -225,7 +225,7 @@ fn edit_count(HeaderEdits { set, add, remove }: &HeaderEdits) -> usize {
     set.len() + add.len() + remove.len()
 }
 
-fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Findings) {
+pub(in crate::validate) fn validate_header_edits(path: &str, edits: &HeaderEdits, findings: &mut Findings) {
     let HeaderEdits { set, add, remove } = edits;
     let count = edit_count(edits);
     if count > MAX_EDITS {

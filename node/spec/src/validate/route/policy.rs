@@ -44,6 +44,11 @@ pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut
         if let Override::Set(cache) = cache {
             cache::validate_table(cache, findings);
         }
+        if route.share_cache && cache.resolve(spec.cache.as_ref()).is_none() {
+            findings
+                .add("share_cache", CONTRADICTION, "`share_cache` needs a cache, but this route has none")
+                .help("add `cache = {}` to the route or the app");
+        }
         if let Override::Set(compression) = compression {
             validate_compression(compression, findings);
         }

@@ -10,9 +10,8 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, GenerationId, HistoryEntry, NodeId,
-    Outcome, Reply, RestoreApp, RolloutState, ScaledBy, SchemaVersion, TargetOverride, TargetSetting,
-    Timestamp,
+    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, FormatLevel, GenerationId, HistoryEntry,
+    NodeId, Outcome, Reply, RestoreApp, RolloutState, ScaledBy, TargetOverride, TargetSetting, Timestamp,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
@@ -132,7 +131,7 @@ pub(super) fn plan(
 /// Whether the cluster supports restoring the version history of apps. Members older than 0.2 would halt on the Raft
 /// command that restores it.
 pub(super) fn supports_history(fleet: &Fleet) -> bool {
-    fleet.supported_schema_version() >= SchemaVersion::V0_2
+    fleet.supported_level() >= FormatLevel::V0_2
 }
 
 /// Whether a backup was written by this cluster, possibly before a recovery gave it a new id.
