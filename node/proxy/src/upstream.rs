@@ -33,6 +33,7 @@ pub(crate) mod concurrency_limit;
 pub(crate) mod conn;
 pub(crate) mod conn_pool;
 pub(crate) mod connect;
+pub(crate) mod dial;
 pub(crate) mod discovery;
 pub(crate) mod endpoint_stats;
 pub(crate) mod ewma;

@@ -351,7 +351,7 @@ pub struct TargetReport {
     pub ejected: u32,
     /// Number of endpoints that are not ejected, but fail every request or have an open circuit breaker.
     pub failing: u32,
-    /// Number of endpoints that service discovery lists as shutting down, or has already replaced.
+    /// Number of endpoints that service discovery lists as shutting down.
     pub terminating: u32,
     /// Some or all addresses of the endpoints that work, with or without a weight. Empty if the target is an
     /// address itself, or the node is older than version 0.5.

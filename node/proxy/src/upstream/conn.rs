@@ -23,7 +23,7 @@ use crate::{
     metrics::{AppMetrics, LocalCounter},
     net::{batch::BatchedSocket, body_io::BodyIo, stream::Stream},
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
-    upstream::connect::disable_user_timeout,
+    upstream::dial::disable_user_timeout,
 };
 
 /// Maximum size of one read while waiting for an upstream response head. This keeps most of a large body in the socket,

@@ -22,7 +22,7 @@ use crate::{
     config::{CheckKind, PoolConfig, TcpKeepalive, UpstreamProtocol},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
     net::{address::Address, socket::socket_keepalive, stream::Stream},
-    runtime::clock::millis,
+    runtime::clock::{TICK, millis},
     tls::upstream::UpstreamTransport,
     upstream::{concurrency_limit::Permit, conn::UpstreamConn, ewma::Latency, h2::ClientConn},
     worker_services::Services,
@@ -476,7 +476,11 @@ impl LocalEndpoint {
 
     /// Returns how long a connection may be idle; 0 = no limit.
     fn idle_millis(&self) -> u64 {
-        let configured = millis(self.settings.idle_timeout);
+        let configured = match self.settings.idle_timeout {
+            Duration::ZERO => 0,
+            // The time of the last use may be a tick too early.
+            timeout => millis(timeout.saturating_add(TICK)),
+        };
         self.announced_idle_millis
             .get()
             .filter(|announced| configured == 0 || *announced < configured)
@@ -569,7 +573,13 @@ mod tests {
         assert_eq!(endpoint.preconnects_needed(9_000), 0);
         assert_eq!(endpoint.preconnects_needed(5_000 + 29_000), 0, "only the surplus connection is expiring");
         assert_eq!(endpoint.preconnects_needed(7_000 + 29_000), 2, "expiring connections are replaced early");
-        endpoint.sweep(7_000 + 29_000);
+        endpoint.sweep(6_000 + 30_000);
+        assert_eq!(
+            endpoint.idle.borrow().len(),
+            3,
+            "the second may have been used just before the next tick"
+        );
+        endpoint.sweep(6_100 + 30_000);
         assert_eq!(endpoint.idle.borrow().len(), 2, "expired connections are closed");
         let mut response = Head::default();
         response.add("Keep-Alive", &[b"max=9, timeout=30"]);

@@ -21,7 +21,7 @@ use crate::{
     },
     runtime::descriptors::{Ceiling, is_shortage},
     tls::{error, upstream::UpstreamTransport},
-    upstream::{connect::dial_unix, grpc_health::grpc_health},
+    upstream::{dial::dial_unix, grpc_health::grpc_health},
 };
 
 mod http;

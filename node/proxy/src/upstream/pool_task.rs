@@ -223,61 +223,61 @@ impl PoolTask {
             let timer = async { tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await };
             // All arms are cancel-safe: a token, sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
-                            () = stop.cancelled() => return,
-                            Some((name, target)) = name_updates.next() => {
-                                self.targets[target].update(self.mode, &self.endpoints);
-                                self.reconcile();
-                                self.settle_targets();
-                                name_updates.push(next_name_update(name, target));
-                                true
-                            }
-                            Some((address, outcome)) = checks.next() => {
-                                let mut has_changed = self.record_check(address, outcome);
-                                // Results that arrive together are published in one batch.
-                                while let Some(Some((address, outcome))) = checks.next().now_or_never() {
-                                    has_changed |= self.record_check(address, outcome);
-                                }
-                                self.settle_targets();
-            has_changed
-                            }
-                            Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
-                            requests = upstream.check_requests.next() => {
-                                let known = requests.into_iter().filter(|request| self.endpoints.contains_key(&request.address));
-                                requested_checks.extend(known.map(|request| self.recheck(&request.address).map(|result| (request, result))));
-                                false
-                            }
-                            Some((request, result)) = requested_checks.next() => self.answer(request, result),
-                            refusing = upstream.failures.next(self.rounds.failures_due_at) => {
-                                self.record_client_failures(&refusing);
-                                false
-                            }
-                            Some((due_at, address)) = self.suspended.next() => {
-                                self.resume_checks(due_at, address);
-                                false
-                            }
-                            () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
-                                let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
-                                rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| {
-                                    let now = Instant::now();
-                                    self.recheck(address).map(move |result| result.is_ok().then_some(now))
-                                }));
-                                false
-                            }
-                            Some(passed_at) = rechecks.next() => {
-                                if passed_at.is_some() {
-                                    *crate::limit::lock(&upstream.recheck_passed_at) = passed_at;
-                                }
-                                false
-                            }
-                            () = outcome_notify.notified() => self.evaluate_outcomes(),
-                            () = upstream.weights_changed.notified() => {
-                                self.apply_weights();
-                                true
-                            }
-                            // The timer fires for a due check (which changes nothing yet), a slow start step, or the end of an
-                            // ejection.
-                            () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
-                        };
+                () = stop.cancelled() => return,
+                Some((name, target)) = name_updates.next() => {
+                    self.targets[target].update(self.mode, &self.endpoints);
+                    self.reconcile();
+                    self.settle_targets();
+                    name_updates.push(next_name_update(name, target));
+                    true
+                }
+                Some((address, outcome)) = checks.next() => {
+                    let mut has_changed = self.record_check(address, outcome);
+                    // Results that arrive together are published in one batch.
+                    while let Some(Some((address, outcome))) = checks.next().now_or_never() {
+                        has_changed |= self.record_check(address, outcome);
+                    }
+                    self.settle_targets();
+                    has_changed
+                }
+                Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
+                requests = upstream.check_requests.next() => {
+                    let known = requests.into_iter().filter(|request| self.endpoints.contains_key(&request.address));
+                    requested_checks.extend(known.map(|request| self.recheck(&request.address).map(|result| (request, result))));
+                    false
+                }
+                Some((request, result)) = requested_checks.next() => self.answer(request, result),
+                refusing = upstream.failures.next(self.rounds.failures_due_at) => {
+                    self.record_client_failures(&refusing);
+                    false
+                }
+                Some((due_at, address)) = self.suspended.next() => {
+                    self.resume_checks(due_at, address);
+                    false
+                }
+                () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
+                    let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
+                    rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| {
+                        let now = Instant::now();
+                        self.recheck(address).map(move |result| result.is_ok().then_some(now))
+                    }));
+                    false
+                }
+                Some(passed_at) = rechecks.next() => {
+                    if passed_at.is_some() {
+                        *crate::limit::lock(&upstream.recheck_passed_at) = passed_at;
+                    }
+                    false
+                }
+                () = outcome_notify.notified() => self.evaluate_outcomes(),
+                () = upstream.weights_changed.notified() => {
+                    self.apply_weights();
+                    true
+                }
+                // The timer fires for a due check (which changes nothing yet), a slow start step, or the end of an
+                // ejection.
+                () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
+            };
             if has_changed {
                 // An endpoint that has become usable may allow the ejection of another one.
                 self.evaluate_outcomes();

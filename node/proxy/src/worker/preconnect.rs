@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     upstream::{
-        EndpointSet, conn::UpstreamConn, conn_pool::LocalEndpoint, connect::preconnect, h2::ClientConn,
+        EndpointSet, conn::UpstreamConn, conn_pool::LocalEndpoint, dial::preconnect, h2::ClientConn,
         pool::RunningPool,
     },
     worker::Worker,

@@ -1,0 +1,288 @@
+//! Opens one connection to one endpoint: the socket, its options, and the TLS handshake.
+
+use std::{
+    future::poll_fn, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, task::Poll, time::Duration,
+};
+
+#[cfg(target_os = "linux")]
+use socket2::SockRef;
+use socket2::{Domain, Protocol, SockAddr, Socket, Type};
+use tokio::{
+    io::Interest,
+    net::TcpStream,
+    time::{Instant, sleep},
+};
+use tokio_rustls::TlsConnector;
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    config::UpstreamProtocol,
+    net::{
+        address::Address, batch::BatchedSocket, socket::self_connect::reject_self_connect, stream::Stream,
+    },
+    runtime::{
+        clock::{Clock, Expiry, Timer},
+        descriptors::{Ceiling, is_shortage},
+    },
+    upstream::conn_pool::{DialKey, LocalEndpoint},
+    worker_services::Services,
+};
+
+/// How long sent data may stay unacknowledged before the connection is dropped, regardless of the response timeout
+/// (tcp(7), TCP_USER_TIMEOUT).
+#[cfg(target_os = "linux")]
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
+/// How much of an upload may wait in the socket (tcp(7), TCP_NOTSENT_LOWAT). By default that is megabytes, and an endpoint
+/// that reads slowly seems to read nothing until a third of them has left.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 * 1024;
+/// ALPN protocol ID of HTTP/1.1 (RFC 7301 §6).
+const ALPN_HTTP1: &[u8] = b"http/1.1";
+/// Delay before retrying a connect to a Unix socket whose listen backlog is full.
+const BACKLOG_FULL_DELAY: Duration = Duration::from_millis(10);
+
+/// Selects whether the socket options of a new upstream connection are set before or after connecting. Each option
+/// costs a system call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SocketOptionTiming {
+    /// Sets the socket options before connecting to the upstream. Used for pooled connections.
+    Now,
+    /// The upstream socket is connected without its socket options, and the caller sets them later (see
+    /// [`crate::tcp`]). This saves system calls, because most TCP sessions end before the options matter.
+    Later,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct SocketOptions {
+    pub(super) timing: SocketOptionTiming,
+    pub(super) ceiling: Ceiling,
+}
+
+/// Opens a connection to an upstream endpoint before any request needs it. Returns `None` on failure, which is counted
+/// in the metrics.
+pub(crate) async fn preconnect(
+    services: &Services,
+    timer: &Timer,
+    until: u64,
+    endpoint: &LocalEndpoint,
+) -> Option<Stream> {
+    let options = SocketOptions { timing: SocketOptionTiming::Now, ceiling: services.descriptors.halved() };
+    connect(&services.clock, timer, until, (endpoint, None), options, UpstreamProtocol::Auto).await.ok()
+}
+
+pub(super) enum AttemptError {
+    /// The connection was refused: nothing listens at the endpoint's address.
+    Refused,
+    /// This machine lacks a resource.
+    Shortage,
+    /// The source no longer lists the address, so another server may have it.
+    Removed,
+    Failed,
+    Expired(Expiry),
+}
+
+pub(super) async fn connect(
+    clock: &Clock,
+    timer: &Timer,
+    until: u64,
+    (endpoint, removal): (&LocalEndpoint, Option<&CancellationToken>),
+    options: SocketOptions,
+    required_protocol: UpstreamProtocol,
+) -> Result<Stream, AttemptError> {
+    let metrics = &endpoint.app_metrics;
+    let start = Instant::now();
+    let is_h2_forced = required_protocol == UpstreamProtocol::Http1 && endpoint.is_h2_forced(clock.now());
+    let required_protocol = if is_h2_forced {
+        UpstreamProtocol::Auto
+    } else {
+        endpoint.alpn_protocol(required_protocol, clock.now())
+    };
+    let dialed = async {
+        match dial(endpoint, &endpoint.app_metrics.app, options, required_protocol).await {
+            Err(error)
+                if is_http1_alpn_rejected(required_protocol, &error)
+                    && endpoint.try_force_h2(clock.now()) =>
+            {
+                Box::pin(dial(endpoint, &endpoint.app_metrics.app, options, UpstreamProtocol::Auto)).await
+            }
+            dialed => dialed,
+        }
+    };
+    let mut removed = removal.map(|removal| Box::pin(removal.cancelled()));
+    let mut dialed = pin!(dialed);
+    // The removal is polled first, so that a connection which completes after it sends nothing.
+    let unless_removed = poll_fn(|cx| match removed.as_mut().map(|removed| removed.as_mut().poll(cx)) {
+        Some(Poll::Ready(())) => Poll::Ready(None),
+        Some(Poll::Pending) | None => dialed.as_mut().poll(cx).map(Some),
+    });
+    match clock.timeout_at(timer, until, unless_removed).await.transpose().ok_or(AttemptError::Removed)? {
+        Ok(Ok(stream)) => {
+            metrics.connects_ok.inc();
+            metrics.connect_duration.record(start.elapsed());
+            Ok(stream)
+        }
+        Ok(Err(error)) if is_shortage(&error) => Err(AttemptError::Shortage),
+        Ok(Err(error)) => {
+            metrics.connects_failed.inc();
+            endpoint.forget_protocol();
+            tracing::debug!(endpoint = %endpoint.address, %error, "connect failed");
+            // A Unix socket does not exist yet while its server is starting.
+            let is_refused =
+                matches!(error.kind(), io::ErrorKind::ConnectionRefused | io::ErrorKind::NotFound);
+            Err(if is_refused { AttemptError::Refused } else { AttemptError::Failed })
+        }
+        Err(expired) => {
+            metrics.connects_timeout.inc();
+            Err(AttemptError::Expired(expired))
+        }
+    }
+}
+
+/// Whether the TLS handshake failed because the upstream endpoint does not accept HTTP/1.1 through ALPN. The proxy
+/// offers only HTTP/1.1 for requests that require it, such as protocol upgrades.
+fn is_http1_alpn_rejected(required_protocol: UpstreamProtocol, error: &io::Error) -> bool {
+    const REFUSED: rustls::Error =
+        rustls::Error::AlertReceived(rustls::AlertDescription::NoApplicationProtocol);
+    let tls_error = error.get_ref().and_then(|tls_error| tls_error.downcast_ref::<rustls::Error>());
+    required_protocol == UpstreamProtocol::Http1 && tls_error == Some(&REFUSED)
+}
+
+async fn dial(
+    endpoint: &DialKey,
+    app: &Arc<str>,
+    options: SocketOptions,
+    required_protocol: UpstreamProtocol,
+) -> io::Result<Stream> {
+    let stream = match &endpoint.address {
+        Address::Inet(address) => dial_tcp(*address, endpoint, options).await?,
+        Address::Unix(path) => Box::pin(dial_unix(path, options.ceiling)).await?,
+    };
+    let Some(transport) = &endpoint.settings.transport else { return Ok(stream.into()) };
+    let tls = transport.tls(&endpoint.target).map_err(io::Error::other)?;
+    let Some((mut config, name)) = tls else { return Ok(stream.into()) };
+    if required_protocol == UpstreamProtocol::Http1 && config.alpn_protocols != [ALPN_HTTP1] {
+        Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_HTTP1.to_vec()];
+    }
+    // The handshake is boxed, because it is large and most connections have none.
+    let stream = Box::pin(TlsConnector::from(config).connect(name, BatchedSocket::from(stream))).await;
+    let stream = stream.inspect_err(|error| {
+        if !is_http1_alpn_rejected(required_protocol, error) {
+            transport.log_handshake_failure(app, &endpoint.target, error);
+        }
+    })?;
+    Ok(Stream::Tls(Box::new(stream.into())))
+}
+
+async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOptions) -> io::Result<TcpStream> {
+    let socket = open(Domain::for_address(address), Some(Protocol::TCP))?;
+    options.ceiling.check(&socket)?;
+    crate::net::socket::mark::Mark::Proxied.set(&socket);
+    if options.timing == SocketOptionTiming::Now {
+        socket.set_tcp_nodelay(true)?;
+        #[cfg(target_os = "linux")]
+        socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+        #[cfg(target_os = "linux")]
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+        if let Some(keepalive) = &endpoint.keepalive() {
+            socket.set_tcp_keepalive(keepalive)?;
+        }
+    }
+    let result = socket.connect(&address.into());
+    if let Err(error) = result
+        && error.raw_os_error() != Some(libc::EINPROGRESS)
+    {
+        return Err(error);
+    }
+    reject_self_connect(&socket, address)?;
+    let stream = TcpStream::from_std(socket.into())?;
+    let ready = stream.ready(Interest::WRITABLE | Interest::ERROR).await?;
+    // A failed socket is also writable, but then always reports an error or hang-up too. Otherwise there is no need to
+    // query SO_ERROR.
+    if (ready.is_error() || ready.is_write_closed())
+        && let Some(error) = stream.take_error()?
+    {
+        return Err(error);
+    }
+    Ok(stream)
+}
+
+/// Disables `TCP_USER_TIMEOUT` on an upstream connection that has become a tunnel, so that only the client and the
+/// server decide when it ends.
+pub(crate) fn disable_user_timeout(stream: &TcpStream) {
+    // This fails for Unix sockets, which have no such timeout.
+    #[cfg(target_os = "linux")]
+    let _result = SockRef::from(stream).set_tcp_user_timeout(None);
+    #[cfg(not(target_os = "linux"))]
+    let _ = stream;
+}
+
+/// Connects to a Unix socket. This completes immediately unless the server's listen backlog is full, in which case
+/// connect(2) returns `EAGAIN`. The kernel gives no notification when the backlog has space, so this function retries
+/// until the caller drops the future.
+///
+/// The socket is returned as a `TcpStream`. This works because its addresses and options are never queried, and
+/// recv(2), send(2), shutdown(2), splice(2) and epoll(7) behave the same for both socket types.
+pub(crate) async fn dial_unix(path: &Path, ceiling: Ceiling) -> io::Result<TcpStream> {
+    let address = SockAddr::unix(path)?;
+    loop {
+        let socket = open(Domain::UNIX, None)?;
+        ceiling.check(&socket)?;
+        match socket.connect(&address) {
+            Ok(()) => return TcpStream::from_std(socket.into()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => sleep(BACKLOG_FULL_DELAY).await,
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+fn open(domain: Domain, protocol: Option<Protocol>) -> io::Result<Socket> {
+    Socket::new(domain, Type::STREAM.nonblocking(), protocol)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn open(domain: Domain, protocol: Option<Protocol>) -> io::Result<Socket> {
+    let socket = Socket::new(domain, Type::STREAM, protocol)?;
+    socket.set_nonblocking(true)?;
+    Ok(socket)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::{
+        config::PoolConfig,
+        metrics::{AppMetrics, Registry, TargetMetrics},
+        upstream::conn_pool::EndpointSettings,
+    };
+
+    #[tokio::test]
+    async fn tcp_user_timeout_is_set_on_connect_and_disabled_for_tunnels() {
+        let (registry, app) = (Registry::default(), Arc::from("app"));
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let endpoint = LocalEndpoint::new(
+            DialKey {
+                address: address.into(),
+                target: "a:1".into(),
+                settings: EndpointSettings::new(&PoolConfig::default(), None),
+            },
+            registry.add(AppMetrics::new(&app, metrics::Counter::noop())),
+            registry.add(TargetMetrics::new(&app, &Arc::from("a"))),
+        );
+        let stream = dial_tcp(
+            address,
+            &endpoint,
+            SocketOptions { timing: SocketOptionTiming::Now, ceiling: Ceiling::NONE },
+        )
+        .await
+        .unwrap();
+        assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
+        disable_user_timeout(&stream);
+        assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), None);
+    }
+}
