@@ -341,6 +341,20 @@ async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
 }
 
 #[tokio::test]
+async fn a_late_optional_proxy_header_is_not_read_as_a_request() {
+    let (origin, timeout) = (Origin::http("ok").await, Duration::from_millis(50));
+    let proxy = proxy_with(|config| config.proxy_header_timeout = timeout);
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    // A silent connection may be accepted only after a second.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    send(&mut client, "PROXY UNKNOWN\r\n").await;
+    assert_eq!(get(&mut client, "/").await.0, 200);
+}
+
+#[tokio::test]
 async fn a_proxy_header_from_an_untrusted_peer_is_not_parsed() {
     let origin = raw_echo_origin().await;
     let proxy = proxy();

@@ -68,7 +68,18 @@ pub(super) async fn identify_client(
     // After this process has stalled, the timer may fire before the readiness event of a header that arrived in time.
     if matches!(result, Err(Expiry::Deadline)) && !has_sent_data.get() && has_bytes(stream) {
         let deadline = worker.clock.after(worker.shared.handshake_limits.proxy_header_timeout);
-        result = worker.clock.timeout_at(timer, deadline, reading).await;
+        result = worker.clock.timeout_at(timer, deadline, &mut reading).await;
+    }
+    // If the client speaks first, silence does not prove that there is no header. A late one would be read as its data.
+    if matches!(result, Err(Expiry::Deadline))
+        && !has_sent_data.get()
+        && is_optional
+        && is_trusted
+        && client_speaks_first
+    {
+        let deadline = worker.clock.after(worker_config.local.generation.config.timeouts.request_header);
+        let late = worker.clock.timeout_at(timer, deadline, reading).await;
+        result = Ok(late.map_err(|_| RejectReason::ClientClosed)?);
     }
     let header = match result {
         Ok(Ok(Some(header))) => header,
