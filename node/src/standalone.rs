@@ -224,8 +224,8 @@ impl Standalone {
             return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Invalid(reason) });
         }
         let config = translate::translate(app, generation, &ports, &self.modules, &self.settings);
-        self.proxy
-            .prepare(config)
+        let additions = flotilla_proxy::config::Additions::from_spec(app, &self.settings.secrets);
+        async { self.proxy.prepare_compiled(self.proxy.compile_with(config, additions)?).await }
             .await
             .map_err(|source| ApplyError::Prepare { app: app.name.clone(), source })
     }

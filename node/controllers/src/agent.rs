@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_proxy::{AppConfig, GenerationStatus, Proxy};
+use flotilla_proxy::{AppConfig, GenerationStatus, Proxy, config::Additions};
 use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId, spec_digest};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{sync::watch, time::Instant};
@@ -669,12 +669,13 @@ impl Agent {
         spec: Arc<AppSpec>,
     ) -> Result<Result<flotilla_proxy::Compiled, String>, String> {
         let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
+        let additions = Additions::from_spec(&spec, &self.node_settings.secrets);
         let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
         let compiling = tokio::task::spawn_blocking(move || {
             #[cfg(feature = "test-hooks")]
             crate::failpoints::trigger(crate::failpoints::Failpoint::Compile, &spec.labels, &|| {});
             trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
-            proxy.compile(config).map_err(|err| err.to_string())
+            proxy.compile_with(config, additions).map_err(|err| err.to_string())
         });
         match tokio::time::timeout(time_limit, compiling).await {
             Ok(Ok(compiled)) => Ok(compiled),

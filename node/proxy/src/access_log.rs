@@ -29,7 +29,7 @@ pub(crate) mod trace;
 pub(crate) mod writer;
 
 pub(crate) use attempts::AttemptLog;
-pub(crate) use builder::{RecordBuilder, WorkerLog, request_id};
+pub(crate) use builder::{RecordBuilder, WorkerLog, fix_request_id, request_id};
 pub use record::{Batch, Kind, Reason, Record};
 pub(crate) use record::{LogSource, TextField};
 pub use trace::{Attempt, AttemptDetails, SpanId, Trace, Traces};

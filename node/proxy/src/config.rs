@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 mod access;
+mod additions;
 mod cache_scope;
 mod compression;
 mod digest;
@@ -25,6 +26,8 @@ pub use access::{
     AccessConfig, ApiKeyConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig,
     OidcClientConfig, OidcConfig,
 };
+pub(crate) use additions::AccessAdditions;
+pub use additions::Additions;
 pub(crate) use cache_scope::CacheScope;
 pub use compression::{CompressionConfig, ContentCoding};
 pub(crate) use digest::digest;

@@ -32,7 +32,7 @@ use crate::{
     bans::Bans,
     cache::{Caches, Purge},
     certificate::store,
-    config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
+    config::{Additions, AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
         self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
         ProbeListenerError, ProbeSocket, TrafficShares, UnknownGeneration,
@@ -92,7 +92,22 @@ pub struct AppLoad {
 /// A handle to a running proxy. Clones share the proxy, which stops on [`Proxy::shutdown`] or when the last clone is
 /// dropped.
 #[derive(Clone)]
-pub struct Proxy(Arc<Inner>);
+pub struct Proxy(InnerRef);
+
+/// Hides the type of [`Inner`]. The compiler takes seconds to prove that it is `Send`, and would repeat that for each
+/// async function of another crate that holds a [`Proxy`].
+type ErasedInner = dyn std::borrow::Borrow<Arc<Inner>> + Send + Sync;
+
+#[derive(Clone)]
+struct InnerRef(Arc<ErasedInner>);
+
+impl std::ops::Deref for InnerRef {
+    type Target = Arc<Inner>;
+
+    fn deref(&self) -> &Arc<Inner> {
+        (*self.0).borrow()
+    }
+}
 
 type ChangedApps = Mutex<BTreeSet<Arc<str>>>;
 
@@ -121,7 +136,7 @@ impl Changes {
 /// A private loopback listener through which readiness and liveness probes reach one config generation of an app.
 /// Closed when dropped.
 pub struct ProbeListener {
-    inner: Weak<Inner>,
+    inner: Weak<ErasedInner>,
     listener_id: u64,
     address: SocketAddr,
 }
@@ -136,7 +151,7 @@ impl ProbeListener {
 
 impl Drop for ProbeListener {
     fn drop(&mut self) {
-        if let Some(inner) = self.inner.upgrade() {
+        if let Some(inner) = self.inner.upgrade().map(InnerRef) {
             let (done, _receiver) = oneshot::channel();
             inner.command(PROBE_WORKER, WorkerCommand::Close { listener_id: self.listener_id, done });
         }
@@ -280,7 +295,7 @@ impl Proxy {
             .spawn(move || runtime.block_on(stop.run_until_cancelled(control_loop(weak))))?;
         // A shutdown does not join this thread, because the shutdown runs on it.
         drop(thread);
-        Ok(Proxy(inner))
+        Ok(Proxy(InnerRef(Arc::new(inner))))
     }
 
     /// Sets the addresses of the load balancers in front of this proxy. Each carries many clients, so the per-address
@@ -304,6 +319,26 @@ impl Proxy {
     /// these records between its nodes.
     pub fn oidc_sessions(&self) -> Arc<SessionStore> {
         Arc::clone(&self.0.oidc_sessions)
+    }
+
+    /// Loads a credential of the embedding program from a file, and reloads it like those of apps. Returns a function
+    /// that gives the last valid value. `what` names the credential in messages. Blocks on disk I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read or parsed now. The error does not name the path.
+    pub fn watch_credential(
+        &self,
+        what: &'static str,
+        path: &std::path::Path,
+        parse: fn(&[u8]) -> Result<String, String>,
+    ) -> Result<Box<dyn Fn() -> String + Send + Sync>, String> {
+        let auth = Arc::clone(&self.state().auth);
+        let file = auth.watch(what, path, move |path| {
+            let content = crate::filesystem::watch::read_raw(path);
+            parse(&content.map_err(|error| format!("failed to read its file: {error}"))?)
+        })?;
+        Ok(Box::new(move || String::clone(&file.value.load())))
     }
 
     /// Returns the HTTP caches of all apps.
@@ -349,8 +384,20 @@ impl Proxy {
     /// Validates an app's configuration and compiles it for serving. This has no side effects, so it can run on any
     /// thread and its result can be discarded.
     pub fn compile(&self, app: AppConfig) -> Result<Compiled, PrepareError> {
+        self.compile_with(app, Additions::default())
+    }
+
+    /// Like [`Proxy::compile`], with the settings of a spec that [`AppConfig`] has no field for.
+    pub fn compile_with(&self, app: AppConfig, additions: Additions) -> Result<Compiled, PrepareError> {
         let shared = &self.0.shared;
-        control::check(app, &shared.strategies, &shared.layers, &shared.filters, shared.heartbeats.len())
+        control::check(
+            app,
+            additions,
+            &shared.strategies,
+            &shared.layers,
+            &shared.filters,
+            shared.heartbeats.len(),
+        )
     }
 
     /// Compiles an app's config generation, binds its ports, and starts to resolve and health-check its targets. It
@@ -531,7 +578,7 @@ impl Proxy {
     ) -> Result<ProbeListener, ProbeListenerError> {
         let ProbeSocket { listener, sockets, address } =
             self.0.state().open_probe_listener(app, generation, port, protocol)?;
-        let door = ProbeListener { inner: Arc::downgrade(&self.0), listener_id: listener.id, address };
+        let door = ProbeListener { inner: Arc::downgrade(&self.0.0), listener_id: listener.id, address };
         self.0.command(PROBE_WORKER, WorkerCommand::Listen { listener, sockets });
         Ok(door)
     }

@@ -6,7 +6,8 @@
 //! - If the app configures the number of responses per client datagram, each datagram is a separate request. It goes to
 //!   the generation and the target that are chosen at that moment, and the session ends with the last response.
 //! - Otherwise all datagrams of a client belong to one session, which stays on its generation and its target until the
-//!   idle timeout. It ends earlier if that target is silent, and down or no longer in the pool.
+//!   idle timeout. It ends earlier if that target is silent, and down or no longer in the pool. With
+//!   `balance.per_datagram`, a client has such a session with each target.
 //!
 //! One task per port and worker handles all sessions: it receives client datagrams in batches, polls the sockets of all
 //! targets at once, and sends the responses in batches, too.
@@ -282,8 +283,9 @@ impl Relay {
                 }
                 (Ok(_), None) => return,
             };
-            let expected_responses = config.shared.udp_responses;
-            let route = (expected_responses > 0)
+            let route = config
+                .shared
+                .balances_datagrams
                 .then(|| (Rc::as_ptr(picked.endpoint()).addr(), local.generation.uid));
             let flow = FlowKey { route, ..flow };
             let existing = self.by_flow.get(&flow).copied();
@@ -620,10 +622,15 @@ impl Relay {
         let usable = LazyCell::new(|| usable_targets(&worker, &port));
         // A closing port starts no session in its place.
         let may_move = !self.is_closing;
-        let is_stranded = |state: &SessionState| {
-            state
-                .silent_target(now)
-                .is_some_and(|target| may_move && !usable.is_empty() && !usable.contains(target))
+        // A steady sender would otherwise keep its session from before the setting for ever.
+        let balances_datagrams = port.first().is_some_and(|binding| {
+            let config = binding.current_config(&worker);
+            config.shared.balances_datagrams && config.split.is_none()
+        });
+        let is_stranded = |flow: FlowKey, state: &SessionState| {
+            state.silent_target(now).filter(|_| may_move).is_some_and(|target| {
+                balances_datagrams && flow.route.is_none() || !usable.is_empty() && !usable.contains(target)
+            })
         };
         let step = self.sessions.capacity() / SWEEP_STEPS + 1;
         for id in self.sweep_cursor..self.sweep_cursor + step {
@@ -631,7 +638,7 @@ impl Relay {
             let idle_millis = now.saturating_sub(session.last_active);
             match &session.state {
                 None if idle_millis >= IDLE_SOCKET_MILLIS => drop(self.remove(id)),
-                Some(state) if state.has_lost_endpoint() || is_stranded(state) => {
+                Some(state) if state.has_lost_endpoint() || is_stranded(session.flow, state) => {
                     self.close_session(id, CloseReason::Cut)
                 }
                 // The time of the last activity may be a tick too early.

@@ -96,7 +96,8 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
     for spec in specs {
         let config =
             translate(spec, GenerationId(0), &vec![0; spec.listen.len()], &FilterModules::new(), &settings);
-        files::validate(&config, &file).map_err(|reason| {
+        let additions = flotilla_proxy::config::Additions::from_spec(spec, &settings.secrets);
+        files::validate(&config, &file).and_then(|()| additions.validate_file(&file)).map_err(|reason| {
             format!(
                 "app {} cannot use the new content of secret `{name}` {}",
                 spec.name,

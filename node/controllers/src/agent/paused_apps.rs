@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::{AppConfig, Proxy};
+use flotilla_proxy::{AppConfig, Proxy, config::Additions};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep};
@@ -77,8 +77,11 @@ impl PausedAppUpdater {
         let assignment = fleet.assignment(me, app, generation);
         let ports = &assignment.context("the generation is not assigned to this node")?.ports;
         let (config, proxy) = (self.config(fleet, app, generation, ports).await?, self.proxy.clone());
+        let additions =
+            Additions::from_spec(&fleet.generation(app, generation)?.spec, &self.settings.secrets);
         let started = Instant::now();
-        tokio::task::spawn_blocking(move || proxy.serve_remaining(&proxy.compile(config)?)).await??;
+        tokio::task::spawn_blocking(move || proxy.serve_remaining(&proxy.compile_with(config, additions)?))
+            .await??;
         self.warm_up(app, generation, started).await;
         Ok(())
     }

@@ -387,8 +387,15 @@ fn upstream_tls(tls: &spec::UpstreamTls, settings: &NodeSettings) -> Option<prox
 }
 
 fn balance(balance: &spec::Balance) -> proxy::BalanceConfig {
-    let spec::Balance { policy, hash_on, slow_start, zone_aware, panic_threshold: _, sticky_cookie: _ } =
-        balance;
+    let spec::Balance {
+        policy,
+        hash_on,
+        slow_start,
+        zone_aware,
+        panic_threshold: _,
+        sticky_cookie: _,
+        per_datagram: _,
+    } = balance;
     proxy::BalanceConfig {
         strategy: policy.name().to_owned(),
         hash_on: self::hash_on(hash_on),

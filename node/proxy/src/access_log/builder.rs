@@ -271,11 +271,15 @@ impl RecordBuilder {
         self.text.extend_from_slice(value);
     }
 
-    /// Sets `X-Request-Id` and `traceparent` on a request, where needed, before it is sent upstream.
-    pub(crate) fn add_id_headers(&self, services: &Services, request: &mut Head) {
+    fn request_id_range(&self) -> std::ops::Range<usize> {
         let begin: usize =
             self.entry.text_lengths[..TextField::RequestId as usize].iter().copied().map(usize::from).sum();
-        let middle = begin + usize::from(self.entry.text_lengths[TextField::RequestId as usize]);
+        begin..begin + usize::from(self.entry.text_lengths[TextField::RequestId as usize])
+    }
+
+    /// Sets `X-Request-Id` and `traceparent` on a request, where needed, before it is sent upstream.
+    pub(crate) fn add_id_headers(&self, services: &Services, request: &mut Head) {
+        let std::ops::Range { start: begin, end: middle } = self.request_id_range();
         let end = middle + usize::from(self.entry.text_lengths[TextField::TraceId as usize]);
         let mut apply = |action, name: &str, value: &[&[u8]]| {
             if matches!(action, IdHeaderAction::Replace | IdHeaderAction::Continue) {
@@ -426,4 +430,15 @@ pub(crate) fn request_id(services: &Services, request: &Head) -> Vec<u8> {
     let mut ids = request.get_all_named(REQUEST_ID.as_bytes());
     let id = ids.next().filter(|id| is_valid_request_id(id) && ids.next().is_none());
     id.map_or_else(|| random_id(services).to_vec(), <[u8]>::to_vec)
+}
+
+/// Sets `X-Request-Id` ahead of the other proxy headers, so that a subrequest has the same id as the target and the log.
+pub(crate) fn fix_request_id(record: Option<&mut RecordBuilder>, services: &Services, request: &mut Head) {
+    let logged = record.map(|record| {
+        record.request_id_action = IdHeaderAction::Keep;
+        record.text[record.request_id_range()].to_vec()
+    });
+    let id = logged.filter(|id| !id.is_empty()).unwrap_or_else(|| request_id(services, request));
+    request.remove_named(REQUEST_ID.as_bytes());
+    request.add(REQUEST_ID, &[&id]);
 }

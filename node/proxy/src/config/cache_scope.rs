@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{AppConfig, Override, PoolConfig, RouteConfig, RoutePolicy, digest};
+use super::{Additions, AppConfig, Override, PoolConfig, RouteConfig, RoutePolicy, digest};
 
 /// A digest of the settings that can change what a target responds to a request, or who may be served that response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -14,7 +14,7 @@ pub(crate) struct CacheScope {
 
 impl CacheScope {
     /// A setting counts unless it is reset here, so a new one errs on the side of an empty cache.
-    pub(crate) fn of(config: &AppConfig) -> CacheScope {
+    pub(crate) fn of(config: &AppConfig, additions: &Additions) -> CacheScope {
         let mut policies = config.routes.iter().filter_map(|route| route.policy.as_deref());
         if config.cache.is_none() && !policies.any(|policy| matches!(policy.cache, Override::Set(_))) {
             return CacheScope::default();
@@ -51,7 +51,8 @@ impl CacheScope {
             metrics: Default::default(),
             ..config.clone()
         };
-        CacheScope { digest: digest(&relevant).0, routes: relevant.routes.len() }
+        let additions = Additions { cancels_on_half_close: false, ..additions.clone() };
+        CacheScope { digest: digest(&(&relevant, additions)).0, routes: relevant.routes.len() }
     }
 }
 

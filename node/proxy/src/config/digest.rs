@@ -1,15 +1,13 @@
 //! Identifies a configuration by its content.
 
-use std::hash::{Hash as _, Hasher};
+use std::hash::{Hash, Hasher};
 
 use sha2::{Digest as _, Sha256};
-
-use super::AppConfig;
 
 /// Returns the SHA-256 digest and the length of a configuration's canonical form: what its `Hash` implementation writes,
 /// which has every field. It may change between versions, which is harmless: a node compares the digest of what it
 /// serves only with digests that it computed itself.
-pub(crate) fn digest(config: &AppConfig) -> ([u8; 32], usize) {
+pub(crate) fn digest(config: &impl Hash) -> ([u8; 32], usize) {
     struct Sink(Sha256, usize);
     impl Hasher for Sink {
         fn write(&mut self, bytes: &[u8]) {

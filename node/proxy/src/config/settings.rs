@@ -6,9 +6,9 @@ use std::{
 };
 
 use super::{
-    AccessConfig, AppConfig, CacheConfig, CompressionConfig, CorsConfig, ErrorPageConfig, FilterConfig,
-    Limits, LogConfig, MetricsDetail, PoolConfig, PortConfig, RetryConfig, RoutePolicy, Timeouts,
-    TraceConfig,
+    AccessConfig, Additions, AppConfig, CacheConfig, CompressionConfig, CorsConfig, ErrorPageConfig,
+    FilterConfig, Limits, LogConfig, MetricsDetail, PoolConfig, PortConfig, RetryConfig, RoutePolicy,
+    Timeouts, TraceConfig,
 };
 
 /// An [`AppConfig`] in which each route is reduced to its name and policy. The remaining route data, which can be most
@@ -24,6 +24,7 @@ pub(crate) struct AppSettings {
     /// See [`super::RouteConfig::host_headers`].
     pub(crate) host_headers: Vec<(String, String)>,
     pub(crate) cache_scope: super::CacheScope,
+    pub(crate) additions: Arc<Additions>,
     pub(crate) app: Arc<str>,
     pub(crate) generation: u64,
     pub(crate) version: Option<u64>,
@@ -65,7 +66,14 @@ impl AppSettings {
 
 impl From<AppConfig> for AppSettings {
     fn from(config: AppConfig) -> Self {
-        let (identity_headers, cache_scope) = (identity_headers(&config), super::CacheScope::of(&config));
+        Self::new(config, Additions::default())
+    }
+}
+
+impl AppSettings {
+    pub(crate) fn new(config: AppConfig, additions: Additions) -> Self {
+        let (identity_headers, cache_scope) =
+            (identity_headers(&config), super::CacheScope::of(&config, &additions));
         let AppConfig {
             routes,
             app,
@@ -98,6 +106,7 @@ impl From<AppConfig> for AppSettings {
             identity_headers,
             host_headers: Vec::new(),
             cache_scope,
+            additions: Arc::new(additions),
             app,
             generation,
             version,

@@ -13,7 +13,9 @@ use super::{PrepareError, preflight::preflight};
 use crate::{
     app_group::Membership,
     auth::Signers,
-    config::{AppConfig, AppSettings, NamesPolicy, PoolConfig, Protocol, TransportProtocol, digest},
+    config::{
+        Additions, AppConfig, AppSettings, NamesPolicy, PoolConfig, Protocol, TransportProtocol, digest,
+    },
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -125,6 +127,7 @@ impl Compiled {
 /// Validates and compiles an app's proxy configuration, without affecting the running proxy.
 pub(crate) fn check(
     mut config: AppConfig,
+    additions: Additions,
     strategies: &Strategies,
     layers: &Layers,
     filters: &Filters,
@@ -142,19 +145,20 @@ pub(crate) fn check(
     }
     // The version only labels logs, and the caller may no longer know it when it computes the digest again.
     let version = config.version.take();
-    let (digest, bytes) = digest(&config);
+    let (digest, bytes) = digest(&(&config, &additions));
     config.version = version;
     if bytes > COMPILED_BYTES_MAX {
         return invalid(format!(
             "configuration is too large: {bytes} bytes, the limit is {COMPILED_BYTES_MAX}"
         ));
     }
+    additions.separate_sharing_routes(&mut config);
     let (host_headers, router) = validate::compile(&mut config).map_err(PrepareError::Invalid)?;
     preflight(&config).map_err(PrepareError::Invalid)?;
     let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
     let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
     Ok(Compiled {
-        config: AppSettings { host_headers, ..config.into() },
+        config: AppSettings { host_headers, ..AppSettings::new(config, additions) },
         router: Arc::new(router),
         claims,
         filters,

@@ -85,6 +85,7 @@ impl ControlState {
             has_http3: false,
             is_probe_listener: true,
             udp_responses: config.answers,
+            balances_datagrams: config.answers > 0,
             session_pool: entry.generation.session_pool(config),
         };
         let label = config.port;

@@ -35,7 +35,15 @@ impl Fixture {
         let compiler = compiler(&self.strategies, &self.tasks, &runtime);
         self.state
             .prepare(
-                &check(config.clone(), &self.strategies, &Layers::default(), &Filters::default(), 1).unwrap(),
+                &check(
+                    config.clone(),
+                    Default::default(),
+                    &self.strategies,
+                    &Layers::default(),
+                    &Filters::default(),
+                    1,
+                )
+                .unwrap(),
                 &compiler,
             )
             .unwrap();
@@ -187,7 +195,15 @@ async fn a_port_moves_to_another_app_without_closing_but_not_while_it_is_served(
     fixture.serve(&a);
     let runtime = tokio::runtime::Handle::current();
     let result = fixture.state.prepare(
-        &check(b.clone(), &fixture.strategies, &Layers::default(), &Filters::default(), 1).unwrap(),
+        &check(
+            b.clone(),
+            Default::default(),
+            &fixture.strategies,
+            &Layers::default(),
+            &Filters::default(),
+            1,
+        )
+        .unwrap(),
         &compiler(&fixture.strategies, &fixture.tasks, &runtime),
     );
     assert!(matches!(result, Err(PrepareError::Taken(reason)) if reason.contains("belongs to app `a`")));

@@ -124,6 +124,8 @@ pub(crate) struct ActiveConfig {
     pub(crate) is_probe_listener: bool,
     /// Number of response datagrams expected for each client datagram; 0 = unknown.
     pub(crate) udp_responses: u32,
+    /// Whether each datagram is balanced separately, so that a client has a session with each endpoint.
+    pub(crate) balances_datagrams: bool,
     /// Index of the upstream pool that TCP or UDP sessions on this port are forwarded to.
     pub(crate) session_pool: Option<usize>,
 }
@@ -304,6 +306,12 @@ impl ActiveConfig {
                 && generation.config.ports.iter().any(is_matching_http3),
             is_probe_listener: false,
             udp_responses: port.answers,
+            balances_datagrams: port.answers > 0
+                || generation
+                    .config
+                    .additions
+                    .per_datagram_pools
+                    .contains(port.pool.as_deref().unwrap_or(DEFAULT_POOL)),
             session_pool: generation.session_pool(port),
         }
     }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     auth::{
-        Auth, AuthPools, Claims, JwtAuth, UnsignedRequest,
+        Auth, Claims, JwtAuth, UnsignedRequest,
         basic::BasicAuthError,
         jwt::{self, JwtError},
         may_be_copied, unix_time,
@@ -25,6 +25,8 @@ use crate::{
         challenge::{forbidden, unauthorized},
         error::ProxyError,
         headers::{BadRequest, ClientInfo},
+        policy::AuthOptions,
+        route::RouteFilters,
     },
     runtime::clock::{Expiry, millis},
     worker::generation::WorkerConfig,
@@ -36,7 +38,7 @@ mod header_mutation;
 mod query;
 mod subrequest;
 
-pub(super) use header_mutation::HeaderMutations;
+pub(super) use header_mutation::{HeaderMutations, SHARED_CACHE_HEADERS};
 
 impl Auth {
     /// Runs all auth providers on a request, and applies their changes to it. If one rejects the request, the error
@@ -46,7 +48,8 @@ impl Auth {
         connection: &mut Connection<C>,
         worker_config: &WorkerConfig,
         bufs: &mut RequestBuffers,
-        pools: AuthPools,
+        options: &AuthOptions,
+        route: Option<&RouteFilters>,
     ) -> Result<(), ProxyError> {
         let Some(metrics) = &worker_config.local.auth_metrics else { return Ok(()) };
         if let Some(basic) = &self.basic {
@@ -75,18 +78,20 @@ impl Auth {
             }
         }
         if let Some(jwt_auth) = &self.jwt {
-            let claims = jwt_auth.authenticate(connection, &mut bufs.request, metrics).await?;
+            let claims = jwt_auth.authenticate(connection, &mut bufs.request, options, metrics).await?;
             bufs.policy_state.get_or_insert_default().claims = Some(claims);
         }
-        if let (Some(forward), Some(pool)) = (&self.forward, pools.forward) {
+        if let (Some(forward), Some(pool)) = (&self.forward, options.pools.forward) {
             let previous = tighten_deadline(connection, forward.timeout);
-            let result = forward::authorize(forward, connection, worker_config, bufs, pool).await;
+            let edits = &options.forward_headers;
+            let result =
+                forward::authorize(forward, edits, connection, worker_config, bufs, pool, route).await;
             connection.deadline.set_hard_deadline(previous);
             result.map_err(|error| fail_closed(error, &metrics.forward_denied, &metrics.forward_failed))?;
         }
-        if let (Some(GrpcAuthConfig { timeout, .. }), Some(pool)) = (&self.config.grpc, pools.grpc) {
+        if let (Some(GrpcAuthConfig { timeout, .. }), Some(pool)) = (&self.config.grpc, options.pools.grpc) {
             let previous = tighten_deadline(connection, *timeout);
-            let result = ext_authz::authorize(connection, worker_config, bufs, pool).await;
+            let result = ext_authz::authorize(connection, worker_config, bufs, pool, route).await;
             connection.deadline.set_hard_deadline(previous);
             result.map_err(|error| fail_closed(error, &metrics.grpc_denied, &metrics.grpc_failed))?;
         }
@@ -124,6 +129,7 @@ impl JwtAuth {
         &self,
         connection: &mut Connection<C>,
         request: &mut Head,
+        options: &AuthOptions,
         metrics: &AuthMetrics,
     ) -> Result<Claims, ProxyError> {
         let mut tokens = Vec::from_iter(bearer_token(request, &self.config.header)?);
@@ -136,7 +142,7 @@ impl JwtAuth {
         }
         let mut first = None;
         for token in tokens {
-            self.verify(connection, &token, metrics).await?;
+            self.verify(connection, &token, options, metrics).await?;
             let claims = Claims::of_verified(token);
             if !claims.satisfy(&self.config.require) {
                 metrics.jwt_denied.inc();
@@ -152,13 +158,16 @@ impl JwtAuth {
         &self,
         connection: &mut Connection<C>,
         token: &str,
+        options: &AuthOptions,
         metrics: &AuthMetrics,
     ) -> Result<(), ProxyError> {
         let mut has_waited = false;
         loop {
             let watch = self.keys.subscribe();
             let set = self.keys.key_set();
-            let checked = set.as_ref().map(|set| jwt::verify_token(token, set, &self.config, unix_time()));
+            let checked = set
+                .as_ref()
+                .map(|set| jwt::verify_token(token, set, &self.config, &options.jwt_algorithms, unix_time()));
             match checked {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(JwtError::UnknownKey)) | None if !has_waited => {}

@@ -89,14 +89,16 @@ pub(crate) trait BodySource {
 pub(crate) struct BodyDecoder {
     decoder: h1::Decoder,
     pub(super) sender: DisconnectWatch,
+    /// Whether a sender that has closed its write side counts as disconnected.
+    pub(super) is_half_close_final: bool,
     pub(super) blocked: Option<Box<BlockedUpload>>,
 }
 
 impl Recycle for BodyDecoder {
     fn recycle(&mut self) {
-        let BodyDecoder { decoder, sender, blocked } = self;
+        let BodyDecoder { decoder, sender, is_half_close_final, blocked } = self;
         decoder.recycle();
-        (*sender, *blocked) = (DisconnectWatch::default(), None);
+        (*sender, *is_half_close_final, *blocked) = (DisconnectWatch::default(), false, None);
     }
 }
 

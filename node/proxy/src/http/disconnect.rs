@@ -2,7 +2,8 @@
 //!
 //! A FIN does not prove a disconnect: a client may half-close with `shutdown(SHUT_WR)` after its request and keep
 //! reading, as `nc -N` and many scripts do. After a FIN, only a reset counts as a disconnect. A client that has fully
-//! closed its socket sends that reset as soon as it receives data or a TCP keep-alive probe.
+//! closed its socket sends that reset as soon as it receives data or a TCP keep-alive probe. An app can declare
+//! that its clients do not half-close.
 
 use std::{
     io,
@@ -93,6 +94,9 @@ impl<R: BodyIo> BodyReader<'_, R> {
                     Ok(n) if n > 0 => self.received.add(n as u64),
                     last_read => self.decoder.sender = DisconnectWatch::from_last_read(&last_read),
                 },
+                DisconnectWatch::HalfClosed if self.decoder.is_half_close_final => {
+                    self.decoder.sender = DisconnectWatch::Closed;
+                }
                 DisconnectWatch::HalfClosed => {
                     self.decoder.sender = self
                         .io

@@ -65,6 +65,8 @@ mod rate_limit;
 mod respond;
 mod restrictions;
 
+pub(super) use admit::template_input;
+
 /// What a request holds while its client does not read: its task, its heads, and a read buffer or a stream window.
 const REQUEST_BYTES: u64 = 64 << 10;
 /// What a response holds while it waits for the next event of its target.

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use super::{cors::Cors, route::PathConsumers};
+use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
 use crate::{
     auth::{Auth, AuthContext, AuthPools, Logins},
     cache::{AppCache, CachePolicy, vary::CredentialHeaders},
     config::{
-        AccessConfig, AppSettings, CompressionConfig, FilterConfig, Override, RateConfig, RetryConfig,
-        RoutePolicy, Timeouts,
+        AccessAdditions, AccessConfig, AppSettings, CompressionConfig, FilterConfig, Override, RateConfig,
+        RetryConfig, RoutePolicy, Timeouts,
     },
     limit::{
         rate_limit::{RateLimitId, RateLimiter},
@@ -30,7 +30,7 @@ pub(crate) struct Policy {
     /// route limit do not count against the app's limit.
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
     /// The auth providers that check a request: first the app's, then the route's.
-    pub(crate) auth: Vec<(Arc<Auth>, AuthPools)>,
+    pub(crate) auth: Vec<(Arc<Auth>, Arc<AuthOptions>)>,
     /// Whether the request must pass through the access control phase of request processing. True if authentication or
     /// WebAssembly filters apply to the request. Also true if any route of the app uses OpenID Connect, because its
     /// login endpoints and cookies are handled on all routes.
@@ -47,8 +47,19 @@ pub(crate) struct Policy {
     pub(crate) retry: RetryConfig,
     pub(crate) cors: Option<Arc<Cors>>,
     pub(crate) cache: Option<Arc<CachePolicy>>,
+    /// Whether the responses are declared to be the same for every user.
+    pub(crate) shares_cache: bool,
     pub(crate) compression: Option<CompressionConfig>,
     pub(crate) is_logged: bool,
+}
+
+/// The settings of an [`Auth`] that its state does not depend on, and that may differ between the routes that share it.
+pub(crate) struct AuthOptions {
+    pub(crate) pools: AuthPools,
+    /// Accepted beside those of the `JwtConfig`.
+    pub(crate) jwt_algorithms: Vec<flotilla_spec::OtherJwtAlgorithm>,
+    /// For the request to a forward auth service.
+    pub(crate) forward_headers: HeaderEdits,
 }
 
 /// The compiled request policies (such as access rules, rate limits and auth) of one config generation, for the app and
@@ -69,8 +80,9 @@ pub(crate) struct Policies {
     pub(crate) app_cache: Option<Arc<AppCache>>,
 }
 
-/// The rate limiters and auth providers of the latest version of an app's configuration. The next version reuses those
-/// whose settings have not changed, so that a rollout does not refill rate limit buckets or empty the auth caches.
+/// The rate limiters and auth providers of the latest version of an app's configuration. The next version reuses the
+/// limiters whose settings have not changed, so that a rollout does not refill their buckets. The providers keep their
+/// state alive for it.
 #[derive(Default)]
 pub(crate) struct PolicyState {
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
@@ -124,7 +136,7 @@ impl Policies {
                 .into_iter()
                 .collect(),
             rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
-            auth: builder.auth(&config.access)?.into_iter().collect(),
+            auth: builder.auth(&config.access, &config.additions.access)?.into_iter().collect(),
             needs_access_phase: false,
             max_body_bytes: config.limits.max_body_bytes,
             buffers_requests: config.limits.buffers_requests,
@@ -134,6 +146,7 @@ impl Policies {
             retry: config.retry.clone(),
             cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Arc::new),
             cache: builder.cache(config.cache.as_ref()),
+            shares_cache: false,
             compression: config.compression.clone(),
             is_logged: true,
         };
@@ -218,7 +231,8 @@ impl Builder<'_> {
             false => (app.address_rules.clone(), app.auth.clone()),
         };
         rules.extend(address_rules(access));
-        auth.extend(self.auth(access)?);
+        let additions = self.config.additions.routes.get(name).cloned().unwrap_or_default();
+        auth.extend(self.auth(access, &additions.access)?);
         let own_limits = rates.iter().map(|rate| self.rate_limiter(name, rate));
         Ok(Policy {
             address_rules: rules,
@@ -237,6 +251,7 @@ impl Builder<'_> {
                 Override::Set(own) => Some(Arc::new(Cors::compile(own)?)),
             },
             cache: self.cache(cache.resolve(self.config.cache.as_ref())),
+            shares_cache: additions.shares_cache,
             compression: compression.resolve(app.compression.as_ref()).cloned(),
             is_logged: !skips_log,
         })
@@ -262,16 +277,24 @@ impl Builder<'_> {
 
     /// Returns the auth providers for the given access settings. Routes with equal settings share their providers, so
     /// that they fetch a JWKS only once.
-    fn auth(&mut self, access: &AccessConfig) -> Result<Option<(Arc<Auth>, AuthPools)>, String> {
+    fn auth(
+        &mut self,
+        access: &AccessConfig,
+        additions: &AccessAdditions,
+    ) -> Result<Option<(Arc<Auth>, Arc<AuthOptions>)>, String> {
         let Some(context) = self.context else { return Ok(None) };
-        let pools = AuthPools::resolve(access, self.config.pools.keys());
+        let options = Arc::new(AuthOptions {
+            pools: AuthPools::resolve(access, self.config.pools.keys()),
+            jwt_algorithms: additions.jwt_algorithms.clone(),
+            forward_headers: HeaderEdits::compile_for_requests(&additions.forward_headers, None)
+                .map_err(|error| format!("access.forward: {error}"))?,
+        });
         if let Some(auth) = self.state.auth.iter().find(|auth| auth.has_config(access)) {
-            return Ok(Some((Arc::clone(auth), pools)));
+            return Ok(Some((Arc::clone(auth), options)));
         }
-        let previous = self.previous.auth.iter().find(|auth| auth.has_config(access));
-        let auth = Auth::compile(access, previous, context)?;
+        let auth = Auth::compile(access, context)?;
         self.state.auth.extend(auth.clone());
-        Ok(auth.map(|auth| (auth, pools)))
+        Ok(auth.map(|auth| (auth, options)))
     }
 }
 

@@ -172,6 +172,12 @@ impl HeaderEdits {
             || self.secrets.names().any(|secret| secret.eq_ignore_ascii_case(name))
     }
 
+    /// Whether a header or an alias of it is set to a value that is not a secret.
+    pub(crate) fn overwrites(&self, name: &[u8]) -> bool {
+        self.to_remove.iter().any(|removed| matches_pattern(removed.as_ref(), name))
+            && self.to_add.iter().any(|(added, _)| matches_pattern(added.as_bytes(), name))
+    }
+
     /// Whether this set of header changes includes every change in `other`.
     pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
         other.to_remove.iter().all(|name| self.to_remove.contains(name))
@@ -191,6 +197,16 @@ impl HeaderEdits {
     /// Applies a route's header changes to a request. As in nginx, a header that is empty after placeholder expansion
     /// is not sent.
     pub(crate) fn apply_to_request(&self, request: &mut Head, input: TemplateInput<'_>) {
+        self.apply_to_subrequest(request, None, input);
+    }
+
+    /// Like [`Self::apply_to_request`], but placeholders stand for the parts of `original`, if there is one.
+    pub(crate) fn apply_to_subrequest(
+        &self,
+        request: &mut Head,
+        original: Option<&Head>,
+        input: TemplateInput<'_>,
+    ) {
         self.protected.iter().for_each(|name| request.protect(name.as_bytes()));
         // No placeholder stands for a header that a route may change, so the order of the changes does not matter.
         self.remove_headers(request);
@@ -205,7 +221,7 @@ impl HeaderEdits {
                 continue;
             }
             value.clear();
-            template.expand(request, input, &mut value);
+            template.expand(original.unwrap_or(request), input, &mut value);
             if let value @ [_, ..] = value.trim_ascii() {
                 request.add(name, &[value]);
             }

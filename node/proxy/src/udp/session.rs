@@ -27,8 +27,7 @@ pub(super) struct FlowKey {
     /// The local address that the client sent its datagrams to, if the UDP port listens on several addresses.
     pub(super) local: Option<LocalAddr>,
     /// The upstream endpoint and config generation of a UDP session, as part of the session's lookup key. It is set if
-    /// each session covers one request datagram and its responses. It is `None` if one session forwards all datagrams
-    /// of a client.
+    /// each datagram is balanced separately. It is `None` if one session forwards all datagrams of a client.
     pub(super) route: Option<(usize, u64)>,
 }
 

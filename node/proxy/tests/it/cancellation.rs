@@ -73,3 +73,23 @@ async fn a_request_that_connects_or_backs_off_ends_with_its_client() {
         eventually("the request ends", || proxy.connections() == 0).await;
     }
 }
+
+#[tokio::test]
+async fn a_closed_long_poll_ends_at_the_target_if_half_closes_cancel() {
+    for response in ["", "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"] {
+        let (target, proxy) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), proxy());
+        let (app, listen) = app(Protocol::Http, &[target.local_addr().unwrap()]);
+        serve_with_spec(&proxy, &app, "cancel_on_half_close = true").await;
+        let mut client = connect(listen).await;
+        send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let (mut upstream, _) = target.accept().await.unwrap();
+        read_head(&mut upstream).await.unwrap();
+        if !response.is_empty() {
+            send(&mut upstream, response).await;
+            // With unread bytes, the close would be a reset.
+            read_head(&mut client).await.unwrap();
+        }
+        drop(client);
+        timeout(TIMEOUT, hold(upstream)).await.expect(response);
+    }
+}

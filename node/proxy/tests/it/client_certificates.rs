@@ -55,7 +55,7 @@ impl Pki {
 }
 
 /// A test origin that returns each request head as the response body, and echoes all data after a protocol upgrade.
-async fn head_echo_origin() -> Origin {
+pub(crate) async fn head_echo_origin() -> Origin {
     Origin::new(|mut stream| {
         Box::pin(async move {
             while let Ok(head) = read_head(&mut stream).await {
@@ -195,7 +195,9 @@ async fn targets_get_the_verified_identity_and_never_what_the_client_claims() {
     let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     let certificate = format!(":{}:", STANDARD.encode(pki.staff.issue("ann", &["ann.staff"])));
     let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
-    serve(&proxy, &site("optional", listen, &origin, optional)).await;
+    let mut optional = site("optional", listen, &origin, optional);
+    let mut service = crate::forward_auth::Service::guard(&mut optional).await;
+    serve(&proxy, &optional).await;
     serve(&proxy, &site("open", listen, &origin, pki.servers.tls(&["open"]))).await;
     let forged = "Client-Cert: :forged:\r\nclient_cert: forged\r\nclient-cert-chain: forged\r\nx-san: forged\r\n\
                   connection: client-cert, x-san\r\n";
@@ -213,6 +215,11 @@ async fn targets_get_the_verified_identity_and_never_what_the_client_claims() {
             "{forwarded}"
         );
         assert_eq!(header_value(&forwarded, "x-san"), is_verified.then_some("DNS:ann.staff"), "{forwarded}");
+        if host == "optional.test" {
+            let subrequest = service.requests.recv().await.unwrap();
+            assert!(!subrequest.contains("forged"), "{subrequest}");
+            assert_eq!(header_value(&subrequest, "client-cert"), header_value(&forwarded, "client-cert"));
+        }
     }
 }
 

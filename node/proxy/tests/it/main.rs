@@ -16,6 +16,7 @@ mod peers;
 mod support;
 
 mod access;
+mod auth_state;
 mod balance;
 mod bans;
 mod behind_balancer;
@@ -39,6 +40,7 @@ mod examples;
 mod failover;
 mod filters;
 mod flow_control;
+mod forward_auth;
 mod grpc;
 mod h2;
 mod h2_conformance;

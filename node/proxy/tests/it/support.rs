@@ -66,6 +66,15 @@ pub(crate) async fn serve(proxy: &Proxy, app: &AppConfig) {
     proxy.serve(&app.app, app.generation).unwrap();
 }
 
+/// Serves an app together with `settings`, the lines of a spec that `AppConfig` has no field for.
+pub(crate) async fn serve_with_spec(proxy: &Proxy, app: &AppConfig, settings: &str) {
+    let text = format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:1']\n{settings}");
+    let spec = flotilla_spec::parse(&text, flotilla_spec::Format::Toml).unwrap().remove(0);
+    let additions = flotilla_proxy::config::Additions::from_spec(&spec, "secrets".as_ref());
+    proxy.prepare_compiled(proxy.compile_with(app.clone(), additions).unwrap()).await.unwrap();
+    proxy.serve(&app.app, app.generation).unwrap();
+}
+
 /// Starts a proxy in front of `targets`, and returns it with its listen address.
 pub(crate) async fn serve_targets(protocol: Protocol, targets: &[SocketAddr]) -> (Proxy, SocketAddr) {
     let proxy = proxy();

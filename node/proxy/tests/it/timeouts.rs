@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use flotilla_proxy::{
     AppConfig,
-    config::{ForwardAuthConfig, Protocol, Timeouts},
+    config::{
+        CacheConfig, CheckKind, ForwardAuthConfig, GrpcAuthConfig, HedgeConfig, JwtConfig, Protocol,
+        RouteConfig, UpstreamProtocol,
+    },
 };
 use futures_util::future::join_all;
 use tokio::{
     io::AsyncReadExt as _,
-    net::{TcpSocket, TcpStream, UdpSocket},
-    time::{Instant, sleep},
+    net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
+    time::{Instant, sleep, timeout},
 };
 
 use crate::{
@@ -64,22 +67,37 @@ async fn check(name: &str, request: &str, change: impl FnOnce(&mut AppConfig)) {
     join_all((0..5).map(attempt)).await;
 }
 
+#[test]
+fn every_duration_of_the_spec_is_checked_or_has_no_timer_on_a_worker() {
+    // A route's `timeouts` replace those of the app. `upstream.idle_timeout` is tested with the pool.
+    let checked = "timeouts.connect timeouts.tls_handshake timeouts.request_header timeouts.request_body timeouts.response_header \
+        timeouts.request timeouts.idle timeouts.stream_idle timeouts.tcp_idle timeouts.udp_idle timeouts.tunnel route.timeout \
+        retry.per_try_timeout hedge.after limits.pending_timeout forward.timeout ext_authz.timeout jwt.timeout basic.timeout \
+        cache.lock_timeout check.timeout upstream.idle_timeout";
+    let of_kernel_or_browser = "socket.user_timeout keepalive.idle keepalive.interval tcp_keepalive.idle tcp_keepalive.interval \
+        sticky_cookie.max_age response_headers.hsts cors.max_age";
+    let upper_bounds_and_rates = "backoff.base backoff.max check.interval probe.interval breaker.window rate.per abort_on.p99 \
+        balance.slow_start resolve.max_ttl jwt.refresh cache.heuristic_max";
+    let on_another_clock = "resolve.min_ttl resolve.stale probe.timeout outlier.ejection breaker.open_for rate.ban_for jwt.leeway \
+        jwt.refresh_floor oidc.session_lifetime cache.default_ttl cache.stale_if_unreachable filter.timeout autoscale.cooldown \
+        rollout.min_healthy rollout.healthy_deadline rollout.progress_deadline rollout.drain";
+    let mut known = Vec::from_iter(
+        [checked, of_kernel_or_browser, upper_bounds_and_rates, on_another_clock]
+            .into_iter()
+            .flat_map(str::split_whitespace),
+    );
+    known.sort_unstable();
+    let line = regex::Regex::new(r#"(?m)^#?(?:\[\S*?(\w+)\]|(\w+) = "\d+(?:ms|s|m|h|d)")"#).unwrap();
+    let (mut table, mut durations) = ("", std::collections::BTreeSet::new());
+    for found in line.captures_iter(flotilla_spec::REFERENCE) {
+        table = found.get(1).map_or(table, |name| name.as_str());
+        durations.extend(found.get(2).map(|field| format!("{table}.{}", field.as_str())));
+    }
+    assert_eq!(Vec::from_iter(durations), known);
+}
+
 #[tokio::test]
 async fn no_timeout_of_a_connection_is_early() {
-    // A new timeout needs a check below.
-    let Timeouts {
-        connect: _,
-        request_header: _,
-        response_header: _,
-        tls_handshake: _,
-        request_body: _,
-        request: _,
-        idle: _,
-        stream_idle: _,
-        tcp_idle: _,
-        udp_idle: _,
-        tunnel: _,
-    } = Timeouts::default();
     let (_, full) = dual_stack_listeners(1).await;
     let (_queued, ca) = (black_hole(&full, 1).await, TestCa::new());
     ca.issue("web", &["a"]);
@@ -113,6 +131,63 @@ async fn no_timeout_of_a_connection_is_early() {
         app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: SETTING });
     })
     .await;
+    check("ext_authz.timeout", GET, |app| {
+        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+        app.access.grpc = Some(GrpcAuthConfig { pool: "default".to_owned(), timeout: SETTING });
+    })
+    .await;
+    let with_credentials = |value: &str| GET.replace("host", &format!("authorization: {value}\r\nhost"));
+    check("jwt.timeout", &with_credentials("Bearer a.b.c"), |app| {
+        let jwks = format!("http://{}/", app.pools["default"].targets[0].address);
+        app.access.jwt = Some(JwtConfig { jwks, timeout: SETTING, ..JwtConfig::default() });
+    })
+    .await;
+    // The password of `ann:a` takes longer to verify than all attempts.
+    check("basic.timeout", &with_credentials("Basic YW5uOmE="), |app| {
+        let hash = "$2y$14$abcdefghijklmnopqrstuuWCvIbyPfdFOLPmGfQ8dkYoJMN6i3X8u";
+        let basic = app.access.basic.insert(Default::default());
+        (basic.users, basic.timeout) = ([("ann".to_owned(), hash.to_owned())].into(), SETTING);
+    })
+    .await;
+    check("route.timeout", GET, |app| {
+        app.routes
+            .push(RouteConfig { timeout: Some(SETTING), ..RouteConfig::hosts("all", ["a"], "default") });
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn no_second_request_to_a_silent_target_is_early() {
+    for (phase, name) in (0..).zip(["hedge.after", "cache.lock_timeout"].repeat(3)) {
+        let (origins, proxy) = ([stalling_origin().await, stalling_origin().await], proxy());
+        let (mut app, listen) = app(Protocol::Http, &origins.each_ref().map(|origin| origin.address));
+        (app.retry.attempts, app.retry.budget_percent) = (2, 100);
+        match name {
+            "hedge.after" => app.retry.hedge = Some(HedgeConfig { after: SETTING, ..HedgeConfig::default() }),
+            _ => app.cache = Some(CacheConfig { lock_timeout: SETTING, ..CacheConfig::default() }),
+        }
+        serve(&proxy, &app).await;
+        let mut clients = [connect(listen).await, connect(listen).await];
+        sleep(Duration::from_millis(17) * phase).await;
+        let start = Instant::now();
+        for client in &mut clients[usize::from(app.cache.is_none())..] {
+            send(client, GET).await;
+        }
+        eventually(name, || origins.iter().map(Origin::accepted).sum::<usize>() >= 2).await;
+        assert!(start.elapsed() >= SETTING, "{name}: {:?}", start.elapsed());
+    }
+}
+
+#[tokio::test]
+async fn the_timeout_of_a_health_check_is_not_early() {
+    let (target, proxy) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), proxy());
+    let (mut app, _) = app(Protocol::Http, &[target.local_addr().unwrap()]);
+    let check = &mut app.pools.get_mut("default").unwrap().check;
+    (check.kind, check.timeout) = (CheckKind::Grpc { service: String::new() }, SETTING);
+    let start = Instant::now();
+    serve(&proxy, &app).await;
+    timeout(TIMEOUT, hold(target.accept().await.unwrap().0)).await.unwrap();
+    assert!(start.elapsed() >= SETTING, "{:?}", start.elapsed());
 }
 
 #[tokio::test]

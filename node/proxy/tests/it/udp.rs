@@ -450,3 +450,27 @@ async fn a_steady_sender_leaves_a_backup() {
             .await;
     }
 }
+
+#[tokio::test]
+async fn per_datagram_spreads_a_steady_sender_that_already_has_a_session() {
+    let (a, b) = (Target::with_responses("a:", 0).await, Target::with_responses("b:", 0).await);
+    let ((mut app, listen), proxy) = (udp(&[a.address, b.address], 0), proxy());
+    app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+    serve(&proxy, &app).await;
+    let (sender, counts) = (client(listen).await, || [&a, &b].map(|target| target.received.load(SeqCst)));
+    let deliver = async |count: usize| {
+        let before = counts();
+        for _ in 0..count {
+            sender.send(b"line").await.unwrap();
+        }
+        let added = || [0, 1].map(|index| counts()[index] - before[index]);
+        eventually("all arrive", || added().iter().sum::<usize>() == count).await;
+        added()
+    };
+    assert!(deliver(10).await.contains(&0));
+    app.generation += 1;
+    serve_with_spec(&proxy, &app, "balance = { policy = 'round_robin', per_datagram = true }").await;
+    timeout(TIMEOUT, async { while deliver(2).await.contains(&0) {} }).await.unwrap();
+    assert_eq!(deliver(20).await, [10, 10]);
+    assert_eq!(proxy.connections(), 2, "one session with each target");
+}

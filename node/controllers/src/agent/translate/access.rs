@@ -63,7 +63,13 @@ pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String
     let mut pools = Vec::new();
     for (spec::Access { forward, ext_authz, .. }, route) in routes.chain([(&app.access, None)]) {
         if let Some(service) = forward {
-            pools.push((pool_name(FORWARD, route.as_deref()), pool(&service.targets, service.tls.as_ref())));
+            let mut config = pool(&service.targets, service.tls.as_ref());
+            match &service.host {
+                spec::UpstreamHost::Client => {}
+                spec::UpstreamHost::Target => config.sends_target_host = true,
+                spec::UpstreamHost::Literal(host) => config.host = Some(host.clone()),
+            }
+            pools.push((pool_name(FORWARD, route.as_deref()), config));
         }
         if let Some(service) = ext_authz {
             let protocol = proxy::UpstreamProtocol::Http2;

@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use flotilla_http::head::{Head, KnownHeader};
+use flotilla_http::head::{Head, HeaderField, KnownHeader};
 use prost::Message;
 
 use super::{
@@ -16,13 +16,14 @@ use super::{
     },
     header_mutation::{AppendAction, HeaderMutations},
     query,
-    subrequest::{AuthRequest, send_auth_request},
+    subrequest::{AuthRequest, new_request, send_auth_request, visible_headers},
 };
 use crate::{
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
-        headers::{self, ClientInfo, is_forwardable_header},
+        headers::{self, ClientInfo},
+        route::RouteFilters,
     },
     worker::generation::WorkerConfig,
 };
@@ -177,14 +178,17 @@ pub(super) async fn authorize<C: Downstream>(
     worker_config: &WorkerConfig,
     bufs: &mut RequestBuffers,
     pool: usize,
+    route: Option<&RouteFilters>,
 ) -> Result<(), ProxyError> {
-    let message = encode_message(&build_check_request(&bufs.request, &connection.client_info));
-    let head = format!(
-        "POST {METHOD} HTTP/1.1\r\nHost: ext-authz\r\nContent-Type: application/grpc\r\nTE: trailers\r\n\
-         Content-Length: {}\r\n\r\n",
-        message.len()
-    );
-    let auth_request = AuthRequest { pool, head: head.as_bytes(), body: &message, is_idempotent: true };
+    let fields =
+        visible_headers(&bufs.request, &worker_config.local.generation.config.identity_headers, route);
+    let message = encode_message(&build_check_request(&bufs.request, fields, &connection.client_info));
+    let mut head = new_request("POST", METHOD)?;
+    for (name, value) in [("Host", "ext-authz"), ("Content-Type", "application/grpc"), ("TE", "trailers")] {
+        head.add(name, &[value.as_bytes()]);
+    }
+    head.set_content_length(message.len() as u64);
+    let auth_request = AuthRequest { pool, head: &head, body: &message, is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
     let RequestBuffers { request, response, auth_headers, .. } = bufs;
     if response.status() != 200 || grpc_status(response, &auth_response.trailers) != Some(0) {
@@ -196,10 +200,14 @@ pub(super) async fn authorize<C: Downstream>(
 }
 
 /// Builds the `ext_authz` `CheckRequest` message for a client request.
-fn build_check_request(request: &Head, client_info: &ClientInfo) -> CheckRequest {
+fn build_check_request<'a>(
+    request: &Head,
+    fields: impl Iterator<Item = HeaderField<'a>>,
+    client_info: &ClientInfo,
+) -> CheckRequest {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut header_map = HashMap::<String, String>::new();
-    for field in request.iter().filter(|field| is_forwardable_header(request, field.name)) {
+    for field in fields {
         let value = text(field.value);
         // Headers with the same name are joined (RFC 9110 §5.3).
         header_map
@@ -358,7 +366,9 @@ mod tests {
     #[test]
     fn the_check_request_describes_the_request_and_its_client() {
         let client_info = ClientInfo::new("192.0.2.7:1".parse().unwrap(), 80, true);
-        let check = decode_request(&encode_message(&build_check_request(&request(), &client_info)));
+        let request = request();
+        let fields = visible_headers(&request, &[], None);
+        let check = decode_request(&encode_message(&build_check_request(&request, fields, &client_info)));
         let attributes = check.attributes.unwrap();
         let source = attributes.source.unwrap().address.unwrap().socket_address.unwrap();
         assert_eq!(source.address, "192.0.2.7");

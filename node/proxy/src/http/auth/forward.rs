@@ -1,38 +1,56 @@
 //! Forward auth: an HTTP subrequest to an external service decides whether a request is allowed. A 2xx allows it and
 //! may add headers to it. Any other response is sent to the client.
 
-use flotilla_http::head::{Head, header_lines::write_line};
+use flotilla_http::head::{Head, HeaderField, header_lines::write_line, protected::matches_pattern};
 
 use super::{
     super::{
         connection::{Connection, Downstream},
-        forward::RequestBuffers,
+        forward::{RequestBuffers, template_input},
     },
-    subrequest::{AuthRequest, send_auth_request},
+    header_mutation::AppendAction,
+    subrequest::{AuthRequest, new_request, send_auth_request, visible_headers},
 };
 use crate::{
+    access_log,
     config::ForwardAuthConfig,
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
         headers::{self, ClientInfo, is_forwardable_header},
+        phases,
+        rewrite::HeaderEdits,
+        route::RouteFilters,
     },
     worker::generation::WorkerConfig,
 };
 
+/// These refer to the target's resource or to the request's body. The service would apply them to its own.
+const RESOURCE_HEADERS: [&[u8]; 5] = [b"if", b"if-*", b"range", b"content-range", b"content-encoding"];
+
 /// Calls the authorization service. If it allows the request, the configured response headers are copied to the
-/// request.
+/// request, and its cookies are kept for the client.
 pub(super) async fn authorize<C: Downstream>(
     config: &ForwardAuthConfig,
+    edits: &HeaderEdits,
     connection: &mut Connection<C>,
     worker_config: &WorkerConfig,
     bufs: &mut RequestBuffers,
     pool: usize,
+    route: Option<&RouteFilters>,
 ) -> Result<(), ProxyError> {
-    let request_head = build_request(&config.path, &bufs.request, &connection.client_info);
-    let auth_request = AuthRequest { pool, head: &request_head, body: &[], is_idempotent: true };
+    let request = &bufs.request;
+    let mut head = new_request("GET", &config.path)?;
+    let fields = visible_headers(request, &worker_config.local.generation.config.identity_headers, route);
+    describe(request, fields, &connection.client_info, &mut head);
+    let request_id = edits.uses_request_id.then(|| access_log::request_id(&connection.worker, request));
+    let input =
+        template_input(connection, worker_config, bufs.policy_state.as_deref(), request_id.as_deref());
+    edits.apply_to_subrequest(&mut head, Some(request), input);
+    phases::address_to_pool(&worker_config.local.pools[pool].config, None, &mut head);
+    let auth_request = AuthRequest { pool, head: &head, body: &[], is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
-    let RequestBuffers { request, response, .. } = bufs;
+    let RequestBuffers { request, response, auth_headers, .. } = bufs;
     if !(200..300).contains(&response.status()) {
         return Err(ProxyError::from_response(denial_response(response, &auth_response.body)));
     }
@@ -43,16 +61,20 @@ pub(super) async fn authorize<C: Downstream>(
         let name = std::str::from_utf8(header.name).unwrap_or_default();
         request.add(name, &[header.value]);
     }
+    for cookie in response.get_all_named(b"set-cookie") {
+        auth_headers.push("Set-Cookie".to_owned(), cookie.to_vec(), AppendAction::Append);
+    }
     Ok(())
 }
 
-/// Builds the forward auth subrequest: a GET with the client request's headers but without its body. The original
-/// method, host and path are sent in `X-Forwarded-*` headers, as in Traefik and in nginx-based gateways.
-fn build_request(path: &str, request: &Head, client_info: &ClientInfo) -> Vec<u8> {
-    let mut out = Vec::with_capacity(512);
-    let mut push = |pieces: &[&[u8]]| pieces.iter().for_each(|piece| out.extend_from_slice(piece));
+/// Describes `request` in the headers of a subrequest: with `X-Forwarded-*`, as Traefik does, and with its `fields`.
+fn describe<'a>(
+    request: &Head,
+    fields: impl Iterator<Item = HeaderField<'a>>,
+    client_info: &ClientInfo,
+    subrequest: &mut Head,
+) {
     let host = headers::original_host(request, client_info).as_bytes();
-    push(&[b"GET ", path.as_bytes(), b" HTTP/1.1\r\n"]);
     for (name, value) in [
         ("Host", if host.is_empty() { b"localhost" } else { host }),
         ("X-Forwarded-Method", request.method()),
@@ -61,13 +83,12 @@ fn build_request(path: &str, request: &Head, client_info: &ClientInfo) -> Vec<u8
         ("X-Forwarded-Uri", request.path_and_query().as_bytes()),
         ("X-Forwarded-For", client_info.client_ascii()),
     ] {
-        push(&[name.as_bytes(), b": ", value, b"\r\n"]);
+        subrequest.add(name, &[value]);
     }
-    for header in request.iter().filter(|header| is_forwardable_header(request, header.name)) {
-        push(&[header.name, b": ", header.value, b"\r\n"]);
+    for field in fields.filter(|field| !RESOURCE_HEADERS.iter().any(|name| matches_pattern(name, field.name)))
+    {
+        subrequest.add(&String::from_utf8_lossy(field.name), &[field.value]);
     }
-    push(&[b"\r\n"]);
-    out
 }
 
 /// Converts the authorization service's denial into the response for the client.

@@ -1,8 +1,12 @@
 //! Headers that an authorization service adds to a message, and how they combine with existing headers of the same name.
 
-use flotilla_http::head::Head;
+use flotilla_http::head::{Head, header_lines::write_line};
 
 use crate::auth::may_be_copied;
+
+/// The response headers that take precedence over `Cache-Control` in some shared caches.
+pub(crate) const SHARED_CACHE_HEADERS: [&str; 3] =
+    ["cdn-cache-control", "surrogate-control", "x-accel-expires"];
 
 /// How a header is added to a message (Envoy's `HeaderAppendAction`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +39,29 @@ impl HeaderMutations {
         self.0.clear();
     }
 
-    pub(crate) fn apply(&self, head: &mut Head) {
+    pub(crate) fn has_cookies(&self) -> bool {
+        self.contains("set-cookie")
+    }
+
+    /// Also keeps a cache in front from giving the service's cookies to other users.
+    #[inline]
+    pub(crate) fn apply_to_response(&self, response: &mut Head) {
+        if self.has_cookies() {
+            SHARED_CACHE_HEADERS.iter().for_each(|name| response.remove_named(name.as_bytes()));
+            response.add("Cache-Control", &[b"private"]);
+        }
+        self.apply(response);
+    }
+
+    /// Adds the cookies to a response of the proxy, because the service may no longer accept the client's old ones.
+    pub(crate) fn add_cookies(&self, header_lines: &mut Vec<u8>) {
+        for (name, value, _) in self.0.iter().filter(|(name, ..)| name.eq_ignore_ascii_case("set-cookie")) {
+            write_line(name.as_bytes(), value, header_lines);
+        }
+        write_line(b"Cache-Control", b"private", header_lines);
+    }
+
+    pub(super) fn apply(&self, head: &mut Head) {
         for (name, value, action) in &self.0 {
             head.protect(name.as_bytes());
             let exists = || head.iter().any(|header| header.name.eq_ignore_ascii_case(name.as_bytes()));

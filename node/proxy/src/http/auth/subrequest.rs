@@ -3,7 +3,10 @@
 
 use std::{future::poll_fn, task::Poll};
 
-use flotilla_http::{h1::Framing, head::Head};
+use flotilla_http::{
+    h1::Framing,
+    head::{Head, HeaderField, KnownHeader, protected::matches_pattern},
+};
 
 use super::super::{
     body::{BodyEncoding, BodyReader, BodySource},
@@ -13,7 +16,7 @@ use super::super::{
     upstream::{ConnectionOwner, UpstreamRequest, send_upstream},
 };
 use crate::{
-    rules::{error::ProxyError, headers},
+    rules::{error::ProxyError, headers, route::RouteFilters},
     runtime::clock::Expiry,
     worker::generation::WorkerConfig,
 };
@@ -21,10 +24,23 @@ use crate::{
 /// Largest response body from an authorization service, in bytes. A larger one makes the check fail.
 const RESPONSE_BYTES_MAX: usize = 64 * 1024;
 
-/// A serialized request to an authorization service.
+/// Besides `X-Forwarded-*`, the headers in which authorization services expect a proxy to describe the request.
+const ORIGINAL_REQUEST_HEADERS: [&[u8]; 9] = [
+    b"x-original-*",
+    b"x-envoy-original-*",
+    b"x-auth-request-*",
+    b"x-rewrite-url",
+    b"x-request-uri",
+    b"x-replaced-path",
+    b"x-scheme",
+    b"ssl-client-*",
+    b"x-ssl-client-*",
+];
+
+/// A request to an authorization service.
 pub(super) struct AuthRequest<'a> {
     pub(super) pool: usize,
-    pub(super) head: &'a [u8],
+    pub(super) head: &'a Head,
     pub(super) body: &'a [u8],
     /// Whether the subrequest to the authorization service is idempotent, so that it is safe to send twice.
     pub(super) is_idempotent: bool,
@@ -38,6 +54,35 @@ pub(super) struct AuthResponse {
     pub(super) trailers: Vec<u8>,
 }
 
+/// Returns the headers that an authorization service may see: the verified client certificate, and those of the client
+/// that the service cannot mistake for the proxy's.
+pub(super) fn visible_headers<'a>(
+    request: &'a Head,
+    identity_headers: &'a [String],
+    filters: Option<&'a RouteFilters>,
+) -> impl Iterator<Item = HeaderField<'a>> {
+    let is_forged = move |name: &[u8]| {
+        let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
+        // The client's identity headers are already gone, so these come from an earlier check.
+        !(is("authorization") || is("cookie") || identity_headers.iter().any(|own| is(own)))
+            && (ORIGINAL_REQUEST_HEADERS.iter().any(|pattern| matches_pattern(pattern, name))
+                || filters.is_some_and(|filters| filters.request.overwrites(name)))
+    };
+    request.iter().filter(move |header| {
+        header.kind == KnownHeader::ClientCert
+            || headers::is_forwardable_header(request, header.name) && !is_forged(header.name)
+    })
+}
+
+/// Returns a request without headers.
+pub(super) fn new_request(method: &str, path: &str) -> Result<Head, ProxyError> {
+    let mut head = Head::default();
+    match head.parse_request(format!("{method} {path} HTTP/1.1\r\n\r\n").as_bytes(), usize::MAX) {
+        Ok(Some(_)) => Ok(head),
+        Ok(None) | Err(_) => Err(ProxyError::AuthUnavailable),
+    }
+}
+
 /// Sends the request to the authorization service and reads the response, within the connection's deadline.
 pub(super) async fn send_auth_request<C: Downstream>(
     connection: &mut Connection<C>,
@@ -48,13 +93,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
     let Connection { io, read_buf, worker, deadline, client_info, private_conns, .. } = connection;
     let RequestBuffers { response, upload, download, request_writer, .. } = bufs;
     let metrics = &worker_config.local.metrics;
-    request_writer.reset();
-    request_writer.begin(BodyEncoding::Plain).extend_from_slice(auth_request.head);
-    let mut request_head = Head::default();
-    let is_parsed = request_head
-        .parse_request(auth_request.head, usize::MAX)
-        .is_ok_and(|used| used == Some(auth_request.head.len()));
-    debug_assert!(is_parsed, "an auth request must have a complete head");
+    request_writer.start_request(auth_request.head, BodyEncoding::Plain);
     let mut client = BodyReader {
         io,
         read_buf,
@@ -67,7 +106,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
         pool: auth_request.pool,
         policy: &worker_config.local.generation.policies.app,
         hash_key: None,
-        request: &request_head,
+        request: auth_request.head,
         request_writer,
         response,
         has_body: !auth_request.body.is_empty(),

@@ -12,7 +12,7 @@ use flotilla_http::{
 };
 use http::Method;
 
-use super::{Exchange, RequestBuffers, login, restrictions};
+use super::{Exchange, RequestBuffers, RequestPolicyState, login, restrictions};
 use crate::{
     access_log,
     generation::filters::context::RequestInfo,
@@ -98,6 +98,7 @@ pub(super) fn parse<C: Downstream>(
     {
         policy_state.get_or_insert_default().origin = Some(origin.into());
     }
+    upload.is_half_close_final = generation.config.additions.cancels_on_half_close;
     exchange.is_head = request.method() == b"HEAD";
     exchange.close_requested = headers::closes_connection(request);
     let rules = exchange.worker_config.shared.rules();
@@ -228,8 +229,15 @@ pub(super) async fn authorize<C: Downstream>(
         if let Some(logins) = &policies.logins {
             Box::pin(login::require_session(connection, exchange, bufs, logins)).await?;
         }
-        for (auth, pools) in &policies.of(exchange.route).auth {
-            auth.check_access(connection, &worker_config, bufs, *pools).await?;
+        for (auth, options) in &policies.of(exchange.route).auth {
+            if options.forward_headers.uses_request_id {
+                access_log::fix_request_id(
+                    exchange.log_record.as_deref_mut(),
+                    &connection.worker,
+                    &mut bufs.request,
+                );
+            }
+            auth.check_access(connection, &worker_config, bufs, options, exchange.route_filters()).await?;
         }
         Ok(())
     };
@@ -329,20 +337,30 @@ pub(super) fn rewrite<C: Downstream>(
     let Some(route_filters) = exchange.route.and_then(|route| generation.router.route_filters(route)) else {
         return Ok(());
     };
-    let identity = identity(connection, &exchange.worker_config);
     let request_id =
         route_filters.request.uses_request_id.then(|| access_log::request_id(&connection.worker, request));
-    let input = TemplateInput {
-        client_info: &connection.client_info,
-        tls: connection.listener.info.as_ref().and_then(|info| info.tls.as_ref()),
-        identity,
-        claims: policy_state.as_ref().and_then(|state| state.claims.as_ref()),
-        request_id: request_id.as_deref().unwrap_or_default(),
-    };
+    let input =
+        template_input(connection, &exchange.worker_config, policy_state.as_deref(), request_id.as_deref());
     let rules = exchange.worker_config.shared.rules();
     phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)?;
     exchange.log_record.iter_mut().for_each(|log_record| log_record.capture_identity(request));
     Ok(())
+}
+
+#[inline(always)]
+pub(in crate::http) fn template_input<'a, C: Downstream>(
+    connection: &'a Connection<C>,
+    worker_config: &WorkerConfig,
+    policy_state: Option<&'a RequestPolicyState>,
+    request_id: Option<&'a [u8]>,
+) -> TemplateInput<'a> {
+    TemplateInput {
+        client_info: &connection.client_info,
+        tls: connection.listener.info.as_ref().and_then(|info| info.tls.as_ref()),
+        identity: identity(connection, worker_config),
+        claims: policy_state.and_then(|state| state.claims.as_ref()),
+        request_id: request_id.unwrap_or_default(),
+    }
 }
 
 /// Picks the upstream pool for a request in a traffic split. In order of preference: the pool to which the client has

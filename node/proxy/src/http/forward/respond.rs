@@ -200,7 +200,7 @@ fn write_head<C: Downstream>(
         route_filters.response.apply(response);
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
-    auth_headers.apply(response);
+    auth_headers.apply_to_response(response);
     if let Some(cors) = policy.cors.as_ref().filter(|_| !exchange.is_preflight) {
         cors.apply(policy_state.as_ref().and_then(|state| state.origin.as_deref()), response);
     }
@@ -372,7 +372,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     headers::sanitize_response(response, &options);
     exchange.route_filters().inspect(|route_filters| route_filters.response.apply(response));
     add_affinity_cookies(connection, exchange, routed, Some(&upstream_response), response);
-    auth_headers.apply(response);
+    auth_headers.apply_to_response(response);
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
         state.session_cookies.apply(response);
@@ -467,6 +467,9 @@ pub(super) async fn send_local_response<C: Downstream>(
     }
     if let Some(state) = bufs.policy_state.as_ref().filter(|state| !state.rate_limit_headers.is_empty()) {
         state.rate_limit_headers.apply_to_local(page.get_or_insert_with(|| error.to_response()));
+    }
+    if bufs.auth_headers.has_cookies() {
+        bufs.auth_headers.add_cookies(&mut page.get_or_insert_with(|| error.to_response()).header_lines);
     }
     if let Some(state) = bufs.policy_state.as_ref().filter(|state| !state.session_cookies.is_empty()) {
         state.session_cookies.apply_to_local(page.get_or_insert_with(|| error.to_response()));

@@ -1,0 +1,99 @@
+//! Tests the request that a forward auth service gets, and what the client gets of its response.
+
+use std::net::SocketAddr;
+
+use flotilla_proxy::{
+    AppConfig,
+    config::{ForwardAuthConfig, Protocol, RouteConfig},
+};
+use tokio::sync::mpsc;
+
+use crate::{client_certificates::head_echo_origin, support::*};
+
+/// A service that allows everything and renews two cookies.
+pub(crate) struct Service {
+    _origin: Origin,
+    pub(crate) requests: mpsc::Receiver<String>,
+}
+
+impl Service {
+    pub(crate) async fn guard(app: &mut AppConfig) -> Self {
+        let (sender, requests) = mpsc::channel(8);
+        let origin = Origin::new(move |mut stream| {
+            let sender = sender.clone();
+            Box::pin(async move {
+                while let Ok(head) = read_head(&mut stream).await {
+                    sender.send(head).await.unwrap();
+                    send(&mut stream, "HTTP/1.1 204 OK\r\nset-cookie: a=2\r\nset-cookie: b=2\r\n\r\n").await;
+                }
+            })
+        })
+        .await;
+        app.pools.insert("auth".to_owned(), pool(&[origin.address]));
+        let (pool, path) = ("auth".to_owned(), "/verify?x".to_owned());
+        app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+        Self { _origin: origin, requests }
+    }
+}
+
+async fn exchange(listen: SocketAddr, names: &str) -> (String, String) {
+    let headers: String = names.split_whitespace().map(|name| format!("{name}: client\r\n")).collect();
+    let mut client = connect(listen).await;
+    send(&mut client, format!("DELETE /a?b HTTP/1.1\r\nhost: web\r\n{headers}\r\n")).await;
+    read_response(&mut client).await
+}
+
+#[tokio::test]
+async fn the_service_gets_credentials_but_no_forged_description_and_no_precondition() {
+    let (origin, proxy) = (head_echo_origin().await, proxy());
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    let (mut service, mut route) =
+        (Service::guard(&mut app).await, RouteConfig::hosts("all", ["web"], "default"));
+    route.request_headers.set =
+        ["x-tenant", "authorization"].map(|name| (name.into(), "proxy".into())).into();
+    route.request_headers.remove = vec!["x-api-key".to_owned()];
+    app.routes.push(route);
+    serve(&proxy, &app).await;
+    let dropped = "X-Original-URL X_Original_URI x-original-method X-Rewrite-URL X-Auth-Request-Redirect X-Forwarded-Uri \
+                   X-Tenant X_Tenant Client-Cert ssl-client-verify If-Match If_None_Match If-Modified-Since Range";
+    let (_, forwarded) = exchange(listen, &format!("{dropped} authorization cookie x-api-key")).await;
+    let request = service.requests.recv().await.unwrap();
+    let of_client: Vec<_> = request.lines().filter_map(|line| line.strip_suffix(": client")).collect();
+    assert_eq!(of_client, ["authorization", "cookie", "x-api-key"]);
+    assert_eq!(header_value(&forwarded, "if-match"), Some("client"));
+}
+
+#[tokio::test]
+async fn the_spec_chooses_the_host_and_further_headers_for_the_service_alone() {
+    let (origin, proxy) = (head_echo_origin().await, proxy());
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut service = Service::guard(&mut app).await;
+    app.pools.get_mut("auth").unwrap().host = Some("auth.test".to_owned());
+    let settings = "[app.access.forward]
+        targets = ['a:1']
+        request_headers.set = { x-line = '{method} {host}{path}', x-id = '{request_id}' }
+        request_headers.remove = ['x-noise']";
+    serve_with_spec(&proxy, &app, settings).await;
+    let (_, forwarded) = exchange(listen, "x-line x_line x-noise").await;
+    let request = service.requests.recv().await.unwrap();
+    assert!(request.starts_with("GET /verify?x ") && !request.contains("client"), "{request}");
+    let values = |head, names: [&str; 3]| names.map(|name| header_value(head, name).unwrap());
+    let [host, line, id] = values(&request, ["host", "x-line", "x-id"]);
+    assert_eq!([host, line], ["auth.test", "DELETE web/a"]);
+    assert_eq!(values(&forwarded, ["host", "x-line", "x-request-id"]), ["web", "client", id]);
+}
+
+#[tokio::test]
+async fn the_cookies_of_the_service_reach_the_client_even_if_the_target_fails() {
+    let public = "HTTP/1.1 200 OK\r\ncdn-cache-control: max-age=60\r\ncontent-length: 0\r\n\r\n";
+    for (response, expected) in [(public, 200), ("nonsense\r\n\r\n", 502)] {
+        let (origin, proxy) = (Origin::respond_once(response, AfterResponse::Close).await, proxy());
+        let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+        let _service = Service::guard(&mut app).await;
+        serve(&proxy, &app).await;
+        let (head, _) = exchange(listen, "").await;
+        assert_eq!(status(&head), expected);
+        assert!(head.contains("Set-Cookie: a=2\r\nSet-Cookie: b=2\r\n"), "{head}");
+        assert!(head.contains("Cache-Control: private") && !head.contains("cdn-"), "{head}");
+    }
+}
