@@ -19,9 +19,11 @@ use crate::PROGRAM;
 mod access;
 mod browser;
 mod glewlwyd;
+mod oauth2_proxy;
 pub(crate) mod provider;
 mod refresh;
 mod sessions;
+mod state;
 pub(crate) mod user_agent;
 
 const HOST: &str = "wiki.example";

@@ -110,9 +110,20 @@ pub(super) enum Reply {
     /// The same for all users, and validated for each request.
     Validated,
     Private,
+    /// Differs between users, who send a cookie for it, but has the same validators for all.
+    Careless(Framework),
     /// Sets a cookie for the host that the target was given, and redirects to that host.
     Redirect,
     Error,
+}
+
+/// Software whose default headers do not show that a file is personal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Framework {
+    Apache,
+    Express,
+    Nginx,
+    Symfony,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -140,6 +151,21 @@ pub(super) enum Headers {
 impl Default for Values {
     fn default() -> Self {
         Self { identity_header: IDENTITY_HEADERS[0], network: NETWORKS[0], other_name: OTHER_NAMES[0] }
+    }
+}
+
+impl Framework {
+    pub(super) const ALL: [Self; 4] = [Self::Apache, Self::Express, Self::Nginx, Self::Symfony];
+
+    /// Returns what it sends with a file, apart from the validators.
+    pub(super) fn headers(self) -> &'static [(&'static str, &'static str)] {
+        match self {
+            Self::Apache => &[],
+            Self::Express => &[("cache-control", "public, max-age=0")],
+            // With `expires epoch`.
+            Self::Nginx => &[("cache-control", "no-cache"), ("expires", "Thu, 01 Jan 1970 00:00:01 GMT")],
+            Self::Symfony => &[("cache-control", "public")],
+        }
     }
 }
 
@@ -216,6 +242,8 @@ fn visit(section: &'static str, name: usize) -> impl Strategy<Value = Vec<Exchan
     let reply = prop_oneof![
         4 => Just(Reply::Public),
         5 => select(&[Reply::Plain, Reply::Validated, Reply::Private, Reply::Redirect, Reply::Redirect, Reply::Error][..]),
+        // A route may declare that its responses are the same for all users.
+        2 => select(&Framework::ALL[..]).prop_map(|it| if section.is_empty() { Reply::Careless(it) } else { Reply::Validated }),
     ];
     let size = select(&[2_000, 2_000, 0, 2_000, 70_000, 70_000, 70_000, 1_200_000][..]);
     let framing = select(&[Framing::Length, Framing::Length, Framing::Chunked, Framing::Close][..]);

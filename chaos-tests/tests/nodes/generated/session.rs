@@ -13,7 +13,7 @@ use tokio::{
 };
 
 use super::{
-    case::{Exchange, Headers, Method, Resource, User},
+    case::{Exchange, Headers, Method, Reply, Resource, User},
     catalog::Setup,
     connection::{Connection, Dialer, Download, Upload, Version},
     lab::App,
@@ -191,6 +191,9 @@ impl<'a> Session<'a> {
                 }
             }
         }
+        if matches!(exchange.resource.reply, Reply::Careless(_)) {
+            add("cookie", &format!("user={}", self.user.marker()));
+        }
         if exchange.is_cut {
             add("x-target-fails", "1");
         }
@@ -220,7 +223,8 @@ impl<'a> Session<'a> {
         let cookies = self.cookies.header(self.app.host, request.uri().path());
         let headers = request.headers_mut();
         set(headers, "x-exchange", &id);
-        cookies.inspect(|cookies| set(headers, "cookie", cookies));
+        let own = headers.get("cookie").map(|own| format!("; {}", own.to_str().unwrap())).unwrap_or_default();
+        cookies.inspect(|cookies| set(headers, "cookie", &format!("{cookies}{own}")));
         if self.app.features.has(Setup::TrustedProxy) {
             headers.append(
                 "x-forwarded-for",

@@ -40,6 +40,8 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{either::Either, sync::CancellationToken};
 
+use super::case::{Framework, Reply};
+
 pub(super) const ETAG: &str = "\"v1\"";
 
 /// Text that compresses well, and in which no piece equals another.
@@ -338,6 +340,16 @@ fn respond(request: &Received, (upload_bytes, upload_crc): (usize, u32)) -> (Res
         text += &format!(" got {upload_bytes} bytes, {upload_crc:08x}");
     }
     response = response.header("access-control-allow-origin", "*");
+    if let Some(framework) =
+        Framework::ALL.into_iter().find(|it| format!("{:?}", Reply::Careless(*it)) == reply)
+    {
+        text += &format!(" for {marker}");
+        for (name, value) in
+            framework.headers().iter().chain(&[("last-modified", "Sun, 06 Nov 1994 08:49:37 GMT")])
+        {
+            response = response.header(*name, *value);
+        }
+    }
     response = match reply {
         "Public" => response.header("cache-control", "public, max-age=3600"),
         "Validated" => response.header("cache-control", "public, no-cache"),

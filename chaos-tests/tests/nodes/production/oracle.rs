@@ -9,6 +9,7 @@ mod logs;
 mod probes;
 mod resumption;
 mod sso;
+mod syslog;
 mod traffic_history;
 mod views;
 
@@ -54,6 +55,7 @@ pub(super) async fn check(deployment: &mut Deployment) {
 pub(super) async fn after_step(deployment: &mut Deployment, expected_errors: &[&str]) -> Verdict {
     let ended = Instant::now();
     check(deployment).await;
+    syslog::check(deployment).await;
     resumption::check(deployment).await;
     cache::check().await;
     sso::check(deployment).await;

@@ -100,6 +100,9 @@ impl Site {
         for node in 1..=4 {
             edit(&format!("nodes/n{node}.toml"), r#"reload_drain = "1h""#, r#"reload_drain = "25s""#);
         }
+        if site.previous.is_some() || site.released.is_some() {
+            sh(&format!("sed -i '/{NEEDS_0_5}/d' {WORK}/apps/*.toml")).await;
+        }
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];
         let old = [("0.2", &site.released), ("previous", &site.previous)];
@@ -163,6 +166,13 @@ pub(super) const NEEDS_0_3: &str = "# Apply the rest only after all nodes run 0.
 /// [`NEEDS_0_3`].
 pub(super) fn has_0_3_settings() -> bool {
     fs::read_to_string(Path::new(WORK).join("apps/api.toml")).unwrap().contains(NEEDS_0_3)
+}
+
+/// Marks the lines of the specs that versions up to 0.4 do not support.
+const NEEDS_0_5: &str = "needs 0.5 on every node";
+
+pub(super) fn has_0_5_settings() -> bool {
+    fs::read_to_string(Path::new(WORK).join("apps/syslog.toml")).unwrap().contains(NEEDS_0_5)
 }
 
 /// Returns `FLOTILLA_RELEASED` if it is of this release. Version 0.1 has no `node upgrade`, and is not used here.

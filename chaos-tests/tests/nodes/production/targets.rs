@@ -16,7 +16,10 @@ use std::{
 
 use flotilla_chaos_tests::{origin, poll::eventually, process::SOON};
 use serde_json::json;
-use tokio::{net::TcpStream, process::Child};
+use tokio::{
+    net::{TcpStream, UdpSocket},
+    process::Child,
+};
 
 use self::server::{Servers, Tls};
 pub(super) use self::{
@@ -70,6 +73,7 @@ pub(super) struct Targets {
     pub(super) kubernetes: ApiServer,
     /// The OpenID provider of the app `wiki` and of the dashboard.
     pub(super) sso: Provider,
+    pub(super) syslog: [UdpSocket; 2],
     _servers: Servers,
     _origins: [origin::Http; 2],
     _processes: [Child; 3],
@@ -125,6 +129,10 @@ impl Targets {
         consul.register(help_instance(HELP_HOSTS[0])).await;
         Self {
             sso: openid_provider(pki).await,
+            syslog: [
+                UdpSocket::bind("10.0.1.54:514").await.unwrap(),
+                UdpSocket::bind("10.0.1.55:514").await.unwrap(),
+            ],
             mirrored,
             traces,
             www_checks,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use flotilla_chaos_tests::process::TestFleet;
-use flotilla_raft_store::FIELDS;
+use flotilla_raft_store::FIELD_LEVELS;
 use regex::Regex;
 use serde_json::Value;
 
@@ -207,7 +207,7 @@ fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
             .trim_start_matches("spec app.")
             .replace("listen.responses", "listen.answers")
             .replace("pool.canary.", "pool.*.");
-        FIELDS.iter().any(|(marked, _, _)| path == *marked || path.starts_with(&format!("{marked}.")))
+        FIELD_LEVELS.iter().any(|(marked, _, _)| path == *marked || path.starts_with(&format!("{marked}.")))
     };
     let unmarked: Vec<String> = spec_fields()
         .into_iter()
@@ -216,7 +216,7 @@ fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
         .collect();
     assert!(
         unmarked.is_empty(),
-        "add a line to FIELDS of raft-store/src/schema_version.rs for each:\n{}",
+        "add a line to FIELD_LEVELS of raft-store/src/schema_version.rs for each:\n{}",
         unmarked.join("\n")
     );
 }

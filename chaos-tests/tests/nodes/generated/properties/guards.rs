@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName};
 use super::{Finding, Property};
 use crate::{
     generated::{
-        case::{Case, Exchange, Reply, Resource, User},
+        case::{Case, Exchange, Framework, Reply, Resource, User},
         catalog::{Feature, Key, Setup},
         connection::Version,
         lab::App,
@@ -38,6 +38,9 @@ pub(super) fn check_markers(case: &Case, seen: &[Option<Observation>]) -> Vec<Fi
 
 pub(super) async fn check(users: &Users<'_>) -> Vec<Finding> {
     let mut findings = check_own_headers(users.ann.clone()).await;
+    if users.ann.app.features.contains("cache") {
+        findings.extend(Box::pin(check_careless_files(users.ann.clone())).await);
+    }
     for feature in users.ann.app.features.iter() {
         let Some(guard) = &feature.guard else { continue };
         let exchange = private(feature.path.as_deref().unwrap_or_default());
@@ -47,6 +50,29 @@ pub(super) async fn check(users: &Users<'_>) -> Vec<Finding> {
             findings.push(Property::Guards.violated(symptom, exchange.to_string()));
         }
         findings.extend(Box::pin(attack(&users.ann, feature, guard.key)).await);
+    }
+    findings
+}
+
+/// Two clients with a cookie and one without get their own files from one node, whichever of them came before.
+async fn check_careless_files(mut client: Session<'_>) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for framework in Framework::ALL {
+        let exchange =
+            Exchange::get(Resource { name: 93, reply: Reply::Careless(framework), ..Resource::default() });
+        for user in [User::Ann, User::Bob, User::Eve, User::Ann] {
+            let (mut request, marker) = (client.request(&exchange), user.marker());
+            set(request.headers_mut(), "x-marker", &marker);
+            match user {
+                User::Ann | User::Bob => set(request.headers_mut(), "cookie", &format!("user={marker}")),
+                User::Eve => drop(request.headers_mut().remove("cookie")),
+            }
+            let seen = client.send(request).await;
+            if !seen.get("body").is_some_and(|body| body.contains(&marker)) {
+                let detail = format!("{user:?} from {framework:?}: {} {:?}", seen.status(), seen.get("body"));
+                findings.push(Property::Guards.violated("a user does not get their own file", detail));
+            }
+        }
     }
     findings
 }

@@ -35,6 +35,7 @@ pub(super) async fn run(app: &App, pause: Duration) -> Aspects {
     Box::pin(silences(&mut user, pause, &mut aspects)).await;
     Box::pin(burst(&user, pause, &mut aspects)).await;
     aspects.insert("frequent checks".to_owned(), (background(app).len() - earlier > FEW_CHECKS).to_string());
+    aspects.insert("half-close is a cancel".to_owned(), format!("{:?}", half_close(&user, pause).await));
     aspects.extend(other_output(app));
     aspects
 }
@@ -188,6 +189,20 @@ async fn burst(user: &Session<'_>, pause: Duration, aspects: &mut Aspects) {
         held.iter().chain([&upload]).map(|seen| (seen.status(), seen.error.is_some())).collect();
     outcomes.sort_unstable();
     aspects.insert("burst: outcomes".to_owned(), format!("{outcomes:?}"));
+}
+
+/// Whether the proxy resets a connection that is half-closed while the target holds its request.
+async fn half_close(user: &Session<'_>, pause: Duration) -> Option<bool> {
+    let (dialer, request) = (&user.dialer, user.request(&page(9, Reply::Private)));
+    let mut stream = dialer.tcp(dialer.server).await.ok().filter(|_| dialer.tls.is_none())?;
+    let (path, host) = (request.uri().path_and_query()?, &user.app.host);
+    let head =
+        format!("GET {path} HTTP/1.1\r\nhost: {host}\r\nx-exchange: none\r\nx-target-holds: head\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.ok()?;
+    // The reset may already have arrived.
+    let ended = timeout(pause / 2, async { stream.shutdown().await.and(stream.read_u8().await) }).await;
+    user.app.targets.release();
+    Some(matches!(ended, Ok(Err(_))))
 }
 
 /// Returns the health checks and probes that the targets have received.

@@ -106,6 +106,12 @@ async fn api_policies(http: &mut Http<'_>, bearer: &str) -> Result<()> {
     let response = http.get("/help", &[]).await?;
     expect_body(&response, 200, targets::page("help", "/help").as_bytes())
         .context("the app with discovered targets")?;
+    let response = http.get("/docs/assets/site.css", &[("cookie", STAFF_COOKIE)]).await?;
+    expect_body(&response, 200, targets::page("www", "/assets/site.css").as_bytes())
+        .context("a shared file")?;
+    let response = http.get("/docs/intro", &[("cookie", STAFF_COOKIE)]).await?;
+    expect_status(&response, 200).context("a page with a cookie")?;
+    ensure!(!response.headers().contains_key("age"), "a request with a cookie was served from the cache");
     let response = http.get("/docs/intro", &[]).await?;
     expect_body(&response, 200, targets::page("www", "/intro").as_bytes()).context("the app below /docs")
 }

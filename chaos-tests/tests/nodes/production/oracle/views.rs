@@ -124,7 +124,7 @@ async fn app_ports(nodes: &[Machine]) -> Result<Placement> {
     for app in CLIENTS
         .iter()
         .map(|client| client.app)
-        .chain(["docs", "help"])
+        .chain(["docs", "help", "syslog"])
         .filter(|app| has_0_3_settings() || !["docs", "help", "wiki"].contains(app))
     {
         let serving = items(&ports["items"]).filter(|port| port["app"] == app && port["desired"] == "serve");

@@ -76,7 +76,7 @@ pub(super) async fn there_and_back(deployment: &mut Deployment) {
         if release == "a" {
             oracle::check(deployment).await;
             super::rollouts::replace_backends(deployment).await;
-            flotilla("cluster status").await.assert_contains("a downgrade to 0.3 is possible");
+            flotilla("cluster status").await.assert_contains("a downgrade to 0.4 is possible");
         }
     }
 }

@@ -54,10 +54,13 @@ pub(super) fn count(prefix: &str, count: Arc<AtomicU64>, request: Request) -> st
 
 pub(super) fn identity_provider(jwks: String, request: Request) -> std::future::Ready<Response> {
     let is_staff = request.headers().get("cookie").is_some_and(|cookie| cookie == STAFF_COOKIE);
+    let host = request.uri().host().or_else(|| request.headers().get("host")?.to_str().ok());
+    let is_for_service = host == Some("id.internal")
+        && ["client-cert", "x-device"].iter().all(|name| request.headers().contains_key(*name));
     std::future::ready(match request.uri().path() {
         "/keys" => text(200, jwks),
         "/envoy.service.auth.v3.Authorization/Check" => grpc::authorize(&request),
-        "/verify" if is_staff => {
+        "/verify" if is_staff && (is_for_service || !crate::production::site::has_0_5_settings()) => {
             let mut response = text(200, String::new());
             response.headers_mut().insert("x-user", "ann".parse().unwrap());
             response
