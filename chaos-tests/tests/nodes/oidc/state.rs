@@ -40,7 +40,7 @@ async fn a_client_secret_file_is_reloaded_and_the_providers_keys_outlive_a_rollo
     let (mut ann, bob) = (site.log_in(0, "ann").await, site.log_in(0, "bob").await);
     ann.hosts.insert("fleet.example".to_owned(), site.fleet.node(0).admin_address().ip());
     let mut admin = ann.clone();
-    admin.cookies.clear();
+    admin.cookies = Default::default();
     assert_eq!(admin.log_in(&format!("{DASHBOARD}/oauth2/login"), "ann").await.status, 200);
     let logout = format!("logout_token={}", site.provider.logout_token("wiki", "bob").await);
 
