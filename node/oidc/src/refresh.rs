@@ -104,6 +104,10 @@ impl RelyingParty {
         let token = session.refresh_token.clone().unwrap_or_default();
         let tokens = self.provider.refresh(&token, &session.subject, &secret, now).await;
         let sealed = tokens.and_then(|tokens| {
+            // The session would keep its earlier claims from UserInfo.
+            if tokens.userinfo.is_none() && self.has_outdated_claims(&session) {
+                return Err(ProviderError::Unavailable("UserInfo failed".to_owned()));
+            }
             self.seal_session(&session.refreshed(tokens, &self.settings, now))
                 .map_err(ProviderError::InvalidToken)
         });

@@ -12,11 +12,19 @@ fn start(responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
 }
 
 pub(crate) fn start_requiring(claim: &str, responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
+    start_with(
+        Settings { required_claims: [claim.to_owned()].into(), uses_userinfo: false, ..settings() },
+        responses,
+    )
+}
+
+fn start_with(settings: Settings, responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
     let responses = Mutex::new(responses.into_iter());
     let discovery = json!({
         "issuer": "https://id.example",
         "authorization_endpoint": "https://id.example/auth",
         "token_endpoint": "https://id.example/token",
+        "userinfo_endpoint": "https://id.example/me",
         "jwks_uri": "https://id.example/keys",
         "response_types_supported": ["code"],
         "subject_types_supported": ["public"],
@@ -28,6 +36,7 @@ pub(crate) fn start_requiring(claim: &str, responses: Vec<(u16, Value)>) -> Arc<
         http: Box::new(move |request| {
             let (status, body) = match request.uri().path() {
                 "/token" => responses.lock().unwrap().next().unwrap(),
+                "/me" => (503, Value::Null),
                 "/keys" => (200, json!({ "keys": [] })),
                 _ => (200, discovery.clone()),
             };
@@ -40,7 +49,7 @@ pub(crate) fn start_requiring(claim: &str, responses: Vec<(u16, Value)>) -> Arc<
         runtime: tokio::runtime::Handle::current(),
         on_event: Box::new(drop),
     };
-    RelyingParty::start(Settings { required_claims: [claim.to_owned()].into(), ..settings() }, environment)
+    RelyingParty::start(settings, environment)
 }
 
 /// Authenticates a test request with the cookie of an OpenID Connect session whose tokens are due for a refresh.
@@ -161,4 +170,15 @@ async fn a_logout_token_may_name_a_sid_that_came_with_a_refresh() {
     for session in [first, current] {
         assert_eq!(authenticate_at(&party, &session, 1).await.err(), Some(NoSession::Ended));
     }
+}
+
+#[tokio::test]
+async fn an_outdated_cookie_is_not_renewed_while_userinfo_fails() {
+    let settings =
+        Settings { required_claims: ["groups".to_owned()].into(), uses_userinfo: true, ..settings() };
+    let party = start_with(settings, vec![renewal(json!({ "groups": "guests" })); 2]);
+    let first = log_in(&party, "a", json!({ "groups": "staff" }));
+    assert!(authenticate_at(&party, &first, 1).await.is_ok());
+    *party.store.refreshes() = Default::default();
+    assert!(authenticate_at(&party, &first, 2).await.is_err());
 }

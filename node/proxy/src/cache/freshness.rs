@@ -115,7 +115,10 @@ pub(crate) fn evaluate(
         Some(seconds) => seconds * 1000,
         None => implicit_lifetime(config, &directives, response, date)?,
     };
-    let has_consent = request.shares_cache || explicit.is_some_and(|seconds| seconds > 0);
+    // `Expires: <now>` is no lifetime, even from a server whose cached `Date` lags behind.
+    let remaining =
+        explicit.min(explicit_lifetime(&directives, response, (date + 1).max(arrival.unix_seconds)));
+    let has_consent = request.shares_cache || remaining.is_some_and(|seconds| seconds > 0);
     let is_public = directives.public
         || directives.s_maxage.is_some()
         || directives.is_targeted && directives.max_age.is_some();
@@ -299,6 +302,7 @@ mod tests {
             &[
                 ("200|cache-control: max-age=5|set-cookie: a=b", None),
                 ("200|cache-control: max-age=5, public|set-cookie: a=b", Some(5)),
+                ("200|cache-control: public|expires: Sun, 06 Nov 1994 08:49:38 GMT|set-cookie: a=b", None),
                 ("200|cache-control: max-age=0, public|etag: \"a\"|set-cookie: a=b", None),
             ],
         );

@@ -84,10 +84,14 @@ impl AccessAdditions {
             let file = value.strip_prefix("secret:").map(|secret| format!("{}/{secret}", secrets.display()));
             (name.clone(), file.unwrap_or_else(|| value.clone()))
         };
-        let forward_headers = access.forward.as_ref().map(|forward| EditConfig {
-            set: forward.request_headers.set.iter().map(resolve).collect(),
-            add: forward.request_headers.add.iter().map(resolve).collect(),
-            remove: forward.request_headers.remove.clone(),
+        let forward_headers = access.forward.as_ref().map(|forward| {
+            let flotilla_spec::HeaderEdits { set, add, remove } = &forward.request_headers;
+            // As for a target, the client's own value must not stand beside a verified one.
+            let (verified, add): (Vec<_>, _) = add
+                .iter()
+                .map(resolve)
+                .partition(|(_, value)| flotilla_spec::has_identity_placeholder(value));
+            EditConfig { set: set.iter().map(resolve).chain(verified).collect(), add, remove: remove.clone() }
         });
         Self {
             jwt_algorithms: access.jwt.iter().flat_map(|jwt| &jwt.other_algorithms).copied().collect(),

@@ -30,7 +30,7 @@ pub(crate) struct Policy {
     /// route limit do not count against the app's limit.
     pub(crate) rate_limits: Vec<Arc<RateLimiter>>,
     /// The auth providers that check a request: first the app's, then the route's.
-    pub(crate) auth: Vec<(Arc<Auth>, Arc<AuthOptions>)>,
+    pub(crate) auth: Vec<AuthCheck>,
     /// Whether the request must pass through the access control phase of request processing. True if authentication or
     /// WebAssembly filters apply to the request. Also true if any route of the app uses OpenID Connect, because its
     /// login endpoints and cookies are handled on all routes.
@@ -52,6 +52,8 @@ pub(crate) struct Policy {
     pub(crate) compression: Option<CompressionConfig>,
     pub(crate) is_logged: bool,
 }
+
+type AuthCheck = (Arc<Auth>, Arc<AuthOptions>);
 
 /// The settings of an [`Auth`] that its state does not depend on, and that may differ between the routes that share it.
 pub(crate) struct AuthOptions {
@@ -281,7 +283,7 @@ impl Builder<'_> {
         &mut self,
         access: &AccessConfig,
         additions: &AccessAdditions,
-    ) -> Result<Option<(Arc<Auth>, Arc<AuthOptions>)>, String> {
+    ) -> Result<Option<AuthCheck>, String> {
         let Some(context) = self.context else { return Ok(None) };
         let options = Arc::new(AuthOptions {
             pools: AuthPools::resolve(access, self.config.pools.keys()),

@@ -24,7 +24,8 @@ impl Service {
             Box::pin(async move {
                 while let Ok(head) = read_head(&mut stream).await {
                     sender.send(head).await.unwrap();
-                    send(&mut stream, "HTTP/1.1 204 OK\r\nset-cookie: a=2\r\nset-cookie: b=2\r\n\r\n").await;
+                    send(&mut stream, "HTTP/1.1 200 OK\r\nset-cookie: a=2\r\nset-cookie: b=2\r\n").await;
+                    send(&mut stream, format!("content-length: 70000\r\n\r\n{}", " ".repeat(70_000))).await;
                 }
             })
         })
@@ -72,9 +73,10 @@ async fn the_spec_chooses_the_host_and_further_headers_for_the_service_alone() {
     let settings = "[app.access.forward]
         targets = ['a:1']
         request_headers.set = { x-line = '{method} {host}{path}', x-id = '{request_id}' }
-        request_headers.remove = ['x-noise']";
+        request_headers.remove = ['x-noise']
+        request_headers.add.x-device = '{client_cert_subject}'";
     serve_with_spec(&proxy, &app, settings).await;
-    let (_, forwarded) = exchange(listen, "x-line x_line x-noise").await;
+    let (_, forwarded) = exchange(listen, "x-line x_line x-noise x-device").await;
     let request = service.requests.recv().await.unwrap();
     assert!(request.starts_with("GET /verify?x ") && !request.contains("client"), "{request}");
     let values = |head, names: [&str; 3]| names.map(|name| header_value(head, name).unwrap());
@@ -85,7 +87,8 @@ async fn the_spec_chooses_the_host_and_further_headers_for_the_service_alone() {
 
 #[tokio::test]
 async fn the_cookies_of_the_service_reach_the_client_even_if_the_target_fails() {
-    let public = "HTTP/1.1 200 OK\r\ncdn-cache-control: max-age=60\r\ncontent-length: 0\r\n\r\n";
+    let public =
+        "HTTP/1.1 200 OK\r\ncdn-cache-control: max-age=60\r\nset-cookie: a=3\r\ncontent-length: 0\r\n\r\n";
     for (response, expected) in [(public, 200), ("nonsense\r\n\r\n", 502)] {
         let (origin, proxy) = (Origin::respond_once(response, AfterResponse::Close).await, proxy());
         let (mut app, listen) = app(Protocol::Http, &[origin.address]);
@@ -94,6 +97,7 @@ async fn the_cookies_of_the_service_reach_the_client_even_if_the_target_fails() 
         let (head, _) = exchange(listen, "").await;
         assert_eq!(status(&head), expected);
         assert!(head.contains("Set-Cookie: a=2\r\nSet-Cookie: b=2\r\n"), "{head}");
+        assert!(expected != 200 || head.find("a=3") > head.find("a=2"), "the target's cookie wins: {head}");
         assert!(head.contains("Cache-Control: private") && !head.contains("cdn-"), "{head}");
     }
 }

@@ -46,11 +46,16 @@ impl HeaderMutations {
     /// Also keeps a cache in front from giving the service's cookies to other users.
     #[inline]
     pub(crate) fn apply_to_response(&self, response: &mut Head) {
-        if self.has_cookies() {
-            SHARED_CACHE_HEADERS.iter().for_each(|name| response.remove_named(name.as_bytes()));
-            response.add("Cache-Control", &[b"private"]);
+        if !self.has_cookies() {
+            return self.apply(response);
         }
+        SHARED_CACHE_HEADERS.iter().for_each(|name| response.remove_named(name.as_bytes()));
+        response.add("Cache-Control", &[b"private"]);
+        // The last cookie of a name wins, and the target's are newer: it may just have ended the session.
+        let newer: Vec<_> = response.get_all_named(b"set-cookie").map(<[u8]>::to_vec).collect();
+        response.remove_named(b"set-cookie");
         self.apply(response);
+        newer.iter().for_each(|cookie| response.add("Set-Cookie", &[cookie]));
     }
 
     /// Adds the cookies to a response of the proxy, because the service may no longer accept the client's old ones.

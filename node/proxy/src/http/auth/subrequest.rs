@@ -22,10 +22,10 @@ use crate::{
 };
 
 /// Largest response body from an authorization service, in bytes. A larger one makes the check fail.
-const RESPONSE_BYTES_MAX: usize = 64 * 1024;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Besides `X-Forwarded-*`, the headers in which authorization services expect a proxy to describe the request.
-const ORIGINAL_REQUEST_HEADERS: [&[u8]; 9] = [
+const ORIGINAL_REQUEST_HEADERS: [&[u8]; 10] = [
     b"x-original-*",
     b"x-envoy-original-*",
     b"x-auth-request-*",
@@ -33,6 +33,7 @@ const ORIGINAL_REQUEST_HEADERS: [&[u8]; 9] = [
     b"x-request-uri",
     b"x-replaced-path",
     b"x-scheme",
+    b"x-url-scheme",
     b"ssl-client-*",
     b"x-ssl-client-*",
 ];
