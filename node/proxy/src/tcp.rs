@@ -11,7 +11,7 @@ use std::{
     io,
     net::{IpAddr, Shutdown},
     ops::Range,
-    os::fd::AsFd,
+    os::fd::{AsFd, BorrowedFd},
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -105,7 +105,7 @@ pub(crate) fn serve(
         let record = config
             .log_session(&worker, || (peer(), client.local_addr().map_or(0, |local| local.port()), None));
         let attempt_log = record.as_deref().map(|record| &record.attempt_log);
-        let session = match connect(&worker, config, &timer, None, &peer, attempt_log).await {
+        let session = match connect(&worker, config, &timer, None, &peer, client.as_fd(), attempt_log).await {
             Ok(session) => session,
             Err(reason) => {
                 reset_on_close(&client);
@@ -185,18 +185,27 @@ pub(crate) async fn serve_with_preamble(
     });
     let attempt_log = record.as_deref().map(|record| &record.attempt_log);
     let peer = || Some(preamble.client.peer.ip());
-    let session =
-        match connect(&worker, config, timer, preamble.server_name.as_deref(), &peer, attempt_log).await {
-            Ok(session) => session,
-            Err(reason) => {
-                reset_on_close(client.tcp());
-                admitted.set_close_reason(reason);
-                record
-                    .into_iter()
-                    .for_each(|record| record.finish_session(Reason::of_session(reason, timer), 0, 0));
-                return;
-            }
-        };
+    let session = match connect(
+        &worker,
+        config,
+        timer,
+        preamble.server_name.as_deref(),
+        &peer,
+        client.tcp().as_fd(),
+        attempt_log,
+    )
+    .await
+    {
+        Ok(session) => session,
+        Err(reason) => {
+            reset_on_close(client.tcp());
+            admitted.set_close_reason(reason);
+            record
+                .into_iter()
+                .for_each(|record| record.finish_session(Reason::of_session(reason, timer), 0, 0));
+            return;
+        }
+    };
     let Session {
         upstream,
         idle,
@@ -269,6 +278,7 @@ async fn connect(
     timer: &Timer,
     name: Option<&str>,
     peer: &dyn Fn() -> Option<IpAddr>,
+    client: BorrowedFd<'_>,
     attempt_log: Option<&AttemptLog>,
 ) -> Result<Session, CloseReason> {
     let local = &config.local;
@@ -297,7 +307,7 @@ async fn connect(
             Ok(chosen) => chosen,
             Err(PickError::NoEndpoint) => return Err(no_target(&local.metrics)),
             Err(PickError::AtCapacity) => {
-                Box::pin(wait_for_capacity(worker, &config, timer, &mut attempts)).await?
+                Box::pin(wait_for_capacity(worker, &config, timer, client, &mut attempts)).await?
             }
         };
         match attempts.connect(worker, timer, &mut chosen).await {
@@ -327,13 +337,18 @@ async fn wait_for_capacity(
     worker: &Worker,
     worker_config: &WorkerConfig,
     timer: &Timer,
+    client: BorrowedFd<'_>,
     attempts: &mut Attempts<'_>,
 ) -> Result<PickedEndpoint, CloseReason> {
     let config = &worker_config.local.generation.config;
     worker.clock.set(timer, worker.clock.after(worker_config.local.pending_queue().timeout()));
+    let mut reset = crate::net::body_io::watch_for_reset(&client);
     let waited = attempts
         .wait_for_capacity(worker, worker_config.local.pending_queue(), |cx| {
-            worker.clock.poll_expired(timer, cx)
+            match reset.as_mut().is_some_and(|reset| reset.as_mut().poll(cx).is_ready()) {
+                true => Poll::Ready(None),
+                false => worker.clock.poll_expired(timer, cx).map(Some),
+            }
         })
         .await;
     attempts.set_deadline(worker.clock.after(config.timeouts.connect));
@@ -343,8 +358,9 @@ async fn wait_for_capacity(
             worker_config.local.metrics.rejected_limit.inc();
             CloseReason::Busy
         }
-        QueueError::Cancelled(Expiry::Aborted) => CloseReason::Cut,
-        QueueError::Cancelled(Expiry::Deadline) => {
+        QueueError::Cancelled(None) => CloseReason::ClientReset,
+        QueueError::Cancelled(Some(Expiry::Aborted)) => CloseReason::Cut,
+        QueueError::Cancelled(Some(Expiry::Deadline)) => {
             worker.limit_metrics.pending_timeout.inc();
             worker_config.local.metrics.rejected_limit.inc();
             CloseReason::Busy

@@ -242,7 +242,7 @@ impl Relay {
             && let Some(&id) = self.by_flow.get(&flow)
         {
             self.send_to_target(id, bytes, segment);
-        } else if !self.is_closing {
+        } else {
             self.start_session(flow, bytes, segment, None);
         }
     }
@@ -255,7 +255,10 @@ impl Relay {
         // A port listens only once a generation serves it, and closes before that generation is removed.
         let Some(binding) = self.port.first() else { return };
         let config = binding.choose(&worker, connection_info::peer_split_key(&worker, flow.client));
-        if retry.is_none() && self.hold(&config, flow, bytes, segment) {
+        // A closing port serves only the sessions that it has. With `per_datagram`, the choice of a target finds them.
+        let may_start = !self.is_closing || retry.is_some();
+        let is_one_way = config.shared.balances_datagrams && config.shared.udp_responses == 0;
+        if !(may_start || is_one_way) || retry.is_none() && self.hold(&config, flow, bytes, segment) {
             return;
         }
         let (local, client) = (&config.local, flow.client.ip());
@@ -283,14 +286,17 @@ impl Relay {
                 }
                 (Ok(_), None) => return,
             };
-            let route = config
-                .shared
-                .balances_datagrams
-                .then(|| (Rc::as_ptr(picked.endpoint()).addr(), local.generation.uid));
+            // Like that of a client, a one-way session outlives its generation, so a rollout needs no further permits.
+            let generation = if is_one_way { 0 } else { local.generation.uid };
+            let route =
+                config.shared.balances_datagrams.then(|| (Rc::as_ptr(picked.endpoint()).addr(), generation));
             let flow = FlowKey { route, ..flow };
             let existing = self.by_flow.get(&flow).copied();
             if let Some(id) = existing.filter(|id| self.sessions[*id].state.is_some()) {
                 return self.send_to_target(id, bytes, segment);
+            }
+            if !may_start {
+                return;
             }
             if retry.admitted.is_none() {
                 retry.admitted = self.admit(&binding, &config, flow.client);
@@ -648,7 +654,8 @@ impl Relay {
                 {
                     self.close_session(id, CloseReason::Idle);
                 }
-                Some(_) | None => {}
+                Some(state) => state.confirm_if_silent(&worker, now),
+                None => {}
             }
         }
         self.sweep_cursor += step;

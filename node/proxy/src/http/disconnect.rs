@@ -62,11 +62,16 @@ impl<R: BodyIo> BodyReader<'_, R> {
         if self.io.is_framed() {
             return self.io.poll_peer_closed(cx);
         }
-        let BlockedUpload { since_tick, reset } = &mut **self.decoder.blocked.get_or_insert_default();
+        let since_tick = &mut self.decoder.blocked.get_or_insert_default().since_tick;
         // Watching takes a file descriptor, and most uploads end before the next tick.
         if !clock.has_ticked(since_tick, cx.waker()) {
             return Poll::Pending;
         }
+        self.poll_reset(cx)
+    }
+
+    fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let reset = &mut self.decoder.blocked.get_or_insert_default().reset;
         let watch = || self.io.watch_disconnect().unwrap_or_else(|| Box::pin(std::future::pending()));
         ready!(reset.get_or_insert_with(watch).as_mut().poll(cx));
         self.decoder.blocked = None;
@@ -88,7 +93,11 @@ impl<R: BodyIo> BodyReader<'_, R> {
                 DisconnectWatch::Open if has_unsent_bytes || self.read_buf.is_full() => {
                     // A read would send what TLS has buffered.
                     let _failed_or_later = Pin::new(&mut *self.io).poll_flush(cx);
-                    return Poll::Pending;
+                    if !self.read_buf.is_full() {
+                        return Poll::Pending;
+                    }
+                    ready!(self.poll_reset(cx));
+                    self.decoder.sender = DisconnectWatch::Closed;
                 }
                 DisconnectWatch::Open => match ready!(self.read_buf.poll_fill(cx, self.buffers, self.io)) {
                     Ok(n) if n > 0 => self.received.add(n as u64),

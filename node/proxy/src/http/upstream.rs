@@ -590,8 +590,11 @@ async fn handshake(
     lease: Option<&mut Lease>,
 ) -> Option<UpstreamConn> {
     let endpoint = &picked.in_flight.0;
-    if !endpoint.detect_http2(&stream, endpoint.protocol(required_protocol, worker.clock.now())) {
-        return Some(UpstreamConn::new(stream, metrics));
+    let protocol = endpoint.protocol(required_protocol, worker.clock.now());
+    if !endpoint.detect_http2(&stream, protocol) {
+        let mut conn = UpstreamConn::new(stream, metrics);
+        conn.is_http1_forced = protocol == UpstreamProtocol::Http1;
+        return Some(conn);
     }
     let h2_conn = ClientConn::open(worker, metrics, stream, opening);
     if required_protocol == UpstreamProtocol::Http1 {

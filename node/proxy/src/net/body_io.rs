@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_http::h2::mux::Mux;
-use rustix::fd::AsFd as _;
+use rustix::fd::AsFd;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest},
@@ -33,7 +33,7 @@ pub(crate) type Disconnected = Pin<Box<dyn Future<Output = ()>>>;
 
 /// Returns a future that detects a reset of a TCP connection that is no longer being read; `None` if the connection
 /// cannot be watched.
-pub(crate) fn watch_for_reset(stream: &TcpStream) -> Option<Disconnected> {
+pub(crate) fn watch_for_reset(stream: &impl AsFd) -> Option<Disconnected> {
     let socket = SockRef::from(stream);
     if !socket.keepalive().unwrap_or(true) {
         let probes = TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_INTERVAL);

@@ -180,6 +180,13 @@ impl SessionState {
         (is_silent && self.responses_per_request == 0).then(|| &self.picked.endpoint().address)
     }
 
+    /// The only sign that a target accepts one-way traffic again is that it refuses none.
+    pub(super) fn confirm_if_silent(&self, worker: &Worker, now: u64) {
+        if self.silent_target(now).is_some() {
+            self.picked.confirm_trial(worker);
+        }
+    }
+
     /// Whether the UDP session has received all the response datagrams that it expects from its target.
     pub(super) fn is_done(&self) -> bool {
         self.responses_per_request > 0 && self.pending_responses == 0

@@ -34,6 +34,8 @@ const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
 pub(crate) struct UpstreamConn {
     pub(crate) stream: UpstreamIo,
     pub(crate) read_buf: ReadBuffer,
+    /// Whether HTTP/2 was not offered, so that the connection does not show what the endpoint would negotiate.
+    pub(crate) is_http1_forced: bool,
     /// Whether any response byte has been received on this upstream connection since the current request started.
     has_received: bool,
     /// Guard that counts the upstream connection as open in the metrics. `None` for an HTTP/2 stream, whose shared
@@ -55,6 +57,7 @@ impl UpstreamConn {
         UpstreamConn {
             stream: UpstreamIo::Http1(stream),
             read_buf: ReadBuffer::default(),
+            is_http1_forced: false,
             has_received: false,
             active,
         }
@@ -66,6 +69,7 @@ impl UpstreamConn {
         UpstreamConn {
             stream: UpstreamIo::Http2(Box::new(io)),
             read_buf: ReadBuffer::default(),
+            is_http1_forced: false,
             has_received: false,
             active: None,
         }

@@ -367,7 +367,9 @@ impl LocalEndpoint {
         loop {
             let IdleConn { mut conn, since: _ } = {
                 let mut idle = self.idle.borrow_mut();
-                let taken = idle.pop();
+                let fits =
+                    |idle: &IdleConn| protocol == UpstreamProtocol::Http1 || !idle.conn.is_http1_forced;
+                let taken = idle.iter().rposition(fits).map(|index| idle.remove(index));
                 self.min_idle_since_sweep.set(self.min_idle_since_sweep.get().min(idle.len()));
                 taken?
             };
@@ -572,7 +574,7 @@ mod tests {
         }
         assert_eq!(endpoint.preconnects_needed(9_000), 0);
         assert_eq!(endpoint.preconnects_needed(5_000 + 29_000), 0, "only the surplus connection is expiring");
-        assert_eq!(endpoint.preconnects_needed(7_000 + 29_000), 2, "expiring connections are replaced early");
+        assert_eq!(endpoint.preconnects_needed(7_100 + 29_000), 2, "expiring connections are replaced early");
         endpoint.sweep(6_000 + 30_000);
         assert_eq!(
             endpoint.idle.borrow().len(),

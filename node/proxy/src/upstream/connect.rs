@@ -204,6 +204,13 @@ impl SessionEndpoint {
         self.removal.as_ref().is_some_and(|removal| removal.is_cancelled())
     }
 
+    /// Records a success if the session is the trial of a half-open circuit breaker.
+    pub(crate) fn confirm_trial(&self, services: &Services) {
+        if let Some(record) = self.stats.as_ref().filter(|_| self.is_half_open) {
+            record.report(services.index, Outcome::Success, true);
+        }
+    }
+
     /// Records a session's success or failure in the statistics of its upstream endpoint, as [`Attempts::report`] does.
     pub(crate) fn report(&self, services: &Services, outcome: Outcome) {
         if let Some(record) = &self.stats {

@@ -93,3 +93,21 @@ async fn a_closed_long_poll_ends_at_the_target_if_half_closes_cancel() {
         timeout(TIMEOUT, hold(upstream)).await.expect(response);
     }
 }
+
+#[tokio::test]
+async fn a_queued_upload_or_session_ends_with_its_client() {
+    for protocol in [Protocol::Http, Protocol::Tcp] {
+        let (target, proxy) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), proxy());
+        let (mut app, listen) = app(protocol, &[target.local_addr().unwrap()]);
+        (app.limits.target_hard, app.limits.pending_timeout) = (1, HOUR);
+        serve(&proxy, &app).await;
+        let mut first = connect(listen).await;
+        send(&mut first, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let (_occupied, mut queued) = (target.accept().await.unwrap(), connect(listen).await);
+        send(&mut queued, format!("POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {LENGTH}\r\n\r\n")).await;
+        while timeout(PAUSE, send(&mut queued, vec![0; 64 << 10])).await.is_ok() {}
+        eventually("both are admitted", || proxy.connections() == 2).await;
+        reset(queued);
+        eventually("the queued one ends", || proxy.connections() == 1).await;
+    }
+}

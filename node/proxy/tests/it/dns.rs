@@ -46,12 +46,25 @@ impl DnsFixture {
     }
 
     async fn with_check(protocol: Protocol, port: u16, check: Option<CheckConfig>) -> DnsFixture {
+        Self::with_backup(protocol, port, check, None).await
+    }
+
+    async fn with_backup(
+        protocol: Protocol,
+        port: u16,
+        check: Option<CheckConfig>,
+        backup: Option<SocketAddr>,
+    ) -> DnsFixture {
         let dns_server = NameServer::start().await;
         dns_server.set("web.test", FIRST);
         let proxy = proxy_with(|config| config.name_server = Some(dns_server.address));
         let (mut config, listen) = app(protocol, &[]);
         let pool = config.pools.get_mut("default").unwrap();
         pool.targets = vec![TargetConfig::new(format!("web.test:{port}"), 100)];
+        pool.targets.extend(
+            backup
+                .map(|address| TargetConfig { backup: true, ..TargetConfig::new(address.to_string(), 100) }),
+        );
         pool.check = check.unwrap_or(pool.check.clone());
         pool.balance.strategy = "round_robin".to_owned();
         pool.resolve =
@@ -205,14 +218,17 @@ async fn a_new_address_that_replaces_the_only_one_serves_before_its_first_check(
     let _old = origin(first, "old");
     let kind = CheckKind::Http { path: "/".to_owned(), host: None, expect: vec![(200, 200)] };
     let check = CheckConfig { kind, timeout: TIMEOUT * 3, ..CheckConfig::default() };
-    let fixture = DnsFixture::with_check(Http, port, Some(check)).await;
+    let backup = Origin::http("backup").await;
+    let fixture = DnsFixture::with_backup(Http, port, Some(check), Some(backup.address)).await;
     let endpoints = || fixture.proxy.status().remove(0).targets.remove(0).endpoints;
     eventually("the old address is checked", || endpoints()[0].available == Some(true)).await;
     fixture.dns_server.set("web.test", SECOND);
     let _unanswered_check = second.accept().await.unwrap();
     let _new = origin(second, "new");
     assert_eq!(Vec::from_iter(endpoints().iter().map(|one| one.available)), [None]);
-    assert_eq!(get(&mut connect(fixture.listen).await, "/").await, (200, "new".to_owned()));
+    for _ in 0..4 {
+        assert_eq!(get(&mut connect(fixture.listen).await, "/").await, (200, "new".to_owned()));
+    }
 }
 
 #[tokio::test]

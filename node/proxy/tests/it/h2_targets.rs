@@ -539,19 +539,25 @@ async fn dual_protocol_origin(authority: &TestCa) -> (Origin, Arc<AtomicUsize>) 
                 }
                 return;
             }
-            let mut head = Vec::new();
-            while !head.ends_with(b"\r\n\r\n") {
-                let Ok(byte) = stream.read_u8().await else { return };
-                head.push(byte);
-            }
-            let head = String::from_utf8(head).unwrap();
-            let reply = match header_value(&head, "upgrade") {
-                Some(protocol) => {
-                    format!("HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n\r\n")
+            loop {
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    let Ok(byte) = stream.read_u8().await else { return };
+                    head.push(byte);
                 }
-                None => panic!("a request without an upgrade must use HTTP/2: {head}"),
-            };
-            stream.write_all(reply.as_bytes()).await.unwrap();
+                let head = String::from_utf8(head).unwrap();
+                let reply = match header_value(&head, "upgrade") {
+                    Some("refused") => "HTTP/1.1 401 No\r\ncontent-length: 0\r\n\r\n".to_owned(),
+                    Some(protocol) => {
+                        format!("HTTP/1.1 101 Go\r\nconnection: upgrade\r\nupgrade: {protocol}\r\n\r\n")
+                    }
+                    None => panic!("a request without an upgrade must use HTTP/2: {head}"),
+                };
+                stream.write_all(reply.as_bytes()).await.unwrap();
+                if status(&reply) == 101 {
+                    break;
+                }
+            }
             let (mut read, mut write) = tokio::io::split(stream);
             let _ended = tokio::io::copy(&mut read, &mut write).await;
         })
@@ -579,6 +585,10 @@ async fn check_upgrades(configured: UpstreamProtocol) {
     })
     .await;
     let mut plain_client = connect(listen).await;
+    // This leaves an idle connection on which HTTP/2 was not offered.
+    let mut refused = connect(listen).await;
+    send(&mut refused, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: refused\r\n\r\n").await;
+    assert_eq!(status(&read_response(&mut refused).await.0), 401);
     assert_eq!(get(&mut plain_client, "/").await.0, 200);
     for protocol in ["websocket", "tcp", "SPDY/3.1"] {
         let mut client = connect(listen).await;

@@ -472,5 +472,41 @@ async fn per_datagram_spreads_a_steady_sender_that_already_has_a_session() {
     serve_with_spec(&proxy, &app, "balance = { policy = 'round_robin', per_datagram = true }").await;
     timeout(TIMEOUT, async { while deliver(2).await.contains(&0) {} }).await.unwrap();
     assert_eq!(deliver(20).await, [10, 10]);
-    assert_eq!(proxy.connections(), 2, "one session with each target");
+    app.generation += 1;
+    serve_with_spec(&proxy, &app, "balance = { policy = 'round_robin', per_datagram = true }").await;
+    assert_eq!(deliver(20).await, [10, 10]);
+    assert_eq!(proxy.connections(), 2, "one session with each target, also after a rollout");
+    proxy.remove("web", app.generation, Some(HOUR)).unwrap();
+    // Longer than the port accepts new sessions.
+    let removed = tokio::time::Instant::now();
+    while removed.elapsed() < Duration::from_secs(1) {
+        deliver(2).await;
+    }
+}
+
+#[tokio::test]
+async fn one_way_traffic_closes_a_circuit_breaker() {
+    let (address, other, proxy) = (free_addr(), Target::with_responses("a:", 0).await, proxy());
+    let (mut app, listen) = udp(&[address, other.address], 0);
+    let pool = app.pools.get_mut("default").unwrap();
+    pool.balance.strategy = "round_robin".to_owned();
+    pool.outlier.consecutive_failures = 0;
+    let breaker = pool.breaker.insert(Default::default());
+    (breaker.min_requests, breaker.open_for) = (1, Duration::from_millis(200));
+    serve_with_spec(&proxy, &app, "balance = { policy = 'round_robin', per_datagram = true }").await;
+    let sender = client(listen).await;
+    let send_batch = async || {
+        for _ in 0..20 {
+            sender.send(b"line").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    send_batch().await;
+    let restarted = UdpSocket::bind(address).await.unwrap();
+    let recovery = async {
+        while std::iter::from_fn(|| restarted.try_recv(&mut [0]).ok()).count() < 8 {
+            send_batch().await;
+        }
+    };
+    timeout(TIMEOUT * 2, recovery).await.expect("the target gets its share again");
 }

@@ -80,7 +80,10 @@ impl PoolTask {
                 let stands_in = target.is_replaced && endpoint_state.health.available().is_none();
                 candidates.push(Candidate {
                     weight: if is_terminating && !has_ready_primary && has_ready_backup { 0 } else { weight },
-                    is_backup: target.is_backup || is_outranked || is_fallback || stands_in,
+                    is_backup: target.is_backup
+                        || is_outranked
+                        || is_fallback
+                        || stands_in && has_ready_primary,
                     is_local_zone: self.is_local_zone(target, address),
                     is_passing: endpoint_state.health.available().or(stands_in.then_some(true)),
                     is_ejected: endpoint_state.ejection.is_ejected(),
