@@ -28,6 +28,7 @@ const STREAM_TYPES: [&[u8]; 3] = [b"text/event-stream", b"multipart/x-mixed-repl
 pub(crate) enum Credentials {
     #[default]
     None,
+    /// The request has a cookie, or another header by which the target may identify its client.
     Cookie,
     /// The request has an `Authorization` header, or has passed an access check that may have identified its client.
     Authenticated,
@@ -40,6 +41,27 @@ pub(crate) enum Credentials {
 impl Credentials {
     /// The number of variants of [`Credentials`].
     pub(super) const COUNT: usize = Credentials::Rewritten as usize + 1;
+
+    /// Whether a header is named like a credential, as `X-Api-Key` and `Private-Token` are. A wrong match costs only hits.
+    pub(crate) fn may_be_in(name: &[u8]) -> bool {
+        const ENDINGS: [&[u8]; 10] = [
+            b"cookie",
+            b"key",
+            b"token",
+            b"auth",
+            b"authorization",
+            b"session",
+            b"sessionid",
+            b"secret",
+            b"password",
+            b"jwt",
+        ];
+        name.split(|byte| matches!(byte, b'-' | b'_')).any(|word| {
+            ENDINGS
+                .iter()
+                .any(|ending| word[word.len().saturating_sub(ending.len())..].eq_ignore_ascii_case(ending))
+        })
+    }
 }
 
 /// The properties of a request that restrict whether its response may be cached.

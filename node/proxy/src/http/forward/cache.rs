@@ -366,7 +366,7 @@ impl CacheExchange {
             }
             if is(b"authorization") {
                 self.credentials = Credentials::Authenticated;
-            } else if is(b"cookie") {
+            } else if Credentials::may_be_in(header.name) {
                 self.credentials = self.credentials.max(Credentials::Cookie);
             }
             has_conditions |= is(b"if-none-match") || is(b"if-modified-since") || is(b"range");

@@ -69,6 +69,18 @@ async fn an_expired_response_is_validated_only_between_anonymous_requests() {
 }
 
 #[tokio::test]
+async fn a_key_that_only_the_target_checks_counts_as_a_credential() {
+    let site = Cached::new(|_| ()).await;
+    for name in ["X-Api-Key", "apikey", "PRIVATE-TOKEN", "x_auth_user", "X-Session-Id", "User-Agent"] {
+        let request = format!("GET /{name}");
+        assert!(!site.is_validated(&request, &format!("{name}: ann\r\n"), "public, max-age=0").await);
+        let is_validated =
+            site.is_validated(&request, &format!("{name}: bob\r\n"), "public, max-age=0").await;
+        assert_eq!(is_validated, name == "User-Agent", "{name}");
+    }
+}
+
+#[tokio::test]
 async fn a_304_that_withdraws_the_lifetime_ends_the_sharing() {
     let site = Cached::new(|_| ()).await;
     site.store_stale("public").await;
