@@ -49,7 +49,12 @@ async fn a_client_secret_file_is_reloaded_and_the_providers_keys_outlive_a_rollo
     let config = site.fleet.directory().join(site.fleet.node(0).name()).join("node.toml");
     site.fleet.cli(["node", "upgrade", "-f", config.to_str().unwrap()]).await.assert_exit(0);
     site.fleet.wait_until_settled().await;
-    let page = site.visitor(0).post(&format!("{WIKI}/oauth2/backchannel-logout"), &logout).await;
+    // The old process accepts connections for a moment longer, and refuses logouts.
+    let page = eventually("the new process responds", SOON, async || {
+        let page = site.visitor(0).post(&format!("{WIKI}/oauth2/backchannel-logout"), &logout).await;
+        if page.body.contains("shutting down") { Err(page.body) } else { Ok(page) }
+    })
+    .await;
     assert_eq!(page.status, 200, "{page:?}");
     site.wait_for_status(0, &bob, 401).await;
 
