@@ -587,7 +587,7 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
     let closed = SocketAddr::from((fleet.spare_address(0), 1));
     let file = fleet.file("next.toml", &spec::app("staff", listen, &[closed], ""));
     fleet.cli(["app", "apply", "-f", &file, "--no-wait"]).await.assert_exit(0);
-    put_secret(&fleet, "staff", "# no users").await.assert_exit(2).assert_contains("app staff cannot use");
+    put_secret(&fleet, "staff", "no hash").await.assert_exit(2).assert_contains("app staff cannot use");
     fleet
         .cli(["secret", "remove", "staff"])
         .await
