@@ -49,7 +49,7 @@ impl Additions {
         }
     }
 
-    /// Like [`crate::files::validate`], for the files that these settings name.
+    /// Like [`crate::files::validate()`], for the files that these settings name.
     ///
     /// # Errors
     ///
