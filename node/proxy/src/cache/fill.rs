@@ -3,7 +3,7 @@
 //!
 //! The whole body is buffered so that it can be stored in the cache. If it turns out to be too large to cache, only the
 //! bytes that the slowest client has not read yet are buffered. A client that falls too far behind the others is
-//! detached, and continues with a fetch of its own. So does one that has joined a body that stalls.
+//! detached, and continues with a fetch of its own. One that has joined a body that stalls waits for both.
 
 use std::{
     collections::VecDeque,
@@ -127,6 +127,10 @@ impl Prefix {
 
     pub(crate) fn is_shorter_than(&self, other: &Prefix) -> bool {
         self.length < other.length
+    }
+
+    fn remainder_of(self, range: &Range<u64>) -> Remainder {
+        Remainder { range: range.start - self.length..range.end - self.length, after: self }
     }
 
     fn extend(&mut self, bytes: &[u8]) {
@@ -321,29 +325,26 @@ impl BodyCursor {
             .is_some_and(|it| matches!(it.fill.state().readers[it.slot], Position::At(_, Some(_))))
     }
 
-    /// Detaches a cursor that has read all that has arrived. Does nothing if chunks were freed while it was the only
-    /// reader: they have no hash, and the fetch has become the client's own.
-    pub(crate) fn detach(&mut self) {
-        let Some(FillReader { fill, slot, range }) = &self.rest else { return };
+    /// Returns what is left for a cursor that has read all that has arrived; `None` if chunks were freed while it was
+    /// the only reader: they have no hash, and the fetch has become the client's own.
+    pub(crate) fn awaited_remainder(&self) -> Option<Remainder> {
+        let FillReader { fill, range, .. } = self.rest.as_ref()?;
         let state = fill.state();
         if range.start < state.received || state.freed.length + state.buffered() != state.received {
-            return;
+            return None;
         }
         let (mut prefix, chunks) = (state.freed.clone(), state.chunks.clone());
         // Other workers must not wait for the hash.
         drop(state);
         chunks.iter().for_each(|(_, bytes)| prefix.extend(bytes));
-        fill.state().readers[*slot] = Position::Detached(Box::new(prefix));
+        Some(prefix.remainder_of(range))
     }
 
     /// Returns what is left to read, if this cursor was detached and has no more bytes.
     pub(crate) fn remainder(&self) -> Option<Remainder> {
         let FillReader { fill, slot, range } = self.rest.as_ref().filter(|_| self.bytes.is_empty())?;
         match &fill.state().readers[*slot] {
-            Position::Detached(prefix) => Some(Remainder {
-                range: range.start - prefix.length..range.end - prefix.length,
-                after: Prefix::clone(prefix),
-            }),
+            Position::Detached(prefix) => Some(prefix.clone().remainder_of(range)),
             Position::At(..) => None,
         }
     }

@@ -330,8 +330,15 @@ async fn a_client_that_has_joined_a_stalled_body_continues_with_its_own_fetch_if
         assert_eq!(receive(&mut second, start.len()).await, start.as_bytes());
         site.target.respond(head, body).await;
         let rest = &"abcdef"[start.len()..];
-        assert_eq!(read_to_end(&mut second).await.ok(), is_same.then(|| rest.into()), "{head} {body}");
-        send(&mut stalled, rest).await;
+        if !is_same {
+            let early = tokio::time::timeout(Duration::from_millis(300), second.peek(&mut [0])).await;
+            assert!(early.is_err(), "{head} {body}: {early:?}");
+            send(&mut stalled, rest).await;
+        }
+        assert_eq!(read_to_end(&mut second).await.unwrap(), rest.as_bytes(), "{head} {body}");
+        if is_same {
+            send(&mut stalled, rest).await;
+        }
         assert_eq!(read_response(&mut first).await.1, "abcdef");
     });
     futures_util::future::join_all(checks).await;

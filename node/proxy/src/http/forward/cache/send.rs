@@ -9,18 +9,14 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use flotilla_http::h1::BodyError;
+use flotilla_http::{h1::BodyError, head::Head};
 
 use super::{
     background::{Destination, RepeatedRequest},
     store::FetchContext,
 };
 use crate::{
-    cache::{
-        CacheResult,
-        fill::{BodyCursor, Remainder},
-        response::CachedResponse,
-    },
+    cache::{CachePolicy, CacheResult, fill::BodyCursor, response::CachedResponse},
     http::{
         body::{BodyReader, BodySource, MessageWriter, TransferError},
         body_copy::poll_transformed,
@@ -36,6 +32,7 @@ use crate::{
     },
     metrics::LocalCounter,
     net::{body_io::BodyIo, close::CloseReason, raw_io},
+    rules::headers::ClientInfo,
     runtime::{
         clock::Expiry,
         pipe::{Pipe, PipePool},
@@ -58,6 +55,8 @@ struct Resumption {
     response: Arc<CachedResponse>,
     /// Expires when the body has stalled for `lock_timeout`; `None` if the client's own request is fetching it.
     stall: Option<Deadline>,
+    /// The fetch that a stall has started, and how many bytes the client had by then.
+    second: Option<(BodyCursor, u64)>,
 }
 
 impl Resumption {
@@ -68,21 +67,42 @@ impl Resumption {
         let mut stall = (cache.result == Some(CacheResult::Collapsed)).then(|| Deadline::new(clock));
         stall.iter_mut().for_each(|stall| stall.start(clock, TimeoutKind::Body, policy.config.lock_timeout));
         let context = FetchContext::new(connection, &exchange.worker_config, exchange.route);
-        Some(Box::new(Resumption { context, destination: cache.destination, response, stall }))
+        Some(Box::new(Resumption { context, destination: cache.destination, response, stall, second: None }))
     }
 
-    /// Returns what is left to fetch once the client has fallen behind the others, or the body has stalled.
-    fn poll_remainder(&self, cx: &Context<'_>, cursor: &mut BodyCursor) -> Option<Remainder> {
+    /// Returns the client's own fetch once it has fallen behind the others, or that fetch has overtaken a stalled body.
+    fn poll_own_fetch(
+        &mut self,
+        cx: &Context<'_>,
+        body: &CountedBody,
+        (request, client_info): (&Head, &ClientInfo),
+        policy: &CachePolicy,
+    ) -> Option<BodyCursor> {
+        let fetch = |remainder| {
+            RepeatedRequest::new(request, *client_info, self.destination).resume(
+                self.context.clone(),
+                policy,
+                Arc::clone(&self.response),
+                remainder,
+            )
+        };
+        if let Some(remainder) = body.cursor.remainder() {
+            return Some(fetch(remainder));
+        }
+        let clock = &self.context.worker.clock;
         if let Some(stall) = &self.stall {
-            let clock = &self.context.worker.clock;
-            if !cursor.is_waiting() {
+            if !body.cursor.is_waiting() {
                 stall.extend(clock);
             }
             if stall.poll_expired(clock, cx) == Poll::Ready(Expiry::Deadline) {
-                cursor.detach();
+                self.second = body.cursor.awaited_remainder().map(|rest| (fetch(rest), body.bytes));
+                self.stall = None;
             }
         }
-        cursor.remainder()
+        // A page that only pauses may differ on each fetch, so the first stays in use until the second has matched.
+        self.second.take_if(|(_, start)| *start != body.bytes || !body.cursor.bytes().is_empty());
+        let Poll::Ready(result) = self.second.as_mut()?.0.poll_bytes(cx) else { return None };
+        self.second.take().filter(|_| result.is_ok()).map(|(cursor, _)| cursor)
     }
 }
 
@@ -180,12 +200,10 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     let (mut is_truncated, mut has_waited) = (false, false);
     let disconnected = || Some(CloseAction::Reset(CloseReason::ClientReset));
     let abort = poll_fn(|cx| {
-        if let Some(remainder) = resumption.as_ref().and_then(|it| it.poll_remainder(cx, &mut body.cursor))
-            && let Some((resumption, cache)) = resumption.take().zip(policy.cache.as_ref())
+        if let Some((pending, cache)) = resumption.as_mut().zip(policy.cache.as_ref())
+            && let Some(own) = pending.poll_own_fetch(cx, &body, (request, client_info), cache)
         {
-            let Resumption { context, destination, response, .. } = *resumption;
-            body.cursor = RepeatedRequest::new(request, *client_info, destination)
-                .resume(context, cache, response, remainder);
+            (body.cursor, resumption) = (own, None);
         }
         let (before, sent) = (writer.bytes_written(), &metrics.sent_client);
         let spliced = if may_splice {

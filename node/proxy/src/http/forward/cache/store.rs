@@ -27,6 +27,7 @@ use crate::{
 
 /// The context that the cache's upstream fetch copies from the request that started it, so that the fetch can continue
 /// after that request has ended.
+#[derive(Clone)]
 pub(super) struct FetchContext {
     pub(super) worker: Rc<Worker>,
     pub(super) worker_config: Rc<WorkerConfig>,
