@@ -42,7 +42,11 @@ pub(super) struct DnsAnswer {
 /// A cache of the last DNS answer for each host name and address family (A or AAAA), with the time until which it
 /// may be used.
 #[derive(Debug, Default)]
-pub(super) struct FamilyCache(HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>);
+pub(super) struct FamilyCache {
+    answers: HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>,
+    /// The name from the search list that resolved last.
+    candidate: Option<String>,
+}
 
 /// The result of the DNS address lookup (A and AAAA) for one host name.
 struct HostAnswer {
@@ -54,7 +58,7 @@ struct HostAnswer {
 impl FamilyCache {
     fn record_absent(&mut self, name: &str) {
         for kind in [RecordType::A, RecordType::AAAA] {
-            if let Some((_, until)) = self.0.get_mut(&(name.to_owned(), kind)) {
+            if let Some((_, until)) = self.answers.get_mut(&(name.to_owned(), kind)) {
                 *until = (Instant::now() + ABSENT_HOLD).min(*until);
             }
         }
@@ -68,17 +72,17 @@ impl FamilyCache {
         for kind in [RecordType::A, RecordType::AAAA] {
             let key = (name.to_owned(), kind);
             if host.missing.contains(&kind) {
-                let cached = self.0.get(&key).filter(|(_, until)| now < *until);
+                let cached = self.answers.get(&key).filter(|(_, until)| now < *until);
                 let cached = cached.into_iter().flat_map(|(addresses, _)| addresses);
                 all.extend(cached.map(|&ip| ResolvedAddress { is_stale: true, ..ip.into() }));
             } else {
                 let of_kind = |ip: &&IpAddr| ip.is_ipv6() == (kind == RecordType::AAAA);
                 let addresses = host.addresses.iter().filter(of_kind).copied().collect();
                 let ttl = Duration::from_secs(host.ttl.into()).min(query.max_ttl).max(query.min_ttl);
-                self.0.insert(key, (addresses, now + ttl + query.stale));
+                self.answers.insert(key, (addresses, now + ttl + query.stale));
             }
         }
-        self.0.retain(|_, (_, until)| now < *until);
+        self.answers.retain(|_, (_, until)| now < *until);
         all
     }
 }
@@ -102,7 +106,7 @@ pub(super) async fn look_up(
     let Query { host: name, kind, family, .. } = query;
     match kind {
         QueryKind::Host => {
-            let host = look_up_host(system, sockets, name, *family).await?;
+            let host = look_up_host(system, sockets, name, *family, &mut family_cache.candidate).await?;
             Ok(DnsAnswer {
                 addresses: family_cache.complete(name, &host, query),
                 ttl: Duration::from_secs(host.ttl.into()),
@@ -123,7 +127,8 @@ async fn look_up_srv(
     query: &Query,
     family_cache: &mut FamilyCache,
 ) -> Result<DnsAnswer, LookupError> {
-    let Records { all, mut ttl, .. } = search(system, sockets, &query.host, &[RecordType::SRV]).await?;
+    let Records { all, mut ttl, .. } =
+        search(system, sockets, &query.host, &[RecordType::SRV], &mut family_cache.candidate).await?;
     let mut hosts: Vec<(SrvData, String)> = Vec::new();
     for record in all {
         let RData::SRV(srv) = record else { continue };
@@ -135,7 +140,9 @@ async fn look_up_srv(
     }
     // DNS servers rotate their answers, so sort the records into a stable order.
     hosts.sort();
-    let lookups = hosts.iter().map(|(_, name)| look_up_host(system, sockets, name, query.family));
+    let lookups = hosts
+        .iter()
+        .map(|(_, name)| async { look_up_host(system, sockets, name, query.family, &mut None).await });
     let answers = join_all(lookups).await;
     let (mut addresses, mut failure, mut problem, mut is_partial) = (Vec::new(), None, None, false);
     for (((service, name), answer), number) in hosts.iter().zip(answers).zip(0..) {
@@ -183,6 +190,7 @@ async fn look_up_host(
     sockets: &Semaphore,
     name: &str,
     family: Family,
+    resolved: &mut Option<String>,
 ) -> Result<HostAnswer, LookupError> {
     let static_answer = |addresses| Ok(HostAnswer { addresses, ttl: HOSTS_FILE_TTL, missing: Vec::new() });
     let listed = system.hosts.find(name, family);
@@ -200,7 +208,7 @@ async fn look_up_host(
         Family::Any if system.servers.no_aaaa => &[RecordType::A],
         Family::Any => &[RecordType::A, RecordType::AAAA],
     };
-    let Records { all, ttl, missing } = search(system, sockets, name, record_types).await?;
+    let Records { all, ttl, missing } = search(system, sockets, name, record_types, resolved).await?;
     Ok(HostAnswer { addresses: all.iter().filter_map(RData::ip_addr).collect(), ttl, missing })
 }
 
@@ -211,12 +219,13 @@ fn is_localhost(name: &str) -> bool {
 }
 
 /// Looks up each candidate name from the DNS search list until one resolves. A failed candidate does not stop the
-/// search, unless no server responds at all.
+/// search, unless no server responds at all, or it is the one that `resolved` last: the next may be another service.
 async fn search(
     system: &SystemConfig,
     sockets: &Semaphore,
     name: &str,
     record_types: &[RecordType],
+    resolved: &mut Option<String>,
 ) -> Result<Records, LookupError> {
     let mut order = server_order(system);
     let mut failure = LookupError::NxDomain;
@@ -229,7 +238,11 @@ async fn search(
             Err(error) => Err(LookupError::Failed(format!("invalid DNS name `{candidate}`: {error}"))),
         };
         match found {
-            Ok(records) => return Ok(records),
+            Ok(records) => {
+                *resolved = Some(candidate);
+                return Ok(records);
+            }
+            Err(error) if !error.is_answer() && resolved.as_ref() == Some(&candidate) => return Err(error),
             Err(no_response @ LookupError::NoResponse(_)) => return Err(no_response),
             Err(reason) => failure = failure.max(reason),
         }

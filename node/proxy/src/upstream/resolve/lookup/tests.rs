@@ -210,3 +210,19 @@ async fn edns_is_used_unless_the_server_rejects_it() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_failure_does_not_move_a_name_to_the_next_search_domain() {
+    let server = NameServer::start().await;
+    let system = system_config(&[&server], "\nsearch broken.test staging.test prod.test");
+    let (query, mut cache) = (query("db", Family::V4), FamilyCache::default());
+    server.fail("db.broken.test");
+    server.set("db.staging.test", "10.0.0.1");
+    server.set("db.prod.test", "10.0.0.2");
+    assert_eq!(lookup_text(&system, &query, &mut cache).await, "10.0.0.1");
+    server.fail("db.staging.test");
+    let result = lookup_text(&system, &query, &mut cache).await;
+    assert!(result.starts_with("DNS server"), "{result}");
+    server.set("db.staging.test", "");
+    assert_eq!(lookup_text(&system, &query, &mut cache).await, "10.0.0.2");
+}
