@@ -291,7 +291,9 @@ impl Relay {
             let route =
                 config.shared.balances_datagrams.then(|| (Rc::as_ptr(picked.endpoint()).addr(), generation));
             let flow = FlowKey { route, ..flow };
-            let existing = self.by_flow.get(&flow).copied();
+            let existing = self.by_flow.get(&flow).copied().filter(|id| {
+                self.sessions[*id].state.as_ref().is_none_or(|state| !state.is_overdue(worker.clock.now()))
+            });
             if let Some(id) = existing.filter(|id| self.sessions[*id].state.is_some()) {
                 return self.send_to_target(id, bytes, segment);
             }
@@ -421,9 +423,8 @@ impl Relay {
     fn send_to_target(&mut self, id: usize, bytes: &[u8], segment: usize) {
         let session = &mut self.sessions[id];
         let Some(state) = &mut session.state else { return };
-        if state.on_request(bytes, segment, self.worker.clock.now()) {
-            session.last_active = self.worker.clock.now();
-        }
+        session.last_active = self.worker.clock.now();
+        state.on_request(bytes, segment, session.last_active);
         let send = || datagrams::send(session.socket.as_fd(), bytes, segment);
         // An ICMP error for an earlier datagram fails the next send, once.
         let sent = send().or_else(|error| match error.kind() {
@@ -571,7 +572,10 @@ impl Relay {
     /// Removes a UDP session and closes its upstream socket, which also removes the socket from the epoll set.
     fn remove(&mut self, id: usize) -> Session {
         let session = self.sessions.remove(id);
-        self.by_flow.remove(&session.flow);
+        // Another session may have replaced an overdue one.
+        if let Some(newer) = self.by_flow.remove(&session.flow).filter(|other| *other != id) {
+            self.by_flow.insert(session.flow, newer);
+        }
         self.per_client_count -= usize::from(session.flow.route.is_none());
         self.active_count -= usize::from(session.state.is_some());
         session
@@ -640,9 +644,9 @@ impl Relay {
         };
         let step = self.sessions.capacity() / SWEEP_STEPS + 1;
         for id in self.sweep_cursor..self.sweep_cursor + step {
-            let Some(session) = self.sessions.get(id) else { continue };
+            let Some(session) = self.sessions.get_mut(id) else { continue };
             let idle_millis = now.saturating_sub(session.last_active);
-            match &session.state {
+            match &mut session.state {
                 None if idle_millis >= IDLE_SOCKET_MILLIS => drop(self.remove(id)),
                 Some(state) if state.has_lost_endpoint() || is_stranded(session.flow, state) => {
                     self.close_session(id, CloseReason::Cut)

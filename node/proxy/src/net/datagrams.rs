@@ -288,6 +288,15 @@ pub(crate) fn enable_gro(socket: BorrowedFd<'_>) {
     let _unsupported = enable_option(socket, libc::SOL_UDP, libc::UDP_GRO);
 }
 
+/// Makes "host unreachable" an error of the socket, like "port unreachable" (`IP_RECVERR`). The errors also fill its
+/// receive buffer, so this is for short-lived sockets.
+pub(crate) fn report_all_errors(socket: BorrowedFd<'_>, peer: SocketAddr) -> io::Result<()> {
+    match peer {
+        SocketAddr::V4(_) => enable_option(socket, libc::IPPROTO_IP, libc::IP_RECVERR),
+        SocketAddr::V6(_) => enable_option(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVERR),
+    }
+}
+
 fn enable_option(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int) -> io::Result<()> {
     let on: libc::c_int = 1;
     let size = size_of_val(&on) as libc::socklen_t;

@@ -10,6 +10,16 @@ use std::{
 
 use tokio::{io::Interest, net::TcpStream};
 
+/// Returns how many written bytes a TCP peer has not acknowledged, or have not left this machine for a UDP peer
+/// (`SIOCOUTQ`); 0 where the system does not report that.
+pub(crate) fn undelivered(socket: &impl std::os::fd::AsRawFd) -> u32 {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the descriptor is open as long as the socket is borrowed, and the kernel writes one `int`.
+    #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
+    let result = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if result == 0 { u32::try_from(bytes).unwrap_or(0) } else { 0 }
+}
+
 /// Calls `write`, a non-blocking write to the socket `to`, and waits for the socket to become writable if that would
 /// block.
 #[inline]

@@ -9,7 +9,7 @@ use std::{future::poll_fn, pin::Pin, time::Duration};
 use tokio::io::AsyncWrite;
 
 use crate::{
-    net::{batch::BatchedSocket, stream::Stream},
+    net::{batch::BatchedSocket, raw_io, stream::Stream},
     runtime::clock::Timer,
     worker::Worker,
 };
@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// for io_uring are sent first, if possible.
 pub(crate) fn undelivered(to: &BatchedSocket) -> u32 {
     let queued = if to.flushed().is_ok() { 0 } else { u32::try_from(to.unsent_bytes()).unwrap_or(u32::MAX) };
-    let left = kernel::undelivered(to.tcp()).saturating_add(queued);
+    let left = raw_io::undelivered(to.tcp()).saturating_add(queued);
     // A connection that was reset has no peer any more. A Unix socket has no address, and loses nothing when it is closed.
     if left == 0 || to.tcp().peer_addr().is_err() { queued } else { left }
 }
@@ -72,33 +72,5 @@ pub(crate) async fn flush_and_wait_delivered(worker: &Worker, timer: &Timer, to:
     if matches!(worker.clock.timeout_at(timer, worker.clock.after(STALL_TIMEOUT), flushed).await, Ok(Ok(())))
     {
         wait_delivered(worker, timer, to.socket()).await;
-    }
-}
-
-#[cfg(target_os = "linux")]
-mod kernel {
-    use std::os::fd::AsRawFd;
-
-    use tokio::net::TcpStream;
-
-    /// Returns the number of bytes that were written to the TCP socket and that the peer has not acknowledged (tcp(7),
-    /// `SIOCOUTQ`).
-    pub(crate) fn undelivered(stream: &TcpStream) -> u32 {
-        let mut bytes: libc::c_int = 0;
-        // SAFETY: the descriptor is open as long as the stream is borrowed, and the kernel writes one `int`.
-        #[expect(unsafe_code, reason = "no dependency has a safe wrapper for this ioctl")]
-        let result = unsafe { libc::ioctl(stream.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
-        if result == 0 { u32::try_from(bytes).unwrap_or(0) } else { 0 }
-    }
-}
-
-/// Fallback for systems other than Linux, where the number of unacknowledged bytes on a TCP socket is not available. A
-/// connection that must be reset is then reset at once, without waiting for its sent data to be delivered.
-#[cfg(not(target_os = "linux"))]
-mod kernel {
-    use tokio::net::TcpStream;
-
-    pub(crate) fn undelivered(_: &TcpStream) -> u32 {
-        0
     }
 }

@@ -6,6 +6,7 @@ use crate::{
     access_log::{Reason, RecordBuilder},
     metrics::{AppMetrics, Outcome, UdpMetrics},
     net::{address::Address, close::CloseReason, datagrams::LocalAddr},
+    runtime::clock::millis,
     upstream::{conn::UpstreamGuard, connect::SessionEndpoint},
     worker::{
         Worker,
@@ -63,6 +64,8 @@ pub(super) struct SessionState {
     has_response: bool,
     /// When the client sent the first datagram since the last response.
     unanswered_since: Option<u64>,
+    /// When the client sent the first datagram that has not yet counted as accepted.
+    unconfirmed_since: Option<u64>,
     /// Whether the UDP session's first datagram is a retry after another upstream target refused it, and so has already
     /// been counted in the metrics.
     is_counted: bool,
@@ -112,6 +115,7 @@ impl SessionState {
             pending_responses: 0,
             has_response: false,
             unanswered_since: None,
+            unconfirmed_since: None,
             is_banned: false,
             is_counted: !tried.is_empty(),
             received: 0,
@@ -126,24 +130,22 @@ impl SessionState {
         self.generation_guard.generation()
     }
 
-    /// Records a datagram from the client of a UDP session. Returns whether the session's idle timeout should be reset:
-    /// false while an earlier datagram still awaits its response.
-    pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize, now: u64) -> bool {
+    /// Records a datagram from the client of a UDP session.
+    pub(super) fn on_request(&mut self, bytes: &[u8], segment: usize, now: u64) {
         self.unanswered_since.get_or_insert(now);
+        self.unconfirmed_since.get_or_insert(now);
         let datagrams = bytes.len().div_ceil(segment.max(1)).max(1) as u64;
         if !mem::take(&mut self.is_counted) {
             self.metrics.received_client.add(bytes.len() as u64);
             self.udp.received_client.add(datagrams);
         }
         self.received += bytes.len() as u64;
-        let has_pending = self.pending_responses > 0;
         self.pending_responses += datagrams * u64::from(self.responses_per_request);
         self.retry_datagram.clear();
         let may_be_refused = self.responses_per_request > 0 || !self.has_response;
         if may_be_refused && datagrams == 1 && bytes.len() <= RETRY_BYTES_MAX {
             self.retry_datagram.extend_from_slice(bytes);
         }
-        !has_pending
     }
 
     /// Updates a UDP session's counters for datagrams received from its upstream target.
@@ -181,10 +183,18 @@ impl SessionState {
     }
 
     /// The only sign that a target accepts one-way traffic again is that it refuses none.
-    pub(super) fn confirm_if_silent(&self, worker: &Worker, now: u64) {
-        if self.silent_target(now).is_some() {
-            self.picked.confirm_trial(worker);
+    pub(super) fn confirm_if_silent(&mut self, worker: &Worker, now: u64) {
+        let has_sent = self.unconfirmed_since.take_if(|since| now >= *since + SILENT_AFTER_MILLIS).is_some();
+        if self.silent_target(now).is_some() && (has_sent || self.picked.is_half_open) {
+            self.picked.confirm(worker);
         }
+    }
+
+    /// Whether a request has timed out. The session then takes no more, so that it ends although its client continues.
+    pub(super) fn is_overdue(&self, now: u64) -> bool {
+        self.pending_responses > 0
+            && !self.idle_timeout.is_zero()
+            && self.unanswered_since.is_some_and(|since| now - since >= millis(self.idle_timeout))
     }
 
     /// Whether the UDP session has received all the response datagrams that it expects from its target.

@@ -188,7 +188,7 @@ pub(crate) struct SessionEndpoint {
     stats: Option<Arc<EndpointStats>>,
     /// `None` for an address from DNS, because many servers return another subset of the addresses each time.
     removal: Option<Arc<CancellationToken>>,
-    is_half_open: bool,
+    pub(crate) is_half_open: bool,
     picked_at: Option<Instant>,
     /// The app name with which per-target metrics are labelled; `None` if they are disabled for the app.
     metrics_app: Option<Arc<str>>,
@@ -204,10 +204,10 @@ impl SessionEndpoint {
         self.removal.as_ref().is_some_and(|removal| removal.is_cancelled())
     }
 
-    /// Records a success if the session is the trial of a half-open circuit breaker.
-    pub(crate) fn confirm_trial(&self, services: &Services) {
-        if let Some(record) = self.stats.as_ref().filter(|_| self.is_half_open) {
-            record.report(services.index, Outcome::Success, true);
+    /// Records a success without a latency.
+    pub(crate) fn confirm(&self, services: &Services) {
+        if let Some(record) = &self.stats {
+            record.report(services.index, Outcome::Success, self.is_half_open);
         }
     }
 

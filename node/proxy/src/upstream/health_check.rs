@@ -17,6 +17,7 @@ use crate::{
     net::{
         address::Address,
         proxy_protocol::{self, Tlvs},
+        raw_io::undelivered,
         socket::self_connect::reject_self_connect,
     },
     runtime::descriptors::{Ceiling, is_shortage},
@@ -31,6 +32,8 @@ use self::http::HttpCheck;
 /// How long a UDP health check waits for an ICMP "port unreachable" error. It is longer than a round trip to a nearby
 /// data centre.
 const PORT_UNREACHABLE_WAIT: Duration = Duration::from_millis(250);
+/// How long it waits if its datagram has not left this node. ARP and neighbour discovery give up after 3 s.
+const HOST_UNREACHABLE_WAIT: Duration = Duration::from_secs(4);
 /// Maximum number of bytes of a UDP health check response that are searched for the expected content.
 const UDP_RESPONSE_BYTES_MAX: usize = 4_096;
 
@@ -59,8 +62,10 @@ pub(super) struct Probe {
 
 /// Runs a health check. The error is a short human-readable reason why the endpoint is unhealthy.
 pub(super) async fn run(probe: &Probe) -> Result<(), String> {
+    let may_be_silent = matches!(&probe.kind, CheckKind::Udp { expect, .. } if expect.is_empty());
+    let limit = if may_be_silent { Duration::MAX } else { probe.timeout };
     loop {
-        match tokio::time::timeout(probe.timeout, run_without_timeout(probe)).await {
+        match tokio::time::timeout(limit, run_without_timeout(probe)).await {
             // The endpoint keeps its state until it can be checked.
             Ok(Err(reason)) if reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
             Ok(result) => return result,
@@ -75,7 +80,9 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
     }
     if let CheckKind::Udp { send, expect } = &probe.kind {
         let address = probe.address.inet().ok_or("UDP health checks are not supported for Unix sockets")?;
-        return check_udp(address, send.as_bytes(), expect.as_bytes(), probe.timeout).await;
+        return check_udp(address, send.as_bytes(), expect.as_bytes(), probe.timeout)
+            .await
+            .map_err(|err| describe_io_error(&err));
     }
     let stream = match &probe.address {
         Address::Inet(address) => TcpStream::connect(address)
@@ -134,16 +141,18 @@ async fn check_udp(
     send: &[u8],
     expect: &[u8],
     check_timeout: Duration,
-) -> Result<(), String> {
+) -> io::Result<()> {
     let any: IpAddr = match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let round_trip = async {
-        let socket = UdpSocket::bind((any, 0)).await?;
-        socket.connect(address).await?;
-        reject_self_connect(&socket, address)?;
-        socket.send(send).await?;
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(address).await?;
+    reject_self_connect(&socket, address)?;
+    #[cfg(target_os = "linux")]
+    crate::net::datagrams::report_all_errors(std::os::fd::AsFd::as_fd(&socket), address)?;
+    socket.send(send).await?;
+    let receive = async || {
         let mut response = vec![0; UDP_RESPONSE_BYTES_MAX];
         loop {
             let length = match socket.recv(&mut response).await {
@@ -158,10 +167,13 @@ async fn check_udp(
         }
     };
     if !expect.is_empty() {
-        return round_trip.await.map_err(|err| describe_io_error(&err));
+        return receive().await;
     }
-    match tokio::time::timeout(PORT_UNREACHABLE_WAIT.min(check_timeout / 2), round_trip).await {
-        Ok(response) => response.map_err(|err| describe_io_error(&err)),
+    match tokio::time::timeout(PORT_UNREACHABLE_WAIT.min(check_timeout / 2), receive()).await {
+        Ok(result) => result,
+        Err(_elapsed) if undelivered(&socket) > 0 => {
+            tokio::time::timeout(HOST_UNREACHABLE_WAIT, receive()).await.unwrap_or(Ok(()))
+        }
         Err(_elapsed) => Ok(()),
     }
 }

@@ -58,6 +58,7 @@ mod linger;
 mod listener_filters;
 mod log;
 mod metrics;
+mod namespace;
 mod neighbours;
 mod panics;
 mod pipeline;

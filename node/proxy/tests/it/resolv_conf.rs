@@ -5,7 +5,7 @@
 
 use std::{
     collections::BTreeSet,
-    env, fs,
+    fs,
     net::IpAddr,
     path::Path,
     process::{Child, Command, Stdio},
@@ -17,10 +17,10 @@ use flotilla_proxy::{
     config::{Protocol, ResolveConfig, TargetConfig},
 };
 
-use crate::{peers::program, support::*};
-
-/// Environment variable that tells the test it is running as the child process, inside its own Linux namespaces.
-const IN_NAMESPACE: &str = "FLOTILLA_TEST_INSIDE";
+use crate::{
+    namespace::{self, run},
+    support::*,
+};
 
 const NAMES: &[&str] = &[
     "db",
@@ -65,31 +65,12 @@ const FILES: &[(&str, &str)] = &[
 
 #[tokio::test]
 async fn host_names_resolve_as_they_do_with_getent() {
-    if env::var_os(IN_NAMESPACE).is_some() {
-        return run_in_namespace().await;
+    if namespace::is_inside(
+        "resolv_conf::host_names_resolve_as_they_do_with_getent",
+        &["dnsmasq", "getent", "mount"],
+    ) {
+        run_in_namespace().await;
     }
-    let programs = ["unshare", "dnsmasq", "getent", "mount", "ip"].map(program);
-    // Only root can mount.
-    if programs.contains(&None) || !crate::peers::is_root() {
-        return;
-    }
-    let test = "resolv_conf::host_names_resolve_as_they_do_with_getent";
-    let run = Command::new("unshare")
-        .args(["--mount", "--net", "--pid", "--fork", "--kill-child", "--mount-proc"])
-        .arg(env::current_exe().unwrap())
-        .args(["--exact", test, "--nocapture"])
-        .env(IN_NAMESPACE, "1")
-        .env_remove("LOCALDOMAIN")
-        .env_remove("RES_OPTIONS")
-        .output()
-        .unwrap();
-    let output = String::from_utf8_lossy(&run.stdout) + String::from_utf8_lossy(&run.stderr);
-    assert!(run.status.success() && output.contains("1 passed"), "{output}");
-}
-
-fn run(line: &str) {
-    let words: Vec<&str> = line.split(' ').collect();
-    assert!(Command::new(words[0]).args(&words[1..]).status().unwrap().success(), "{line}");
 }
 
 /// Replaces a file in `/etc` by renaming a new file over it, as DHCP clients do. `resolv.conf` is replaced with a

@@ -16,7 +16,7 @@ use flotilla_proxy::{
 };
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
-use crate::support::*;
+use crate::{namespace, support::*};
 
 const ANY: &str = "127.0.0.1:0";
 
@@ -175,7 +175,26 @@ async fn the_session_ends_if_every_target_refuses() {
 
 #[tokio::test]
 async fn a_target_that_refuses_fails_its_udp_health_check() {
-    let (gone, target) = (free_addr(), Target::new("here:").await);
+    assert_check_fails(free_addr()).await;
+}
+
+#[tokio::test]
+async fn a_host_that_is_off_fails_its_udp_health_check() {
+    if namespace::is_inside("udp::a_host_that_is_off_fails_its_udp_health_check", &[]) {
+        for command in [
+            "link set lo up",
+            "link add near up type veth peer name far",
+            "link set far up",
+            "address add 192.0.2.1/24 dev near",
+        ] {
+            namespace::run(&format!("ip {command}"));
+        }
+        assert_check_fails("192.0.2.2:514".parse().unwrap()).await;
+    }
+}
+
+async fn assert_check_fails(gone: SocketAddr) {
+    let target = Target::new("here:").await;
     let (mut app, listen) = udp(&[gone, target.address], 1);
     let pool = app.pools.get_mut("default").unwrap();
     pool.check = CheckConfig {
@@ -509,4 +528,57 @@ async fn one_way_traffic_closes_a_circuit_breaker() {
         }
     };
     timeout(TIMEOUT * 2, recovery).await.expect("the target gets its share again");
+}
+
+#[tokio::test]
+async fn a_lost_response_does_not_shorten_the_timeout_of_a_later_request() {
+    let (target, proxy) = (UdpSocket::bind(ANY).await.unwrap(), proxy());
+    let (mut app, listen) = udp(&[target.local_addr().unwrap()], 1);
+    app.timeouts.udp_idle = Duration::from_secs(6);
+    serve(&proxy, &app).await;
+    let client = client(listen).await;
+    let mut session = listen;
+    for request in ["lost", "slow"] {
+        client.send(request.as_bytes()).await.unwrap();
+        session = target.recv_from(&mut [0; 4]).await.unwrap().1;
+        tokio::time::sleep(Duration::from_secs(4)).await;
+    }
+    target.send_to(b"in time", session).await.unwrap();
+    assert_eq!(recv_response(&client).await, "in time");
+}
+
+#[tokio::test]
+async fn the_requests_of_a_steady_client_time_out() {
+    let (target, proxy) = (Target::with_responses("", 0).await, proxy());
+    let (mut app, listen) = udp(&[target.address], 1);
+    app.timeouts.udp_idle = Duration::from_millis(500);
+    serve(&proxy, &app).await;
+    let client = client(listen).await;
+    eventually("a timeout is counted", || {
+        client.try_send(b"query").is_ok() && proxy.status()[0].tally.unreached > 0
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn accepted_one_way_traffic_ends_a_series_of_failures() {
+    let (address, other, proxy) = (free_addr(), Target::with_responses("", 0).await, proxy());
+    let (mut app, listen) = udp(&[address, other.address], 0);
+    let pool = app.pools.get_mut("default").unwrap();
+    (pool.outlier.consecutive_failures, pool.targets[1].backup) = (2, true);
+    serve(&proxy, &app).await;
+    let mut senders = Vec::new();
+    let mut send = async || {
+        senders.push(client(listen).await);
+        senders.last().unwrap().send(b"line").await.unwrap();
+    };
+    for restarts in 1..=3 {
+        send().await;
+        eventually("the backup has the datagram", || other.received.load(SeqCst) == restarts).await;
+        let restarted = UdpSocket::bind(address).await.unwrap();
+        send().await;
+        assert_eq!(recv_response(&restarted).await, "line");
+        // Silence counts after a second, at the session's next sweep.
+        tokio::time::sleep(Duration::from_secs(3)).await;
+    }
 }
