@@ -394,13 +394,14 @@ fn no_target(metrics: &AppMetrics) -> CloseReason {
     CloseReason::NoTarget
 }
 
-/// TCP keepalive options that are set on an upstream socket only once its session has lasted [`KEEPALIVE_DELAY`].
+/// The options of an upstream socket. A plain session sets them only once it has lasted [`KEEPALIVE_DELAY`].
 struct DeferredOptions {
     keepalive: Option<TcpKeepalive>,
 }
 
 impl DeferredOptions {
     fn apply(&self, upstream: &TcpStream) {
+        let _unix_socket = upstream.set_nodelay(true);
         let Some(keepalive) = &self.keepalive else { return };
         if let Err(error) = SockRef::from(upstream).set_tcp_keepalive(keepalive) {
             tracing::debug!(%error, "failed to set TCP keepalive");

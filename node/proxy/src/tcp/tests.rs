@@ -130,3 +130,11 @@ async fn upstream_socket_options_are_deferred_until_they_are_needed() {
     let result = tokio::time::timeout(Duration::from_secs(20), both).await.expect("timed out");
     assert_eq!(result.reason, CloseReason::Idle);
 }
+
+#[tokio::test]
+async fn deferred_options_turn_nagle_off_also_without_keepalive() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let upstream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    DeferredOptions { keepalive: None }.apply(&upstream);
+    assert!(upstream.nodelay().unwrap());
+}
