@@ -38,7 +38,9 @@ pub(super) struct RewrittenHeaders(Vec<Vec<u8>>);
 
 impl Vary {
     pub(crate) fn new(response: &Head, request: &Head) -> Vary {
-        Vary::with_names(directives::list(response, b"vary"), request)
+        // By default, nginx compresses without a `Vary`.
+        let coding = response.get_all_named(b"content-encoding").map(|_| &b"accept-encoding"[..]);
+        Vary::with_names(directives::list(response, b"vary").chain(coding), request)
     }
 
     /// Returns the values that `request` has for the headers listed in this cached response's `Vary` header.

@@ -1014,3 +1014,28 @@ async fn a_response_on_a_connection_with_a_login_is_not_stored() {
     let login = "authorization: Negotiate YII=\r\nx-respond: cache-control: public, max-age=600\r\n";
     assert_eq!([cached.get("/", login).await, cached.get("/", "").await], ["1", "2"]);
 }
+
+#[tokio::test]
+async fn a_compressed_response_varies_on_accept_encoding_without_saying_so() {
+    let (site, gzip) = (Cached::new(|_| ()).await, "accept-encoding: gzip\r\n");
+    let compressed = site.get("/", &format!("{FRESH}x-respond: content-encoding: gzip\r\n{gzip}")).await;
+    assert!(site.is_hit("/", gzip).await);
+    assert_ne!(site.get("/", "").await, compressed);
+}
+
+#[tokio::test]
+async fn waiting_for_a_private_response_does_not_use_up_the_timeout() {
+    let site = Cached::new(|app| {
+        app.cache.as_mut().unwrap().lock_timeout = HOUR;
+        app.routes = vec![RouteConfig { timeout: Some(Duration::from_secs(5)), ..route("all", "/") }];
+    })
+    .await;
+    let clients = [site.begin("GET /", MANUAL).await, site.begin("GET /", MANUAL).await];
+    for _ in &clients {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        site.target.respond("200 OK\r\ncache-control: private", "page").await;
+    }
+    for mut client in clients {
+        assert_eq!(read_response(&mut client).await.1, "page");
+    }
+}

@@ -237,6 +237,7 @@ pub(super) async fn wait<C: Downstream>(
     let Connection { io, read_buf, worker, deadline, .. } = connection;
     deadline.start(&worker.clock, TimeoutKind::Upstream, policy.config.lock_timeout);
     for waits in 1.. {
+        let since = worker.clock.now();
         let received = &worker_config.local.metrics.received_client;
         let mut client =
             BodyReader { io, read_buf, decoder: &mut bufs.upload, buffers: &worker.buffers, received };
@@ -245,7 +246,15 @@ pub(super) async fn wait<C: Downstream>(
             published.map_or(Outcome::Abandoned, |outcome| outcome.clone())
         });
         let result = poll_fn(|cx| match published.as_mut().poll(cx) {
-            Poll::Ready(outcome) => Poll::Ready(Ok(outcome)),
+            Poll::Ready(outcome) => {
+                // The time that another user's response took must not make this one time out.
+                if matches!(outcome, Outcome::Private) {
+                    deadline.set_hard_deadline(
+                        deadline.hard_deadline().saturating_add(worker.clock.after_millis(0) - since),
+                    );
+                }
+                Poll::Ready(Ok(outcome))
+            }
             Poll::Pending if client.poll_disconnected(cx).is_ready() => {
                 Poll::Ready(Err(ProxyError::ClientDisconnected))
             }
