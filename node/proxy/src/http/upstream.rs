@@ -347,7 +347,10 @@ impl<'a> RetryState<'a> {
         req: &UpstreamRequest<'_>,
         source: &mut impl RequestSource,
     ) -> Result<Option<UpstreamConn>, ProxyError> {
-        if let Some(conn) = self.pooled.take() {
+        let shared = &self.picked.in_flight.0.multiplexed;
+        let isolate =
+            |conn| if self.lease.is_some() { Some(conn) } else { shared.isolate(conn, req.request) };
+        if let Some(conn) = self.pooled.take().and_then(isolate) {
             self.worker_config.local.metrics.pool_hit.inc();
             return Ok(Some(conn));
         }

@@ -64,7 +64,8 @@ impl ClientStreamIo {
 
     /// Sends the request head to the endpoint on this HTTP/2 stream.
     pub(crate) fn send_request(&mut self, head: &Head) -> Result<(), HeadError> {
-        let SharedState { streams, is_secure, .. } = &mut *self.state.borrow_mut();
+        let SharedState { streams, is_secure, is_exclusive, .. } = &mut *self.state.borrow_mut();
+        *is_exclusive = needs_own_connection(head);
         if streams.mux.peer_supports_websockets {
             self.websocket_accept = websocket::accept_key(head);
         }
@@ -106,6 +107,13 @@ impl ClientStreamIo {
         self.is_sending = end.is_none() || n < bytes.len();
         Poll::Ready(Ok(n))
     }
+}
+
+/// Whether a request may exceed the 8 KiB at which nginx and Tomcat close the connection, with all its streams.
+pub(crate) fn needs_own_connection(request: &Head) -> bool {
+    const SHARED_BYTES_MAX: usize = 7 << 10;
+    let fields: usize = request.iter().map(|field| field.name.len() + field.value.len()).sum();
+    fields + request.path_and_query_bytes().len() > SHARED_BYTES_MAX
 }
 
 impl Drop for ClientStreamIo {

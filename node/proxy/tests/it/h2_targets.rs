@@ -1136,3 +1136,23 @@ async fn a_call_that_times_out_during_the_handshake_is_not_sent() {
     let mut peer = RawServer::handshake(target.accept().await.unwrap().0, 100).await.unwrap();
     assert_eq!(peer.next_request().await, None);
 }
+
+#[tokio::test]
+async fn a_request_with_a_large_head_shares_its_connection_with_no_other() {
+    let large = "a".repeat(9_000);
+    for paths in [["", &*large], [&*large, ""]] {
+        let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), |_| ()).await;
+        let mut open = Vec::new();
+        for path in paths {
+            let mut client = connect(listen).await;
+            send(&mut client, format!("GET /{path} HTTP/1.1\r\nhost: a\r\n\r\n")).await;
+            let (stream, _) = timeout(TIMEOUT, target.accept()).await.expect("a new connection").unwrap();
+            let mut server = RawServer::handshake(stream, 100).await.unwrap();
+            let (id, _) = server.next_request().await.unwrap();
+            server.send(&frame(HEADERS, END_HEADERS, id, OK)).await;
+            assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
+            open.push((client, server));
+        }
+    }
+}

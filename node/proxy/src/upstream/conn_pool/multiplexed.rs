@@ -9,10 +9,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_http::head::Head;
 use tokio::time::timeout;
 
 use super::LocalEndpoint;
-use crate::upstream::h2::{ClientConn, ClientStreamIo};
+use crate::upstream::{
+    conn::{UpstreamConn, UpstreamIo},
+    h2::{ClientConn, ClientStreamIo, needs_own_connection},
+};
 
 /// How long a request waits for an HTTP/2 connection that another request is opening, before it opens its own.
 const PENDING_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -56,6 +60,19 @@ impl MultiplexedPool {
         let mut conns = self.conns.borrow_mut();
         conns.retain(ClientConn::is_open);
         conns.iter_mut().find(|conn| conn.has_capacity()).map(ClientConn::new_stream)
+    }
+
+    /// Returns `conn`, or an idle connection in its place if `request` must not share one.
+    #[inline]
+    pub(crate) fn isolate(&self, conn: UpstreamConn, request: &Head) -> Option<UpstreamConn> {
+        if matches!(conn.stream, UpstreamIo::Http1(_)) || !needs_own_connection(request) {
+            return Some(conn);
+        }
+        drop(conn);
+        let mut conns = self.conns.borrow_mut();
+        let idle =
+            conns.iter_mut().find(|conn| conn.is_open() && conn.has_capacity() && !conn.has_requests());
+        idle.map(|conn| UpstreamConn::http2(conn.new_stream()))
     }
 
     pub(crate) fn is_connecting(&self) -> bool {

@@ -66,6 +66,8 @@ pub(super) struct SharedState {
     pub(super) is_secure: bool,
     /// Number of requests on this upstream HTTP/2 connection that are in flight or about to be sent.
     active_requests: u32,
+    /// Whether the latest request must have the connection to itself.
+    pub(super) is_exclusive: bool,
     /// Number of request bodies that are blocked by backpressure from the endpoint.
     blocked_bodies: usize,
     /// When the request bodies on this upstream HTTP/2 connection stalled on flow control; `None` if no body is
@@ -113,6 +115,7 @@ impl ClientConn {
             streams,
             is_secure: matches!(io, Stream::Tls(_)),
             active_requests: 0,
+            is_exclusive: false,
             blocked_bodies: 0,
             stalled_since: None,
             refused_at: None,
@@ -151,10 +154,22 @@ impl ClientConn {
     /// Whether the upstream HTTP/2 connection can take another request: it is below its stream limit, and its request
     /// bodies are not stalled by flow control. No task is woken when the result changes.
     pub(crate) fn has_capacity(&self) -> bool {
-        let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, keepalive, .. } =
-            &*self.state.borrow();
+        let SharedState {
+            streams,
+            active_requests,
+            stalled_since,
+            refused_at,
+            speaks_h2,
+            keepalive,
+            is_exclusive,
+            ..
+        } = &*self.state.borrow();
         // Only one request is sent before the endpoint has advertised its stream limit.
-        let max = if speaks_h2.is_some() { streams.mux.peer_streams_max.min(STREAMS_MAX) } else { 1 };
+        let max = if speaks_h2.is_some() && !is_exclusive {
+            streams.mux.peer_streams_max.min(STREAMS_MAX)
+        } else {
+            1
+        };
         // Further bodies would block together with the stalled ones (RFC 9113 §5.2.2).
         let is_stalled = streams.mux.is_backlogged()
             || keepalive.is_suspect()
@@ -162,6 +177,10 @@ impl ClientConn {
         *active_requests < max
             && !is_stalled
             && refused_at.is_none_or(|since| since.elapsed() > REFUSED_BACKOFF)
+    }
+
+    pub(crate) fn has_requests(&self) -> bool {
+        self.state.borrow().active_requests > 0
     }
 
     /// Creates the stream handle for a new request on the upstream HTTP/2 connection, even if the connection is at its
