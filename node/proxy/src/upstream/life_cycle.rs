@@ -21,8 +21,6 @@ use crate::{config::Family, limit::lock};
 
 /// How long the addresses of a name that no longer exists stay in use, as with HAProxy's `hold nx`.
 pub(super) const ABSENT_HOLD: Duration = Duration::from_secs(30);
-/// How long a stored answer waits for a current one. A node opens its ports after 3 s in any case.
-pub(super) const STORED_WAIT: Duration = Duration::from_secs(2);
 
 /// The zone of each discovered endpoint that has one.
 pub(super) type Zones = HashMap<SocketAddr, String>;
@@ -41,13 +39,11 @@ pub(super) enum Report {
         problem: Option<String>,
         keep_for: Option<Duration>,
     },
-    /// The answer from before a restart. It is used once the source has failed or is overdue.
+    /// The answer from before a restart. It is used once the source has failed.
     Stored {
         answer: Answer,
         keep_for: Option<Duration>,
     },
-    /// [`STORED_WAIT`] has passed since the start.
-    Overdue,
     Failed(String),
     /// DNS says that the name has no addresses. That is an answer, but often one of a registry that is restarting.
     Absent(String),
@@ -99,12 +95,6 @@ impl LifeCycle {
                 state.answer = answer.of_family(self.family);
                 self.expires_at = keep_for.and_then(|time| now.checked_add(time));
             }
-            Report::Overdue
-                if state.resolution == Resolution::Pending && !state.answer.addresses.is_empty() =>
-            {
-                return self.apply(Report::Failed(format!("no response within {STORED_WAIT:?}")), now);
-            }
-            Report::Overdue => {}
             Report::Failed(reason) => {
                 let is_expired = self.expires_at.take_if(|at| now >= *at).is_some();
                 state.answer = if is_expired { Answer::default() } else { state.answer.to_stale() };
@@ -208,7 +198,6 @@ mod tests {
                 }
                 "stored" => Report::Stored { answer, keep_for },
                 "failed" => Report::Failed("away".into()),
-                "overdue" => Report::Overdue,
                 "warning" => Report::Warning("polling".into()),
                 _ => Report::Vacant((ips.clone().next().unwrap(), 80).into()),
             };
@@ -234,9 +223,6 @@ mod tests {
             ("found ::1, warning, vacant ::1", r#"Failed("polling") ::1"#),
             ("found ::1, failed, failed, failed, failed, failed", r#"Failed("away")"#),
             ("stored ::1", "Pending"),
-            ("stored, overdue", "Pending"),
-            ("stored ::1, overdue", r#"Failed("no response within 2s") ::1?"#),
-            ("stored ::1, found ::2, overdue", "Resolved ::2"),
             ("stored ::1, failed", r#"Failed("away") ::1?"#),
             ("stored ::1, found ::2", "Resolved ::2"),
             ("stored ::1, failed, failed, failed, failed, failed", r#"Failed("away")"#),

@@ -29,7 +29,7 @@ use self::{
 use super::{
     Resolution,
     discovery::Sources,
-    life_cycle::{Answer, NameState, Publisher, Report, STORED_WAIT},
+    life_cycle::{Answer, NameState, Publisher, Report},
     scale,
 };
 use crate::{
@@ -245,12 +245,8 @@ async fn follow(shared: Arc<ResolverState>, query: Query, publisher: Arc<Publish
         let Some(store) = &shared.sources.store else { return source.await };
         let entry = store.open(&query, shared.sources.outlives_reboot(&query)).await;
         publisher.report(Report::Stored { answer: entry.answer(), keep_for: is_dns.then_some(query.stale) });
-        let overdue = async {
-            tokio::time::sleep(STORED_WAIT).await;
-            publisher.report(Report::Overdue);
-        };
         // Storing runs concurrently, so that a slow disk does not delay updates.
-        tokio::join!(source, entry.follow(&publisher), overdue).0
+        tokio::join!(source, entry.follow(&publisher)).0
     });
     loop {
         // Both arms are cancel-safe: the future is kept across iterations, and `closed` only waits for a condition.
