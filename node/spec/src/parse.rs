@@ -22,6 +22,7 @@ use crate::{
 };
 
 mod check_path;
+mod listeners;
 
 const VERSION: i64 = 1;
 
@@ -155,8 +156,17 @@ pub fn parse_with_files(
         let (number, index) = origins[app];
         (number, documents[number].as_ref().map_or(0..0, |document| locate(document, index, path)))
     };
+    let mut warnings = Vec::new();
     for (app, spec) in apps.iter().enumerate() {
-        for violation in validate(spec) {
+        let ((number, index), mut violations) = (origins[app], validate(spec));
+        let source = documents[number].as_ref().and_then(|document| app_table(document, index));
+        if let Some(source) = source.filter(|_| violations.is_empty()) {
+            violations = listeners::violations(spec, source);
+            let found =
+                listeners::warnings(spec, source).into_iter().chain(check_path::warning(spec, source));
+            warnings.extend(found.map(|warning| (spec.name.clone(), warning)));
+        }
+        for violation in violations {
             let (number, span) = span_of(app, &violation.path);
             findings[number].push(Finding::violation(span, violation));
         }
@@ -176,11 +186,6 @@ pub fn parse_with_files(
         }
     }
     if findings.iter().all(Vec::is_empty) {
-        let warning = |(app, &(number, index)): (&AppSpec, &(usize, usize))| {
-            let source = app_table(documents[number].as_ref()?, index)?;
-            Some((app.name.clone(), check_path::warning(app, source)?))
-        };
-        let warnings = apps.iter().zip(&origins).filter_map(warning).collect();
         return Ok(Specs { apps, acme, modules, warnings });
     }
     Err(sources
@@ -294,6 +299,9 @@ fn decode_apps(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme
             check_path::infer_http_in_pools(app, source);
         }
         normalize::normalize_spec(app);
+        if let Some(source) = app_table(document, index) {
+            listeners::keep_written_values(app, source);
+        }
     }
     Ok((apps, acme))
 }

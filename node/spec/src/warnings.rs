@@ -1,7 +1,7 @@
 //! Warnings about settings that are valid but risky or without effect. Performs no I/O.
 
 use crate::{
-    Access, AppSpec, ClientAuth, Limits, Listen, Protocol, RedirectHttps, Route, Tls, TlsVersion,
+    Access, AppSpec, ClientAuth, Limits, Listen, Protocol, RedirectHttps, Retry, Route, Tls, TlsVersion,
     UpstreamTls, protocols,
 };
 
@@ -30,6 +30,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         })
         .chain(unencrypted_issuers(spec))
         .chain(unused_settings(spec))
+        .chain(retries_without_attempts(spec))
         .chain(identity_headers::warnings(spec))
         .chain(other_proxies::warnings(spec))
         .chain(ports_without_routes(spec))
@@ -46,6 +47,19 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
 fn unused_settings(spec: &AppSpec) -> impl Iterator<Item = String> {
     let unused = protocols::unused_settings(spec).into_iter().filter(|unused| !unused.is_error);
     unused.map(|unused| format!("{}: {}", unused.message, unused.help))
+}
+
+fn retries_without_attempts(spec: &AppSpec) -> Option<String> {
+    let default = Retry::default();
+    let is_unused = |retry: &Retry| {
+        retry.attempts == 1
+            && retry.hedge.is_none()
+            && (retry.on != default.on || retry.backoff != default.backoff)
+    };
+    let mut all = spec.route.iter().flat_map(|route| &route.retry).chain([&spec.retry]);
+    all.any(is_unused).then(|| {
+        "`retry.on` and `retry.backoff` have no effect with one attempt: add `attempts = 2`".to_owned()
+    })
 }
 
 /// Warns about the TCP and UDP ports of an app whose HTTP ports have routes or limits on requests.

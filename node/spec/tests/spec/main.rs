@@ -4,3 +4,4 @@
 
 mod diagnostics;
 mod roundtrip;
+mod written_defaults;

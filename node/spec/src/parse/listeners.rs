@@ -1,0 +1,78 @@
+//! The listener settings for which it matters whether they were written. A parsed spec does not distinguish a default
+//! value from a missing one, so these functions also read the app's table in the source.
+
+use crate::{
+    AppSpec, Protocol, RedirectHttps, Tls, Violation,
+    decode::decode,
+    diagnostic::{CONTRADICTION, MISSING},
+    document::{Node, Value},
+};
+
+/// Restores the written values that equal a default, after the app's defaults were applied to its listeners.
+pub(super) fn keep_written_values(spec: &mut AppSpec, app: &Node) {
+    for (listen, source) in spec.listen.iter_mut().zip(listeners(app)) {
+        if let Some(Ok(own)) = written(source, "redirect_https").map(decode::<RedirectHttps>) {
+            listen.redirect_https = own;
+        }
+        let Some(tls) = listen.tls.as_mut().filter(|_| listen.protocol == Protocol::Tcp) else { continue };
+        let has_alpn = |table| written(table, "tls").and_then(|tls| written(tls, "alpn")).is_some();
+        if tls.alpn == Tls::default().alpn && (has_alpn(source) || has_alpn(app)) {
+            // In a stored spec, the default list means none on a TCP port. A repeated name has no effect in TLS.
+            tls.alpn.push("http/1.1".to_owned());
+        }
+    }
+}
+
+/// Reports the requirements for client certificates that no listener would enforce.
+pub(super) fn violations(spec: &AppSpec, app: &Node) -> Vec<Violation> {
+    let has = |table, key| written(table, "tls").and_then(|tls| written(tls, key)).is_some();
+    let mut found = Vec::new();
+    let mut add = |path: String, code, message: &str, help: &str| {
+        found.push(Violation { path, code, message: message.to_owned(), help: Some(help.to_owned()) });
+    };
+    let has_ca = spec.listen.iter().flat_map(|listen| &listen.tls).any(|tls| tls.client_ca.is_some());
+    if has(app, "client_ca") && !has_ca {
+        let message = "`client_ca` has no effect, because each listener's own `tls` replaces the app's";
+        add("tls.client_ca".to_owned(), CONTRADICTION, message, "write all TLS settings in one of the two");
+    }
+    let own = spec.listen.iter().zip(listeners(app)).enumerate().map(|(index, (listen, source))| {
+        (format!("listen[{index}]."), source, listen.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()))
+    });
+    for (path, table, has_ca) in own.chain([(String::new(), app, has(app, "client_ca"))]) {
+        if has(table, "client_auth") && !has_ca {
+            let help = "set the CA for client certificates: `client_ca = \"secret:staff-ca\"`";
+            add(path + "tls.client_auth", MISSING, "`client_auth` has no effect without `client_ca`", help);
+        }
+    }
+    found
+}
+
+/// Warns about an app's `tls` that reaches no listener, and about each listener that its `client_ca` does not reach.
+pub(super) fn warnings(spec: &AppSpec, app: &Node) -> Vec<String> {
+    let Some(defaults) = written(app, "tls") else { return Vec::new() };
+    let secure = || spec.listen.iter().zip(listeners(app)).filter(|(listen, _)| listen.tls.is_some());
+    let is_unused = secure().all(|(_, source)| {
+        matches!(source.get("tls").map(|tls| &tls.value), Some(Value::Table(own)) if !own.is_empty())
+    });
+    let lacks_ca = |tls: &Tls| written(defaults, "client_ca").is_some() && tls.client_ca.is_none();
+    let replaced = secure().filter(|(listen, _)| is_unused || listen.tls.as_ref().is_some_and(lacks_ca));
+    replaced
+        .map(|(listen, _)| {
+            format!(
+                "the `tls` of `{}` replaces the app's whole `tls`: repeat there what should apply",
+                listen.short()
+            )
+        })
+        .collect()
+}
+
+fn written<'a>(table: &'a Node, key: &str) -> Option<&'a Node> {
+    table.get(key).filter(|value| !value.is_null())
+}
+
+fn listeners(app: &Node) -> &[Node] {
+    match app.get("listen") {
+        Some(Node { value: Value::List(items), .. }) => items,
+        other => other.map(std::slice::from_ref).unwrap_or_default(),
+    }
+}
