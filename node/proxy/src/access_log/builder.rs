@@ -21,7 +21,7 @@ use super::{
     trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
 };
 use crate::{
-    config::{LogConfig, PoolConfig, Protocol, TlsVersion},
+    config::{PoolConfig, Protocol, TlsVersion},
     worker_services::Services,
 };
 
@@ -156,7 +156,7 @@ impl RecordBuilder {
     ) -> Box<RecordBuilder> {
         let mut log_record = log.builder_pool.take();
         let sample = source.config.as_ref().map_or(0.0, |config| config.sample);
-        log_record.entry.is_for_sink = source.has_sink() && should_sample(sample, services);
+        log_record.entry.is_for_readers = should_sample(sample, services);
         log_record.log = Some(Rc::clone(log));
         log_record.source = Some(Arc::clone(source));
         log_record
@@ -384,9 +384,9 @@ impl RecordBuilder {
             span.attempts = attempts;
             span
         });
-        entry.is_for_sink |= source.has_sink() && (entry.status >= 500 || entry.reason.is_failure());
-        let logs_all = source.config.as_ref().is_some_and(|LogConfig { sample, .. }| *sample >= 1.0);
-        entry.is_for_readers = entry.is_for_sink || logs_all || log.shared.has_reader(&source.app);
+        entry.is_for_readers |= source.config.is_some() && (entry.status >= 500 || entry.reason.is_failure());
+        entry.is_for_sink = entry.is_for_readers && source.has_sink();
+        entry.is_for_readers = entry.is_for_readers || log.shared.has_reader(&source.app);
         if entry.is_for_readers || entry.span.is_some() {
             log.add(&source, entry, &self.text);
         }

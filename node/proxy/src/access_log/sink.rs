@@ -34,6 +34,8 @@ const MSGID_CHARS_MAX: usize = 32;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long access log lines are dropped after their sink has failed, before the sink is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the name of a UDP syslog server is resolved. Its old address need not report an error.
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A batch of newline-terminated access log lines for one sink.
 #[derive(Default)]
@@ -149,7 +151,8 @@ fn destination(to: &LogTo) -> String {
 enum OpenSink {
     Stdout,
     File(LogFile),
-    Udp(UdpSocket),
+    /// With the time at which its address was resolved.
+    Udp(UdpSocket, Instant),
     Tcp(TcpStream),
     Unix(UnixDatagram),
 }
@@ -157,6 +160,14 @@ enum OpenSink {
 async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<OpenSink> {
     let mut sink = match sink {
         Some(OpenSink::Tcp(stream)) if !is_open(&stream) => open(to).await?,
+        Some(OpenSink::Udp(socket, since)) if since.elapsed() >= RESOLVE_INTERVAL => {
+            match timeout(RETRY_DELAY, open(to)).await {
+                Ok(Ok(OpenSink::Udp(new, at))) if new.peer_addr()? != socket.peer_addr()? => {
+                    OpenSink::Udp(new, at)
+                }
+                _ => OpenSink::Udp(socket, Instant::now()),
+            }
+        }
         Some(sink) => sink,
         None => open(to).await?,
     };
@@ -172,7 +183,7 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
                 .await
                 .map(OpenSink::File);
         }
-        OpenSink::Udp(socket) => {
+        OpenSink::Udp(socket, _) => {
             for line in lines.iter(1) {
                 socket.send(line).await?;
             }
@@ -219,7 +230,7 @@ async fn open(to: &LogTo) -> io::Result<OpenSink> {
             let any = if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
             let socket = UdpSocket::bind(any).await?;
             socket.connect(address).await?;
-            OpenSink::Udp(socket)
+            OpenSink::Udp(socket, Instant::now())
         }
     })
 }
@@ -321,5 +332,15 @@ mod tests {
             () = run(LogTo::SyslogUdp(address.clone()), queue) => unreachable!("the queue is open"),
             () = test => {}
         }
+    }
+
+    #[tokio::test]
+    async fn a_udp_sink_follows_its_server_to_another_address() {
+        let [old, new] =
+            ["127.0.0.1:514", "127.0.0.2:514"].map(|address| LogTo::SyslogUdp(address.to_owned()));
+        let Ok(OpenSink::Udp(socket, since)) = open(&old).await else { panic!("a UDP sink") };
+        let sink = write(&new, Some(OpenSink::Udp(socket, since - RESOLVE_INTERVAL)), Lines::default()).await;
+        let Ok(OpenSink::Udp(socket, _)) = sink else { panic!("a UDP sink") };
+        assert_eq!(socket.peer_addr().unwrap().to_string(), "127.0.0.2:514");
     }
 }

@@ -373,3 +373,13 @@ async fn an_app_without_a_log_is_recorded_only_while_it_has_a_subscriber() {
     assert!(timeout(TIMEOUT, others.next()).await.unwrap().is_some());
     assert!(timeout(Duration::from_millis(300), others.next()).await.is_err(), "nothing else was recorded");
 }
+
+#[tokio::test]
+async fn a_sampled_log_without_an_output_keeps_its_failures() {
+    let ((app, listen), proxy) = (app(Protocol::Http, &[free_addr()]), proxy());
+    serve(&proxy, &with_log(app, LogConfig { to: LogTo::Nowhere, sample: 0.5, ..LogConfig::default() }))
+        .await;
+    get(&mut connect(listen).await, "/").await;
+    let (_, batch) = timeout(TIMEOUT, proxy.watch_log("other").next()).await.unwrap().unwrap();
+    assert_eq!(batch.records().next().unwrap().status(), 502);
+}
