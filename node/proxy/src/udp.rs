@@ -632,15 +632,16 @@ impl Relay {
         let usable = LazyCell::new(|| usable_targets(&worker, &port));
         // A closing port starts no session in its place.
         let may_move = !self.is_closing;
-        // A steady sender would otherwise keep its session from before the setting for ever.
-        let balances_datagrams = port.first().is_some_and(|binding| {
-            let config = binding.current_config(&worker);
-            config.shared.balances_datagrams && config.split.is_none()
-        });
+        // A steady sender would otherwise keep its session from before a setting for ever.
+        let current =
+            port.first().map(|binding| binding.current_config(&worker)).filter(|it| it.split.is_none());
+        let balances_datagrams = current.as_ref().is_some_and(|config| config.shared.balances_datagrams);
         let is_stranded = |flow: FlowKey, state: &SessionState| {
-            state.silent_target(now).filter(|_| may_move).is_some_and(|target| {
-                balances_datagrams && flow.route.is_none() || !usable.is_empty() && !usable.contains(target)
-            })
+            current.as_ref().is_some_and(|config| !config.shared.admits(flow.client.ip()))
+                || state.silent_target(now).filter(|_| may_move).is_some_and(|target| {
+                    balances_datagrams && flow.route.is_none()
+                        || !usable.is_empty() && !usable.contains(target)
+                })
         };
         let step = self.sessions.capacity() / SWEEP_STEPS + 1;
         for id in self.sweep_cursor..self.sweep_cursor + step {

@@ -356,6 +356,7 @@ async fn the_limits_and_the_access_list_of_an_app_apply_to_udp_sessions() {
     serve(&proxy, &AppConfig { generation: 2, access, ..app }).await;
     client(listen).await.send(b"3").await.unwrap();
     eventually("the client is rejected", || proxy.status()[1].tally.rejected == 1).await;
+    eventually("its older session has ended", || proxy.connections() == 0).await;
     assert_eq!(target.received.load(SeqCst), 1);
 }
 
