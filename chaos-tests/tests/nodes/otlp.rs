@@ -353,3 +353,27 @@ async fn no_export_request_is_sent_before_the_delay_in_retry_after() {
             .unwrap();
     }
 }
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn long_urls_do_not_make_an_export_too_large() {
+    let collector = Collector::start(Transport::Grpc).await;
+    let fleet = start_node(format!("[otlp]\nendpoint = \"http://{}\"", collector.address())).await;
+    let target = Target::start().await;
+    fleet
+        .apply(&spec::app("web", "\"http:8080\"", &[target.address], "trace.sample = 1.0"))
+        .await
+        .assert_exit(0);
+    let path = format!("/{}", "a".repeat(8_000));
+    let client = |_| async {
+        for _ in 0..60 {
+            assert_eq!(get(fleet.node(0).port(8080), &path).await.unwrap().0, 200);
+        }
+    };
+    futures_util::future::join_all((0..10).map(client)).await;
+    eventually("each request has its three spans", SOON, async || match collector.spans().len() {
+        1_800.. => Ok(()),
+        count => Err(count.to_string()),
+    })
+    .await;
+}

@@ -6,8 +6,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_proxy::{Proxy, access_log::Batch};
+use flotilla_proxy::Proxy;
 use metrics::counter;
+use prost::Message as _;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -34,9 +35,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAYS: [Duration; 3] = [Duration::from_secs(1), Duration::from_secs(2), Duration::from_secs(4)];
 /// How long traces are batched for one export request.
 const BATCH_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of traced requests in one OTLP export batch. Their spans take about 2 MiB, and collectors accept 4
-/// MiB.
-const REQUESTS_MAX: usize = 1_000;
+/// The size at which an export request takes no more traces. Collectors accept 4 MiB.
+const SPAN_BYTES_MAX: usize = 2 << 20;
 /// Maximum number of metric data points in one export request, to stay below the collector's size limit.
 const POINTS_MAX: usize = 4_000;
 
@@ -78,32 +78,50 @@ pub async fn run(
             };
             let Some(first) = first else { return };
             otlp.stop.run_until_cancelled(sleep(BATCH_DELAY)).await;
-            let mut requests = first.traces().count();
-            let mut batches = vec![first];
-            while requests < REQUESTS_MAX
-                && let Some(next) = traces.take()
-            {
-                requests += next.traces().count();
-                batches.push(next);
+            let (mut next, mut pending) = (Some(first), PendingSpans::default());
+            while let Some(batch) = next {
+                for spans in Vec::from_iter(batch.traces().map(|trace| span::from_trace(&trace))) {
+                    if pending.bytes >= SPAN_BYTES_MAX {
+                        std::mem::take(&mut pending).export(&mut otlp, &resource, &results).await;
+                    }
+                    pending.add(spans);
+                }
+                next = traces.take();
             }
-            let spans = batches
-                .iter()
-                .flat_map(|batch| Batch::traces(batch))
-                .flat_map(|trace| span::from_trace(&trace));
-            let sent = otlp.send(&OtlpRequest::Traces(span::request(&resource, spans.collect()))).await;
-            let requests = requests as u64;
-            // The collector counts rejected spans, and one request has several, so this is an upper bound.
-            let lost = results.record("traces", sent).map_or(requests, |refused| refused.min(requests));
-            counter!("flotilla_traces_total").increment(requests - lost);
-            if lost > 0 {
-                counter!("flotilla_traces_lost_total", "reason" => "receiver").increment(lost);
-            }
+            pending.export(&mut otlp, &resource, &results).await;
         }
     };
     tokio::join!(metrics, traces);
     // Wait for the stop, so that losing the trace queue to another consumer does not end this task early.
     stop.cancelled().await;
     Ok(())
+}
+
+/// The content of the next export request.
+#[derive(Default)]
+struct PendingSpans {
+    spans: Vec<proto::Span>,
+    requests: u64,
+    bytes: usize,
+}
+
+impl PendingSpans {
+    fn add(&mut self, of_request: Vec<proto::Span>) {
+        self.requests += 1;
+        self.bytes += of_request.iter().map(proto::Span::encoded_len).sum::<usize>();
+        self.spans.extend(of_request);
+    }
+
+    async fn export(self, otlp: &mut OtlpExporter, resource: &proto::Resource, results: &ExportResults) {
+        let Self { spans, requests, .. } = self;
+        let sent = otlp.send(&OtlpRequest::Traces(span::request(resource, spans))).await;
+        // The collector counts rejected spans, and one request has several, so this is an upper bound.
+        let lost = results.record("traces", sent).map_or(requests, |refused| refused.min(requests));
+        counter!("flotilla_traces_total").increment(requests - lost);
+        if lost > 0 {
+            counter!("flotilla_traces_lost_total", "reason" => "receiver").increment(lost);
+        }
+    }
 }
 
 /// Exports one OTLP signal, either traces or metrics, to the collector.
