@@ -164,6 +164,9 @@ impl Syncer<'_> {
     async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
+        if *prune {
+            prune::check_directories(folders)?;
+        }
         let Specs { apps: mut specs, acme, modules, .. } =
             SpecFiles::new(folders.clone()).read_all_quiet()?;
         if let Some(name) = name {

@@ -165,6 +165,11 @@ async fn a_rollout_that_fails_before_pruning_is_a_failure_of_the_sync() {
     let _running = fleet.cli_with_program(Path::new(PROGRAM), &[0]).spawn(&sync);
     wait_for_event(&fleet, "sync from shop: failed to apply: a rollout failed, so no app was deleted").await;
     wait_for_body(&fleet, 9012, "mail").await;
+    fs::create_dir(folder.join("moved")).unwrap();
+    fs::write(folder.join("moved/mail.toml"), app("mail", 9012, "mail")).unwrap();
+    fs::write(folder.join("web.toml"), app("web", 9011, "web")).unwrap();
+    wait_for_event(&fleet, "moved also contains specs").await;
+    fs::remove_dir_all(folder.join("moved")).unwrap();
     fs::write(folder.join("web.toml"), app("web", 9011, "fixed")).unwrap();
     wait_for_event(&fleet, "sync from shop: succeeded after an earlier failure").await;
     wait_until_deleted(&fleet, "mail").await;

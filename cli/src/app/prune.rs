@@ -4,7 +4,7 @@ use std::{
     collections::BTreeSet,
     fs,
     io::{self, BufRead as _, IsTerminal as _},
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest, PlanAppsReply};
@@ -39,22 +39,39 @@ pub(crate) fn check_directories(given: &[String]) -> Result<(), Failure> {
             ))
             .help("--prune deletes every app of the fleet that is not in the directory"));
         }
-        let nested =
-            fs::read_dir(path).map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?;
-        for entry in nested {
-            let nested = entry.map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?.path();
-            let is_named = given.iter().any(|given| is_same_path(Path::new(given), &nested));
-            let is_hidden = spec_file::is_hidden(&nested);
-            if nested.is_dir() && !is_hidden && !is_named && spec_file::has_specs(&nested) {
-                let nested = nested.display();
-                return Err(Failure::usage(format!(
-                    "{nested} also contains specs, but subdirectories are not read"
-                ))
-                .help(format!("pass it as well, or its apps would be deleted: -f {name} -f {nested}")));
-            }
+        let unread = unread_specs(path, given)
+            .map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?;
+        if let Some(nested) = unread.as_deref().map(Path::display) {
+            return Err(Failure::usage(format!(
+                "{nested} also contains specs, but subdirectories are not read"
+            ))
+            .help(format!("pass it as well, or its apps would be deleted: -f {name} -f {nested}")));
         }
     }
     Ok(())
+}
+
+/// Returns a directory at any depth below `parent` that has specs and is not among `given`.
+fn unread_specs(parent: &Path, given: &[String]) -> io::Result<Option<PathBuf>> {
+    for entry in fs::read_dir(parent)? {
+        let nested = entry?.path();
+        if !nested.is_dir()
+            || spec_file::is_hidden(&nested)
+            || given.iter().any(|given| is_same_path(Path::new(given), &nested))
+        {
+            continue;
+        }
+        if spec_file::has_specs(&nested) {
+            return Ok(Some(nested));
+        }
+        // A link may form a cycle, and `lost+found` cannot be read.
+        if !nested.is_symlink()
+            && let found @ Ok(Some(_)) = unread_specs(&nested, given)
+        {
+            return found;
+        }
+    }
+    Ok(None)
 }
 
 fn is_same_path(one: &Path, other: &Path) -> bool {
@@ -221,5 +238,8 @@ mod tests {
         // The files of a mounted Kubernetes ConfigMap are symlinks into a hidden directory like this one.
         fs::rename(home.path().join("apps/more"), home.path().join("apps/..2026")).unwrap();
         assert_eq!(check(&["apps"]), Ok(()));
+        fs::create_dir(home.path().join("apps/teams")).unwrap();
+        fs::rename(home.path().join("apps/..2026"), home.path().join("apps/teams/shop")).unwrap();
+        assert!(check(&["apps"]).unwrap_err().contains("shop also contains specs"));
     }
 }
