@@ -10,7 +10,7 @@ use metrics::{Counter, Gauge, counter, gauge};
 
 use crate::abi::Status;
 
-/// Maximum total size of the shared data and queues of an app's filters, in bytes.
+/// Maximum size of the shared data of an app's filters, and also of their queues, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 /// Maximum number of metrics that an app's WebAssembly filters may define. Further ones, and those with a name longer
 /// than `NAME_BYTES_MAX`, get the id [`DISCARDED_METRIC`].
@@ -22,24 +22,31 @@ const DISCARDED_METRIC: u32 = u32::MAX;
 /// Maximum number of shared queues that an app's WebAssembly filters may register.
 const QUEUES_MAX: usize = 1000;
 
-/// Data, queues and metrics that the filters of an app share across all worker threads and versions.
+/// Data, queues and metrics that the filters of an app share across all worker threads.
 pub struct Shared {
     app: Arc<str>,
-    inner: Mutex<Inner>,
+    data: Mutex<Data>,
+    inner: Arc<Mutex<Inner>>,
+}
+
+#[derive(Clone, Default)]
+struct Data {
+    entries: HashMap<Vec<u8>, VersionedValue>,
+    bytes: usize,
 }
 
 #[derive(Default)]
 struct Inner {
-    data: HashMap<Vec<u8>, VersionedValue>,
     queues: Vec<Queue>,
     metrics: Vec<Metric>,
-    /// Total size of the filters' shared key-value data and queues, in bytes.
+    /// Total size of the queues, in bytes.
     bytes: usize,
     /// The wakers of the tasks that wait for a new item in one of the WebAssembly filters' shared queues.
     wakers: Vec<Waker>,
     has_discarded_metrics: bool,
 }
 
+#[derive(Clone)]
 struct VersionedValue {
     value: Vec<u8>,
     /// The compare-and-swap token of an entry in the filters' shared data. It starts at 1 and is incremented on every
@@ -80,7 +87,33 @@ impl MetricKind {
 
 impl Shared {
     pub fn new(app: Arc<str>) -> Shared {
-        Shared { app, inner: Mutex::default() }
+        Shared { app, data: Mutex::default(), inner: Arc::default() }
+    }
+
+    /// Returns the state for another version of the filters: the same queues and metrics, and a copy of the data.
+    #[must_use]
+    pub fn fork(&self) -> Shared {
+        Shared {
+            app: Arc::clone(&self.app),
+            data: self.data().clone().into(),
+            inner: Arc::clone(&self.inner),
+        }
+    }
+
+    /// Returns the keys and values of the data.
+    pub fn entries(&self) -> Vec<[Vec<u8>; 2]> {
+        self.data().entries.iter().map(|(key, entry)| [key.clone(), entry.value.clone()]).collect()
+    }
+
+    /// Writes the [`Shared::entries`] of another process, as far as they fit.
+    pub fn restore(&self, entries: impl IntoIterator<Item = [Vec<u8>; 2]>) {
+        for [key, value] in entries {
+            let _full = self.set(&key, &value, 0);
+        }
+    }
+
+    fn data(&self) -> MutexGuard<'_, Data> {
+        self.data.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
@@ -90,26 +123,26 @@ impl Shared {
     /// Returns the value of a key in the Proxy-Wasm shared data store of WebAssembly filters, with its version for
     /// compare-and-swap.
     pub(crate) fn get(&self, key: &[u8]) -> Option<(Vec<u8>, u32)> {
-        self.inner().data.get(key).map(|entry| (entry.value.clone(), entry.version))
+        self.data().entries.get(key).map(|entry| (entry.value.clone(), entry.version))
     }
 
     /// Sets a key in the key-value store that an app's WebAssembly filters share. If the key exists, `version` must
     /// match its current version (compare-and-swap); 0 matches any.
     pub(crate) fn set(&self, key: &[u8], value: &[u8], version: u32) -> Result<(), Status> {
-        let mut inner = self.inner();
-        let existing = inner.data.get(key);
+        let mut data = self.data();
+        let existing = data.entries.get(key);
         let current_version = existing.map_or(0, |entry| entry.version);
         if existing.is_some() && version != 0 && version != current_version {
             return Err(Status::CasMismatch);
         }
         let freed = existing.map_or(0, |entry| entry.value.len() + key.len());
-        let bytes = inner.bytes - freed + value.len() + key.len();
+        let bytes = data.bytes - freed + value.len() + key.len();
         if bytes > BYTES_MAX {
             return Err(Status::InternalFailure);
         }
-        inner.bytes = bytes;
+        data.bytes = bytes;
         let entry = VersionedValue { value: value.to_vec(), version: current_version.wrapping_add(1).max(1) };
-        inner.data.insert(key.to_vec(), entry);
+        data.entries.insert(key.to_vec(), entry);
         Ok(())
     }
 

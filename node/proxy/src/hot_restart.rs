@@ -25,6 +25,7 @@ use std::{
 use socket2::Socket;
 
 use crate::{
+    auth,
     control::{
         ControlState, PrepareError,
         handoff::{ClientPolicies, SocketSource},
@@ -75,18 +76,16 @@ impl Proxy {
         self.state().inherit(ports, workers)
     }
 
-    /// Returns the fetched key sets, the metadata of OpenID providers and the results of password checks, for the new
-    /// process of a hot restart. The bytes are secret, and must not be stored.
+    /// Returns the fetched key sets, the metadata of OpenID providers, the results of password checks and the shared
+    /// data of filters, for the new process of a hot restart. The bytes are secret, and must not be stored.
     pub fn export_auth_state(&self) -> Vec<u8> {
-        let auth = Arc::clone(&self.state().auth);
-        auth.export()
+        auth::state::export(self.retained())
     }
 
     /// Passes the old process's [`Proxy::export_auth_state`] to the generations that are prepared. What does not match
     /// them or cannot be decoded is ignored.
     pub fn import_auth_state(&self, saved: &[u8]) {
-        let auth = Arc::clone(&self.state().auth);
-        auth.import(saved);
+        auth::state::import(self.retained(), saved);
     }
 
     /// Closes all inherited sockets that no config generation uses.

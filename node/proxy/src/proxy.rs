@@ -387,6 +387,12 @@ impl Proxy {
         self.compile_with(app, Additions::default())
     }
 
+    /// Returns the state that a hot restart passes on, by name.
+    pub(crate) fn retained(&self) -> Vec<crate::auth::state::Named> {
+        let auth = Arc::clone(&self.state().auth);
+        auth.by_name().into_iter().chain(self.0.shared.filters.retained()).collect()
+    }
+
     /// Like [`Proxy::compile`], with the settings of a spec that [`AppConfig`] has no field for.
     pub fn compile_with(&self, app: AppConfig, additions: Additions) -> Result<Compiled, PrepareError> {
         let shared = &self.0.shared;

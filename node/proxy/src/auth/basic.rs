@@ -386,7 +386,7 @@ mod tests {
         assert_eq!(start(&old, &[("ann", &second)]).verify(Some(&ann)).await, Err(BasicAuthError::Denied));
         tokio::time::advance(Duration::from_secs(3600)).await;
         let successors = [&old, &new].map(|state| start(state, &[("ann", &first), ("bob", &second)]));
-        new.import(&old.export());
+        crate::auth::state::import(new.by_name(), &crate::auth::state::export(old.by_name()));
         for basic in successors {
             basic.checks.hash_permits.forget_permits(usize::MAX);
             assert_eq!(basic.verify(Some(&ann)).now_or_never(), Some(Ok(())));

@@ -49,11 +49,13 @@ pub(super) struct Key {
     pub(super) settings: String,
 }
 
-pub(super) trait Retained: Any + Send + Sync {
+pub(crate) trait Retained: Any + Send + Sync {
     fn export(&self) -> Option<Value>;
     /// Adopts what a predecessor has exported, unless this value has newer content or the format is unknown.
     fn import(&self, saved: &Value);
 }
+
+pub(crate) type Named = (String, Arc<dyn Retained>);
 
 pub(crate) trait Reload: Send + Sync {
     /// Blocks on disk I/O.
@@ -133,25 +135,13 @@ impl AuthState {
         files.iter().filter_map(Weak::upgrade).collect()
     }
 
-    pub(crate) fn export(&self) -> Vec<u8> {
-        let saved = self.by_name().into_iter().filter_map(|(name, value)| Some((name, value.export()?)));
-        saved.collect::<Value>().to_string().into_bytes()
-    }
-
-    pub(crate) fn import(&self, saved: &[u8]) {
-        let saved: Value = serde_json::from_slice(saved).unwrap_or_default();
-        for (name, value) in self.by_name() {
-            saved.get(name).into_iter().for_each(|saved| value.import(saved));
-        }
-    }
-
     fn find(&self, app: &str, matches: impl Fn(&Key) -> bool) -> Vec<Arc<dyn Retained>> {
         let retained = lock(&self.retained);
         let entries = retained.get(app).into_iter().flatten().filter(|entry| matches(&entry.key));
         entries.filter_map(|entry| entry.value.upgrade()).collect()
     }
 
-    fn by_name(&self) -> Vec<(String, Arc<dyn Retained>)> {
+    pub(crate) fn by_name(&self) -> Vec<Named> {
         let mut all = Vec::new();
         for (app, entries) in &*lock(&self.retained) {
             for Entry { key: Key { source, settings }, value } in entries {
@@ -159,6 +149,18 @@ impl AuthState {
             }
         }
         all
+    }
+}
+
+pub(crate) fn export(values: Vec<Named>) -> Vec<u8> {
+    let saved = values.into_iter().filter_map(|(name, value)| Some((name, value.export()?)));
+    saved.collect::<Value>().to_string().into_bytes()
+}
+
+pub(crate) fn import(values: Vec<Named>, saved: &[u8]) {
+    let saved: Value = serde_json::from_slice(saved).unwrap_or_default();
+    for (name, value) in values {
+        saved.get(name).into_iter().for_each(|saved| value.import(saved));
     }
 }
 

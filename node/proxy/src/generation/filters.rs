@@ -2,15 +2,23 @@
 //! worker threads.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use flotilla_filter::{Program, Setup, Shared};
-use tokio::sync::watch;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use tokio::{sync::watch, time::Instant};
 
 use self::context::FilterContext;
-use crate::config::{AppConfig, FilterConfig};
+use crate::{
+    auth::state::Retained,
+    config::{AppConfig, FilterConfig},
+    limit::lock,
+};
 
 pub(crate) mod context;
 mod properties;
@@ -20,13 +28,17 @@ pub(crate) type Instance = flotilla_filter::Instance<FilterContext>;
 /// Maximum time that a WebAssembly filter may take to start. Some load thousands of rules.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The WebAssembly filters in use. Config generations with an identical filter share it, including its runtime state.
+/// The WebAssembly filters in use. Config generations with identical filters share them, including their runtime
+/// state. Any other gets a copy of the shared data, so that a failed or replaced version cannot change the one that serves.
 #[derive(Default)]
 pub(crate) struct Filters(Mutex<Vec<Weak<Filter>>>);
 
 /// A WebAssembly filter of an app, shared by all workers.
 pub(crate) struct Filter {
     pub(crate) config: FilterConfig,
+    /// All filters of the generation.
+    chain: Vec<FilterConfig>,
+    served_at: Mutex<Option<Instant>>,
     program: Program<FilterContext>,
     setup: Arc<Setup>,
     spares: Mutex<Spares>,
@@ -55,31 +67,57 @@ impl Filters {
         config: &AppConfig,
         workers: usize,
     ) -> Result<Arc<[Arc<Filter>]>, String> {
+        if config.filters.is_empty() {
+            return Ok(Arc::default());
+        }
+        let running: Vec<Arc<Filter>> = self.running().iter().filter_map(Weak::upgrade).collect();
+        let of_app = || running.iter().filter(|filter| filter.setup.app == config.app);
+        let same = of_app().filter(|filter| filter.chain == config.filters);
+        let served = of_app().filter_map(|filter| Some(((*lock(&filter.served_at))?, filter.shared())));
+        let shared = match (same.clone().next(), served.max_by_key(|(at, _)| *at)) {
+            (Some(filter), _) => Arc::clone(filter.shared()),
+            (None, Some((_, shared))) => Arc::new(shared.fork()),
+            (None, None) => Arc::new(Shared::new(Arc::clone(&config.app))),
+        };
+        let same = same.filter(|filter| filter.setup.pools.iter().eq(config.pools.keys()));
         config
             .filters
             .iter()
             .map(|filter| {
-                self.start(config, filter, workers)
+                if let Some(running) = same.clone().find(|running| running.config == *filter) {
+                    return Ok(Arc::clone(running));
+                }
+                self.start(config, filter, &shared, workers)
                     .map_err(|error| format!("filter `{}`: {error}", filter.name))
             })
             .collect()
+    }
+
+    /// Returns the shared data of each chain of filters, under a name that is the same in every process.
+    pub(crate) fn retained(&self) -> BTreeMap<String, Arc<dyn Retained>> {
+        let named = |filter: Arc<Filter>| {
+            let chain = filter.chain.iter().fold(Sha256::new(), |hash, one| {
+                hash.chain_update(one.module.digest()).chain_update(&one.settings)
+            });
+            let shared: Arc<dyn Retained> = Arc::<Shared>::clone(filter.shared());
+            (format!("{}\nfilters\n{}", filter.setup.app, BASE64_STANDARD.encode(chain.finalize())), shared)
+        };
+        self.running().iter().filter_map(Weak::upgrade).map(named).collect()
     }
 
     fn running(&self) -> MutexGuard<'_, Vec<Weak<Filter>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start(&self, app: &AppConfig, config: &FilterConfig, workers: usize) -> Result<Arc<Filter>, String> {
+    fn start(
+        &self,
+        app: &AppConfig,
+        config: &FilterConfig,
+        shared: &Arc<Shared>,
+        workers: usize,
+    ) -> Result<Arc<Filter>, String> {
         let pools: Vec<String> = app.pools.keys().cloned().collect();
         let running: Vec<Arc<Filter>> = self.running().iter().filter_map(Weak::upgrade).collect();
-        let of_app = |filter: &&Arc<Filter>| filter.setup.app == app.app;
-        let same = running
-            .iter()
-            .filter(of_app)
-            .find(|running| running.config == *config && running.setup.pools == pools);
-        if let Some(same) = same {
-            return Ok(Arc::clone(same));
-        }
         let same_code =
             running.iter().find(|running| running.config.module.digest() == config.module.digest());
         let program = match same_code {
@@ -87,13 +125,12 @@ impl Filters {
             None => Program::compile(config.module.bytes()).map_err(|error| error.to_string())?,
         };
         let program = program.with_options(config.module.options().clone());
-        let shared = running.iter().find(of_app).map(|running| Arc::clone(&running.setup.shared));
         let setup = Arc::new(Setup {
             filter: Arc::clone(&config.name),
             app: Arc::clone(&app.app),
             settings: config.settings.to_vec(),
             pools,
-            shared: shared.unwrap_or_else(|| Arc::new(Shared::new(Arc::clone(&app.app)))),
+            shared: Arc::clone(shared),
             timeout: config.timeout,
             start_timeout: START_TIMEOUT,
             memory_bytes: usize::try_from(config.max_memory_bytes).unwrap_or(usize::MAX),
@@ -103,6 +140,8 @@ impl Filters {
         let ready = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
         let filter = Arc::new(Filter {
             config: config.clone(),
+            chain: app.filters.clone(),
+            served_at: Mutex::default(),
             program,
             setup,
             spares: Mutex::new(Spares { ready, is_starting: false }),
@@ -115,7 +154,29 @@ impl Filters {
     }
 }
 
+impl Retained for Shared {
+    fn export(&self) -> Option<Value> {
+        Some(
+            self.entries()
+                .into_iter()
+                .map(|[key, value]| (BASE64_STANDARD.encode(key), BASE64_STANDARD.encode(value)))
+                .collect(),
+        )
+    }
+
+    fn import(&self, saved: &Value) {
+        let decode = |text: &str| BASE64_STANDARD.decode(text).ok();
+        let entries = saved.as_object().into_iter().flatten();
+        self.restore(entries.filter_map(|(key, value)| Some([decode(key)?, decode(value.as_str()?)?])));
+    }
+}
+
 impl Filter {
+    /// Makes this filter's shared data the one that the app's next version starts with.
+    pub(crate) fn mark_serving(&self) {
+        *lock(&self.served_at) = Some(Instant::now());
+    }
+
     pub(crate) fn shared(&self) -> &Arc<Shared> {
         &self.setup.shared
     }

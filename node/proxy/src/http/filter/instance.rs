@@ -131,6 +131,7 @@ impl LocalFilter {
 /// timers, queues and HTTP calls run even when no requests arrive.
 pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
     for filter in &worker_config.local.filters {
+        filter.filter.mark_serving();
         filter.current_instance(worker, worker_config);
     }
     if let Some((_, rest)) = &worker_config.split {
