@@ -225,7 +225,9 @@ impl FilterChain {
         }
         drop(state);
         result?;
-        if !is_head && is_bodiless(status) != is_bodiless(response.status()) {
+        if !is_head && is_bodiless(status) != is_bodiless(response.status())
+            || status == 101 && response.status() != 101
+        {
             // The new status contradicts the framing of the target's response, so only its headers are used.
             let mut fields = context::pairs(response, false);
             fields.retain(|(name, _)| name != b"date");
@@ -253,7 +255,7 @@ impl FilterChain {
     }
 
     /// Whether any WebAssembly filter has a body callback for this direction (request or response).
-    fn has_body_callback(&self, direction: Direction) -> bool {
+    pub(super) fn has_body_callback(&self, direction: Direction) -> bool {
         self.entries.iter().any(|entry| !entry.is_bypassed && entry.instance.borrow().reads_body(direction))
     }
 

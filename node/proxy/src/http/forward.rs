@@ -380,7 +380,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         // Filters, which see the request id.
         proxy_headers(connection, exchange, &mut bufs.request, &mut destination)?;
         if !exchange.policy().filters.is_empty() {
-            Box::pin(request_filters(connection, exchange, &mut bufs.request, &mut destination)).await?;
+            Box::pin(request_filters(connection, exchange, bufs, &mut destination)).await?;
         }
         let routed = match destination {
             Destination::Upstream(routed) => routed,

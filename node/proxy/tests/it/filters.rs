@@ -31,6 +31,8 @@ const COMMON: &str = r#"
     (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))
     (import "env" "proxy_register_shared_queue" (func $register (param i32 i32 i32) (result i32)))
     (import "env" "proxy_enqueue_shared_queue" (func $enqueue (param i32 i32 i32) (result i32)))
+    (import "env" "proxy_get_shared_data" (func $load (param i32 i32 i32 i32 i32) (result i32)))
+    (import "env" "proxy_set_shared_data" (func $store (param i32 i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1)
     (data (i32.const 0) "x-word") (data (i32.const 16) "content-length") (data (i32.const 32) "changed")
     (func (export "proxy_abi_version_0_2_1"))
@@ -506,4 +508,93 @@ async fn an_instance_that_has_trapped_leaves_a_queue_notification_to_another() {
         assert_eq!(get(&mut connect(listen).await, "/").await.0, 500);
         eventually("the item is announced", || origin.accepted() == items).await;
     }
+}
+
+/// A filter that appends a byte to a shared value at each response, and sends the value in `x-word`.
+const APPEND: &str = r#"
+    (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32) (local $length i32)
+        (drop (call $load (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68) (i32.const 72)))
+        (local.set $length (i32.add (i32.load (i32.const 68)) (i32.const 1)))
+        (drop (call $store (i32.const 0) (i32.const 6) (i32.const 32) (local.get $length) (i32.const 0)))
+        (call $add (i32.const 2) (i32.const 0) (i32.const 6) (i32.const 32) (local.get $length)))"#;
+
+async fn response_head(listen: SocketAddr, headers: &str) -> String {
+    let mut client = connect(listen).await;
+    send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{headers}\r\n")).await;
+    read_head(&mut client).await.unwrap()
+}
+
+#[tokio::test]
+async fn shared_data_passes_only_from_the_serving_version_to_the_next_version_or_process() {
+    let overwrites = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
+        (i32.eqz (call $store (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 6) (i32.const 0))))"#;
+    let (origin, old) = (Origin::http("").await, proxy());
+    let (base, listen) = app(Protocol::Http, &[origin.address]);
+    let version = |generation: u64, functions: &str| {
+        let filters = vec![filter(
+            &format!("v{generation}"),
+            &format!("{functions} (global i32 (i32.const {generation}))"),
+            FilterFailure::Closed,
+        )];
+        AppConfig { generation, filters, ..base.clone() }
+    };
+    let word = async |listen| header_value(&response_head(listen, "").await, "x-word").unwrap().to_owned();
+    serve(&old, &version(1, APPEND)).await;
+    assert_eq!(word(listen).await, "c");
+    let _never_serves = old.compile(version(2, overwrites)).unwrap();
+    assert_eq!(word(listen).await, "ch");
+    serve(&old, &version(3, APPEND)).await;
+    assert_eq!(word(listen).await, "cha");
+    let (new, listen) = start_with_filters(&origin, version(3, APPEND).filters).await;
+    new.import_auth_state(&old.export_auth_state());
+    assert_eq!(word(listen).await, "chan");
+}
+
+async fn responding_with(response: &'static str) -> Origin {
+    Origin::new(move |mut stream| {
+        Box::pin(async move {
+            while read_head(&mut stream).await.is_ok() {
+                send(&mut stream, response).await;
+            }
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_filter_sees_the_response_to_an_upgrade() {
+    let origin = responding_with(
+        "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
+    )
+    .await;
+    let (_proxy, listen) = start_with_filter(&origin, ADD_HEADER).await;
+    let head = response_head(listen, "connection: upgrade\r\nupgrade: websocket\r\n").await;
+    assert_eq!((status(&head), header_value(&head, "x-word")), (101, Some("changed")), "{head}");
+    assert_eq!(header_value(&head, "upgrade"), Some("websocket"));
+}
+
+#[tokio::test]
+async fn the_cache_cuts_no_range_before_a_body_filter() {
+    let origin =
+        responding_with("HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\ncontent-length: 6\r\n\r\nsecret")
+            .await;
+    let filters = vec![filter("masks", REPLACE_BODY, FilterFailure::Closed)];
+    let (_proxy, listen) = serve_http_app(&origin, |app: &mut AppConfig| {
+        (app.filters, app.cache) = (filters, Some(Default::default()))
+    })
+    .await;
+    for headers in ["", "range: bytes=0-2\r\n"] {
+        assert_eq!(status(&response_head(listen, headers).await), 200);
+    }
+}
+
+#[tokio::test]
+async fn a_paused_request_ends_with_its_client() {
+    let pauses = r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) i32.const 1)"#;
+    let (proxy, listen) = start_with_filter(&Origin::http("").await, pauses).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    eventually("the request has arrived", || proxy.connections() == 1).await;
+    reset(client);
+    eventually("the request has ended", || proxy.connections() == 0).await;
 }

@@ -17,6 +17,7 @@ use crate::{
     access_log,
     generation::filters::context::RequestInfo,
     http::{
+        body::BodyReader,
         compress,
         connection::{Connection, Downstream},
         deadline::TimeoutKind,
@@ -288,10 +289,10 @@ pub(super) fn proxy_headers<C: Downstream>(
 pub(super) async fn request_filters<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    request: &mut Head,
+    RequestBuffers { request, upload, .. }: &mut RequestBuffers,
     destination: &mut Destination,
 ) -> Result<(), ProxyError> {
-    let Connection { worker, deadline, client_info, listener, .. } = connection;
+    let Connection { io, read_buf, worker, deadline, client_info, listener, .. } = connection;
     let worker_config = Rc::clone(&exchange.worker_config);
     let local = &worker_config.local;
     deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
@@ -321,7 +322,14 @@ pub(super) async fn request_filters<C: Downstream>(
     let Some(routed) = routed else {
         return chain.on_request_headers(request, &mut Framing::Length(0), deadline).await;
     };
-    chain.on_request_headers(request, &mut routed.body, deadline).await?;
+    let received = &local.metrics.received_client;
+    let mut client = BodyReader { io, read_buf, decoder: upload, buffers: &worker.buffers, received };
+    // A filter may pause the request for ever. The request ends with the arm that is dropped.
+    tokio::select! {
+        biased;
+        result = chain.on_request_headers(request, &mut routed.body, deadline) => result?,
+        () = std::future::poll_fn(|cx| client.poll_disconnected(cx)) => return Err(ProxyError::ClientDisconnected),
+    }
     // A filter may have changed the method, and with it whether the request is idempotent.
     routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
     Ok(())

@@ -31,6 +31,7 @@ use crate::{
         body::BodyReader,
         connection::{Connection, Downstream},
         deadline::TimeoutKind,
+        filter::Direction,
         upstream::{ConnectionOwner, UpstreamResponse},
     },
     net::address::Address,
@@ -153,8 +154,13 @@ pub(super) fn look_up<C: Downstream>(
     let Some(policy) = &generation.policies.of(exchange.route).cache else { return Next::Forward };
     let (client_info, request) = (&connection.client_info, &bufs.request);
     let owner = ConnectionOwner { connections: &connection.private_conns, address: &client_info.ip };
+    // A filter that expects whole bodies would miss what spans two ranges, so only the target may cut one.
+    let is_filtered_range = exchange.filter_chain.as_ref().is_some_and(|chain| {
+        request.get_all_named(b"range").next().is_some() && chain.has_body_callback(Direction::Response)
+    });
     // NTLM authenticates the connection, so its later requests have no credentials. A stopping process gets no purges.
     let is_excluded = exchange.is_upgrade
+        || is_filtered_range
         || connection.worker.is_stopping()
         || owner.has_connection(generation, routed.pool);
     let is_authenticated = exchange.checks_credentials() || request.has(KnownHeader::ClientCert);

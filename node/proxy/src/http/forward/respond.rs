@@ -359,6 +359,16 @@ pub(super) async fn switch_protocols<C: Downstream>(
     if !exchange.is_upgrade && bufs.response.status() == 101 {
         return Err(ProxyError::Upstream("the target switched protocols without an upgrade request\n"));
     }
+    if let Some(chain) = exchange.filter_chain.as_mut().filter(|_| bufs.response.status() == 101) {
+        let endpoint = Some(upstream_response.in_flight.0.address.to_string());
+        Box::pin(chain.on_response_headers(
+            &mut bufs.response,
+            Framing::Length(0),
+            endpoint,
+            &connection.deadline,
+        ))
+        .await?;
+    }
     let worker_config = Rc::clone(&exchange.worker_config);
     let RequestBuffers { response, download, response_writer, auth_headers, policy_state, .. } = bufs;
     let date = connection.worker.date.at(connection.worker.clock.now());
