@@ -87,6 +87,10 @@ pub(crate) fn validate(
     can_tunnel: bool,
 ) -> Result<ParsedRequest, BadRequest> {
     let method = Method::from_bytes(request.method()).map_err(|_| BadRequest::Method)?;
+    // Django and others read `delete` as DELETE, which no rule for that method would see. nginx rejects it too.
+    if method != Method::GET && request.method().iter().any(u8::is_ascii_lowercase) {
+        return Err(BadRequest::Method);
+    }
     let is_from_proxy = request.has(KnownHeader::XForwarded);
     match headers::check_request(request, &method) {
         Err(BadRequest::Connect)

@@ -23,7 +23,7 @@ use super::{
 use crate::config::{AppConfig, MirrorConfig, PathMatch, RateKey, RouteConfig, RouteTo};
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
-use matcher::{Matchers, compile_route_pattern};
+use matcher::{Matchers, Role, compile_route_pattern};
 pub(crate) use matcher::{RouteRequest, compile_pattern};
 use path_index::RuleList;
 pub(crate) use pool_cookie::PoolCookie;
@@ -183,8 +183,8 @@ impl Router {
                 .any(|route| route.path.is_some() || !route.other_paths.is_empty() || route.expr.is_some()),
             has_per_route_rate_limit: false,
         };
-        for (index, route) in routes.iter().enumerate() {
-            router.rules.push(Rule::compile(route, pool, form)?);
+        for (index, (route, role)) in routes.iter().zip(Role::of_each(routes)).enumerate() {
+            router.rules.push(Rule::compile(route, role, pool, form)?);
             if route.hosts.is_empty() {
                 router.any_host.push(index);
             }
@@ -316,6 +316,7 @@ impl Route<'_> {
 impl Rule {
     fn compile(
         route: &RouteConfig,
+        role: Role,
         pool: impl Fn(&str) -> Option<usize>,
         form: PathForm,
     ) -> Result<Self, CompileError> {
@@ -357,7 +358,7 @@ impl Rule {
             name: route.name.as_str().into(),
             methods: methods.collect::<Result<_, _>>()?,
             accepts_connect: route.connect,
-            matchers: Matchers::compile(route, form)?.map(Box::new),
+            matchers: Matchers::compile(route, role, form)?.map(Box::new),
             action,
             route_filters: RouteFilters::compile(route, pattern, mirror.transpose()?)
                 .map_err(edit_error(route))?

@@ -660,3 +660,14 @@ async fn a_compressed_event_stream_is_flushed_after_each_event() {
     more.send(true).unwrap();
     read_until("data: 1\n\ndata: 2\n\n").await;
 }
+
+#[tokio::test]
+async fn a_method_with_lower_case_letters_is_rejected() {
+    let origin = Origin::http("").await;
+    let (_proxy, listen) = serve_http_app(&origin, |_: &mut AppConfig| ()).await;
+    for (method, expected) in [("DELETE", 200), ("M-SEARCH", 200), ("delete", 400), ("Get", 400)] {
+        let mut client = connect(listen).await;
+        send(&mut client, format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n")).await;
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), expected, "{method}");
+    }
+}

@@ -17,11 +17,14 @@ use cel::{
     },
     context::VariableResolver,
 };
-use flotilla_http::head::Head;
+use flotilla_http::{head::Head, percent::form_decoded};
 use http::Method;
 use regex::Regex;
 
-use super::{CompileError, PathForm, RouteRequest, Spellings, matcher::query_parameters};
+use super::{
+    CompileError, PathForm, RouteRequest, Spellings,
+    matcher::{Role, has_escapes, query_parameters},
+};
 use crate::config::RouteConfig;
 
 /// Maximum length of a route's CEL expression, in bytes. Together with the limit on request headers, this bounds the
@@ -58,9 +61,10 @@ enum Repeats {
     Last,
 }
 
-fn has_repeats(head: &Head) -> bool {
+fn has_other_readings(head: &Head) -> bool {
     let (mut headers, mut parameters) = (HashSet::new(), HashSet::new());
-    head.iter().any(|header| !headers.insert(header.name.to_ascii_lowercase()))
+    has_escapes(head.query().as_bytes())
+        || head.iter().any(|header| !headers.insert(header.name.to_ascii_lowercase()))
         || query_parameters(head.query()).any(|(name, _)| !parameters.insert(name))
 }
 
@@ -69,6 +73,7 @@ fn has_repeats(head: &Head) -> bool {
 pub(super) struct Expression {
     program: Program,
     spellings: Spellings,
+    has_escapes: bool,
 }
 
 impl Expression {
@@ -90,22 +95,32 @@ impl Expression {
         } else {
             Spellings::None
         };
-        Ok(Expression { program, spellings })
+        Ok(Expression { program, spellings, has_escapes: text.contains('%') })
     }
 
-    /// Whether the expression is true for the request; for a guard, with any reading of its repeated values.
+    /// Whether the expression is true for the request, in the readings that `role` requires.
     ///
     /// # Errors
     ///
     /// Fails if the expression cannot be evaluated, or its value is not a boolean.
-    pub(super) fn accepts(&self, request: &RouteRequest<'_>, is_guard: bool) -> Result<bool, ExecutionError> {
-        let matches_spelling = |path: &str| self.evaluate(request, path, Repeats::Joined).unwrap_or(false);
-        let with = |repeats| self.evaluate(request, request.path, repeats);
-        Ok(with(Repeats::Joined)?
-            || self.spellings.any(request, matches_spelling)
-            || is_guard
-                && request.head.is_some_and(has_repeats)
-                && (with(Repeats::First)? || with(Repeats::Last)?))
+    pub(super) fn accepts(&self, request: &RouteRequest<'_>, role: Role) -> Result<bool, ExecutionError> {
+        let matches_spelling =
+            |path: &str| self.evaluate(request, path, Repeats::Joined, false).unwrap_or(false);
+        let with = |repeats, decodes| self.evaluate(request, request.path, repeats, decodes);
+        let is_match = with(Repeats::Joined, false)? || self.spellings.any(request, matches_spelling);
+        let is_decided = role == Role::Neutral || is_match == (role == Role::Guard);
+        if is_decided || !request.head.is_some_and(has_other_readings) {
+            return Ok(is_match);
+        }
+        for repeats in [Repeats::First, Repeats::Last] {
+            // An expression that spells out escapes matches no decoded value.
+            if with(repeats, false)? != is_match
+                || (role == Role::Guard || !self.has_escapes) && with(repeats, true)? != is_match
+            {
+                return Ok(!is_match);
+            }
+        }
+        Ok(is_match)
     }
 
     fn evaluate(
@@ -113,9 +128,10 @@ impl Expression {
         request: &RouteRequest<'_>,
         path: &str,
         repeats: Repeats,
+        decodes: bool,
     ) -> Result<bool, ExecutionError> {
         let RouteRequest { method, client, head, .. } = *request;
-        let variables = Variables { host: request.host_name(), path, method, client, head, repeats };
+        let variables = Variables { host: request.host_name(), path, method, client, head, repeats, decodes };
         let mut context = Context::with_env(CEL_ENV.with(Arc::clone));
         context.set_variable_resolver(&variables);
         match self.program.execute(&context)? {
@@ -136,6 +152,8 @@ struct Variables<'a> {
     client: &'a [u8],
     head: Option<&'a Head>,
     repeats: Repeats,
+    /// Whether query parameters are percent-decoded.
+    decodes: bool,
 }
 
 impl VariableResolver for Variables<'_> {
@@ -150,9 +168,7 @@ impl VariableResolver for Variables<'_> {
             "request.headers" => {
                 Some(CowVal::owned(Fields { map: headers(self.head, self.repeats), ignores_case: true }))
             }
-            "request.query" => {
-                Some(CowVal::owned(Fields { map: query(self.head, self.repeats), ignores_case: false }))
-            }
+            "request.query" => Some(CowVal::owned(Fields { map: query(self), ignores_case: false })),
             "source.ip" => text(std::str::from_utf8(self.client).ok()?),
             _ => None,
         }
@@ -276,14 +292,18 @@ fn headers(head: Option<&Head>, repeats: Repeats) -> CelMap<'_> {
     to_cel_map(merged)
 }
 
-/// Returns the request's query parameters as a map for CEL expressions, without percent-decoding.
-fn query(head: Option<&Head>, repeats: Repeats) -> CelMap<'_> {
+/// Returns the request's query parameters as a map for CEL expressions.
+fn query<'a>(&Variables { head, repeats, decodes, .. }: &Variables<'a>) -> CelMap<'a> {
+    let text = |sent: &'a [u8]| match decodes {
+        true => Cow::Owned(String::from_utf8_lossy(&Vec::from_iter(form_decoded(sent))).into_owned()),
+        false => String::from_utf8_lossy(sent),
+    };
     let mut values: HashMap<String, Cow<'_, str>> = HashMap::new();
     let query = head.map_or("", Head::query);
     for (name, value) in query_parameters(query) {
-        let name = String::from_utf8_lossy(name).into_owned();
+        let name = text(name).into_owned();
         if repeats == Repeats::Last || !values.contains_key(&name) {
-            values.insert(name, String::from_utf8_lossy(value));
+            values.insert(name, text(value));
         }
     }
     to_cel_map(values)

@@ -1,8 +1,11 @@
 //! The header, query and CEL matchers of a route.
 
-use std::cell::Cell;
+use std::{cell::Cell, convert::identity};
 
-use flotilla_http::{head::Head, percent::form_decoded};
+use flotilla_http::{
+    head::{Head, protected::is_same_variable},
+    percent::form_decoded,
+};
 use http::Method;
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -111,6 +114,18 @@ pub(super) struct Matchers {
     query: Vec<ValueMatcher>,
     expression: Option<Expression>,
     on_failure: OnFailure,
+    role: Role,
+}
+
+/// What matching a route means for access. Servers read a repeated, encoded or misspelled value in different ways, and
+/// none of them may get past a guard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    /// The route restricts requests, so it matches if any reading does.
+    Guard,
+    /// The route spares requests the access rules of the app or of a later route, so every reading must match.
+    Exemption,
+    Neutral,
 }
 
 /// What becomes of a request for which the expression of a route fails. It must not get past a guard.
@@ -140,13 +155,8 @@ enum ValueCondition {
     Regex(Box<Regex>),
 }
 
-impl Matchers {
-    pub(super) fn compile(route: &RouteConfig, form: PathForm) -> Result<Option<Matchers>, CompileError> {
-        let compile_all = |list: &[ValueMatch]| {
-            list.iter().map(|config| ValueMatcher::compile(route, config)).collect::<Result<Vec<_>, _>>()
-        };
-        let expression =
-            route.expr.as_ref().map(|text| Expression::compile(route, text, form)).transpose()?;
+impl OnFailure {
+    fn of(route: &RouteConfig) -> OnFailure {
         let is_restricted = route.policy.as_ref().is_some_and(|policy| {
             policy.access != AccessConfig::default()
                 || !policy.rates.is_empty()
@@ -154,13 +164,45 @@ impl Matchers {
                 || policy.filters.is_some()
                 || matches!(policy.cache, Override::Off)
         });
-        let on_failure = match &route.to {
+        match &route.to {
             RouteTo::Respond(RespondConfig { status: 400.., .. }) | RouteTo::Redirect(_) => OnFailure::Match,
             _ if is_restricted => OnFailure::Reject,
             RouteTo::Pool(_) | RouteTo::Split(_) | RouteTo::Respond(_) => OnFailure::Skip,
+        }
+    }
+}
+
+impl Role {
+    pub(super) fn of_each(routes: &[RouteConfig]) -> impl Iterator<Item = Role> {
+        let denies = |route: &RouteConfig| {
+            matches!(route.to, RouteTo::Respond(RespondConfig { status: 400.., .. }))
+                || route.policy.as_ref().is_some_and(|policy| policy.access != AccessConfig::default())
         };
+        let last_denying = routes.iter().rposition(denies);
+        routes.iter().enumerate().map(move |(index, route)| match OnFailure::of(route) {
+            OnFailure::Match => Role::Guard,
+            _ if denies(route) => Role::Guard,
+            _ if Some(index) < last_denying => Role::Exemption,
+            _ if route.policy.as_ref().is_some_and(|policy| policy.skips_app_access) => Role::Exemption,
+            OnFailure::Reject => Role::Guard,
+            OnFailure::Skip => Role::Neutral,
+        })
+    }
+}
+
+impl Matchers {
+    pub(super) fn compile(
+        route: &RouteConfig,
+        role: Role,
+        form: PathForm,
+    ) -> Result<Option<Matchers>, CompileError> {
+        let compile_all = |list: &[ValueMatch]| {
+            list.iter().map(|config| ValueMatcher::compile(route, config)).collect::<Result<Vec<_>, _>>()
+        };
+        let expression =
+            route.expr.as_ref().map(|text| Expression::compile(route, text, form)).transpose()?;
         let (headers, query) = (compile_all(&route.headers)?, compile_all(&route.query)?);
-        let matchers = Matchers { headers, query, expression, on_failure };
+        let matchers = Matchers { headers, query, expression, on_failure: OnFailure::of(route), role };
         let is_none =
             matchers.headers.is_empty() && matchers.query.is_empty() && matchers.expression.is_none();
         Ok((!is_none).then_some(matchers))
@@ -168,26 +210,31 @@ impl Matchers {
 
     pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
         let Some(head) = request.head else { return false };
-        self.headers.iter().all(|matcher| matcher.matches(head.get_all_named(&matcher.name)))
+        self.headers.iter().all(|matcher| matcher.matches_header(head, self.role))
             && self.query.iter().all(|matcher| {
                 let named =
                     query_parameters(head.query()).filter(|(name, _)| equals_decoded(name, &matcher.name));
-                matcher.matches_decoded(named.map(|(_, value)| value))
+                let mut results = named.map(|(_, value)| {
+                    matcher.accepts(value)
+                        || has_escapes(value) && matcher.accepts(&Vec::from_iter(form_decoded(value)))
+                });
+                match results.next() {
+                    None => matches!(matcher.value, ValueCondition::Absent),
+                    Some(first) if self.role == Role::Exemption => first && results.all(identity),
+                    Some(first) => first || results.any(identity),
+                }
             })
             && self.expression.as_ref().is_none_or(|expression| {
-                expression.accepts(request, matches!(self.on_failure, OnFailure::Match)).unwrap_or_else(
-                    |error| {
-                        tracing::debug!(%error, "failed to evaluate a route expression");
-                        if let Some(eval_failures) = request.eval_failures {
-                            eval_failures.inc();
-                        }
-                        if let (OnFailure::Reject, Some(must_reject)) = (self.on_failure, request.must_reject)
-                        {
-                            must_reject.set(true);
-                        }
-                        matches!(self.on_failure, OnFailure::Match)
-                    },
-                )
+                expression.accepts(request, self.role).unwrap_or_else(|error| {
+                    tracing::debug!(%error, "failed to evaluate a route expression");
+                    if let Some(eval_failures) = request.eval_failures {
+                        eval_failures.inc();
+                    }
+                    if let (OnFailure::Reject, Some(must_reject)) = (self.on_failure, request.must_reject) {
+                        must_reject.set(true);
+                    }
+                    matches!(self.on_failure, OnFailure::Match)
+                })
             })
     }
 }
@@ -207,39 +254,41 @@ impl ValueMatcher {
         Ok(ValueMatcher { name: config.name.as_bytes().into(), value })
     }
 
-    fn matches<'a>(&self, mut values: impl Iterator<Item = &'a [u8]>) -> bool {
+    fn accepts(&self, value: &[u8]) -> bool {
         match &self.value {
-            ValueCondition::Exact(exact) => values.any(|value| value == &**exact),
-            ValueCondition::Secret(secret) => values.any(|value| secret.equals(value)),
-            ValueCondition::Present => values.next().is_some(),
-            ValueCondition::Absent => values.next().is_none(),
-            ValueCondition::Regex(pattern) => values.any(|value| pattern.is_match(value)),
+            ValueCondition::Exact(exact) => value == &**exact,
+            ValueCondition::Secret(secret) => secret.equals(value),
+            ValueCondition::Present => true,
+            ValueCondition::Absent => false,
+            ValueCondition::Regex(pattern) => pattern.is_match(value),
         }
     }
 
-    /// Whether any value of a query parameter meets the route's condition, either as sent or percent-decoded.
-    fn matches_decoded<'a>(&self, mut values: impl Iterator<Item = &'a [u8]>) -> bool {
-        match &self.value {
-            ValueCondition::Exact(exact) => values.any(|value| equals_decoded(value, exact)),
-            ValueCondition::Secret(secret) => values.any(|value| {
-                secret.equals(value) || secret.equals(&form_decoded(value).collect::<Vec<u8>>())
-            }),
-            ValueCondition::Present | ValueCondition::Absent => self.matches(values),
-            ValueCondition::Regex(pattern) => values.any(|value| {
-                pattern.is_match(value)
-                    || has_escapes(value) && pattern.is_match(&form_decoded(value).collect::<Vec<u8>>())
-            }),
+    fn matches_header(&self, head: &Head, role: Role) -> bool {
+        let mut values = head.get_all_named(&self.name);
+        let is_match = match self.value {
+            ValueCondition::Absent => values.next().is_none(),
+            _ => values.any(|value| self.accepts(value)),
+        };
+        let mut readings = head.iter().filter(|header| is_same_variable(header.name, &self.name));
+        match role {
+            Role::Guard => is_match || readings.any(|header| self.accepts(header.value)),
+            // The lines of `Cookie` are parts of one value.
+            Role::Exemption if !self.name.eq_ignore_ascii_case(b"cookie") => {
+                is_match && readings.all(|header| self.accepts(header.value))
+            }
+            Role::Exemption | Role::Neutral => is_match,
         }
     }
 }
 
-/// Whether a query parameter's name or value, `sent`, equals `expected` before or after percent-decoding. Clients
+/// Whether a query parameter's name, `sent`, equals `expected` before or after percent-decoding. Clients
 /// choose which characters they encode.
 fn equals_decoded(sent: &[u8], expected: &[u8]) -> bool {
     sent == expected || has_escapes(sent) && form_decoded(sent).eq(expected.iter().copied())
 }
 
-fn has_escapes(sent: &[u8]) -> bool {
+pub(super) fn has_escapes(sent: &[u8]) -> bool {
     memchr::memchr2(b'%', b'+', sent).is_some()
 }
 

@@ -504,3 +504,44 @@ fn compile_errors_name_the_route_and_the_cause() {
         );
     }
 }
+
+#[test]
+fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
+    use crate::config::{RespondConfig, StringMatch, ValueMatch};
+    let open = || RouteConfig::hosts("r", Vec::<String>::new(), "p");
+    let refusing = |route: RouteConfig| RouteConfig {
+        to: RouteTo::Respond(RespondConfig { status: 403, headers: Vec::new(), body: "".into() }),
+        ..route
+    };
+    for kind in ["query", "expr", "header"] {
+        let matching = |value: &str| {
+            let list = vec![ValueMatch { name: "x-do".into(), value: StringMatch::Exact(value.into()) }];
+            match kind {
+                "query" => RouteConfig { query: list, ..open() },
+                "expr" => RouteConfig { expr: Some(format!("request.query['x-do'] == '{value}'")), ..open() },
+                _ => RouteConfig { headers: list, ..open() },
+            }
+        };
+        let spellings = match kind {
+            "header" => ["x-do: view", "x-do: edit", "X-Do: edit", "x_do: edit"],
+            _ => ["x-do=view", "x-do=edit", "x-do=%65dit", "x-%64o=edit"],
+        };
+        for routes in [[refusing(matching("edit")), open()], [matching("view"), refusing(open())]] {
+            let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
+            for (first, second) in
+                spellings.into_iter().flat_map(|first| spellings.map(|second| (first, second)))
+            {
+                let text = match kind {
+                    "header" => format!("GET / HTTP/1.1\r\nHost: a\r\n{first}\r\n{second}\r\n\r\n"),
+                    _ => format!("GET /?{first}&{second} HTTP/1.1\r\nHost: a\r\n\r\n"),
+                };
+                let (mut head, count) = (Head::default(), LocalCounter::noop());
+                head.parse_request(text.as_bytes(), 9999).unwrap();
+                let client_info = ClientInfo::new("192.0.2.1:1".parse().unwrap(), 80, false);
+                let route =
+                    router.route(&RouteRequest::new(&head, &Method::GET, &client_info, &count)).unwrap();
+                assert_eq!(route.pool().is_some(), !text.contains("dit"), "{kind}: {text}");
+            }
+        }
+    }
+}
