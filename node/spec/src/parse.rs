@@ -22,7 +22,7 @@ use crate::{
 };
 
 mod check_path;
-mod listeners;
+mod written;
 
 const VERSION: i64 = 1;
 
@@ -161,9 +161,9 @@ pub fn parse_with_files(
         let ((number, index), mut violations) = (origins[app], validate(spec));
         let source = documents[number].as_ref().and_then(|document| app_table(document, index));
         if let Some(source) = source.filter(|_| violations.is_empty()) {
-            violations = listeners::violations(spec, source);
+            violations = written::violations(spec, source);
             let found =
-                listeners::warnings(spec, source).into_iter().chain(check_path::warning(spec, source));
+                written::warnings(spec, source).into_iter().chain(check_path::warning(spec, source));
             warnings.extend(found.map(|warning| (spec.name.clone(), warning)));
         }
         for violation in violations {
@@ -300,7 +300,7 @@ fn decode_apps(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme
         }
         normalize::normalize_spec(app);
         if let Some(source) = app_table(document, index) {
-            listeners::keep_written_values(app, source);
+            written::keep_written_values(app, source);
         }
     }
     Ok((apps, acme))

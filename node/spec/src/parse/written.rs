@@ -1,4 +1,4 @@
-//! The listener settings for which it matters whether they were written. A parsed spec does not distinguish a default
+//! The settings for which it matters whether they were written. A parsed spec does not distinguish a default
 //! value from a missing one, so these functions also read the app's table in the source.
 
 use crate::{
@@ -47,8 +47,22 @@ pub(super) fn violations(spec: &AppSpec, app: &Node) -> Vec<Violation> {
     found
 }
 
-/// Warns about an app's `tls` that reaches no listener, and about each listener that its `client_ca` does not reach.
 pub(super) fn warnings(spec: &AppSpec, app: &Node) -> Vec<String> {
+    let has_key = |table| written(table, "balance").and_then(|balance| written(balance, "hash_on")).is_some();
+    let pools = match app.get("pool").map(|pools| &pools.value) {
+        Some(Value::Table(pools)) => &pools[..],
+        _ => &[],
+    };
+    let own = pools.iter().filter(|pool| has_key(&pool.value)).filter_map(|pool| spec.pool.get(&pool.key)?.balance.as_ref());
+    let unused = own.chain(has_key(app).then_some(&spec.balance)).find(|balance| !balance.policy.is_hashing());
+    let hash_on = unused.map(|balance| {
+        format!("`{}` does not hash, so `hash_on` has no effect: add `policy = \"maglev\"`", balance.policy.name())
+    });
+    replaced_tls(spec, app).into_iter().chain(hash_on).collect()
+}
+
+/// Warns about an app's `tls` that reaches no listener, and about each listener that its `client_ca` does not reach.
+fn replaced_tls(spec: &AppSpec, app: &Node) -> Vec<String> {
     let Some(defaults) = written(app, "tls") else { return Vec::new() };
     let secure = || spec.listen.iter().zip(listeners(app)).filter(|(listen, _)| listen.tls.is_some());
     let is_unused = secure().all(|(_, source)| {
