@@ -2,23 +2,31 @@
 //! the same way as an upstream target's, and the first address that accepts the connection is used.
 
 use std::{
+    collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
+    sync::Mutex,
     time::Duration,
 };
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::{
     net::{TcpSocket, TcpStream},
-    time::sleep,
+    time::{Instant, sleep, timeout},
 };
 
 use super::{Query, QueryKind, Resolver};
-use crate::{app_group::Membership, config::ResolveConfig, upstream::Resolution};
+use crate::{app_group::Membership, config::ResolveConfig, limit::lock, upstream::Resolution};
 
 /// How long to wait for a connection to one address before also trying the next one (RFC 8305 §5, Connection Attempt
 /// Delay).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// How long a caller waits for a lookup before it uses the previous answer (RFC 8767 §5).
+const ANSWER_WAIT: Duration = Duration::from_millis(500);
+
+/// The last answer for each host, and until when it may be used. A silent first name server delays every lookup by 5 s,
+/// which is longer than most callers wait.
+static LAST_ANSWERS: Mutex<BTreeMap<String, (Vec<IpAddr>, Instant)>> = Mutex::new(BTreeMap::new());
 
 /// Connects to a host, given as a name or an IP address. Names are resolved like those of targets, with `/etc/hosts`
 /// and `/etc/resolv.conf`, and an unresponsive address family delays the other only briefly. Must be called inside a
@@ -83,9 +91,43 @@ pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }
+    with_last_answer(host, look_up(host.to_owned())).await
+}
+
+async fn with_last_answer(
+    host: &str,
+    lookup: impl Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
+) -> io::Result<Vec<IpAddr>> {
+    let name = host.to_owned();
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the lookup has a timeout, and must outlive an impatient caller"
+    )]
+    let mut task = tokio::spawn(async move {
+        let result = lookup.await;
+        let (mut all, now) = (lock(&LAST_ANSWERS), Instant::now());
+        all.retain(|other, (_, until)| *other != name && now < *until);
+        if let Ok(addresses) = &result {
+            all.insert(name, (addresses.clone(), now + ResolveConfig::default().stale));
+        }
+        result
+    });
+    loop {
+        if let Ok(result) = timeout(ANSWER_WAIT, &mut task).await {
+            return result?;
+        }
+        if let Some((addresses, _)) =
+            lock(&LAST_ANSWERS).get(host).filter(|(_, until)| Instant::now() < *until)
+        {
+            return Ok(addresses.clone());
+        }
+    }
+}
+
+async fn look_up(host: String) -> io::Result<Vec<IpAddr>> {
     // This reads files, and the caller may be a worker.
     let resolver = tokio::task::spawn_blocking(Resolver::system).await?;
-    let mut name = resolver.watch(Query::new(host, QueryKind::Host, &ResolveConfig::default()));
+    let mut name = resolver.watch(Query::new(&host, QueryKind::Host, &ResolveConfig::default()));
     let state = name.wait_for(|state| state.resolution != Resolution::Pending).await;
     let state = state.expect("the resolver is held here and keeps the sender while there are receivers");
     match &state.resolution {
@@ -138,5 +180,21 @@ mod tests {
             let port = listener.local_addr().unwrap().port();
             assert_eq!(connect(host, port).await.unwrap().peer_addr().unwrap().ip(), ip, "{host}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_lookup_that_outlasts_its_caller_serves_the_next_one() {
+        let resolve = async |seconds, last: u8| {
+            let lookup = async move {
+                sleep(Duration::from_secs(seconds)).await;
+                Ok(vec![IpAddr::from([10, 0, 0, last])])
+            };
+            let result = timeout(Duration::from_secs(3), with_last_answer("slow.test", lookup)).await;
+            result.map(|found| found.unwrap()[0].to_string()).unwrap_or_default()
+        };
+        assert_eq!(
+            [resolve(5, 1).await, resolve(5, 1).await, resolve(0, 2).await],
+            ["", "10.0.0.1", "10.0.0.2"]
+        );
     }
 }
