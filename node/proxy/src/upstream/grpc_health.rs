@@ -36,8 +36,17 @@ pub async fn grpc_health<S>(stream: S, authority: &str, service: &str) -> Result
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
+    check_origin(stream, &format!("http://{authority}"), service).await
+}
+
+/// Like [`grpc_health`], with a scheme. Kestrel rejects one that does not match the transport.
+pub(super) async fn check_origin(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    origin: &str,
+    service: &str,
+) -> Result<(), String> {
     let (sender, connection) = client::handshake(stream).await.map_err(|err| describe_error(&err))?;
-    let mut response = pin!(send_check(sender, authority, service));
+    let mut response = pin!(send_check(sender, origin, service));
     // The connection makes progress only while it is polled. If it ends first it must be dropped, because h2 does not
     // fail the open streams after a write error until then.
     let result = tokio::select! {
@@ -50,17 +59,13 @@ where
     }
 }
 
-async fn send_check(
-    sender: client::SendRequest<Bytes>,
-    authority: &str,
-    service: &str,
-) -> Result<(), String> {
-    let request = Request::post(format!("http://{authority}/grpc.health.v1.Health/Check"))
+async fn send_check(sender: client::SendRequest<Bytes>, origin: &str, service: &str) -> Result<(), String> {
+    let request = Request::post(format!("{origin}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "flotilla-check")
         .body(())
-        .map_err(|err| format!("failed to build the health check request for `{authority}`: {err}"))?;
+        .map_err(|err| format!("failed to build the health check request for `{origin}`: {err}"))?;
     let mut sender = sender.ready().await.map_err(|err| describe_error(&err))?;
     let (response, mut send) = sender.send_request(request, false).map_err(|err| describe_error(&err))?;
     send.send_data(encode_request(service), true).map_err(|err| describe_error(&err))?;

@@ -22,7 +22,10 @@ use crate::{
     },
     runtime::descriptors::{Ceiling, is_shortage},
     tls::{error, upstream::UpstreamTransport},
-    upstream::{dial::dial_unix, grpc_health::grpc_health},
+    upstream::{
+        dial::dial_unix,
+        grpc_health::{check_origin, grpc_health},
+    },
 };
 
 mod http;
@@ -128,7 +131,10 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
             let authority = authority(probe);
             match tls_params(probe)? {
                 None => grpc_health(stream, &authority, service).await,
-                Some(tls) => grpc_health(tls_handshake(tls, stream).await?, &authority, service).await,
+                Some(tls) => {
+                    check_origin(tls_handshake(tls, stream).await?, &format!("https://{authority}"), service)
+                        .await
+                }
             }
         }
     }

@@ -70,9 +70,11 @@ impl CollectorClient {
             let target = Arc::clone(&target);
             async move { target.receiver.connect(b"h2").await.map(TokioIo::new) }
         });
-        // The endpoint's URI is used only for the `:authority` pseudo-header.
-        let endpoint = Endpoint::from_shared(format!("http://{}", config.receiver.authority()));
-        let endpoint = endpoint.unwrap_or_else(|_| Endpoint::from_static("http://receiver"));
+        // The connector chooses the transport. The origin gives `:scheme` and `:authority`.
+        let mut endpoint = Endpoint::from_static("http://receiver");
+        if let Ok(origin) = config.receiver.url().parse() {
+            endpoint = endpoint.origin(origin);
+        }
         Self { channel: endpoint.connect_with_connector_lazy(connect), config }
     }
 
