@@ -213,7 +213,9 @@ impl HeaderEdits {
         let mut value = Vec::new();
         for ((name, text), template) in self.to_add.iter().zip(&self.templates) {
             let Some(template) = template else {
-                request.add(name, &[text.as_bytes()]);
+                if !text.is_empty() {
+                    request.add(name, &[text.as_bytes()]);
+                }
                 continue;
             };
             if let Some(value) = template.as_client_ip(input.client_info) {

@@ -92,8 +92,12 @@ fn a_regex_rewrites_the_path_and_preserves_the_query() {
 
 #[test]
 fn variables_in_header_values_are_expanded() {
-    let set =
-        [("X-Client", "{client_ip}"), ("X-Asked", "{method} {scheme}://{host}{path} {other}"), ("X", "{a}")];
+    let set = [
+        ("X-Client", "{client_ip}"),
+        ("X-Asked", "{method} {scheme}://{host}{path} {other}"),
+        ("X", "{a}"),
+        ("X-None", ""),
+    ];
     let config = EditConfig {
         set: set.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec(),
         ..EditConfig::default()
