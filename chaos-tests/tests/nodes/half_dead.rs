@@ -498,3 +498,46 @@ async fn a_leader_with_a_wrong_mtu_steps_down_although_no_change_reaches_it() {
     })
     .await;
 }
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn idle_connections_of_a_replaced_process_follow_applies_and_drains() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { drain: "5m".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let [old, new, backup] = ["old", "new", "backup"].map(Http::start);
+    let web = |primary: &Http| {
+        let targets =
+            format!("['{}', {{ address = '{}', backup = true }}]", primary.address(), backup.address());
+        format!(
+            "[[app]]\nname = 'web'\nlisten = ['http:8080']\ntargets = {targets}\nrollout.min_healthy = '0s'\ntimeouts.idle = '5m'"
+        )
+    };
+    fleet.apply(&web(&old)).await.assert_exit(0);
+    let request = async |stream: &mut TcpStream| {
+        stream.write_all(b"HEAD / HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        assert!(head.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&head));
+    };
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        idle.push(TcpStream::connect(fleet.node(0).port(8080)).await.unwrap());
+        request(idle.last_mut().unwrap()).await;
+    }
+    reload(&fleet).await;
+    let mut wait_until_used = async |target: &Http| {
+        let mut interval = tokio::time::interval(Duration::from_millis(200));
+        while target.requests() == 0 {
+            interval.tick().await;
+            request(&mut idle.pop().expect("an idle connection reaches the target")).await;
+        }
+    };
+    fleet.apply(&web(&new)).await.assert_exit(0);
+    wait_until_used(&new).await;
+    assert_eq!(backup.requests(), 0);
+    run(&fleet, &[0], &format!("target drain web {}", new.address())).await.assert_exit(0);
+    wait_until_used(&backup).await;
+}

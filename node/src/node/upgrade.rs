@@ -63,6 +63,8 @@ pub(super) const NEEDS_RESTART: &str = "`[limits] workers` has changed, and take
 
 /// How often an old process fetches the cluster state while no app is paused.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// The same, while it may have idle connections.
+const IDLE_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the new process of a binary upgrade may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
@@ -359,14 +361,14 @@ impl Node {
         }
         let drain = self.shared.config.drain;
         let deadline = new_process.reload_drain.unwrap_or(drain);
-        // An idle connection would get its next response from an outdated configuration.
         let finished =
             self.shared.proxy.clone().shutdown_with_idle_timeout(deadline, drain.min(deadline) / 2);
         let (mut hangup, mut stopped_at) = (signal(SignalKind::hangup())?, None::<Instant>);
         let policies = client_ca_sync::follow(&self.shared.config.data_dir, &self.shared.proxy);
         let restrictions = self.follow_restrictions(new_process.served.clone());
         let activity = draining_activity::serve(&self.shared.config.data_dir, &self.shared.proxy);
-        tokio::pin!(finished, policies, restrictions, activity);
+        let apps = self.follow_apps(new_process.served.clone(), Instant::now() + drain);
+        tokio::pin!(finished, policies, restrictions, activity, apps);
         let (mut relay, mut successors) = (
             supervisor::SignalRelay::default(),
             supervisor::Successors::new(self.upgrades.supervisor, Some(&new_process.process)),
@@ -383,6 +385,7 @@ impl Node {
                 never = &mut policies => match never {},
                 never = &mut restrictions => match never {},
                 never = &mut activity => match never {},
+                never = &mut apps => match never {},
                 signal = signals.recv() => {
                     relay.receive(signal);
                     stopped_at.get_or_insert_with(Instant::now);
@@ -401,6 +404,20 @@ impl Node {
         }
         successors.reap()?;
         Ok(is_supervisor.then_some(signals))
+    }
+
+    /// Keeps the apps of a replaced process current `until` its idle connections, which may send another request, are closed.
+    async fn follow_apps(&self, mut served: Option<LastKnownGood>, until: Instant) -> Infallible {
+        let updater = self.paused_app_updater();
+        while let Some(LastKnownGood { identity, fleet }) = served.as_mut().filter(|_| Instant::now() < until)
+        {
+            if let Ok(Some(newer)) = state_sync::fetch(&self.shared.config.data_dir, fleet.index).await {
+                updater.follow(fleet, &newer, identity.node).await;
+                *fleet = newer.into();
+            }
+            tokio::time::sleep(IDLE_FOLLOW_INTERVAL).await;
+        }
+        std::future::pending().await
     }
 
     /// Keeps applying client bans, app pauses, maintenance mode and the deadlines of sessions in a process that a binary upgrade has

@@ -1,9 +1,10 @@
-//! Applies new versions of paused apps in a process that is draining after a stop signal or a binary upgrade, which
+//! Applies new versions of apps in a process that is draining after a stop signal or a binary upgrade, which
 //! rollouts do not cover.
 //!
 //! Open sessions finish with their current configuration. However, a paused app also has queued requests that have not
 //! started yet. The app may have been paused to switch to other upstream servers, as in a failover. When it resumes, the
-//! queued requests must therefore go to the new version's targets, not to the old ones.
+//! queued requests must therefore go to the new version's targets, not to the old ones. The same holds for the next
+//! request on an idle connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -67,6 +68,28 @@ impl PausedAppUpdater {
         }
     }
 
+    /// Applies what has changed since `before`: secrets, drains, weights and versions.
+    pub async fn follow(&self, before: &Fleet, fleet: &Fleet, me: NodeId) {
+        self.secrets.update(fleet);
+        let serving = |fleet: &Fleet, app: &AppName| {
+            fleet.traffic(me, app).map(|traffic| traffic.rest.unwrap_or(traffic.newest))
+        };
+        let mut switches = Vec::new();
+        for app in fleet.apps.keys() {
+            apply_target_weights(&self.proxy, fleet, app);
+            if let Some((old, generation)) = serving(before, app).zip(serving(fleet, app))
+                && old != generation
+            {
+                switches.push(async move {
+                    if let Err(error) = self.switch(fleet, me, app, generation).await {
+                        error!(%app, %generation, error = format!("{error:#}"), "failed to update an app for idle connections");
+                    }
+                });
+            }
+        }
+        futures_util::future::join_all(switches).await;
+    }
+
     async fn switch(
         &self,
         fleet: &Fleet,
@@ -80,10 +103,17 @@ impl PausedAppUpdater {
         let additions =
             Additions::from_spec(&fleet.generation(app, generation)?.spec, &self.settings.secrets);
         let started = Instant::now();
-        tokio::task::spawn_blocking(move || proxy.serve_remaining(&proxy.compile_with(config, additions)?))
-            .await??;
+        let prepare = move || {
+            let compiled = proxy.compile_with(config, additions)?;
+            proxy.prepare_remaining(&compiled).map(|()| compiled)
+        };
+        let compiled = tokio::task::spawn_blocking(prepare).await??;
+        // A paused app may resume at any moment, and must not use its old targets then.
+        if self.proxy.is_suspended(app.as_str()) {
+            self.proxy.serve_remaining(&compiled)?;
+        }
         self.warm_up(app, generation, started).await;
-        Ok(())
+        Ok(self.proxy.serve_remaining(&compiled)?)
     }
 
     async fn config(
@@ -105,14 +135,22 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Whether all targets of a config generation are resolved, and each pool has passed a health check since `since`.
+    /// Whether all targets of a config generation are resolved and checked, and each pool has passed a health check since `since`.
     fn is_warm(&self, app: &AppName, generation: GenerationId, since: Instant) -> bool {
         let loaded = self.proxy.status_of([app.as_str()]);
         let mut targets = loaded
             .iter()
             .filter(|loaded| loaded.generation == generation.0)
             .flat_map(|loaded| &loaded.targets);
-        targets.all(|target| !target.endpoints.is_empty())
-            && self.proxy.recheck_pools(app.as_str(), generation.0, since).is_empty()
+        targets.all(|target| {
+            !target.endpoints.is_empty()
+                && target.endpoints.iter().all(|endpoint| endpoint.available.is_some())
+        }) && self.proxy.recheck_pools(app.as_str(), generation.0, since).is_empty()
     }
+}
+
+pub(super) fn apply_target_weights(proxy: &Proxy, fleet: &Fleet, app: &AppName) {
+    let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
+    let weights = set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
+    proxy.set_weights(app.as_str(), &weights.collect());
 }

@@ -31,6 +31,20 @@ impl ControlState {
             .collect()
     }
 
+    pub(crate) fn prepare_remaining(
+        &mut self,
+        compiled: &Compiled,
+        compiler: &Compiler<'_>,
+    ) -> Result<(), PrepareError> {
+        let config = &compiled.config;
+        let is_missing =
+            self.entry(&config.app, config.generation).is_none_or(|entry| entry.pools.is_empty());
+        if is_missing && self.closed_ports.contains_key(&config.app) {
+            self.load_generation(compiled, compiler)?;
+        }
+        Ok(())
+    }
+
     /// During the proxy's shutdown, switches an app's remaining open connections to a new version of its configuration,
     /// without opening a listening port. Does nothing if the app had no open port before the shutdown.
     pub(crate) fn serve_remaining(
@@ -42,9 +56,7 @@ impl ControlState {
         if !self.closed_ports.contains_key(&config.app) {
             return Ok(());
         }
-        if self.entry(&config.app, config.generation).is_none_or(|entry| entry.pools.is_empty()) {
-            self.load_generation(compiled, compiler)?;
-        }
+        self.prepare_remaining(compiled, compiler)?;
         let app = self.apps.get_mut(&config.app).expect("a generation of the app is loaded");
         app.shares = None;
         for (number, entry) in &mut app.generations {

@@ -38,6 +38,11 @@ impl Proxy {
         self.0.notify_changed(&before.into_iter().chain(apps.keys().cloned()).collect());
     }
 
+    /// Starts the lookups and health checks of a generation ahead of [`Proxy::serve_remaining`].
+    pub fn prepare_remaining(&self, app: &Compiled) -> Result<(), PrepareError> {
+        self.0.state().prepare_remaining(app, &self.0.compiler())
+    }
+
     /// Switches the connections that an app still has during [`Proxy::shutdown`] to a new config generation, without
     /// opening any port. If the app is paused, its queued requests and sessions then go to the new generation's
     /// upstream targets when it resumes.
