@@ -15,13 +15,14 @@ use flotilla_raft_store::{Fleet, User};
 use futures_util::{FutureExt as _, future::BoxFuture};
 use http::HeaderMap;
 use hyper::body::{Body as HttpBody, Frame};
+use serde::{Deserialize, Serialize};
 use tonic::{Code, Status, body::Body};
 
 use crate::{
     api::auth::{AuthzLayer, oidc::OidcSession},
     error::status,
     security::{
-        caller::{AuthError, Caller, Clocks, ConnectionInfo},
+        caller::{AuthError, Caller, Clocks, ConnectionInfo, Principal},
         tokens,
     },
 };
@@ -35,6 +36,16 @@ pub(crate) struct Access {
     credential: Credential,
     /// The user who opened the API stream, with the permissions that the user had at that time.
     user: Option<(String, User)>,
+    /// The log index of the state in which the user was looked up.
+    index: u64,
+}
+
+/// How the node that forwards a call has authenticated its user, so that a node with a newer state can repeat that.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Basis {
+    index: u64,
+    /// `None` for a client certificate.
+    token: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -77,7 +88,17 @@ impl Access {
             }
             (_, _) => None,
         };
-        Self { credential, user }
+        Self { credential, user, index: fleet.map_or(0, |fleet| fleet.index) }
+    }
+
+    /// Returns `None` unless this node has authenticated a user that the cluster stores.
+    pub(super) fn basis(&self) -> Option<Basis> {
+        let token = match &self.credential {
+            Credential::Token(id) => Some(id.clone()),
+            Credential::Connection(_, Caller::User { .. }) => None,
+            Credential::Connection(..) | Credential::Session(_) | Credential::None { .. } => return None,
+        };
+        Some(Basis { index: self.index, token })
     }
 
     /// Returns the OpenID Connect session with which an API call was authorized, if any.
@@ -120,6 +141,26 @@ impl Access {
                 (before, caller) if *before == caller => Ok(()),
                 (_, _) => Err(EndReason::Reauthenticate),
             },
+        }
+    }
+}
+
+impl Basis {
+    /// Returns who the caller is in `fleet`, unless the forwarding node knew more.
+    pub(super) fn caller_in(&self, fleet: &Fleet, principal: &Principal) -> Caller {
+        let (Caller::User { name, .. }, Some(trust), true) =
+            (&principal.caller, &fleet.trust, fleet.index > self.index)
+        else {
+            return principal.caller.clone();
+        };
+        let user = trust.users.get(name).filter(|user| match &self.token {
+            Some(id) => trust.invitations.contains_key(id),
+            None => principal.key.is_some_and(|key| user.keys.contains(&key)),
+        });
+        match user {
+            Some(user) => Caller::User { name: name.clone(), role: user.role, team: user.team.clone() },
+            None if self.token.is_some() => Caller::Nobody(AuthError::Token),
+            None => Caller::Nobody(AuthError::KnownKey),
         }
     }
 }
@@ -255,6 +296,25 @@ mod tests {
                 expected,
                 "{access:?} {peer:?}"
             );
+        }
+    }
+
+    #[test]
+    fn the_newer_state_decides_who_a_forwarded_caller_is() {
+        let (key, caller) =
+            (KeyDigest([2; 32]), Caller::User { name: "ann".to_owned(), role: Role::Admin, team: None });
+        let principal = Principal { caller, from: [10, 0, 0, 9].into(), is_here: false, key: Some(key) };
+        let enrolled = fleet(|trust| trust.users.values_mut().for_each(|user| user.keys.push(key)));
+        for (token, state, role) in [
+            (None, enrolled, Some(Role::Deployer)),
+            (None, fleet(|_| {}), None),
+            (Some("t"), fleet(|_| {}), Some(Role::Deployer)),
+            (Some("t"), fleet(|trust| trust.invitations.clear()), None),
+            (Some("t"), fleet(|trust| trust.users.clear()), None),
+        ] {
+            let basis = Basis { index: 5, token: token.map(str::to_owned) };
+            let role_at = |index| basis.caller_in(&Fleet { index, ..state.clone() }, &principal).role();
+            assert_eq!([role_at(4), role_at(6)], [Some(Role::Admin), role], "{token:?}");
         }
     }
 }

@@ -19,7 +19,7 @@ use tower::{Layer, Service};
 use tracing::{info, warn};
 
 use super::{
-    access::{Access, Credential},
+    access::{Access, Basis, Credential},
     audit::{audit_denial, describe_change},
     http::AuthenticatedCaller,
 };
@@ -40,6 +40,8 @@ use crate::{
 
 /// The metadata key that identifies the original caller of a forwarded call.
 const CALLER_HEADER: &str = "flotilla-caller";
+/// The metadata key of its [`Basis`], which versions before 0.5 do not send.
+const BASIS_HEADER: &str = "flotilla-caller-basis";
 /// Limits the calls per second from each address for unauthenticated clients, which may only join the cluster or
 /// request a certificate.
 static PREAUTH_LIMITER: RateLimiter = RateLimiter::new(20);
@@ -173,6 +175,7 @@ impl AuthzLayer {
         if permission == Permission::Public && matches!(principal.caller, Caller::Nobody(_)) {
             apply_preauth_limits(request, principal.from)?;
         }
+        self.require_current_users(&principal, &access, Method::from_path(request.uri().path()))?;
         self.authorize(&principal, request.uri().path(), permission)?;
         // While it drains its sessions, a removed node would answer for the cluster from an outdated state.
         if self.shared.removed.is_cancelled() && matches!(permission, Permission::Role(_)) {
@@ -181,7 +184,44 @@ impl AuthzLayer {
             return Err(Box::new(ApiError::Removed(id.unwrap_or_default()).into()));
         }
         request.extensions_mut().insert(principal);
+        request.extensions_mut().insert(access.basis());
         Ok(access)
+    }
+
+    /// A node that cannot apply changes has outdated users. It leaves to the others what no leader would check again.
+    fn require_current_users(
+        &self,
+        principal: &Principal,
+        access: &Access,
+        method: Option<Method>,
+    ) -> Result<(), Box<Status>> {
+        let is_final = match method {
+            Some(method) if principal.caller == Caller::Nobody(AuthError::KnownKey) => {
+                roles::is_user_facing(method)
+            }
+            Some(
+                Method::RestrictionsAddBans
+                | Method::RestrictionsRemoveBans
+                | Method::RestrictionsPauseApp
+                | Method::RestrictionsResumeApp
+                | Method::RestrictionsAbortInFlight
+                | Method::RestrictionsSetMaintenance
+                | Method::FleetDump
+                | Method::FleetWatchLogs
+                | Method::ClusterBackup,
+            ) => access.basis().is_some(),
+            Some(_) | None => false,
+        };
+        let is_outdated = || {
+            self.shared.replica().is_ok_and(|replica| {
+                replica.disk().is_unwritable && replica.leader().is_some_and(|node| node != replica.me())
+            })
+        };
+        if is_final && is_outdated() {
+            let message = "this node cannot verify the user, because it cannot write to its disk";
+            return Err(Box::new(status(Code::Unavailable, message, "E0406", "use another node")));
+        }
+        Ok(())
     }
 
     /// Identifies the caller from the connection or, if another node forwarded the call, from its metadata.
@@ -193,7 +233,7 @@ impl AuthzLayer {
         if connection.origin == Origin::Proxied {
             reject_proxied(&peer, Method::from_path(request.uri().path()))?;
         }
-        let principal = match (&peer, request.headers_mut().remove(CALLER_HEADER)) {
+        let mut principal = match (&peer, request.headers_mut().remove(CALLER_HEADER)) {
             // Only a member is trusted to name the original caller. The header is ignored from anyone else.
             (Caller::Node(_), Some(forwarded)) => parse_caller(&forwarded).ok_or_else(|| {
                 Box::new(Status::unavailable("failed to parse the caller of a forwarded call"))
@@ -207,7 +247,12 @@ impl AuthzLayer {
                 ),
             (_, _) => principal_of(&connection, peer.clone()),
         };
-        let fleet = self.shared.fleet();
+        let (fleet, basis) = (self.shared.fleet(), request.headers_mut().remove(BASIS_HEADER));
+        if let (Caller::Node(_), Some(fleet), Some(basis)) = (&peer, &fleet, basis)
+            && let Ok(basis) = serde_json::from_slice::<Basis>(basis.as_bytes())
+        {
+            principal.caller = basis.caller_in(fleet, &principal);
+        }
         let access =
             Access::new(Credential::Connection(connection, peer), &principal.caller, fleet.as_deref());
         Ok(AuthenticatedCaller(principal, access))
@@ -336,10 +381,13 @@ pub(crate) fn fuzz_caller_header(bytes: &[u8]) {
 
 /// Adds the original caller to the metadata of a request that is forwarded to another node.
 pub(crate) fn propagate_caller<T>(request: &mut tonic::Request<T>) {
-    let value =
-        request.extensions().get::<Principal>().and_then(|principal| serde_json::to_string(principal).ok());
-    if let Some(value) = value.and_then(|value| AsciiMetadataValue::try_from(value).ok()) {
-        request.metadata_mut().insert(CALLER_HEADER, value);
+    let caller = request.extensions().get::<Principal>().map(serde_json::to_string);
+    let basis =
+        request.extensions().get::<Option<Basis>>().and_then(Option::as_ref).map(serde_json::to_string);
+    for (name, value) in [(CALLER_HEADER, caller), (BASIS_HEADER, basis)] {
+        if let Some(value) = value.and_then(|value| AsciiMetadataValue::try_from(value.ok()?).ok()) {
+            request.metadata_mut().insert(name, value);
+        }
     }
 }
 
