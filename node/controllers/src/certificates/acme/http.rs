@@ -66,7 +66,7 @@ impl HttpClient for HttpsTransport {
             if is_get {
                 response.headers_mut().entry(header::RETRY_AFTER).or_insert(RENEWAL_INFO_RETRY_AFTER);
             }
-            Ok(BytesResponse::from(response.map(Full::new)))
+            Ok(BytesResponse::from(response.map(|body| Full::new(with_empty_lists(body)))))
         })
     }
 }
@@ -102,6 +102,17 @@ impl fmt::Display for HttpError {
 
 impl std::error::Error for HttpError {}
 
+/// Replaces `null` where an order or an authorization needs a list. Vault sends that after a failed validation.
+fn with_empty_lists(body: Bytes) -> Bytes {
+    let Ok(mut object) = serde_json::from_slice::<serde_json::Value>(&body) else { return body };
+    for name in ["authorizations", "challenges"] {
+        if let Some(list) = object.get_mut(name).filter(|list| list.is_null()) {
+            *list = serde_json::json!([]);
+        }
+    }
+    object.to_string().into()
+}
+
 fn excerpt(body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     let parts: Vec<&str> =
@@ -123,4 +134,16 @@ async fn send(
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     *request.uri_mut() = path.parse::<Uri>()?;
     Ok(crate::host::http_client::exchange(stream, request, RESPONSE_BYTES_MAX).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_order_without_authorizations_is_read() {
+        let order = r#"{"status":"invalid","authorizations":null,"finalize":"https://ca.test/1"}"#;
+        serde_json::from_slice::<instant_acme::OrderState>(&with_empty_lists(order.into())).unwrap();
+        assert_eq!(with_empty_lists("-----BEGIN".into()), "-----BEGIN");
+    }
 }
