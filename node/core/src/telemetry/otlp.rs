@@ -172,7 +172,10 @@ impl OtlpExporter {
                     self.throttled_until = Some(Instant::now() + delay.min(THROTTLE_MAX));
                     message
                 }
-                Err(_elapsed) => format!("no response within {:?}", started.elapsed()),
+                Err(_elapsed) => {
+                    self.collector.disconnect();
+                    format!("no response within {:?}", started.elapsed())
+                }
             };
             let Some(delay) = delays.next() else { return Err(error) };
             if self.stop.run_until_cancelled(sleep(delay)).await.is_none() {

@@ -64,7 +64,15 @@ pub(super) struct CollectorClient {
 
 impl CollectorClient {
     pub(super) fn new(config: Destination) -> Self {
-        let config = Arc::new(config);
+        Self::for_destination(Arc::new(config))
+    }
+
+    /// Gives up the connection, whose peer may have vanished without closing it.
+    pub(super) fn disconnect(&mut self) {
+        *self = Self::for_destination(Arc::clone(&self.config));
+    }
+
+    fn for_destination(config: Arc<Destination>) -> Self {
         let target = Arc::clone(&config);
         let connect = tower::service_fn(move |_: Uri| {
             let target = Arc::clone(&target);
