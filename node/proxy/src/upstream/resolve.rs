@@ -144,7 +144,9 @@ pub(super) fn select_addresses(
         ResolveMode::All => answer.to_vec(),
         ResolveMode::First => {
             let is_current = |resolved: &&ResolvedAddress| current.contains(&resolved.ip);
-            let Some(first) = answer.iter().find(is_current).or(answer.first()) else { return Vec::new() };
+            let rank =
+                |one: &&ResolvedAddress| (one.service.map(|service| service.priority), !is_current(one));
+            let Some(first) = answer.iter().min_by_key(rank) else { return Vec::new() };
             let of_family = |is_v6: bool| {
                 let is_candidate = move |resolved: &&ResolvedAddress| {
                     resolved.host == first.host && resolved.ip.is_ipv6() == is_v6

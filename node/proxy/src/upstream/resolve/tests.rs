@@ -425,3 +425,13 @@ async fn a_resolver_that_starts_during_an_outage_uses_the_stored_answers() {
     )
     .await;
 }
+
+#[test]
+fn the_first_address_is_one_of_the_lowest_priority() {
+    let [terminating, ready] = [(1, 1), (2, 0)].map(|(host, priority): (u8, u16)| ResolvedAddress {
+        host: host.into(),
+        service: Some(SrvData { priority, weight: 1, port: 80 }),
+        ..IpAddr::from([10, 0, 0, host]).into()
+    });
+    assert_eq!(select_addresses(ResolveMode::First, &[terminating, ready], &[terminating.ip]), [ready]);
+}
