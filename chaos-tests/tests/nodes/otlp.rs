@@ -377,3 +377,13 @@ async fn long_urls_do_not_make_an_export_too_large() {
     })
     .await;
 }
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn the_connection_to_a_silent_collector_is_replaced() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = listener.local_addr().unwrap();
+    let _fleet = start_node(format!("[otlp]\nendpoint = 'http://{endpoint}'\nmetrics_every = '1s'")).await;
+    let _silent = listener.accept().await.unwrap();
+    tokio::time::timeout(2 * SOON, listener.accept()).await.unwrap().unwrap();
+}
