@@ -36,6 +36,8 @@ static_resources:
     type: EDS
     lb_policy: LEAST_REQUEST
     connect_timeout: 2s
+    # Both are 1,024 by default, for all nodes together. The nodes have limits of their own.
+    circuit_breakers: { thresholds: [ { max_connections: 1000000000, max_pending_requests: 1000000000 } ] }
     eds_cluster_config: { service_name: tcp_8080, eds_config: { ads: {}, resource_api_version: V3 } }
     # Without a leader, a node publishes all nodes that should serve. This check finds those that are down.
     health_checks:

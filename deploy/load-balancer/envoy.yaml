@@ -29,6 +29,8 @@ static_resources:
     type: STATIC
     lb_policy: LEAST_REQUEST
     connect_timeout: 2s
+    # Both are 1,024 by default, for all nodes together. The nodes have limits of their own.
+    circuit_breakers: { thresholds: [ { max_connections: 1000000000, max_pending_requests: 1000000000 } ] }
     load_assignment:
       cluster_name: tcp_8080
       endpoints:

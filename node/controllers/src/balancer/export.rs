@@ -7,13 +7,15 @@
 //! The PROXY protocol, which passes on the client address, is enabled only for ports that accept it. Others would treat
 //! its header as client data.
 
+use std::net::IpAddr;
+
 use flotilla_raft_store::Fleet;
 use flotilla_spec::ProxyMode;
 use serde_json::{Value, json};
 
 use super::{
     convert::{protocol_to_text, state_to_text},
-    desired::Service,
+    desired::{Endpoint, Service},
 };
 
 mod envoy;
@@ -43,11 +45,22 @@ pub enum Program {
 
 /// Renders a complete configuration file.
 pub fn complete(program: Program, fleet: &Fleet, services: &[Service]) -> Export {
-    match program {
-        Program::Haproxy => haproxy::complete(&Layout::with_checks(fleet, services)),
-        Program::Nginx => nginx::complete(&Layout::without_checks(fleet, services)),
-        Program::Envoy => envoy::complete(&Layout::with_checks(fleet, services)),
-    }
+    // On another machine such a server is the load balancer itself, which would connect to its own frontend without end.
+    let is_loopback = |address: IpAddr| address.to_canonical().is_loopback();
+    let is_local = |endpoint: &Endpoint| {
+        let node = fleet.members.get(&endpoint.node).and_then(|member| member.traffic_address.parse().ok());
+        is_loopback(endpoint.address.ip()) && !node.is_some_and(is_loopback)
+    };
+    let (local, services): (Vec<_>, Vec<_>) =
+        services.iter().cloned().partition(|service| service.endpoints.iter().any(is_local));
+    let mut export = match program {
+        Program::Haproxy => haproxy::complete(&Layout::with_checks(fleet, &services)),
+        Program::Nginx => nginx::complete(&Layout::without_checks(fleet, &services)),
+        Program::Envoy => envoy::complete(&Layout::with_checks(fleet, &services)),
+    };
+    let names = local.iter().filter(|service| service.is_primary()).map(|service| &service.name);
+    export.notes.extend(names.map(|name| format!("`{name}` is left out: it listens on a loopback address.")));
+    export
 }
 
 /// Renders the servers of each service, under all of its names.

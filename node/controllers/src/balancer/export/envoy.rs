@@ -111,6 +111,8 @@ fn cluster(backend: &Backend<'_>) -> Value {
         "type": "STATIC",
         "lb_policy": "LEAST_REQUEST",
         "connect_timeout": "2s",
+        // Both are 1,024 by default, for all nodes together. The nodes have limits of their own.
+        "circuit_breakers": { "thresholds": [{ "max_connections": 1_000_000_000, "max_pending_requests": 1_000_000_000 }] },
         // Otherwise Envoy sends to nodes that drain or are down as soon as fewer than half of them are healthy.
         "common_lb_config": { "healthy_panic_threshold": { "value": 0.0 } },
         "load_assignment": load_assignment(backend),

@@ -72,6 +72,13 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
         changed.flatten().flatten().flat_map(|(ports, _)| ports).map(|(port, _)| port).collect();
     let warning = |port: PortId| {
         let ([old, new], name) = ([before, after].map(|fleet| specs_on(fleet, port)), names::of_port(port));
+        let is_placed = |spec: &&&AppSpec| is_restricted(after, spec);
+        if let Some(placed) = new.iter().find(is_placed).filter(|_| port.is_udp && new.len() > 1) {
+            return Some(format!(
+                "`{}` does not run on every node, and a load balancer cannot route `{name}` by host: turn `http3` off for it",
+                placed.name
+            ));
+        }
         let routing = Routing::new(after, port, &new);
         let cause = match (old.is_empty(), new.is_empty()) {
             (true, false) if has_balancer => format!("`{name}` is a new port"),

@@ -166,3 +166,38 @@ fn proxy_headers_are_sent_if_accepted_and_otherwise_a_note_explains_how_to_enabl
         assert_has(&exports[2].text, "healthy_panic_threshold");
     }
 }
+
+#[test]
+fn envoy_does_not_limit_the_connections_of_a_port() {
+    let envoy: Value = serde_json::from_str(&whole(&impaired(), Program::Envoy).text).unwrap();
+    let limits = &envoy["static_resources"]["clusters"][0]["circuit_breakers"]["thresholds"][0];
+    for name in ["max_connections", "max_pending_requests"] {
+        assert!(limits[name].as_u64() > Some(1_000_000), "{limits}");
+    }
+}
+
+#[test]
+fn a_listener_on_loopback_changes_no_complete_file() {
+    for listen in [r#""http:127.0.0.1:8081""#, r#""tcp:[::1]:8081""#, r#""udp:127.0.0.53:8081""#] {
+        let mut scenario = Scenario::default();
+        scenario.deploy("web", "80", "");
+        let before = PROGRAMS.map(|program| whole(&scenario, program).text);
+        scenario.deploy("local", listen, "");
+        assert_eq!(PROGRAMS.map(|program| whole(&scenario, program).text), before);
+        assert_has(&whole(&scenario, Program::Haproxy).notes.concat(), "_8081` is left out");
+    }
+}
+
+#[test]
+fn http3_of_a_placed_app_on_a_shared_port_is_a_warning() {
+    let listen =
+        |host: &str| format!(r#"{{"port":443,"protocol":"http","tls":{{"http3":true}},"hosts":["{host}"]}}"#);
+    for (tables, expected) in [("", false), (r#","placement":{"replicas":3}"#, true)] {
+        let mut scenario = Scenario::default();
+        scenario.deploy("web", &listen("web.example"), "");
+        let before = scenario.log.fleet.clone();
+        scenario.deploy("shop", &listen("shop.example"), tables);
+        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("shop")], true);
+        assert_eq!(warnings.concat().contains("turn `http3` off"), expected, "{warnings:?}");
+    }
+}
