@@ -1,6 +1,7 @@
 //! Nothing that one team applies, deletes or overloads changes what another team's clients, logs or limits see.
 //!
-//! Team `shop` owns a few hosts and a path prefix within the wildcard of team `blog`, which takes random steps.
+//! Team `shop` owns a few hosts and a path prefix within the wildcard of team `blog`, which takes random steps. An app
+//! without a team has one more host, on a port of its own.
 
 use std::net::SocketAddr;
 
@@ -99,6 +100,7 @@ async fn no_step_of_one_team_is_seen_by_another() {
         ("'shop.example.test', 'www.example.test/shop'", [shop_target.address(), shop_shadow.address()]);
     let file = fleet.file("shop.toml", &app("shop", "'http:8080'", hosts, targets, MIRROR));
     shop.run(&format!("app apply -f {file}")).await.assert_exit(0);
+    fleet.apply(&app("login", "'http:8082'", "'login.example.test'", targets, "")).await.assert_exit(0);
 
     let (random, mut held) = (Random::new(env_number("SEED").unwrap_or(1)), Vec::new());
     let ports = [8080, 8081].map(|port| fleet.node(0).port(port));
@@ -131,7 +133,7 @@ async fn no_step_of_one_team_is_seen_by_another() {
             }
         }
         let (marker, mirrored) = (format!("of-shop-{number}."), shop_shadow.requests());
-        for (host, path, is_served) in OWNED {
+        for (host, path, is_served) in OWNED.into_iter().chain([("login.example.test", "/", false)]) {
             for port in ports {
                 let response = get_with_host(port, host, &format!("{path}{marker}")).await;
                 let body = response.as_ref().map(|(_, body)| body.trim());

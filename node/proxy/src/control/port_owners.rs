@@ -555,8 +555,9 @@ impl Port {
         let is_reserved_for_others =
             self.reserving.iter().any(|other| *other != Claimant::App(Arc::clone(app)));
         // A TCP client need not name a host, so the only app of a port gets it at once.
+        let has_sole_app = is_alone && (!has_group || self.names.catch_all.is_some());
         let bindings =
-            if is_alone && first.takes_all_alone && !(is_http && (has_group || is_reserved_for_others)) {
+            if has_sole_app && first.takes_all_alone && !(is_http && (has_group || is_reserved_for_others)) {
                 PortBindings::exclusive(&first.binding)
             } else {
                 // Each HTTP request selects its app by host, so any app can do the handshake. A TCP session would reach the
@@ -567,7 +568,7 @@ impl Port {
                     no_sni_default: (is_http || is_alone).then(|| Arc::clone(&open.unwrap_or(first).binding)),
                     first: Arc::clone(&first.binding),
                     hosts: self.names.clone(),
-                    has_sole_app: is_alone && (!has_group || self.names.catch_all.is_some()),
+                    has_sole_app,
                 }
             };
         self.listener.bindings.store(Some(Arc::new(bindings)));

@@ -87,7 +87,7 @@ impl HostRouter {
         is_split.then(|| host.to_owned())
     }
 
-    /// The narrowest claim of a group owns the traffic, and the narrowest app that its owners admit gets it.
+    /// The narrowest claim owns the traffic, and the narrowest app that its owners admit gets it.
     fn find(&self, ownership: &Ownership, host: &str, path: Option<&str>) -> Found<'_> {
         let mut owners = None;
         for key in Key::matching(host, path) {
@@ -99,7 +99,7 @@ impl HostRouter {
             if ownership.is_reserved(holders, self.address, owners) {
                 return Err(PathError::Reserved);
             }
-            owners = owners.or_else(|| ownership.is_owned(holders).then_some(holders));
+            owners = owners.or(Some(holders));
         }
         Ok(self
             .catch_all
@@ -189,7 +189,7 @@ mod tests {
             ("www.eu.example.com", "web.all"),
             ("both.example.com", "web.all"),
             ("taken.example.com", ""),
-            ("admin.example.com", "web.all"),
+            ("admin.example.com", ""),
             ("b.eu.example.com", ""),
             ("shop.example", "web.shop"),
         ] {
@@ -201,9 +201,10 @@ mod tests {
 
         table.set(&HostClaim::Any, Some(Arc::new(PortBinding::new(&"redirect".into()))));
         check(&table, "pay.example.com", "redirect");
+        check(&table, "admin.example.com", "redirect");
         table.set(&HostClaim::Any, Some(Arc::new(PortBinding::new(&"web.all".into()))));
         check(&table, "pay.example.com", "");
-        check(&table, "admin.example.com", "web.all");
+        check(&table, "admin.example.com", "");
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub enum Claimant {
     Group(Arc<str>),
 }
 
-/// A host, a wildcard or a path prefix. If a group owns it, its traffic goes to no app of another group, on any port.
+/// A host, a wildcard or a path prefix. On any port, its traffic goes to no app of a group that does not own it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
     host: HostClaim,
@@ -79,11 +79,6 @@ impl Ownership {
     /// Whether `app` may receive what `owners` hold. An app without a group may receive everything.
     pub(super) fn admits(&self, owners: &[Holder], app: &str) -> bool {
         self.groups.get(app).is_none_or(|own| self.groups_of(owners).any(|group| group == own))
-    }
-
-    /// Whether a group is among `holders`. An app without one takes nothing from the apps of other ports.
-    pub(super) fn is_owned(&self, holders: &[Holder]) -> bool {
-        self.groups_of(holders).next().is_some()
     }
 
     /// Whether one of `holders` has reserved its claim on this address, and would get what `owners` hold.

@@ -4,7 +4,11 @@ use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
     AppConfig, GroupConfig, Networks, Proxy,
-    config::{MirrorConfig, Protocol::Http, RouteConfig},
+    config::{
+        MirrorConfig,
+        Protocol::{Http, Tcp},
+        RouteConfig,
+    },
 };
 use tokio::{net::TcpStream, time::timeout};
 
@@ -201,4 +205,25 @@ async fn a_connection_counts_once_for_a_group() {
         assert_eq!(get_host(&mut client, host).await.0, 200);
     }
     assert_eq!(get_host_once(listen, "b").await.0, 503);
+}
+
+#[tokio::test]
+async fn the_only_app_of_a_tcp_port_gets_no_host_of_another_owner_through_its_routes() {
+    use flotilla_proxy::{Claim, Claimant};
+    let (origin, proxy, listen, ca) = (Origin::echo().await, proxy(), free_addr(), TestCa::new());
+    ca.issue("all", &["*.a.test"]);
+    let networks = Networks(vec!["127.0.0.0/8".parse().unwrap()]);
+    let group = GroupConfig { apps: ["mail".into()].into(), networks, ..GroupConfig::default() };
+    proxy.set_groups([("web".to_owned(), group)].into());
+    let owners =
+        [(Claimant::Group("pay".into()), "pay.a.test"), (Claimant::App("login".into()), "login.a.test")];
+    proxy.set_claims(owners.map(|(owner, host)| (owner, [Claim::new(host)].into())).into());
+    let mut app = app_for_hosts("mail", Tcp, listen, &[], origin.address);
+    app.pools = [("imap".to_owned(), app.pools["default"].clone())].into();
+    app.routes = vec![RouteConfig::hosts("all", ["*.a.test"], "imap")];
+    app.ports[0].tls = Some(ca.tls(&["all"]));
+    serve(&proxy, &app).await;
+    for (host, is_served) in [("www.a.test", true), ("pay.a.test", false), ("login.a.test", false)] {
+        assert_eq!(tls(&ca.client().connector(), listen, host).await.is_ok(), is_served, "{host}");
+    }
 }

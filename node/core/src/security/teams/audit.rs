@@ -76,7 +76,7 @@ pub fn lost_traffic(before: &Fleet, fleet: &Fleet) -> Vec<String> {
             let Some(team) = fleet.teams.team_of_app(app) else { continue };
             if old.admit(host, app) && !new.admit(host, app) && !served.iter().any(is_between) {
                 warnings.insert(format!(
-                    "app {app} of team {team} no longer gets the requests for {host} on port {port}, because another team owns it; \
+                    "app {app} of team {team} no longer gets the requests for {host} on port {port}, because it has another owner; \
                      to keep them, add it to the app's `hosts`"
                 ));
             }
@@ -92,7 +92,8 @@ struct Served<'a> {
     host: String,
 }
 
-/// The teams that own each host: those whose apps name it, or else those that are granted it.
+/// The teams that own each host: those whose apps name it, or else those that are granted it. A host that only apps
+/// without a team name belongs to no team.
 struct Owners<'a> {
     fleet: &'a Fleet,
     by_host: BTreeMap<&'a str, BTreeSet<&'a str>>,
@@ -108,6 +109,7 @@ impl<'a> Owners<'a> {
             }
         }
         for Served { app, host, .. } in served {
+            by_host.entry(host.as_str()).or_default();
             if let Some(team) = fleet.teams.team_of_app(app) {
                 by_apps.entry(host.as_str()).or_default().insert(team);
             }
