@@ -70,6 +70,15 @@ impl Policy {
         let build = |source: &ClientPolicy| {
             let crls = source.crls.as_deref().map(|content| parse_crls(crl_path, content)).transpose()?;
             let bundle = Pem::parse(ca_path, &Secret::new(source.ca.clone()))?;
+            if crls.is_none() && CertificateRevocationListDer::pem_slice_iter(&source.ca).next().is_some() {
+                // An app whose bundle has an unusable CRL was accepted by version 0.4, and must still start.
+                match parse_crls(ca_path, &source.ca)
+                    .and_then(|crls| client_verifier::build(&bundle, &crls, source.mode))
+                {
+                    Ok(verifier) => return Ok(verifier),
+                    Err(error) => tracing::error!(error, "failed to load the CRLs in `client_ca`"),
+                }
+            }
             client_verifier::build(&bundle, &crls.unwrap_or_default(), source.mode)
         };
         let verifier = source.as_deref().map(build).transpose()?;

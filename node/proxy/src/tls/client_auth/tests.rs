@@ -120,3 +120,14 @@ fn a_ca_is_accepted_as_a_client_only_if_it_is_self_signed_and_listed() {
         check(case, policy.verify(std::slice::from_ref(ca.der())), expected);
     }
 }
+
+#[test]
+fn a_crl_in_the_file_of_the_ca_is_applied() {
+    let staff = root("staff");
+    let ca = (staff.pem() + &staff.crl(1, &[2])).into_bytes();
+    let source = ClientPolicy { mode: ClientAuth::Required, ca, crls: None };
+    let policy = Policy::new(Some(Arc::new(source)), Path::new("ca"), Path::new("")).unwrap();
+    for (serial, expected) in [(1, ""), (2, "Revoked")] {
+        check("client", policy.verify(&[client(serial, &staff)]), expected);
+    }
+}
