@@ -346,10 +346,7 @@ impl Worker {
             port.upgrade().is_some_and(|port| port.release_stale_binding(self, *binding_id, start_filters))
         };
         self.sweep_lists.bindings.sweep(forget_old).await;
-        self.sweep_lists
-            .tls_clients
-            .sweep(|client| client.upgrade().is_some_and(|client| client.revalidate()))
-            .await;
+        TlsClient::revalidate_all(self).await;
         self.sweep_lists.generations.sweep(|uid| self.sweep_generation(*uid)).await;
         self.apps.sweep(self).await;
     }

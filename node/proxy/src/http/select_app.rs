@@ -28,12 +28,9 @@ impl<C: Downstream> Connection<C> {
             }
             None => self.select_app_by_host(request)?,
         };
-        if self
-            .listener
-            .tls
-            .as_ref()
-            .is_some_and(|client| !client.is_admitted(&self.listener.binding.shared, &worker_config.shared))
-        {
+        if self.listener.tls.as_ref().is_some_and(|client| {
+            !client.is_admitted(&self.listener.binding.shared, &worker_config.shared, &self.deadline.timer)
+        }) {
             worker_config.local.metrics.rejected_access.inc();
             // RFC 9110 §15.5.20: a new connection made for this host may be admitted.
             return Err(self.refuse(&worker_config, FixedResponse::TLS_POLICY_NOT_MET));

@@ -72,6 +72,8 @@ struct TimerEntry {
     /// The client that the timer's task serves, so that [`Clock::abort_clients`] can abort the task when that client is
     /// banned; `None` if bans do not apply to the task.
     client: Cell<Option<Client>>,
+    /// The admission of a TLS client by an app, under which the task runs; 0 = none.
+    admission: Cell<u64>,
     /// Whether the timer was aborted because its client was banned.
     is_banned: Cell<bool>,
     waker: RefCell<Option<Waker>>,
@@ -142,6 +144,7 @@ impl Clock {
             is_aborted: Cell::new(false),
             generation: Cell::new(0),
             client: Cell::new(None),
+            admission: Cell::new(0),
             is_banned: Cell::new(false),
             waker: RefCell::new(None),
             remainder: Cell::new(None),
@@ -206,11 +209,12 @@ impl Clock {
     /// Aborts the sessions and requests on this worker that use the given config generation, by signalling the deadline
     /// timers that their tasks wait on.
     pub(crate) fn abort_generation(&self, generation: u64) {
-        let wheel = self.wheel.borrow();
-        for entry in wheel.iter().flatten().filter(|entry| entry.generation.get() == generation) {
-            entry.is_aborted.set(true);
-            entry.wake();
-        }
+        self.abort_if(|entry| entry.generation.get() == generation);
+    }
+
+    /// Aborts the requests whose admission has ended; see [`Timer::set_admission`].
+    pub(crate) fn abort_admissions(&self, has_ended: impl Fn(u64) -> bool) {
+        self.abort_if(|entry| has_ended(entry.admission.get()));
     }
 
     /// Ends the connections of banned clients on this worker, by aborting the timers of their tasks.
@@ -231,7 +235,11 @@ impl Clock {
 
     /// Marks all timers of this worker as aborted, which ends the sessions and requests that own them.
     pub(crate) fn abort_all(&self) {
-        for entry in self.wheel.borrow().iter().flatten() {
+        self.abort_if(|_| true);
+    }
+
+    fn abort_if(&self, is_selected: impl Fn(&TimerEntry) -> bool) {
+        for entry in self.wheel.borrow().iter().flatten().filter(|entry| is_selected(entry)) {
             entry.is_aborted.set(true);
             entry.wake();
         }
@@ -308,6 +316,11 @@ impl Timer {
         self.0.client.set(client);
     }
 
+    /// Records the id under which an app has admitted the TLS client of this timer's request.
+    pub(crate) fn set_admission(&self, id: u64) {
+        self.0.admission.set(id);
+    }
+
     pub(crate) fn abort_for_ban(&self) {
         self.0.abort_for_ban();
     }
@@ -321,6 +334,7 @@ impl Timer {
     pub(crate) fn clear(&self) -> bool {
         self.0.deadline.set(NEVER);
         self.0.client.set(None);
+        self.0.admission.set(0);
         self.0.waker.take();
         self.0.remainder.take();
         !self.0.is_aborted.get()

@@ -3,11 +3,12 @@
 //!
 //! The handshake verifies the client against the policy of one app at one point in time. The policy may change while
 //! the connection is open, and on a shared port the connection may carry requests for other apps. So each request is
-//! checked against the current policy of its app, and each worker periodically closes the connections that no longer
+//! checked against the current policy of its app, and each worker periodically aborts the requests that no longer
 //! pass.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
+    collections::BTreeSet,
     rc::Rc,
     sync::Arc,
 };
@@ -29,14 +30,30 @@ pub(crate) struct TlsClient {
     chain: Box<[CertificateDer<'static>]>,
     /// Whether the server requested a client certificate in the handshake.
     certificate_requested: bool,
-    /// The id of the mTLS settings (client certificate policy) against which this connection's client certificate was
-    /// accepted for the most recent request.
-    last_policy: Cell<u64>,
-    /// The apps that have used this TLS connection, starting with the one that handled the handshake. Each is paired
-    /// with the id of the app's mTLS settings against which the client certificate was last verified successfully.
-    apps: RefCell<Vec<(Arc<PortBinding>, u64)>>,
+    /// The admission of the most recent request.
+    last: Cell<Admission>,
+    /// The apps that have admitted this TLS connection, starting with the one that handled the handshake.
+    apps: RefCell<Vec<(Arc<PortBinding>, Admission)>>,
     abort_handle: RefCell<Option<AbortHandle>>,
     identity: OnceCell<Box<Identity>>,
+}
+
+/// An app's acceptance of the client of one connection.
+#[derive(Clone, Copy, Default)]
+struct Admission {
+    /// Unique on the worker.
+    id: u64,
+    binding: u64,
+    /// The id of the policy against which the client was last verified.
+    policy: u64,
+}
+
+impl Admission {
+    fn new(binding: &PortBinding, policy: &Policy) -> Self {
+        thread_local!(static LAST_ID: Cell<u64> = const { Cell::new(0) });
+        LAST_ID.set(LAST_ID.get() + 1);
+        Self { id: LAST_ID.get(), binding: binding.id, policy: policy.id }
+    }
 }
 
 impl TlsClient {
@@ -49,12 +66,13 @@ impl TlsClient {
         version: TlsVersion,
         chain: Vec<CertificateDer<'static>>,
     ) -> Rc<TlsClient> {
+        let admission = Admission::new(binding, policy);
         let client = Rc::new(TlsClient {
             version,
             chain: chain.into(),
             certificate_requested: policy.requests_certificate(),
-            last_policy: Cell::new(policy.id),
-            apps: RefCell::new(vec![(Arc::clone(binding), policy.id)]),
+            last: Cell::new(admission),
+            apps: RefCell::new(vec![(Arc::clone(binding), admission)]),
             abort_handle: RefCell::default(),
             identity: OnceCell::new(),
         });
@@ -69,9 +87,19 @@ impl TlsClient {
     }
 
     /// Whether the client certificate policy in the app's active configuration allows a request on this TLS connection.
+    /// The request's `timer` is aborted when that changes.
     #[inline]
-    pub(crate) fn is_admitted(&self, binding: &Arc<PortBinding>, active: &ActiveConfig) -> bool {
-        active.tls().is_none_or(|tls| tls.policy_id() == self.last_policy.get() || self.admit(binding, tls))
+    pub(crate) fn is_admitted(
+        &self,
+        binding: &Arc<PortBinding>,
+        active: &ActiveConfig,
+        timer: &Timer,
+    ) -> bool {
+        let (Some(tls), last) = (active.tls(), self.last.get()) else { return true };
+        let is_admitted =
+            (last.binding, last.policy) == (binding.id, tls.policy_id()) || self.admit(binding, tls);
+        timer.set_admission(self.last.get().id);
+        is_admitted
     }
 
     #[cold]
@@ -83,45 +111,60 @@ impl TlsClient {
         let needs_own_handshake = self.version < tls.config.min_version
             || policy.requests_certificate() && !self.certificate_requested;
         match known {
-            Some(index) if apps[index].1 == policy.id || policy.admits(&self.chain) => {
-                apps[index].1 = policy.id
+            Some(index) if apps[index].1.policy == policy.id || policy.admits(&self.chain) => {
+                apps[index].1.policy = policy.id
             }
             None if !needs_own_handshake && policy.admits(&self.chain) => {
-                apps.push((Arc::clone(binding), policy.id))
+                apps.push((Arc::clone(binding), Admission::new(binding, policy)))
             }
             Some(_) | None => return false,
         }
-        self.last_policy.set(policy.id);
+        self.last.set(apps[known.unwrap_or(apps.len() - 1)].1);
         true
     }
 
-    /// Rechecks the client certificate of an open TLS connection against every app to which the connection has sent
-    /// requests. Closes the connection if any of those apps now rejects the certificate, and returns whether the
-    /// connection stays open.
+    /// Aborts the requests on this worker whose app no longer admits their client.
+    pub(crate) async fn revalidate_all(worker: &Worker) {
+        let (clients, ended) = (&worker.sweep_lists.tls_clients, RefCell::new(BTreeSet::new()));
+        clients
+            .sweep(|client| client.upgrade().is_some_and(|it| it.revalidate(&mut ended.borrow_mut())))
+            .await;
+        if !ended.borrow().is_empty() {
+            worker.clock.abort_admissions(|id| ended.borrow().contains(&id));
+        }
+    }
+
+    /// Rechecks the client against every app that has admitted it, and adds the admissions that end to `ended`. Closes
+    /// the connection if none is left, and returns whether it stays open.
     ///
     /// If an app's traffic is split between two config generations, it is enough that one generation accepts the
     /// certificate.
-    pub(crate) fn revalidate(&self) -> bool {
-        for (binding, admitted_by) in &mut *self.apps.borrow_mut() {
+    fn revalidate(&self, ended: &mut BTreeSet<u64>) -> bool {
+        let mut apps = self.apps.borrow_mut();
+        for (binding, admission) in &mut *apps {
             let active = binding.active.load();
             let Some(active) = active.as_deref() else { continue };
             let generations = [Some(active), active.split.as_ref().map(|split| &*split.older)];
             let mut settings = generations.into_iter().flatten().map(ActiveConfig::tls);
-            if settings.clone().any(|tls| tls.is_none_or(|tls| tls.policy_id() == *admitted_by)) {
+            if settings.clone().any(|tls| tls.is_none_or(|tls| tls.policy_id() == admission.policy)) {
                 continue;
             }
             match settings
                 .find_map(|tls| Some(tls?.current()).filter(|latest| latest.policy.admits(&self.chain)))
             {
-                Some(latest) => *admitted_by = latest.policy.id,
+                Some(latest) => admission.policy = latest.policy.id,
                 None => {
-                    tracing::debug!(app = %binding.app, "closing a connection whose client is no longer admitted");
-                    self.abort_handle.borrow().iter().for_each(AbortHandle::abort);
-                    return false;
+                    tracing::debug!(app = %binding.app, "a client is no longer admitted");
+                    ended.insert(admission.id);
+                    self.last.take();
                 }
             }
         }
-        true
+        apps.retain(|(_, admission)| !ended.contains(&admission.id));
+        if apps.is_empty() {
+            self.abort_handle.borrow().iter().for_each(AbortHandle::abort);
+        }
+        !apps.is_empty()
     }
 
     /// The details of the client certificate, if the app that accepted the request has verified one.

@@ -346,6 +346,44 @@ async fn a_new_client_ca_ends_connections_without_a_certificate_in_every_protoco
 }
 
 #[tokio::test]
+async fn a_new_client_ca_ends_only_the_requests_of_its_app_on_a_shared_connection() {
+    let (pki, proxy, listen) = (Pki::new(), proxy(), free_addr());
+    let endless = Origin::new(|mut stream| {
+        Box::pin(async move {
+            while read_head(&mut stream).await.is_ok() {
+                send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nx").await;
+            }
+        })
+    })
+    .await;
+    let open = TlsConfig { alpn: vec!["h2".to_owned()], ..pki.servers.tls(&["open"]) };
+    for name in ["admin", "open"] {
+        serve(&proxy, &site(name, listen, &endless, open.clone())).await;
+    }
+    let stream = tls(&pki.servers.client().alpn(&["h2"]).connector(), listen, "open.test").await.unwrap();
+    let (sender, connection) = h2::client::handshake(stream).await.unwrap();
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(connection);
+    let get = async |name: &str| {
+        let request = http::Request::get(format!("https://{name}.test/")).body(()).unwrap();
+        sender.clone().ready().await.unwrap().send_request(request, true).unwrap().0.await.unwrap()
+    };
+    let (mut ended, mut kept) = (get("admin").await.into_body(), get("open").await.into_body());
+    for body in [&mut ended, &mut kept] {
+        body.data().await.unwrap().unwrap();
+    }
+    serve(
+        &proxy,
+        &AppConfig { generation: 2, ..site("admin", listen, &endless, pki.requires_staff("admin")) },
+    )
+    .await;
+    timeout(TIMEOUT, ended.data()).await.expect("the request is aborted").unwrap().unwrap_err();
+    assert_eq!(get("open").await.status(), 200);
+    assert_eq!(get("admin").await.status(), 421);
+    assert!(timeout(Duration::ZERO, kept.data()).await.is_err());
+}
+
+#[tokio::test]
 async fn a_client_without_sni_gets_the_app_of_its_address_or_one_without_client_auth() {
     let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     let address = listen.ip().to_string();
