@@ -112,7 +112,11 @@ impl Index {
                         .into_iter()
                         .any(|network| self.find_recent(app, network).is_ok())
         };
-        self.all_apps.contains(ip) || app.is_some_and(is_banned_from)
+        let behind_nat64 =
+            Some(crate::counted_address(ip)).filter(|it| it.is_ipv4() && ip.to_canonical().is_ipv6());
+        self.all_apps.contains(ip)
+            || app.is_some_and(is_banned_from)
+            || behind_nat64.is_some_and(|ip| self.contains(Client { ip, app }))
     }
 
     fn find_recent(&self, app: AppId, network: IpNet) -> Result<usize, usize> {
@@ -389,6 +393,8 @@ mod tests {
         for (address, app, is_banned) in [
             ("192.0.2.1", "any", true),
             ("::ffff:192.0.2.1", "any", true),
+            ("64:ff9b::192.0.2.1", "any", true),
+            ("64:ff9b::192.0.3.1", "any", false),
             ("192.0.2.9", "any", false),
             ("192.0.3.0", "web", false),
             ("2001:db8:1::1", "web", true),

@@ -87,6 +87,15 @@ async fn deployers_and_teams_restrict_only_their_own_apps() {
         .ok_or(audit.clone())
     })
     .await;
+
+    // The role that the author had at the time counts.
+    operator.run("ban add 192.0.2.6 --app shop".split(' ')).await.assert_exit(0);
+    let successor = user(&fleet, "sue", "--role deployer --team shop").await;
+    for command in ["cluster user remove ann", "cluster user add olga --role viewer"] {
+        run(&fleet, 0, command).await.assert_exit(0);
+    }
+    successor.run("ban remove 192.0.2.4 --app shop".split(' ')).await.assert_exit(0);
+    successor.run("ban remove 192.0.2.6 --app shop".split(' ')).await.assert_exit(1);
 }
 
 #[tokio::test]

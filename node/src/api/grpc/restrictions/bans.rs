@@ -37,6 +37,9 @@ const DEPLOYER_BANS_MAX: usize = 10_000;
 /// rest of the ban list's capacity is left for operators.
 const ALL_DEPLOYERS_BANS_MAX: usize = 50_000;
 const REASON_BYTES_MAX: usize = 200;
+/// Suffixes of a ban's author that record its role at the time. Older nodes would not pass a separate field on.
+const AS_OPERATOR: &str = " as operator";
+const AS_DEPLOYER: &str = " as deployer";
 
 pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChanged, Status> {
     let AddBansRequest { networks, app, duration_ms, reason, force } = request;
@@ -67,7 +70,9 @@ pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChan
     .await?;
     let duration = humantime::format_duration(std::time::Duration::from_millis(duration_ms));
     let what = format!("ban {} from {} for {duration}", summarize(&networks), describe_scope(app.as_deref()));
-    let details = Arc::new(RestrictionDetails { reason, ..call.details(app.as_deref()) });
+    let mut details = RestrictionDetails { reason, ..call.details(app.as_deref()) };
+    details.by += if is_operator(call) { AS_OPERATOR } else { AS_DEPLOYER };
+    let details = Arc::new(details);
     let limited =
         app.as_deref().filter(|_| !is_operator(call)).map(|app| apps_sharing_limit(&call.fleet, app));
     let may_change = changeable_bans(call);
@@ -168,20 +173,20 @@ fn is_operator(call: &Call) -> bool {
     !matches!(caller, Some(Caller::User { role, team, .. }) if *role < Role::Operator || team.is_some())
 }
 
-/// Returns a filter for the client bans that the API caller may see. Members of a team see only the bans of their own
-/// apps.
-/// Returns whether the caller may remove or replace a ban. Those who are no operators may change their own, automatic
-/// ones, and those of stored users who are no operators either.
+/// Returns whether the caller may remove or replace a ban. Only operators may change an operator's. If a ban does not
+/// record the role of its author, as in version 0.4, the present one counts.
 fn changeable_bans(call: &Call) -> impl Fn(&Entry) -> bool + Send + use<> {
     let (fleet, is_operator) = (call.fleet.clone(), is_operator(call));
     let me = call.caller.principal.as_ref().map(|principal| principal.caller.to_string());
     move |entry| {
         let by = entry.details.by.rsplit_once(" from ").map_or("", |(name, _)| name);
         let author = fleet.trust.as_ref().and_then(|trust| trust.users.get(by));
+        let is_deployer_now = me.as_deref() == Some(by)
+            || author.is_some_and(|user| user.role < Role::Operator || user.team.is_some());
         is_operator
             || entry.details.automatic
-            || me.as_deref() == Some(by)
-            || author.is_some_and(|user| user.role < Role::Operator || user.team.is_some())
+            || entry.details.by.ends_with(AS_DEPLOYER)
+            || is_deployer_now && !entry.details.by.ends_with(AS_OPERATOR)
     }
 }
 
@@ -195,6 +200,8 @@ fn set_by_operator(BanKey { network, .. }: &BanKey) -> Status {
     )
 }
 
+/// Returns a filter for the client bans that the API caller may see. Members of a team see only the bans of their own
+/// apps.
 fn visible_bans(call: &Call) -> impl Fn(&BanKey) -> bool + Send + use<> {
     let (fleet, visibility) = (call.fleet.clone(), call.caller.visibility());
     move |ban| visibility.shows_app(&fleet, ban.app.as_deref().unwrap_or_default())
@@ -271,7 +278,7 @@ fn ban_to_pb(ban: &BanKey, entry: &Entry, now: u64) -> Ban {
         remaining_ms: entry.expires - now,
         since_ms: entry.details.since_ms,
         reason: entry.details.reason.clone(),
-        by: entry.details.by.clone(),
+        by: entry.details.by.trim_end_matches(AS_OPERATOR).trim_end_matches(AS_DEPLOYER).to_owned(),
         automatic: entry.details.automatic,
     }
 }
