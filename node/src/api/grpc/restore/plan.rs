@@ -197,7 +197,7 @@ impl RestorePlanner<'_> {
             let (count, mut rejected) = (pending.len(), Vec::new());
             let mut by_team = BTreeMap::<_, Vec<_>>::new();
             for app in pending {
-                by_team.entry(self.team_of(&app.apply.spec)).or_default().push(app);
+                by_team.entry(self.creator_of(&app.apply.spec)).or_default().push(app);
             }
             for apps in by_team.into_values().flat_map(split_into_batches) {
                 if self.apply(apps.clone()).is_ok() {
@@ -219,9 +219,9 @@ impl RestorePlanner<'_> {
         }
     }
 
-    /// Adds a batch of apps from the backup to the restore plan. The apps must all belong to the same team, or to none.
+    /// Adds a batch of apps from the backup to the restore plan. The apps must all have the same [`Self::creator_of`].
     fn apply(&mut self, apps: Vec<RestoreApp>) -> Result<(), String> {
-        let team = apps.first().and_then(|app| self.team_of(&app.apply.spec));
+        let team = apps.first().and_then(|app| self.creator_of(&app.apply.spec));
         let change = match self.with_history {
             true => Change::RestoreApps { apps },
             false => Change::ApplyApps { apps: apps.into_iter().map(|app| app.apply).collect() },

@@ -6,8 +6,8 @@
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
-    Blob, CERTIFICATES_MAX, Certificate, CertificateChange, Change, Object, OrderChange, Origin, Root,
-    TrustChange,
+    Blob, CERTIFICATES_MAX, Certificate, CertificateChange, Change, GrantKind, Object, OrderChange, Origin,
+    Root, TrustChange,
 };
 
 use super::RestorePlanner;
@@ -50,7 +50,7 @@ impl RestorePlanner<'_> {
             match self.reseal(sealed) {
                 Some(sealed) => {
                     let change = Change::Trust(TrustChange::PutSecret { name: name.clone(), sealed });
-                    self.restore_item(what, self.for_owner(&Object::Secret(name.clone()), change));
+                    self.restore_owned(&Object::Secret(name.clone()), GrantKind::Secret, name, change);
                 }
                 None => {
                     self.add_missing(&what, format!("{ENCRYPTED}; add it with `flotilla secret put {name}`"))
@@ -102,10 +102,8 @@ impl RestorePlanner<'_> {
                         ..=CERTIFICATES_MAX => CertificateChange::Put { name: name.clone(), certificate },
                         _ => CertificateChange::PutAll { certificates: vec![(name.clone(), certificate)] },
                     };
-                    self.restore_item(
-                        what,
-                        self.for_owner(&Object::Certificate(name.clone()), Change::Certificate(change)),
-                    );
+                    let object = Object::Certificate(name.clone());
+                    self.restore_owned(&object, GrantKind::Certificate, name, Change::Certificate(change));
                 }
                 None if is_imported => {
                     self.add_missing(

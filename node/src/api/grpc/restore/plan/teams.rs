@@ -2,16 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{Change, Object, TeamChange};
+use flotilla_raft_store::{Change, Grant, GrantKind, Object, TeamChange};
 use flotilla_spec::{AppSpec, Resource};
 
-use super::RestorePlanner;
-use crate::security::teams::Scope;
+use super::{RestorePlanner, is_absent};
+use crate::security::teams::{Scope, lost_traffic, violations};
 
 impl RestorePlanner<'_> {
     /// Restores those teams in a backup that do not exist in the cluster. An existing team keeps its current
     /// permissions, so that an old backup cannot bring back a permission that was revoked.
     pub(super) fn restore_teams(&mut self) {
+        let before = self.fleet.clone();
         for (name, saved) in self.backup.teams.iter() {
             let what = format!("team {name}");
             match self.fleet.teams.get(name) {
@@ -28,17 +29,41 @@ impl RestorePlanner<'_> {
                 }
             }
         }
+        if self.fleet.teams != before.teams {
+            let known = violations(&before);
+            let new = violations(&self.fleet).into_iter().filter(|(object, _)| !known.contains_key(object));
+            for reason in lost_traffic(&before, &self.fleet).into_iter().chain(new.map(|(_, it)| it.message))
+            {
+                self.warn("the grants of a restored team", reason);
+            }
+        }
     }
 
-    /// Marks the Raft command that restores a secret or certificate as issued by the team that owned the object in the
-    /// backup. That team then owns the restored object.
-    pub(super) fn for_owner(&self, object: &Object, change: Change) -> Change {
-        change.in_team(self.backup.teams.team_of(object), self.fleet.index)
+    /// Restores a secret or certificate for the team that owned it in the backup. As when a team creates one, this ends
+    /// the grants that were given while the name was free.
+    pub(super) fn restore_owned(&mut self, object: &Object, kind: GrantKind, name: &str, change: Change) {
+        let (saved, early) = (&self.backup.teams, Grant::Named(kind, name.to_owned()));
+        let (owner, teams) = (saved.team_of(object), self.fleet.teams.clone());
+        for (name, _) in teams.iter().filter(|(_, team)| owner.is_some() && team.grants.contains(&early)) {
+            if !saved.get(name).is_some_and(|team| team.grants.contains(&early)) {
+                let what = format!("the revocation of {early} from team {name}");
+                let (name, revoke, (grant, quotas)) =
+                    (name.to_owned(), [early.clone()].into(), Default::default());
+                self.restore_item(what, Change::Team(TeamChange::Update { name, grant, revoke, quotas }));
+            }
+        }
+        self.restore_item(object.to_string(), change.in_team(owner, self.fleet.index));
+    }
+
+    /// Returns the team for which an app is created. Existing apps need none, so those of several teams can change the
+    /// settings of a shared port together.
+    pub(super) fn creator_of(&self, spec: &AppSpec) -> Option<String> {
+        self.team_of(spec).filter(|_| is_absent(&self.fleet, &spec.name))
     }
 
     /// Returns the team that owns an app restored from a backup. An app that already exists in the cluster keeps its
     /// current owner.
-    pub(super) fn team_of(&self, spec: &AppSpec) -> Option<String> {
+    fn team_of(&self, spec: &AppSpec) -> Option<String> {
         let fleet = if self.fleet.apps.contains_key(&spec.name) { &self.fleet } else { self.backup };
         fleet.teams.team_of_app(&spec.name).map(str::to_owned)
     }

@@ -388,3 +388,32 @@ fn a_restored_app_does_not_get_the_secret_that_a_team_has_created_under_its_name
     let plan = TestCluster(Teams::with_teams().0).plan(&saved.0.fleet);
     assert!(plan.missing[0].reason.contains("now belongs to team bank"), "{:?}", plan.missing);
 }
+
+#[test]
+fn a_restore_reports_the_traffic_that_a_restored_team_takes() {
+    use crate::security::teams::fixture::{TestFleet as Teams, http_listener, spec};
+    let (mut saved, mut now) = (Teams::with_teams(), Teams::with_teams());
+    saved.grant("old", "host=promo.shop.test");
+    now.deploy(Some("shop"), spec("web", http_listener(80, &["*.shop.test"])));
+    let plan = TestCluster(now.0).plan(&saved.0.fleet);
+    assert!(plan.warnings[0].reason.contains("no longer gets the requests for promo.shop.test"));
+}
+
+#[test]
+fn a_restore_undoes_a_change_of_a_port_that_two_teams_share() {
+    use crate::security::teams::fixture::{TestFleet as Teams, http_listener, spec};
+    let trusting = |proxy: &str| {
+        let mut teams = Teams::with_teams();
+        for (team, target) in [("shop", "10.1.0.1:80"), ("bank", "10.2.0.1:80")] {
+            let mut fields = http_listener(80, &[&format!("a.{team}.test")]);
+            fields["listen"][0]["trusted_proxies"] = serde_json::json!([proxy]);
+            fields["targets"] = serde_json::json!([target]);
+            fields["placement"] = serde_json::json!({ "require": { "pool": team } });
+            teams.deploy(Some(team), spec(team, fields));
+        }
+        teams.0
+    };
+    let mut cluster = TestCluster(trusting("10.0.0.2/32"));
+    assert_eq!(cluster.restore(&trusting("10.0.0.1/32").fleet).missing, []);
+    assert_eq!(cluster.0.fleet.teams.team_of_app(&app("bank")), Some("bank"));
+}
