@@ -166,7 +166,7 @@ pub fn root_certificate(fleet: &Fleet) -> Result<String, Status> {
 pub fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
     let name = &canonical_name(name);
     let host = name.strip_suffix(crate::security::app_certificates::ACME_SUFFIX).unwrap_or(name);
-    let is_desired = desired::for_fleet(fleet).iter().any(|(desired, _)| desired == host);
+    let is_desired = desired::for_fleet(fleet).keys().any(|(desired, _)| desired == host);
     match fleet.certificates.get(name).map(|existing| existing.origin) {
         Some(Origin::Imported) => Err(status(
             Code::FailedPrecondition,

@@ -96,7 +96,8 @@ pub fn translate(
             .iter()
             .zip(ports)
             .flat_map(|(listen, &bound_port)| {
-                let port = port(listen, bound_port, https_port(app, ports), settings);
+                let mut port = port(listen, bound_port, https_port(app, ports), settings);
+                port.tls = listen.tls.as_ref().map(|tls| self::tls(app, tls, listen, settings));
                 let http3 = listen.tls.as_ref().is_some_and(|tls| tls.http3).then(|| port.http3());
                 [Some(port), http3]
             })
@@ -191,6 +192,7 @@ fn https_port(app: &spec::AppSpec, ports: &[u16]) -> Option<u16> {
     app.listen.iter().zip(ports).find(|(listen, _)| is_https(listen)).map(|(_, &bound_port)| bound_port)
 }
 
+/// Translates a listener, except for its TLS settings.
 pub(super) fn port(
     listen: &spec::Listen,
     bound_port: u16,
@@ -205,7 +207,6 @@ pub(super) fn port(
     };
     proxy::PortConfig {
         max_connections: size(listen.max_connections.into()),
-        tls: listen.tls.as_ref().map(|tls| self::tls(tls, listen, settings)),
         proxy_protocol: listen.proxy_protocol,
         trusted_proxies: listen.trusted_proxies.clone(),
         answers: listen.answers,
@@ -245,14 +246,22 @@ fn socket(socket: &spec::SocketOptions) -> proxy::SocketOptions {
     }
 }
 
-fn tls(tls: &spec::Tls, listen: &spec::Listen, settings: &NodeSettings) -> proxy::TlsConfig {
+fn tls(
+    app: &spec::AppSpec,
+    tls: &spec::Tls,
+    listen: &spec::Listen,
+    settings: &NodeSettings,
+) -> proxy::TlsConfig {
     let protocol = listen.protocol;
     let certificates = tls.certificate.iter().map(|certificate| source(certificate, settings));
     let mut certificates: Vec<_> = certificates.collect();
     if certificates.is_empty() {
         let request = app_certificates::origin_of(listen).map_or(Request::Any, certificates::request_of);
-        let hosts = app_certificates::hosts_of(listen).collect();
-        certificates.push(proxy::CertificateSource::ByHost { store: settings.store.clone(), request, hosts });
+        let hosts: Arc<[String]> = app_certificates::served_hosts(app, listen).into();
+        // An app for every host serves the certificates of all owners.
+        let store =
+            if hosts.is_empty() { settings.store.clone() } else { settings.store.for_app(app.name.as_str()) };
+        certificates.push(proxy::CertificateSource::ByHost { store, request, hosts });
         certificates.extend(
             (request == Request::Any)
                 .then(|| proxy::CertificateSource::Directory(settings.certificates.clone())),
@@ -331,15 +340,7 @@ fn pool(app: &spec::AppSpec, pool: &spec::PoolSettings<'_>, settings: &NodeSetti
             spec::SendProxy::V2 => Some(proxy::ProxyVersion::V2),
         },
         protocol: pool.upstream.protocol,
-        tls: pool.upstream.tls.as_ref().and_then(|tls| {
-            let internal_identity = tls.internal.then(|| proxy::CertificateSource::ByHost {
-                store: settings.store.clone(),
-                request: Request::Internal,
-                hosts: [app_certificates::client_identity(&app.name)].into(),
-            });
-            let tls = upstream_tls(tls, settings)?;
-            Some(proxy::UpstreamTls { identity: tls.identity.or(internal_identity), ..tls })
-        }),
+        tls: pool.upstream.tls.as_ref().and_then(|tls| upstream_tls(app, tls, settings)),
         accepts_any_certificate: accepts_any(pool.upstream.tls.as_ref()),
         closes_sessions: pool.check.close_sessions,
         host: pool.host_header().map(str::to_owned),
@@ -378,11 +379,20 @@ fn accepts_any(tls: Option<&spec::UpstreamTls>) -> bool {
     tls.is_some_and(|tls| tls.insecure_accept_any_certificate)
 }
 
-fn upstream_tls(tls: &spec::UpstreamTls, settings: &NodeSettings) -> Option<proxy::UpstreamTls> {
+fn upstream_tls(
+    app: &spec::AppSpec,
+    tls: &spec::UpstreamTls,
+    settings: &NodeSettings,
+) -> Option<proxy::UpstreamTls> {
+    let internal = tls.internal.then(|| proxy::CertificateSource::ByHost {
+        store: settings.store.clone(),
+        request: Request::Internal,
+        hosts: [app_certificates::client_identity(&app.name)].into(),
+    });
     tls.enabled.then(|| proxy::UpstreamTls {
         server_name: tls.server_name.clone(),
         ca: tls.ca.as_deref().map(|ca| file(ca, settings)).unwrap_or_default(),
-        identity: tls.certificate.as_ref().map(|certificate| source(certificate, settings)),
+        identity: tls.certificate.as_ref().map(|certificate| source(certificate, settings)).or(internal),
     })
 }
 

@@ -164,15 +164,13 @@ pub(super) fn by_preference(fleet: &Fleet, settings: &Acme) -> Vec<ChallengeKind
 /// Returns the apps that are waiting for the ACME certificate of `host` and do not serve the challenge port `port` yet.
 /// External load balancers must forward that port to them before the CA can validate the challenge.
 pub(super) fn apps_to_route(fleet: &Fleet, host: &str, port: u16) -> Vec<AppName> {
-    if desired::certificate(fleet, host, Origin::Ordered).is_some() {
-        return Vec::new();
-    }
     let has_port = |spec: &AppSpec| spec.listen.iter().any(|listen| listens_on_tcp_port(listen, port));
     let waiting = fleet.apps.iter().filter(|(name, app)| {
         let serving = || fleet.generations.get(&((*name).clone(), app.serving?));
         !app.deleted
             && has_port(&app.spec)
             && app_certificates::required_hosts(&app.spec).any(|(needed, _)| needed == host)
+            && desired::certificate(fleet, name, host, Origin::Ordered).is_none()
             && !serving().is_some_and(|serving| has_port(&serving.spec))
     });
     waiting.map(|(name, _)| name.clone()).collect()

@@ -1,7 +1,10 @@
 //! Computes the certificates that apps need the fleet to order or sign, and whether an app has enough of them to start.
 //! Performs no I/O.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use flotilla_proxy::certificate::{
     CertificateInfo,
@@ -12,28 +15,65 @@ use flotilla_raft_store::{App, Certificate, Desired, Fleet, GenerationId, NodeId
 use flotilla_spec::{AppName, AppSpec, Resource};
 use imbl::ordmap::DiffItem;
 
-use crate::security::app_certificates::{ACME_SUFFIX, INTERNAL_SUFFIX, host_groups, kind_of, required_hosts};
+use crate::security::app_certificates::{
+    ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, is_foreign, kind_of,
+    required_hosts, targets_need_identity,
+};
 
 /// The TLS certificates that apps need: lower-case host names, each with the kind of certificate requested for it.
-pub(super) type DesiredCertificates = BTreeSet<(String, Origin)>;
+pub(super) type DesiredCertificates = BTreeMap<(String, Origin), Demand>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Demand {
+    /// The apps that select the certificate by its host.
+    apps: BTreeSet<AppName>,
+    /// Whether an app refers to the certificate by name, so that no other can take its place.
+    pub(super) is_named: bool,
+}
+
+impl Demand {
+    /// Whether all of the apps may serve the import `name` instead.
+    pub(super) fn accepts(&self, fleet: &Fleet, name: &str) -> bool {
+        self.apps.iter().all(|app| may_serve(fleet, app, name))
+    }
+}
+
+fn may_serve(fleet: &Fleet, app: &AppName, name: &str) -> bool {
+    fleet.teams.is_empty() || !is_foreign(&fleet.teams, fleet.teams.team_of_app(app), name)
+}
 
 /// Returns the certificates that all apps need, covering both the spec that each app is serving and its latest spec.
 pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
-    fleet.apps.values().flat_map(|app| for_app(fleet, app)).collect()
+    for_apps(fleet, fleet.apps.values())
 }
 
 /// Whether any app needs other certificates than in the cluster state `before`. The cost depends only on the number of
 /// changed apps.
 pub(super) fn may_differ(fleet: &Fleet, before: &Fleet) -> bool {
     before.apps.diff(&fleet.apps).any(|change| match change {
-        DiffItem::Add(_, app) => !for_app(fleet, app).is_empty(),
-        DiffItem::Remove(_, app) => !for_app(before, app).is_empty(),
-        DiffItem::Update { old: (_, old), new: (_, new) } => for_app(before, old) != for_app(fleet, new),
+        DiffItem::Add(_, app) => !for_apps(fleet, [app]).is_empty(),
+        DiffItem::Remove(_, app) => !for_apps(before, [app]).is_empty(),
+        DiffItem::Update { old: (_, old), new: (_, new) } => {
+            for_apps(before, [old]) != for_apps(fleet, [new])
+        }
     })
 }
 
-fn for_app(fleet: &Fleet, app: &App) -> DesiredCertificates {
-    fleet.specs_in_use(app).filter(|_| !app.deleted).flat_map(|spec| required_hosts(spec)).collect()
+fn for_apps<'a>(fleet: &'a Fleet, apps: impl IntoIterator<Item = &'a Arc<App>>) -> DesiredCertificates {
+    let mut desired = DesiredCertificates::new();
+    for spec in apps.into_iter().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app)) {
+        for key in required_hosts(spec) {
+            desired.entry(key).or_default().apps.insert(spec.name.clone());
+        }
+        for reference in flotilla_spec::resources(spec) {
+            if let Resource::Certificate(name, _) = reference.resource
+                && let Some(named) = fleet.certificates.get(name).filter(|it| it.origin != Origin::Imported)
+            {
+                desired.entry((host_of_name(name).to_owned(), named.origin)).or_default().is_named = true;
+            }
+        }
+    }
+    desired
 }
 
 /// Returns the name under which the certificate from ACME for a host is stored, if there is one.
@@ -47,6 +87,10 @@ pub(super) fn ordered_name(fleet: &Fleet, host: &str) -> Option<String> {
 /// Returns the name under which to store a new certificate from ACME. It replaces an import only if no other app needs that.
 pub(super) fn name_for_order(fleet: &Fleet, host: &str) -> String {
     let is_needed = |import: &Arc<Certificate>| {
+        let demand = for_fleet(fleet).remove(&(host.to_owned(), Origin::Ordered));
+        if demand.is_some_and(|demand| !demand.accepts(fleet, host)) {
+            return true;
+        }
         let info = CertificateInfo::of(&import.chain).unwrap_or_default();
         let specs = fleet.apps.values().flat_map(|app| fleet.specs_in_use(app));
         specs.flat_map(|spec| flotilla_spec::resources(spec)).any(|reference| match reference.resource {
@@ -108,9 +152,14 @@ pub(super) fn candidates<'a>(
 
 /// Returns a stored certificate for the host that is suitable for the requested certificate source (ACME, internal CA
 /// or import).
-pub(super) fn certificate<'a>(fleet: &'a Fleet, host: &str, origin: Origin) -> Option<&'a Arc<Certificate>> {
+pub(super) fn certificate<'a>(
+    fleet: &'a Fleet,
+    app: &AppName,
+    host: &str,
+    origin: Origin,
+) -> Option<&'a Arc<Certificate>> {
     candidates(fleet, host, origin)
-        .find(|(_, _, fit)| *fit == Fit::Requested)
+        .find(|(name, _, fit)| *fit == Fit::Requested && may_serve(fleet, app, name))
         .map(|(_, certificate, _)| certificate)
 }
 
@@ -119,7 +168,7 @@ pub(crate) fn without_certificate<'a>(
     fleet: &'a Fleet,
     spec: &'a AppSpec,
 ) -> impl Iterator<Item = (String, Origin)> + 'a {
-    required_hosts(spec).filter(|(host, origin)| certificate(fleet, host, *origin).is_none())
+    required_hosts(spec).filter(|(host, origin)| certificate(fleet, &spec.name, host, *origin).is_none())
 }
 
 /// Returns the first host whose missing TLS certificate blocks the rollout of a new app version.
@@ -129,7 +178,7 @@ pub(crate) fn without_certificate<'a>(
 /// others.
 pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
     host_groups(spec).find_map(|(hosts, origin)| {
-        let has_certificate = |host: &&String| certificate(fleet, host, origin).is_some();
+        let has_certificate = |host: &&String| certificate(fleet, &spec.name, host, origin).is_some();
         let has_any = hosts.iter().any(|host| has_certificate(&host));
         let can_skip = |host: &str| has_any && failed_at(fleet, host, origin).is_some();
         let first = hosts.iter().find(|host| !has_certificate(host) && !can_skip(host))?;
@@ -157,9 +206,10 @@ pub(crate) fn blocking_host(
 ///
 /// The issuer is not checked because the version may have been started by Flotilla 0.2, which accepted any issuer.
 /// Hosts that lack a certificate from the configured issuer wait for one, while the app's other hosts and ports are
-/// served.
+/// served. Version 0.4 issued no identity for auth services alone.
 fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
     host_groups(spec)
+        .filter(|(hosts, _)| *hosts != [client_identity(&spec.name)] || targets_need_identity(spec))
         .all(|(hosts, _)| hosts.iter().any(|host| stored_certificates(fleet, host).next().is_some()))
 }
 
@@ -167,7 +217,7 @@ fn can_resume(fleet: &Fleet, spec: &AppSpec) -> bool {
 /// was stored, or at which the issuance of one failed for the first time.
 pub(crate) fn last_progress_at(fleet: &Fleet, spec: &AppSpec) -> Timestamp {
     let times = required_hosts(spec).filter_map(|(host, origin)| {
-        certificate(fleet, &host, origin)
+        certificate(fleet, &spec.name, &host, origin)
             .map(|existing| existing.since)
             .or_else(|| failed_at(fleet, &host, origin))
     });
@@ -197,6 +247,7 @@ pub(super) mod tests {
     use flotilla_spec::{Format, parse};
 
     use super::*;
+    use crate::testing::app;
 
     /// Test helper that adds an app to the cluster state, from its TOML spec in `text`.
     pub(in crate::certificates) fn add_app(fleet: &mut Fleet, text: &str) {
@@ -252,6 +303,18 @@ pub(super) mod tests {
     }
 
     #[test]
+    fn a_new_version_waits_for_the_identity_for_its_auth_service_but_a_serving_one_does_not() {
+        for table in ["access.forward", "access.ext_authz", "[[app.route]]\naccess.forward"] {
+            let (mut fleet, web) =
+                (Fleet::default(), "[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:1']");
+            add_app(&mut fleet, &format!("{web}\n{table} = {{ targets = ['b:1'], tls.internal = true }}"));
+            let spec = &fleet.apps[&app("web")].spec;
+            assert_eq!(first_missing(&fleet, spec).unwrap().0, "web.app.internal");
+            assert!(can_resume(&fleet, spec));
+        }
+    }
+
+    #[test]
     fn an_import_that_only_has_the_name_of_a_host_does_not_serve_it() {
         let mut fleet = fleet(&["shop.example"]);
         for (host, is_usable) in [("shop.example", true), ("api.shop.example", false)] {
@@ -259,7 +322,10 @@ pub(super) mod tests {
             let import =
                 Certificate { chain, key: Blob::default(), origin: Origin::Imported, since: Timestamp(5) };
             fleet.certificates.insert("shop.example".to_owned(), Arc::new(import));
-            assert_eq!(certificate(&fleet, "shop.example", Origin::Ordered).is_some(), is_usable);
+            assert_eq!(
+                certificate(&fleet, &app("web"), "shop.example", Origin::Ordered).is_some(),
+                is_usable
+            );
         }
     }
 
@@ -275,13 +341,13 @@ pub(super) mod tests {
         add_certificate(&mut fleet, "shop.example~acme", Origin::Ordered);
         fleet.certificates.remove("shop.example");
         assert_eq!(name_for_order(&fleet, "shop.example"), "shop.example~acme");
-        assert!(certificate(&fleet, "shop.example", Origin::Ordered).is_some());
+        assert!(certificate(&fleet, &app("web"), "shop.example", Origin::Ordered).is_some());
     }
 
     #[test]
     fn the_certificate_of_an_ipv6_host_is_named_after_the_address() {
         let mut fleet = fleet(&["[2001:DB8:0::1]"]);
-        assert_eq!(for_fleet(&fleet), [("2001:db8::1".to_owned(), Origin::Ordered)].into());
+        assert!(for_fleet(&fleet).into_keys().eq([("2001:db8::1".to_owned(), Origin::Ordered)]));
         add_certificate(&mut fleet, "2001:db8::1", Origin::Ordered);
         assert_eq!(first_missing(&fleet, &fleet.apps.values().next().unwrap().spec), None);
     }

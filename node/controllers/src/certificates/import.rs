@@ -63,7 +63,7 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
     let managed = desired::for_fleet(fleet);
     let is_named = |host: &str| host == name || wildcard_of(host).is_some_and(|wildcard| wildcard == name);
     let ignored =
-        managed.iter().map(|(host, _)| host).filter(|host| info.hosts.contains(host) && !is_named(host));
+        managed.keys().map(|(host, _)| host).filter(|host| info.hosts.contains(host) && !is_named(host));
     let ignored: Vec<String> = ignored.cloned().collect();
     let warning = ignored.first().map(|host| {
         format!(

@@ -8,7 +8,7 @@ use flotilla_spec::ChallengeKind;
 
 use super::{
     acme::{Cause, Failure},
-    desired::{self, DesiredCertificates},
+    desired::{self, Demand, DesiredCertificates},
 };
 use crate::security::app_certificates::{INTERNAL_SUFFIX, host_of_name};
 
@@ -94,7 +94,7 @@ pub(super) struct PlanInputs<'a> {
 pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
     let PlanInputs { fleet, desired, validities, now } = inputs;
     let (mut due, mut unneeded) = (Vec::new(), Vec::new());
-    for (host, origin) in desired {
+    for ((host, origin), demand) in desired {
         let name = inputs.storage_name(host, *origin);
         let own = fleet.certificates.get(&name).filter(|existing| existing.origin == *origin);
         let own = own.and_then(|existing| Some((existing.since, validities.get(&name)?)));
@@ -111,7 +111,7 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
         // An internal certificate that is about to move to another name counts as well.
         let has_own =
             own.is_some() || fleet.certificates.get(host).is_some_and(|existing| existing.origin == *origin);
-        if !is_requested && inputs.is_covered(host, *origin, has_own) {
+        if !is_requested && inputs.is_covered(host, *origin, demand, has_own) {
             unneeded.extend(order.map(|_| host));
             continue;
         }
@@ -142,7 +142,7 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
 
 impl PlanInputs<'_> {
     fn is_desired(&self, host: &str, origin: Origin) -> bool {
-        self.desired.contains(&(host.to_owned(), origin))
+        self.desired.contains_key(&(host.to_owned(), origin))
     }
 
     /// Returns the name under which a certificate issued for `host` is stored. This is normally the host name. It
@@ -178,11 +178,16 @@ impl PlanInputs<'_> {
     /// A wildcard certificate that the cluster obtained itself counts only while the cluster still renews it. It also
     /// does not count if the host already has its own certificate (`has_own`), so that adding a wildcard for one app
     /// does not affect the existing certificates of another app.
-    fn is_covered(&self, host: &str, origin: Origin, has_own: bool) -> bool {
+    fn is_covered(&self, host: &str, origin: Origin, demand: &Demand, has_own: bool) -> bool {
+        if has_own && demand.is_named {
+            return false;
+        }
         desired::candidates(self.fleet, host, origin).any(|(name, certificate, fit)| {
             let covered_host = host_of_name(name);
-            let counts = certificate.origin == Origin::Imported
-                || covered_host != host && !has_own && self.is_desired(covered_host, origin);
+            let counts = match certificate.origin == Origin::Imported {
+                true => demand.accepts(self.fleet, name),
+                false => covered_host != host && !has_own && self.is_desired(covered_host, origin),
+            };
             let stays_valid = |validity: &CertificateValidity| {
                 let handover = (validity.lifetime_ms() / 10).min(HANDOVER_MS_MAX);
                 validity.covers_name

@@ -43,6 +43,7 @@ pub(super) struct HostSelection<'a> {
 impl<'a> Catalog<'a> {
     pub(super) fn new(fleet: &'a Fleet, now: i64) -> Self {
         let store = Store::default();
+        app_certificates::set_owners(&store, fleet.teams.clone());
         for (name, certificate) in &fleet.certificates {
             let entry =
                 Entry::new(name, app_certificates::kind_of(certificate.origin), &certificate.chain, &[]);
@@ -81,7 +82,7 @@ impl<'a> Catalog<'a> {
             for name in serde_json::from_slice(&spec.to_json()).iter().flat_map(certificate_names) {
                 add(&name, spec.name.as_str());
             }
-            if spec.listen.iter().any(|listen| listen.hosts.is_empty() && accepts_any_certificate(listen)) {
+            if spec.listen.iter().any(|listen| accepts_any_certificate(spec, listen)) {
                 for name in self.fleet.certificates.keys() {
                     add(name, spec.name.as_str());
                 }
@@ -130,6 +131,9 @@ impl<'a> Catalog<'a> {
             };
         };
         let kind = match (rank.kind, selection.origin) {
+            (Kind::Imported, Origin::Imported | Origin::Ordered) if rank.fit == Fit::OtherKind => {
+                "imported by another team"
+            }
             (Kind::Imported, Origin::Imported) => "provided",
             (Kind::Imported, Origin::Ordered | Origin::Internal) => "imported for this host",
             (Kind::Acme, _) => "from ACME",
@@ -153,7 +157,7 @@ impl<'a> Catalog<'a> {
         let mut parts = vec![kind.to_owned()];
         parts.extend(remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)));
         parts.extend(
-            (rank.fit != Fit::Requested)
+            (!selection.is_requested(*rank))
                 .then(|| format!("until the requested kind is issued: {}", waiting())),
         );
         parts.join(", ")
@@ -173,7 +177,7 @@ impl<'a> Catalog<'a> {
         let app = spec.name.as_str();
         let by_request = |host: String, origin| HostSelection {
             app,
-            ranked: self.store.select(&host, desired::request_of(origin), self.now),
+            ranked: self.store.for_app(app).select(&host, desired::request_of(origin), self.now),
             host,
             origin,
             has_files: origin == Origin::Imported,
@@ -182,9 +186,11 @@ impl<'a> Catalog<'a> {
             app_certificates::required_hosts(spec).map(|(host, origin)| by_request(host, origin)).collect();
         for listen in spec.listen.iter().filter(|listen| app_certificates::origin_of(listen).is_none()) {
             let Some(tls) = &listen.tls else { continue };
-            all.extend(app_certificates::hosts_of(listen).map(|host| match &tls.certificate[..] {
-                [] => by_request(host, Origin::Imported),
-                listed => self.select_from_listed(app, host, listed),
+            all.extend(app_certificates::served_hosts(spec, listen).into_iter().map(|host| {
+                match &tls.certificate[..] {
+                    [] => by_request(host, Origin::Imported),
+                    listed => self.select_from_listed(app, host, listed),
+                }
             }));
         }
         all
@@ -211,11 +217,15 @@ impl HostSelection<'_> {
         (self.app, &self.host, desired::request_of(self.origin))
     }
 
+    fn is_requested(&self, rank: Rank) -> bool {
+        rank.fit == Fit::Requested || self.origin == Origin::Imported
+    }
+
     /// Returns the certificate selected for the host if clients can be expected to accept it: it comes from the source
     /// that the app requested, such as ACME, is currently valid, and is usable for server authentication.
     pub(super) fn usable(&self) -> Option<&Entry> {
         let (rank, entry) = self.ranked.first()?;
-        (rank.fit == Fit::Requested && rank.validity == Validity::Valid && !entry.facts.is_not_for_servers)
+        (self.is_requested(*rank) && rank.validity == Validity::Valid && !entry.facts.is_not_for_servers)
             .then_some(entry)
     }
 
@@ -226,10 +236,11 @@ impl HostSelection<'_> {
     }
 }
 
-/// Whether a TLS listener specifies no certificate, and so may serve any available one.
-fn accepts_any_certificate(listen: &Listen) -> bool {
+/// Whether a TLS listener has neither hosts nor certificates, and so may serve any available one.
+fn accepts_any_certificate(spec: &AppSpec, listen: &Listen) -> bool {
     app_certificates::origin_of(listen).is_none()
         && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
+        && app_certificates::served_hosts(spec, listen).is_empty()
 }
 
 /// Returns the names of all certificates that an app spec, given as JSON, refers to.

@@ -3,9 +3,9 @@
 
 use std::collections::HashSet;
 
-use flotilla_proxy::certificate::select::Kind;
-use flotilla_raft_store::{Fleet, Origin};
-use flotilla_spec::{AppName, AppSpec, Listen, split_claim};
+use flotilla_proxy::certificate::{select::Kind, store::Store};
+use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Teams};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, UpstreamTls, claims, split_claim};
 
 /// Certificates are stored under their host name. This suffix is appended to the name of a certificate from the
 /// internal CA if an ACME or imported certificate already has that name. Names of imported certificates must not use
@@ -39,6 +39,30 @@ pub fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
     hosts.map(str::to_ascii_lowercase).filter(move |host| seen.insert(host.clone()))
 }
 
+/// Like [`hosts_of`], but also for an app that names its hosts only in routes. Empty if the listener serves every host.
+pub fn served_hosts(spec: &AppSpec, listen: &Listen) -> Vec<String> {
+    if !listen.hosts.is_empty() {
+        return hosts_of(listen).collect();
+    }
+    let hosts = claims(spec, listen).into_iter().filter(|host| host != ANY_HOST).collect();
+    hosts_of(&Listen { hosts, ..Listen::default() }).collect()
+}
+
+/// Whether a team other than `team` owns the certificate `name`, and so can replace it, and `team` has no grant for it.
+pub fn is_foreign(teams: &Teams, team: Option<&str>, name: &str) -> bool {
+    let grant = || Grant::Named(GrantKind::Certificate, name.to_owned());
+    teams.team_of(&Object::Certificate(name.to_owned())).is_some_and(|owner| Some(owner) != team)
+        && !team.and_then(|team| teams.get(team)).is_some_and(|team| team.grants.contains(&grant()))
+}
+
+/// Makes the selection in `store` follow [`is_foreign`].
+pub fn set_owners(store: &Store, teams: Teams) {
+    store.set_foreign(move |app, name| {
+        !teams.is_empty()
+            && AppName::parse(app).is_ok_and(|app| is_foreign(&teams, teams.team_of_app(&app), name))
+    });
+}
+
 /// Returns the name that identifies an app in the client certificate that it presents to its upstream targets.
 pub fn client_identity(app: &AppName) -> String {
     format!("{app}.app.internal")
@@ -46,19 +70,39 @@ pub fn client_identity(app: &AppName) -> String {
 
 /// Returns the groups of host names for which the cluster obtains an app's certificates. Each listener that uses such
 /// certificates has one group. Another group is for the client certificate that the app presents to its upstream
-/// targets, if it uses one from the internal CA.
+/// targets and auth services, if it uses one from the internal CA.
 pub fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)> + '_ {
     let listeners = spec
         .listen
         .iter()
         .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
-    let has_identity =
-        spec.pools().filter_map(|pool| pool.upstream.tls).any(|tls| tls.enabled && tls.internal);
+    let access = spec.route.iter().map(|route| &route.access).chain([&spec.access]);
+    let services = access.flat_map(|access| {
+        let forward = access.forward.iter().map(|service| &service.tls);
+        forward.chain(access.ext_authz.iter().map(|service| &service.tls))
+    });
+    let has_identity = targets_need_identity(spec) || services.flatten().any(presents_identity);
     listeners.chain(has_identity.then(|| (vec![client_identity(&spec.name)], Origin::Internal)))
+}
+
+pub fn targets_need_identity(spec: &AppSpec) -> bool {
+    spec.pools().filter_map(|pool| pool.upstream.tls).any(|tls| presents_identity(&tls))
+}
+
+fn presents_identity(tls: &UpstreamTls) -> bool {
+    tls.enabled && tls.internal
 }
 
 pub fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> + '_ {
     host_groups(spec).flat_map(|(hosts, origin)| hosts.into_iter().map(move |host| (host, origin)))
+}
+
+/// Returns the names of the secrets that `[acme]` uses.
+pub fn acme_secrets(fleet: &Fleet) -> impl Iterator<Item = &str> {
+    let files = fleet.issuer.iter().flat_map(|issuer| {
+        issuer.settings.external_account.iter().map(|account| &account.key).chain([&issuer.settings.ca])
+    });
+    files.filter_map(|name| name.strip_prefix(super::PREFIX))
 }
 
 pub fn kind_of(origin: Origin) -> Kind {

@@ -109,6 +109,7 @@ impl DecryptedSecrets {
             // An insecure cluster has no data key. Its id is random, and clients of the apps never see it.
             return self.sticky_key.derive_from(fleet.cluster.id.0.as_bytes());
         };
+        app_certificates::set_owners(&self.store, fleet.teams.clone());
         let mut state = self.lock();
         let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates)| {
             Arc::ptr_eq(last_trust, trust) && certificates.ptr_eq(&fleet.certificates)

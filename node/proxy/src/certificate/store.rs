@@ -16,7 +16,7 @@ use rustls::sign::CertifiedKey;
 
 use super::{
     CertificateInfo,
-    select::{Candidate, Kind, Rank, Request, Validity, rank},
+    select::{Candidate, Fit, Kind, Rank, Request, Validity, rank},
 };
 use crate::{certificate::chain, filesystem::next_version, secret::Secret};
 
@@ -36,7 +36,12 @@ pub struct Entry {
 /// An in-memory set of TLS certificates, from which listening ports select the one to serve. Clones share the same set
 /// and compare equal.
 #[derive(Clone, Default)]
-pub struct Store(Arc<RwLock<Index>>);
+pub struct Store {
+    index: Arc<RwLock<Index>>,
+    app: Option<Arc<str>>,
+}
+
+type IsForeign = dyn Fn(&str, &str) -> bool + Send + Sync;
 
 #[derive(Default)]
 struct Index {
@@ -48,6 +53,7 @@ struct Index {
     /// The most recently removed certificate for each host or wildcard, which is still served as a fallback if the host
     /// has no other.
     removed: HashMap<String, Arc<Entry>>,
+    is_foreign: Option<Box<IsForeign>>,
 }
 
 /// The TLS certificates that could be served for a host name, each with its selection priority.
@@ -100,10 +106,22 @@ impl Entry {
 }
 
 impl Store {
+    /// Returns a handle to the same certificates that selects them for `app`; see [`Store::set_foreign`].
+    #[must_use]
+    pub fn for_app(&self, app: &str) -> Store {
+        Store { index: Arc::clone(&self.index), app: Some(app.into()) }
+    }
+
+    /// Sets the predicate for whether an import belongs to another owner than an app. It takes the names of the app and
+    /// of the certificate. The app serves such a certificate only for a host that has no other.
+    pub fn set_foreign(&self, is_foreign: impl Fn(&str, &str) -> bool + Send + Sync + 'static) {
+        self.index.write().unwrap_or_else(PoisonError::into_inner).is_foreign = Some(Box::new(is_foreign));
+    }
+
     /// Adds a certificate to the in-memory store, or replaces the one of the same name.
     pub fn insert(&self, entry: impl Into<Arc<Entry>>) {
         let entry = entry.into();
-        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         index.take(&entry.name);
         for host in &entry.facts.hosts {
             index.removed.remove(host);
@@ -118,7 +136,7 @@ impl Store {
     /// Removes a certificate. Until it expires, it remains the fallback for hosts that have no other, so that their
     /// clients do not fail while a replacement is being issued. `now` is in seconds since 1970.
     pub fn remove(&self, name: &str, now: i64) {
-        let mut index = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.write().unwrap_or_else(PoisonError::into_inner);
         index.removed.retain(|_, entry| entry.validity(now) == Validity::Valid);
         let Some(entry) = index.take(name).filter(|entry| entry.validity(now) == Validity::Valid) else {
             return;
@@ -148,7 +166,14 @@ impl Store {
                     is_named_for_host: entry.name == host || Some(&entry.name) == wildcard.as_ref(),
                     is_removed,
                 };
-                ranked.extend(rank(request, candidate).map(|rank| (rank, Arc::clone(entry))));
+                let Some(mut rank) = rank(request, candidate) else { continue };
+                if let (Kind::Imported, Some(app), Some(is_foreign)) =
+                    (entry.kind, &self.app, &index.is_foreign)
+                    && is_foreign(app, &entry.name)
+                {
+                    rank.fit = rank.fit.max(Fit::OtherKind);
+                }
+                ranked.push((rank, Arc::clone(entry)));
             }
         }
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -167,7 +192,7 @@ impl Store {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Index> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        self.index.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -207,7 +232,7 @@ impl fmt::Debug for Entry {
 
 impl PartialEq for Store {
     fn eq(&self, other: &Store) -> bool {
-        Arc::ptr_eq(&self.0, &other.0)
+        self.cmp(other).is_eq()
     }
 }
 
@@ -215,7 +240,7 @@ impl Eq for Store {}
 
 impl Ord for Store {
     fn cmp(&self, other: &Store) -> Ordering {
-        Arc::as_ptr(&self.0).cmp(&Arc::as_ptr(&other.0))
+        (Arc::as_ptr(&self.index), &self.app).cmp(&(Arc::as_ptr(&other.index), &other.app))
     }
 }
 

@@ -4,6 +4,7 @@ use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
 use super::{NodeSettings, accepts_any, file, path, upstream_tls};
+use crate::security::app_certificates::client_identity;
 
 const FORWARD: &str = "forward";
 const EXT_AUTHZ: &str = "ext_authz";
@@ -52,10 +53,16 @@ pub(super) fn access(
 /// Returns the pools of the external auth services. Their targets get a TCP health check, regardless of the check for
 /// the app's own targets.
 pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String, proxy::PoolConfig)> {
+    // A rollout waits for the identity, but an app that version 0.4 has rolled out must start without one.
+    let has_identity = || settings.store.get(&client_identity(&app.name)).is_some();
+    let available = |tls: &spec::UpstreamTls| spec::UpstreamTls {
+        internal: tls.internal && has_identity(),
+        ..tls.clone()
+    };
     let pool = |targets: &[spec::Target], tls: Option<&spec::UpstreamTls>| proxy::PoolConfig {
         targets: targets.to_vec(),
         resolve: app.resolve.clone(),
-        tls: tls.and_then(|tls| upstream_tls(tls, settings)),
+        tls: tls.and_then(|tls| upstream_tls(app, &available(tls), settings)),
         accepts_any_certificate: accepts_any(tls),
         ..proxy::PoolConfig::default()
     };

@@ -572,7 +572,7 @@ fn app_response_headers_apply_to_every_route_and_to_unmatched_requests() {
         found.iter().map(|(_, value)| value.as_str()).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(value(0, "x-frame-options"), "DENY");
-    assert_eq!(value(2, "x-frame-options"), "SAMEORIGIN");
+    assert_eq!(value(2, "?x-frame-options"), "SAMEORIGIN");
     assert_eq!(value(2, "strict-transport-security"), "max-age=3600");
     assert_eq!(app.routes[2].response_headers.remove, ["server"]);
     let proxy::RouteTo::Respond(response) = &app.routes[1].to else { panic!("{:?}", app.routes[1]) };
@@ -611,4 +611,19 @@ fn a_pool_that_serves_only_udp_gets_a_udp_check() {
     let config = translated_toml("listen = [25, 53, 'udp:53', 'udp:123']\ntargets = ['a:*']");
     let is_udp = |pool: &str| matches!(config.pools[pool].check.kind, proxy::CheckKind::Udp { .. });
     assert_eq!(["port-25", "port-53", "port-123"].map(is_udp), [false, false, true]);
+}
+
+#[test]
+fn targets_and_auth_services_get_the_same_identity() {
+    use flotilla_proxy::certificate::{select::Kind, store::Entry};
+    let name = "web.app.internal";
+    let chain = flotilla_test_tls::Cert::self_signed(&[name]).pem();
+    STORE.insert(Entry::new(name, Kind::Internal, &chain, &[]).unwrap());
+    let tables = r#""listen":["http:80"],"targets":["a:1"],"upstream":{"tls":{"internal":true}},"access":{
+        "forward":{"targets":["b:1"],"tls":{"internal":true}},
+        "ext_authz":{"targets":["c:1"],"tls":{"internal":true}}}"#;
+    let pools = translated(tables, &[80], None).pools;
+    for service in ["access:forward", "access:ext_authz"] {
+        assert_eq!(pools[service].tls, pools["default"].tls);
+    }
 }

@@ -3,7 +3,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use flotilla_raft_store::{Blob, OpenOrder};
 
 use super::*;
-use crate::certificates::desired::tests::add_certificate;
+use crate::{
+    certificates::{
+        desired::tests::{add_app, add_certificate},
+        usage::Catalog,
+    },
+    security::teams::fixture::{self, TestFleet},
+};
 
 const DAY: u64 = 24 * HOUR_MS;
 
@@ -45,7 +51,10 @@ struct Case {
 /// the desired kind of certificate for each host.
 fn with_desired(hosts: &str) -> Case {
     let entries = hosts.split_whitespace().map(|word| word.split_once('=').unwrap());
-    Case { desired: entries.map(|(host, kind)| (host.to_owned(), origin(kind))).collect(), ..Case::default() }
+    Case {
+        desired: entries.map(|(host, kind)| ((host.to_owned(), origin(kind)), Demand::default())).collect(),
+        ..Case::default()
+    }
 }
 
 impl Case {
@@ -312,5 +321,46 @@ fn failures_rotate_through_the_challenge_types_that_apply_to_the_host() {
         (&[Dns, Tls, Http], "2001:db8::1", 0, Some(Http)),
     ] {
         assert_eq!(challenge_type(available, host, failures), expected, "{host} {failures}");
+    }
+}
+
+#[test]
+fn a_certificate_that_an_app_names_is_renewed_even_below_an_imported_wildcard() {
+    let mut case = Case::default()
+        .with_certificate("a.test=acme", valid_for_days(90))
+        .with_certificate("*.test=import", valid_for_days(900));
+    add_app(
+        &mut case.fleet,
+        "[[app]]\nname = 'mail'\nlisten = ['tls:993']\ntls.certificate = 'a.test'\ntargets = ['a:1']",
+    );
+    case.desired = desired::for_fleet(&case.fleet);
+    case.on_day(1, "").on_day(60, "order a.test").on_day(91, "order a.test");
+}
+
+#[test]
+fn the_import_of_a_team_replaces_an_order_only_for_its_apps_and_those_of_grantees() {
+    const HOST: &str = "a.example.test";
+    let owners = [(Some("shop"), true), (Some("grantee"), true), (Some("bank"), false), (None, false)];
+    for (import, prefix) in [("*.example.test", ""), ("*.example.test", "/pay"), (HOST, "/pay")] {
+        for (team, gets_import) in owners {
+            let mut teams = TestFleet::with_teams();
+            teams.write(Some("shop"), fixture::put_certificate(import, import, Origin::Imported)).unwrap();
+            teams.grant("grantee", &format!("cert={import}"));
+            let mut fields = fixture::http_listener(443, &[&format!("{HOST}{prefix}")]);
+            fields["listen"][0]["tls"] = serde_json::json!({ "acme": true });
+            let spec = fixture::spec("web", fields);
+            teams.deploy(team, spec.clone());
+            let served = |fleet: &Fleet| Catalog::new(fleet, 1 << 31).hosts()[0].ranked[0].1.name.clone();
+
+            let fleet = teams.0.fleet.clone();
+            assert_eq!(served(&fleet), import, "a host keeps its certificate until it has another");
+            assert_eq!(desired::first_missing(&fleet, &spec).is_none(), gets_import);
+            let name = desired::name_for_order(&fleet, HOST);
+            let validities = [(import.to_owned(), valid_for_days(90))].into();
+            Case { desired: desired::for_fleet(&fleet), fleet, validities }
+                .on_day(1, if gets_import { "" } else { "order a.example.test" });
+            teams.write(None, fixture::put_certificate(&name, HOST, Origin::Ordered)).unwrap();
+            assert_eq!(served(&teams.0.fleet) == import, gets_import, "{import} for {team:?}");
+        }
     }
 }

@@ -27,8 +27,6 @@ pub(super) struct Conflicts<'a> {
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
-    /// The imported certificates that other teams own, by name.
-    foreign_certificates: Vec<(&'a str, CertificateInfo)>,
 }
 
 #[derive(Default)]
@@ -76,26 +74,9 @@ impl<'a> Conflicts<'a> {
                 false => others.add(spec),
             }
         }
-        if let Some(issuer) = &fleet.issuer {
-            let key = issuer.settings.external_account.iter().map(|account| &account.key);
-            let secrets = key
-                .chain([&issuer.settings.ca])
-                .filter_map(|name| name.strip_prefix(crate::security::PREFIX));
-            others.resources.extend(secrets.map(|name| Resource::Secret(name, Usage::Credentials)));
-        }
-        let foreign_certificates =
-            fleet.teams.objects().filter(|(_, owner)| Some(*owner) != team).filter_map(|(object, _)| {
-                let Object::Certificate(name) = object else { return None };
-                Some((name.as_str(), CertificateInfo::of(&fleet.certificates.get(name)?.chain)?))
-            });
-        let foreign_certificates = foreign_certificates.collect();
-        Self {
-            fleet,
-            team: team.and_then(|name| Some((name, fleet.teams.get(name)?))),
-            own,
-            others,
-            foreign_certificates,
-        }
+        let of_acme = app_certificates::acme_secrets(fleet);
+        others.resources.extend(of_acme.map(|name| Resource::Secret(name, Usage::Credentials)));
+        Self { fleet, team: team.and_then(|name| Some((name, fleet.teams.get(name)?))), own, others }
     }
 
     pub(super) fn of_team(fleet: &'a Fleet, team: &'a str) -> Self {
@@ -150,9 +131,7 @@ impl<'a> Conflicts<'a> {
             {
                 Ok(())
             }
-            (Resource::Host(host), _) => {
-                self.check_host(host).and_then(|()| self.check_certificate_owner(spec, host))
-            }
+            (Resource::Host(host), _) => self.check_host(host),
             (Resource::DefaultHost(port), _) => self.check_default_host(*port),
             (Resource::Certificate(name, _), Some(_)) => self.check_managed_certificate(name),
             (Resource::Certificate(name, usage), None) => self.check_certificate(spec, name, *usage),
@@ -170,6 +149,7 @@ impl<'a> Conflicts<'a> {
                     "import one, set `tls.acme` or `tls.internal`, or name one in `tls.certificate`",
                 )
             }
+            (Resource::CertificateOfHosts(hosts), _) => self.check_certificate_owner(hosts),
             (Resource::Secret(name, usage), None) => {
                 self.check_unowned(&Object::Secret((*name).to_owned()))?;
                 check_shared(self.others.has_secret(name), *usage == Usage::TrustAnchor)
@@ -179,7 +159,7 @@ impl<'a> Conflicts<'a> {
                 matches!(usage, Usage::TrustAnchor | Usage::ServeHosts),
             ),
             // A team needs grants for these. For a limited deployer `flotilla check` lists them.
-            (Resource::AnyCertificate | Resource::CertificateOfHosts(_), _)
+            (Resource::AnyCertificate, _)
             | (Resource::Secret(..) | Resource::File(..), Some(_))
             | (
                 Resource::Port(_)
@@ -242,16 +222,19 @@ impl<'a> Conflicts<'a> {
         Ok(())
     }
 
-    /// Rejects a host name if another team has imported a certificate that covers it. Nodes prefer imported
-    /// certificates to others, so the host would be served with a private key that the other team holds.
-    fn check_certificate_owner(&self, spec: &AppSpec, host: &str) -> Result<(), ConflictError> {
-        let terminates_tls = spec.listen.iter().any(|listen| listen.tls.is_some());
-        let mut foreign =
-            self.foreign_certificates.iter().filter(|(name, _)| terminates_tls && !self.is_granted(name));
-        match foreign.find(|(_, info)| info.covers(host)) {
+    /// Rejects a listener that accepts any certificate, if it could fall back to one whose key another team holds.
+    fn check_certificate_owner(&self, hosts: &[String]) -> Result<(), ConflictError> {
+        let (teams, team) = (&self.fleet.teams, self.team.map(|(name, _)| name));
+        let foreign = self.fleet.certificates.iter().find(|(name, certificate)| {
+            certificate.origin == Origin::Imported
+                && app_certificates::is_foreign(teams, team, name)
+                && CertificateInfo::of(&certificate.chain)
+                    .is_some_and(|info| hosts.iter().any(|host| info.covers(host)))
+        });
+        match foreign {
             Some((name, _)) => Err((
-                format!("certificate {name} of another team covers it"),
-                "an admin can remove that certificate, release it from its team, or grant it with `--cert`"
+                format!("certificate {name} of another team covers its hosts"),
+                "set `tls.acme`, `tls.internal` or `tls.certificate`, or have an admin grant it with `--cert`"
                     .to_owned(),
             )),
             None => Ok(()),
@@ -263,16 +246,14 @@ impl<'a> Conflicts<'a> {
         self.team.is_some_and(|(_, team)| team.grants.contains(&grant))
     }
 
-    /// Rejects an app without host names on a port that is shared with other teams. Such an app would be the port's
+    /// Rejects an app without host names on a port that is shared with others. Such an app would be the port's
     /// catch-all, and would receive the requests for all hosts that no other app on the node serves.
     fn check_default_host(&self, port: u16) -> Result<(), ConflictError> {
-        let is_granted_to_others = self.other_teams().any(|(_, team)| has_port(team, port));
-        let is_shared = match self.team {
-            Some((_, team)) if granted_hosts(team).any(|host| host == ANY_HOST) => false,
-            Some(_) => is_granted_to_others || self.others.resources.contains(&Resource::Port(port)),
-            None => is_granted_to_others,
-        };
-        if is_shared {
+        let has_all_hosts =
+            self.team.is_some_and(|(_, team)| granted_hosts(team).any(|host| host == ANY_HOST));
+        let is_shared = self.other_teams().any(|(_, team)| has_port(team, port))
+            || self.others.resources.contains(&Resource::Port(port));
+        if is_shared && !has_all_hosts {
             reject("the port is shared with others", "set the app's `hosts`, or use another port")
         } else {
             Ok(())

@@ -49,6 +49,10 @@ impl Scope {
         self.team.as_deref()
     }
 
+    pub fn is_limited_to_apps(&self) -> bool {
+        !self.apps.is_empty()
+    }
+
     /// Checks that the caller may change an app. `spec` is the new spec, if the change has one.
     pub fn check_app(&self, fleet: &Fleet, app: &AppName, spec: Option<&AppSpec>) -> Result<(), Denial> {
         let Self { user, team, apps } = self;

@@ -173,13 +173,14 @@ fn a_limited_deployer_may_use_local_resources_but_not_those_of_other_apps() {
     ] {
         fixture.check(&ann, allowed, "");
     }
+    fixture.check(&ann, http_listener(443, &[]), "the port is shared");
     fixture.check(&ann, http_listener(9000, &["bank.test"]), "another app serves it");
     fixture.check(&ann, http_listener(80, &["routed.test"]), "another app serves it");
     fixture.check(&ann, route(json!({ "match": { "host": ["bank.test"] } })), "another app serves it");
     fixture.check(&ann, serves(&["www.bank.test"], json!({})), "another app serves *.bank.test");
     fixture.check(&ann, serves(&["*.test"], json!({ "internal": true })), "another app serves");
     fixture.check(&ann, serves(&["shop.example"], json!({})), "no certificate of the fleet covers");
-    fixture.check(&ann, serves(&[], json!({})), "other apps have certificates");
+    fixture.check(&ann, json!({ "listen": ["https:8443"] }), "other apps have certificates");
     fixture.check(&ann, serves(&["shop.test"], json!({ "certificate": ["bank"] })), "in use by others");
     fixture.check(&ann, json!({ "upstream": { "tls": { "certificate": "wild" } } }), "in use by others");
     fixture.check(&ann, identity, "in use by others");
@@ -237,7 +238,10 @@ fn no_team_is_served_with_the_certificate_of_another() {
     fixture.check(&team("shop"), chooses("a.shop.test"), "");
     fixture.check(&team("shop"), chooses("a.eu.shop.test"), "no certificate of the fleet covers");
     fixture.grant("shop", "host=moved.bank.test");
-    fixture.check(&team("shop"), chooses("moved.bank.test"), "certificate bank of another team covers it");
+    fixture.deploy(Some("shop"), spec("plain", http_listener(80, &["moved.bank.test"])));
+    for host in ["moved.bank.test", "moved.bank.test/pay"] {
+        fixture.check(&team("shop"), chooses(host), "certificate bank of another team covers it");
+    }
 }
 
 #[test]
@@ -296,7 +300,7 @@ fn a_revocation_and_an_assignment_report_the_traffic_that_they_end() {
     fixture.grant("shop", "host=both.shop.test");
     fixture.grant("bank", "host=both.shop.test");
     fixture.deploy(Some("shop"), spec("web", http_listener(443, &["*.shop.test"])));
-    fixture.deploy(None, spec("www", http_listener(80, &["www.shop.test"])));
+    fixture.deploy(Some("shop"), spec("www", http_listener(80, &["www.shop.test"])));
     fixture.deploy(None, spec("all", http_listener(81, &["*.test"])));
     let mut lost = |change: TeamChange| {
         let before = Fleet::clone(&fixture.0.fleet);
@@ -314,9 +318,10 @@ fn a_revocation_and_an_assignment_report_the_traffic_that_they_end() {
         revoke,
         quotas: BTreeMap::new(),
     };
+    let release = TeamChange::Release { name: "shop".to_owned(), objects: [Object::App(app("www"))].into() };
     for (change, expected) in [
         (revoke, "app web of team shop no longer gets the requests for both.shop.test on port 443"),
-        (assign("www"), "app web of team shop no longer gets the requests for www.shop.test on port 443"),
+        (release, "app web of team shop no longer gets the requests for www.shop.test on port 443"),
         (assign("all"), "app all of team bank no longer gets the requests for *.shop.test on port 81"),
     ] {
         let warnings = lost(change);
@@ -401,4 +406,18 @@ fn a_team_does_not_see_the_history_of_a_deleted_app_of_the_same_name() {
     fixture.deploy(Some("shop"), spec("web", json!({})));
     let (shop, fleet) = (Visibility(Some("shop".to_owned())), &fixture.0.fleet);
     assert!(shop.shows_entry(fleet, "web", fleet.index) && !shop.shows_entry(fleet, "web", old));
+}
+
+#[test]
+fn port_0_avoids_granted_ports_once_all_members_do_so() {
+    for (version, expected) in [("0.4.0", 20_000), ("0.5.0", 20_011)] {
+        let (mut fixture, node) = (TestFleet::with_teams(), NodeId(1));
+        let mut member = crate::testing::member("n1");
+        member.binary_version = version.to_owned();
+        fixture.write(None, Change::UpdateMember { node, member }).unwrap();
+        fixture.grant("bank", "port=20000-20010");
+        fixture.grant("wide", "port=1-65535");
+        fixture.deploy(Some("shop"), spec("web", json!({})));
+        assert_eq!(fixture.0.fleet.assignments_of(node, &app("web")).next().unwrap().1.ports, [expected]);
+    }
 }
