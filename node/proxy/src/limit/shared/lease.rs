@@ -368,3 +368,15 @@ fn a_permit_is_still_expected_if_it_was_granted_just_after_the_attempt() {
     shared.leases.apply(&[Grant { id: Resource::InFlight.id("web"), permits: 20, is_saturated: false }]);
     assert!(semaphore.expects_permits());
 }
+
+#[test]
+fn without_an_aggregator_the_proxies_share_one_percent_of_a_limit() {
+    for (limit, expected) in [(299, 0), (600, 2)] {
+        let (shared, semaphore) = (Arc::<SharedLimits>::default(), Arc::<Semaphore>::default());
+        shared.enable(Duration::from_secs(1));
+        shared.set_group("fra", 3);
+        shared.register(&"web".into(), Resource::InFlight, limit, &semaphore);
+        let permits = Vec::from_iter((0..9).filter_map(|_| semaphore.try_acquire_leased(limit, limit)));
+        assert_eq!(permits.len(), expected);
+    }
+}
