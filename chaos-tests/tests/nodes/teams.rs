@@ -256,6 +256,13 @@ async fn a_name_passes_nothing_on_to_its_next_bearer() {
     bob.run(&format!("secret put db -f {file}")).await.assert_exit(0);
     assert!(!admin(&fleet, "team describe shop -o json").await.assert_exit(0).stdout.contains("\"db\""));
 
+    let backup = fleet.directory().join("backup").display().to_string();
+    admin(&fleet, &format!("cluster backup {backup}")).await.assert_exit(0);
+    bob.run("secret remove db").await.assert_exit(0);
+    admin(&fleet, "team grant shop --secret db").await.assert_exit(0);
+    admin(&fleet, &format!("cluster restore {backup} --yes")).await.assert_exit(0);
+    assert!(!admin(&fleet, "team describe shop -o json").await.assert_exit(0).stdout.contains("\"db\""));
+
     for scope in ["node", "fleet"].repeat(2) {
         let limit = format!("limits.rate = {{ per_second = 1, per = '1h', scope = '{scope}' }}");
         let more = format!("{limit}\ncache.default_ttl = '1h'\ncheck = 'none'");
@@ -267,4 +274,67 @@ async fn a_name_passes_nothing_on_to_its_next_bearer() {
         assert_eq!(target.requests(), before + 1, "the response came from the deleted app's cache");
         admin(&fleet, "app delete web --yes --no-wait").await.assert_exit(0);
     }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn of_two_teams_that_apply_one_host_at_once_one_is_refused() {
+    use tokio::io::AsyncReadExt as _;
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let mut tokens = Vec::new();
+    for team in ["a", "b"] {
+        admin(&fleet, &format!("team add {team} --host *.test --port 8080 --target-net 127.0.0.1"))
+            .await
+            .assert_exit(0);
+        let add = format!("cluster user add {team} --role deployer --team {team} --uses 20");
+        tokens.push(admin(&fleet, &add).await.assert_exit(0).stdout);
+    }
+    let (address, target) = (fleet.node(0).admin_address(), Http::start("web"));
+    let apply = async |team: usize, round: usize, path: &str| {
+        let (name, host) = (format!("app-{team}-{round}"), format!("h{round}.test{path}"));
+        let spec = serde_json::json!({ "name": name, "listen": ["http:8080"], "hosts": [host], "targets": [target.address()] });
+        let (body, token) =
+            (serde_json::json!({ "apps": [{ "spec": spec }] }).to_string(), tokens[team].trim());
+        let request = format!(
+            "PUT /v1/apps HTTP/1.1\r\nhost: {address}\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\
+             content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let (mut stream, mut response) = (TcpStream::connect(address).await.unwrap(), String::new());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_to_string(&mut response).await.unwrap();
+        response
+    };
+    for round in 0..5 {
+        let (one, other) = tokio::join!(apply(0, round, ""), apply(1, round, "/login"));
+        assert_ne!(one.contains("E0621"), other.contains("E0621"), "{one}\n{other}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn nothing_comes_to_depend_on_a_secret_that_is_missing() {
+    let (fleet, target) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    // A header does not include the byte order mark.
+    for (name, content) in [("header", "\u{feff}value"), ("account", "c2VjcmV0")] {
+        admin(&fleet, &format!("secret put {name} -f {}", fleet.file(name, content))).await.assert_exit(0);
+    }
+    let acme = format!(
+        "[acme]\ndirectory = 'https://{}/dir'\nterms_agreed = true\nexternal_account = {{ id = 'a', key = 'secret:account' }}\n",
+        target.address()
+    );
+    for more in ["request_headers.set.a = 'secret:header'", ""] {
+        fleet
+            .apply(&(acme.clone() + &spec::app("web", "'http:8080'", &[target.address()], more)))
+            .await
+            .assert_exit(0);
+    }
+    admin(&fleet, "secret remove account").await.assert_contains("`[acme]` uses secret");
+    eventually("the first version has retired", SOON, async || {
+        let output = admin(&fleet, "secret remove header").await;
+        if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
+    })
+    .await;
+    admin(&fleet, "app rollback web --to 1").await.assert_contains("secret `header` does not exist");
+    admin(&fleet, "team add shop --secret a,b").await.assert_contains("expected one name");
 }

@@ -85,6 +85,8 @@ pub(crate) struct ControlPlane {
     pub(crate) certificate_cache: CertificateCache,
     /// Held from the check that a pool keeps a target until the change is committed.
     pub(crate) target_changes: tokio::sync::Mutex<()>,
+    /// Held from the check for conflicts between owners until the change is committed.
+    pub(crate) claim_changes: tokio::sync::Mutex<()>,
 }
 
 impl ControlPlane {
@@ -98,6 +100,7 @@ impl ControlPlane {
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
             target_changes: tokio::sync::Mutex::default(),
+            claim_changes: tokio::sync::Mutex::default(),
             replica,
             reports,
         }

@@ -21,7 +21,10 @@ use crate::{
     certificates,
     error::{internal_error, status},
     raft::replica::Replica,
-    security::{Credentials, DataKey, data_key, secret_files::StagingDir, tokens::require_mtls},
+    security::{
+        Credentials, DataKey, app_certificates::acme_secrets, data_key, secret_files::StagingDir,
+        tokens::require_mtls,
+    },
 };
 
 /// Maximum size of a secret, in bytes. A certificate chain with its key has a few KiB, a password file rarely more.
@@ -127,6 +130,15 @@ pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, S
             &format!("app {} uses secret `{name}`", spec.name),
             "E0612",
             "apply the app without it first, and wait for the rollout",
+        ));
+    }
+    if acme_secrets(&fleet).any(|used| used == name) {
+        let message = format!("`[acme]` uses secret `{name}`");
+        return Err(status(
+            tonic::Code::FailedPrecondition,
+            &message,
+            "E0612",
+            "apply `[acme]` without it first",
         ));
     }
     Ok(Change::Trust(TrustChange::RemoveSecret { name }))

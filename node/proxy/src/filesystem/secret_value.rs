@@ -76,7 +76,7 @@ impl fmt::Debug for SecretValue {
 
 /// Validates a secret as a header value, and trims surrounding whitespace such as a trailing newline.
 fn parse(content: &[u8]) -> Result<Box<[u8]>, String> {
-    let value = content.trim_ascii();
+    let value = content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(content).trim_ascii();
     let is_line = value.iter().all(|byte| matches!(byte, b'\t' | b' '..=b'~'));
     match is_line && (1..=VALUE_BYTES_MAX).contains(&value.len()) {
         true => Ok(value.into()),

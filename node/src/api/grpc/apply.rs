@@ -36,9 +36,10 @@ pub(super) async fn commit(
     caller: &CallerContext,
     request: v1::ApplyAppsRequest,
 ) -> Result<Vec<v1::AppChanged>, Status> {
-    let applier = caller.clone();
+    let (applier, claims) = (caller.clone(), caller.lock_claims().await);
     let change = spawn_blocking(move || admit(&applier, request.apps)).await?;
     let reply = caller.propose(request_id(request.request), change).await?;
+    drop(claims);
     let Reply::Apps { apps } = reply.map_err(|rejection| rejected(&rejection))? else {
         return Err(Status::internal("unexpected state machine reply when applying apps"));
     };

@@ -118,6 +118,15 @@ impl CallerContext {
         Ok(result)
     }
 
+    /// Keeps two changes that conflict from both passing their checks. Changes that are not checked for conflicts do not
+    /// wait, and so can share a log entry.
+    pub(super) async fn lock_claims(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        let fleet = self.fleet();
+        let is_checked = !fleet.teams.is_empty()
+            || Scope::of(&fleet, self.principal.as_ref()).is_ok_and(|scope| scope.is_limited_to_apps());
+        if is_checked { Some(self.control.claim_changes.lock().await) } else { None }
+    }
+
     pub(super) fn visibility(&self) -> Visibility {
         Visibility::of(self.principal.as_ref())
     }

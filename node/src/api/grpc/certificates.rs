@@ -25,7 +25,7 @@ impl Certificates for Service {
     ) -> Result<Response<v1::ImportCertificateReply>, Status> {
         let (caller, mut request) = on_leader!(self, request, CertificatesClient::new, import_certificate);
         let id = request_id(request.request.take());
-        let importer = caller.clone();
+        let (importer, _claims) = (caller.clone(), caller.lock_claims().await);
         let import = with_fleet(&caller, move |fleet| {
             let authorize = |name: &str, hosts: &[String]| {
                 importer.authorize(&format!("import certificate {name}"), |scope, fleet| {

@@ -137,12 +137,14 @@ impl fleet_server::Fleet for Service {
                 .ok_or_else(|| rejected(&Rejection::NoSuchVersion { app: app.clone(), version }))?,
             None => current.last_completed().ok_or(ApiError::NoCompletedVersion(app.clone()))?,
         };
+        let _claims = caller.lock_claims().await;
         let (context, spec) = (caller.clone(), earlier.spec.clone());
         let action = format!("roll {app} back to version {}", earlier.version);
         let authorized = spawn_blocking(move || {
             context.authorize(&action, |scope, fleet| scope.check_specs(fleet, &[&spec]))
         })
         .await?;
+        crate::api::secrets::check_secrets(&authorized.fleet, &earlier.spec)?;
         apply::check_backend_names(&caller.control, &fleet, [(&app, Some(&*earlier.spec))])?;
         let placed = Placer::new(&caller.control, &fleet).place(&earlier.spec)?;
         // Resolve the target version here, because a member of an older release would choose a different one.

@@ -35,6 +35,13 @@ impl Teams for Service {
             ),
             false => drop(describe(&caller.fleet(), &name)?),
         }
+        // Not in `Grant::parse`, so that such a grant can still be revoked.
+        if let Some(bad) = grant.iter().find(|it| it.kind == "secret" && it.value.contains([',', ':', ' '])) {
+            return Err(invalid(&format!(
+                "invalid secret grant {:?}: expected one name, without `secret:`",
+                bad.value
+            )));
+        }
         let change = TeamChange::Update {
             name: name.clone(),
             grant: convert::grants(&grant).map_err(|reason| invalid(&reason))?,
