@@ -37,7 +37,7 @@ pub enum ParseError {
 /// Why the signature of a token was not verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignatureError {
-    /// The key set lacks the key that the token names. A newer set may have it.
+    /// The key set lacks the key that the token names, or the token names none. A newer set may have it.
     UnknownKey,
     Invalid,
 }

@@ -31,7 +31,7 @@ pub use cookie::is_own_cookie;
 pub use message::{Request, Response};
 pub use refresh_table::{Claim, RefreshOutcome, RefreshTable};
 pub use relying_party::{Endpoint, NoSession, RelyingParty, RenewedCookies, User};
-pub use session::find_claim;
+pub use session::{find_claim, without_unverified_email};
 pub use store::{ClusterRequest, Digest, Revocation, SessionStore};
 
 /// The settings of one OpenID Connect client.

@@ -195,6 +195,11 @@ impl RelyingParty {
                 "it has expired, and cannot be passed on; check the clocks".to_owned(),
             ));
         }
+        // Tokens state whole seconds, so a logout also covers the logins in the rest of its second.
+        if self.is_logged_out(&session) {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            return Err(ProviderError::InvalidGrant("the user has just been logged out".to_owned()));
+        }
         Ok(session)
     }
 
@@ -269,6 +274,16 @@ mod tests {
         message::tests::request,
         relying_party::tests::{renewal, start_requiring},
     };
+
+    #[tokio::test]
+    async fn a_login_in_the_second_of_a_logout_is_repeated() {
+        let party =
+            start_requiring("sub", [5, 6].map(|iat| renewal(json!({ "iat": iat, "nonce": "" }))).into());
+        party.revoke(["sub", "ann"], 5).await.unwrap();
+        let first = party.create_session(&request(&[]), &Default::default()).await;
+        assert!(matches!(first, Err(super::ProviderError::InvalidGrant(_))));
+        assert!(party.create_session(&request(&[]), &Default::default()).await.is_ok());
+    }
 
     #[tokio::test]
     async fn a_login_fails_instead_of_looping_if_the_id_token_to_pass_on_has_expired() {

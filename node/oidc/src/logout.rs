@@ -108,8 +108,8 @@ impl RelyingParty {
     /// Records the logout of all OpenID Connect sessions that match an identifier and began at or before
     /// `issued_until`. `kind_and_id` is the identifier's type, such as `session` or `sub`, and its value.
     pub(crate) async fn revoke(&self, kind_and_id: [&str; 2], issued_until: u64) -> Result<(), String> {
-        let (key, lifetime) =
-            (Digest::of(&self.settings, &kind_and_id), self.settings.session_lifetime + CLOCK_MARGIN);
+        let longest = self.store.record_lifetime(&self.settings.realm, self.settings.session_lifetime);
+        let (key, lifetime) = (Digest::of(&self.settings, &kind_and_id), longest + CLOCK_MARGIN);
         let result = self.store.revoke(Revocation { key, issued_until, lifetime }).await;
         result.map_err(|error| {
             warn!(app = self.settings.realm, %error, "failed to record an OIDC logout");

@@ -95,6 +95,15 @@ impl RefreshTable {
         }
     }
 
+    /// Returns the key, the age and the new session of each successful refresh, oldest first.
+    pub(crate) fn results(&self, now: Instant) -> impl Iterator<Item = (Digest, Duration, &str)> {
+        self.order.values().filter_map(move |key| {
+            let entry = &self.entries[key];
+            let Some(RefreshOutcome::Refreshed(session)) = &entry.outcome else { return None };
+            Some((*key, now - entry.written, session.as_str()))
+        })
+    }
+
     fn insert(&mut self, key: Digest, outcome: Option<RefreshOutcome>, now: Instant) {
         self.remove(key);
         let entry = Entry { serial: self.next_serial, written: now, outcome };

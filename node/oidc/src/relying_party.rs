@@ -1,7 +1,7 @@
 //! The public interface of one OpenID Connect client: authenticates requests, and dispatches those for its own
 //! login, callback and logout paths.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
 
@@ -110,6 +110,7 @@ impl RelyingParty {
     pub fn start(settings: Settings, environment: Environment) -> Arc<RelyingParty> {
         let Environment { secrets, http, store, tasks, runtime, on_event } = environment;
         let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 & 0xffff_ffff);
+        store.record_lifetime(&settings.realm, settings.session_lifetime);
         let settings = Arc::new(settings);
         let provider = Provider::new(Arc::clone(&settings), http);
         let party =
@@ -209,7 +210,11 @@ impl RelyingParty {
     }
 
     pub(crate) fn open_session(&self, sealed: &str) -> Option<Session> {
-        self.sealer("session").open(sealed)
+        let session: Session = self.sealer("session").open(sealed)?;
+        if session.lifetime > self.settings.session_lifetime.as_secs() {
+            self.store.record_lifetime(&self.settings.realm, Duration::from_secs(session.lifetime));
+        }
+        Some(session)
     }
 
     /// Encrypts an OpenID Connect session for storage in browser cookies, across which it is split. Fails if the result

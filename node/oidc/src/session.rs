@@ -17,6 +17,8 @@ pub(crate) type Claims = Map<String, Value>;
 /// taken from the ID token, and a UserInfo response cannot override them.
 const PROTOCOL_CLAIMS: [&str; 11] =
     ["iss", "sub", "aud", "exp", "iat", "nonce", "sid", "azp", "acr", "amr", "auth_time"];
+/// The claims about how the user signed in, which a refresh need not repeat (OpenID Connect Core §12.2).
+const LOGIN_CLAIMS: [&str; 3] = ["acr", "amr", "auth_time"];
 /// Maximum time by which an OpenID Connect session's tokens are refreshed ahead of their expiry, in seconds. The margin
 /// keeps them from expiring during a request.
 const REFRESH_MARGIN_MAX_SECONDS: u64 = 30;
@@ -37,7 +39,7 @@ pub(crate) struct Session {
     /// later does not extend the session. The record of a logout is kept only for the original lifetime, so an extended
     /// session would become valid again once that record expired.
     #[prost(uint64, tag = "3")]
-    lifetime: u64,
+    pub(crate) lifetime: u64,
     /// The issue time (`iat` claim) of the OIDC session's first ID token. It can be compared with the `iat` of logout
     /// tokens, because both come from the OpenID provider's clock.
     #[prost(uint64, tag = "4")]
@@ -71,6 +73,9 @@ pub(crate) struct Session {
     /// When the provider last returned tokens; zero if a node of version 0.4 received them.
     #[prost(uint64, tag = "14")]
     received_at: u64,
+    /// The [`LOGIN_CLAIMS`] of earlier ID tokens that the latest one lacks, as JSON.
+    #[prost(bytes = "vec", tag = "15")]
+    login_claims: Vec<u8>,
 }
 
 /// The verified tokens from a response of the OpenID provider's token endpoint.
@@ -148,15 +153,13 @@ impl Session {
     }
 
     /// Returns the claims about the user of this OIDC session: those in the ID token, merged with those from the
-    /// provider's UserInfo endpoint. An email address that is marked as unverified is left out, because a user can enter
-    /// any (OpenID Connect Core §5.7).
+    /// provider's UserInfo endpoint.
     pub(crate) fn claims(&self) -> Claims {
         let mut claims = self.id_token_claims();
-        claims.extend(serde_json::from_slice::<Claims>(&self.userinfo).unwrap_or_default());
-        if claims.get("email_verified").is_some_and(|value| !(value.is_null() || is_true(value))) {
-            claims.remove("email");
+        for json in [&self.login_claims, &self.userinfo] {
+            claims.extend(serde_json::from_slice::<Claims>(json).unwrap_or_default());
         }
-        claims
+        without_unverified_email(claims)
     }
 
     /// Returns the first of [`Settings::required_claims`] that the session lacks. A name with dots may refer to a nested
@@ -188,8 +191,14 @@ impl Session {
         let Tokens { id_token, access_token, refresh_token, expires_in, userinfo } = tokens;
         let is_renewed = id_token.is_some();
         if let Some(token) = id_token {
+            let mut kept = self.claims();
             self.id_token = token.split('.').map(|part| decode_lenient(part).unwrap_or_default()).collect();
             self.confirmed_claims.clear();
+            let newer = self.id_token_claims();
+            kept.retain(|name, _| {
+                LOGIN_CLAIMS.contains(&&**name) && newer.get(name).is_none_or(Value::is_null)
+            });
+            self.login_claims = Value::Object(kept).to_string().into_bytes();
         }
         let claims = self.id_token_claims();
         self.provider_session = self.provider_session.take().or(text(&claims, "sid").map(str::to_owned));
@@ -234,6 +243,14 @@ impl Session {
 pub fn find_claim<'a>(claims: &'a Value, name: &str) -> Option<&'a Value> {
     let nested = |(dot, _)| find_claim(claims.get(&name[..dot])?, &name[dot + 1..]);
     claims.get(name).or_else(|| name.match_indices('.').find_map(nested))
+}
+
+/// Removes an email address that is marked as unverified, because a user can enter any (OpenID Connect Core §5.7).
+pub fn without_unverified_email(mut claims: Map<String, Value>) -> Map<String, Value> {
+    if claims.get("email_verified").is_some_and(|value| !(value.is_null() || is_true(value))) {
+        claims.remove("email");
+    }
+    claims
 }
 
 /// Adjusts the `email_verified` of a UserInfo response, so that neither it nor the ID token verifies an address that only

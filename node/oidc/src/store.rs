@@ -11,6 +11,8 @@ use std::{
 };
 
 use ring::digest;
+use serde::Deserialize as _;
+use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, mpsc, oneshot},
     time::{Instant, timeout},
@@ -77,6 +79,8 @@ pub enum ClusterRequest {
 pub struct SessionStore {
     revocations: RwLock<Revocations>,
     refreshes: Mutex<RefreshTable>,
+    /// The longest session lifetime that each realm has had in a setting or a cookie.
+    lifetimes: Mutex<HashMap<String, Duration>>,
     /// Wakes the requests that wait for a token refresh whenever one has finished.
     pub(crate) refresh_finished: Notify,
     cluster: OnceLock<mpsc::Sender<ClusterRequest>>,
@@ -162,6 +166,32 @@ impl SessionStore {
             *entry = (entry.0.max(issued_until), entry.1.max(now + lifetime));
             by_expiry.insert((entry.1, key));
         }
+    }
+
+    /// Returns the results of recent refreshes, for the new process of a hot restart.
+    pub fn export_refreshes(&self) -> Value {
+        self.refreshes()
+            .results(Instant::now())
+            .map(|(key, age, session)| json!([key.0.to_be_bytes(), age, session]))
+            .collect()
+    }
+
+    /// Adopts the result of [`Self::export_refreshes`], unless its format is unknown.
+    pub fn import_refreshes(&self, saved: &Value) {
+        let now = Instant::now();
+        for (key, age, session) in Vec::<([u8; 16], Duration, String)>::deserialize(saved).unwrap_or_default()
+        {
+            let (key, written) = (Digest(u128::from_be_bytes(key)), now.checked_sub(age).unwrap_or(now));
+            self.refreshes().publish(key, RefreshOutcome::Refreshed(session), written);
+        }
+    }
+
+    /// Records a session lifetime, and returns the realm's longest. A rollback can make that apply again.
+    pub(crate) fn record_lifetime(&self, realm: &str, lifetime: Duration) -> Duration {
+        let mut all = self.lifetimes.lock().unwrap_or_else(PoisonError::into_inner);
+        *all.entry(realm.to_owned())
+            .and_modify(|longest| *longest = lifetime.max(*longest))
+            .or_insert(lifetime)
     }
 
     pub(crate) fn is_revoked(&self, keys: impl IntoIterator<Item = Digest>, issued_at: u64) -> bool {

@@ -43,7 +43,7 @@ impl KeySet {
         let candidates = self.matching(jwt).chain(unnamed.filter(|key| key.algorithm == jwt.algorithm()));
         match candidates.take(CANDIDATE_KEYS_MAX).any(|key| key.has_signed(jwt)) {
             true => Ok(()),
-            false if is_known => Err(SignatureError::Invalid),
+            false if is_known && jwt.header.kid.is_some() => Err(SignatureError::Invalid),
             false => Err(SignatureError::UnknownKey),
         }
     }

@@ -47,5 +47,5 @@ fn a_token_without_a_key_id_is_tried_with_a_limited_number_of_keys() {
     let keys = KeySet::parse(document.to_string().as_bytes()).unwrap();
     let verify =
         |secret| keys.verify(&Jwt::parse(&sign(&json!({ "alg": "HS256" }), &json!({}), secret)).unwrap());
-    assert_eq!(["16", "17"].map(verify), [Ok(()), Err(SignatureError::Invalid)]);
+    assert_eq!(["16", "17"].map(verify), [Ok(()), Err(SignatureError::UnknownKey)]);
 }

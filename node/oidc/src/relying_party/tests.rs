@@ -76,7 +76,7 @@ fn log_in(party: &RelyingParty, session_id: &str, claims: Value) -> Session {
         id_token: Some(token(claims)),
         access_token: String::new(),
         refresh_token: Some("refresh".to_owned()),
-        expires_in: Some(std::time::Duration::from_secs(1)),
+        expires_in: Some(Duration::from_secs(1)),
         userinfo: None,
     };
     Session::new(session_id.to_owned(), tokens, &party.settings, 0)
@@ -181,4 +181,24 @@ async fn an_outdated_cookie_is_not_renewed_while_userinfo_fails() {
     assert!(authenticate_at(&party, &first, 1).await.is_ok());
     *party.store.refreshes() = Default::default();
     assert!(authenticate_at(&party, &first, 2).await.is_err());
+}
+
+#[tokio::test]
+async fn a_logout_is_kept_for_the_lifetime_in_the_cookie() {
+    let session = log_in(&start(Vec::new()), "a", json!({}));
+    let party = start_with(Settings { session_lifetime: Duration::from_secs(60), ..settings() }, Vec::new());
+    let mut cluster = party.store.join_cluster().unwrap();
+    assert!(authenticate_at(&party, &session, 0).await.is_ok());
+    futures_util::FutureExt::now_or_never(party.revoke(["sub", "ann"], 0));
+    let Ok(crate::ClusterRequest::Revoke { revocation, .. }) = cluster.try_recv() else { panic!() };
+    assert!(revocation.lifetime > settings().session_lifetime);
+}
+
+#[tokio::test]
+async fn a_new_process_does_not_repeat_a_refresh() {
+    let old = start(vec![renewal(json!({}))]);
+    let new = start(vec![(400, json!({ "error": "invalid_grant" }))]);
+    assert!(authenticate_due(&old, "a").await.is_ok());
+    new.store.import_refreshes(&old.store.export_refreshes());
+    assert!(authenticate_due(&new, "a").await.unwrap().renewed_cookies.is_some());
 }

@@ -207,3 +207,13 @@ fn earlier_userinfo_does_not_verify_a_new_address() {
     };
     assert_eq!(["a@x", "b@x"].map(is_verified), [true, false]);
 }
+
+#[test]
+fn the_claims_about_the_login_last_until_a_token_replaces_them() {
+    let with = |claims| Tokens { id_token: Some(id_token(&claims)), userinfo: None, ..tokens(None) };
+    let mut session = Session::new(String::new(), with(json!({ "acr": 2, "groups": 1 })), &settings(), 0);
+    for (claims, acr) in [(json!({}), 2), (json!({}), 2), (json!({ "acr": 1 }), 1), (json!({}), 1)] {
+        session = session.refreshed(with(claims), &settings(), 0);
+        assert_eq!(Value::Object(session.claims()), json!({ "acr": acr }));
+    }
+}
