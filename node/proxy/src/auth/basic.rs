@@ -1,13 +1,15 @@
 //! HTTP Basic authentication (RFC 7617), verified against bcrypt hashes.
 //!
 //! Computing a hash takes tens of milliseconds by design, so hashes are computed off the worker threads, and only a few
-//! at a time. A client that guesses passwords delays other uncached checks, but not users whose credentials are cached.
+//! at a time. Client addresses take turns, so one that guesses passwords delays the others by one hash.
 //!
 //! A result depends only on the password and the user's hash, and is cached under both. It therefore never expires, and
 //! is unaffected by changes to other users.
 
 use std::{
     collections::{BTreeMap, HashMap},
+    hash::Hash,
+    net::IpAddr,
     path::Path,
     sync::{Arc, Mutex, Weak},
     time::Duration,
@@ -64,6 +66,8 @@ struct Results {
     wrong: Cache<Fingerprint, ()>,
     /// Requests with the same credentials take turns at one lock, so only the first computes the hash.
     pending: HashMap<Fingerprint, Weak<tokio::sync::Mutex<()>>>,
+    /// The places that each client address has in the queue.
+    clients: HashMap<IpAddr, Weak<Semaphore>>,
 }
 
 /// Why Basic authentication failed.
@@ -95,7 +99,11 @@ impl BasicAuth {
     }
 
     /// Verifies the Basic auth credentials in the value of an `Authorization` header.
-    pub(crate) async fn verify(&self, authorization: Option<&[u8]>) -> Result<(), BasicAuthError> {
+    pub(crate) async fn verify(
+        &self,
+        client: IpAddr,
+        authorization: Option<&[u8]>,
+    ) -> Result<(), BasicAuthError> {
         let (name, password) = authorization.and_then(parse_credentials).ok_or(BasicAuthError::Denied)?;
         let file = self.file.as_ref().map(|file| file.value.load_full());
         let lists = [file.as_deref().unwrap_or(&self.inline), &self.inline];
@@ -107,7 +115,11 @@ impl BasicAuth {
         if let Some(result) = cached() {
             return result;
         }
-        let pending = lock(&self.checks.results).join(fingerprint)?;
+        let places = Semaphore::new(CONCURRENT_HASHES_MAX);
+        let places = share(&mut lock(&self.checks.results).clients, crate::counted_address(client), places)?;
+        let place = places.acquire_owned().await;
+        let pending =
+            share(&mut lock(&self.checks.results).pending, fingerprint, tokio::sync::Mutex::new(()))?;
         let turn = pending.lock_owned().await;
         if let Some(result) = cached() {
             return result;
@@ -124,7 +136,7 @@ impl BasicAuth {
         };
         // If the client stops waiting, the computation keeps its permits and still caches its result.
         let computed = tokio::task::spawn_blocking(move || {
-            let _permits = (turn, hash_permit, group_permit);
+            let _permits = (place, turn, hash_permit, group_permit);
             if bcrypt::verify(&password, hash.reveal()).unwrap_or(false) && is_known {
                 lock(&checks.results).correct.insert(fingerprint, ());
                 return Ok(());
@@ -139,8 +151,13 @@ impl BasicAuth {
 impl Checks {
     fn new() -> Checks {
         let [correct, wrong] = [CACHE_ENTRIES_MAX; 2].map(Cache::new);
-        let results =
-            Results { salt: Sha256::digest(seed()).into(), correct, wrong, pending: HashMap::new() };
+        let results = Results {
+            salt: Sha256::digest(seed()).into(),
+            correct,
+            wrong,
+            pending: HashMap::new(),
+            clients: HashMap::new(),
+        };
         Checks { results: Mutex::new(results), hash_permits: Arc::new(Semaphore::new(CONCURRENT_HASHES_MAX)) }
     }
 }
@@ -166,20 +183,20 @@ impl Results {
         let correct = self.correct.get(fingerprint).map(|()| Ok(()));
         correct.or_else(|| self.wrong.get(fingerprint).map(|()| Err(BasicAuthError::Denied)))
     }
+}
 
-    /// Returns the lock of the pending check of these credentials, or of a new one.
-    fn join(&mut self, fingerprint: Fingerprint) -> Result<Arc<tokio::sync::Mutex<()>>, BasicAuthError> {
-        if let Some(pending) = self.pending.get(&fingerprint).and_then(Weak::upgrade) {
-            return Ok(pending);
-        }
-        self.pending.retain(|_, pending| pending.strong_count() > 0);
-        if self.pending.len() >= PENDING_CHECKS_MAX {
-            return Err(BasicAuthError::Busy);
-        }
-        let pending = Arc::default();
-        self.pending.insert(fingerprint, Arc::downgrade(&pending));
-        Ok(pending)
+/// Returns the value that pending checks hold for `key`, or else `new`.
+fn share<K: Eq + Hash, V>(held: &mut HashMap<K, Weak<V>>, key: K, new: V) -> Result<Arc<V>, BasicAuthError> {
+    if let Some(value) = held.get(&key).and_then(Weak::upgrade) {
+        return Ok(value);
     }
+    held.retain(|_, value| value.strong_count() > 0);
+    if held.len() >= PENDING_CHECKS_MAX {
+        return Err(BasicAuthError::Busy);
+    }
+    let value = Arc::new(new);
+    held.insert(key, Arc::downgrade(&value));
+    Ok(value)
 }
 
 /// Checks that the users and password hashes of a Basic auth configuration can be loaded.
@@ -293,6 +310,8 @@ mod tests {
 
     use super::*;
 
+    const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
+
     fn compile(config: &BasicConfig) -> Result<BasicAuth, String> {
         BasicAuth::compile(config, &"web".into(), &Arc::default(), &AuthState::default())
     }
@@ -315,11 +334,11 @@ mod tests {
         let (in_group, ann) = (BasicAuth { membership, ..in_group }, credentials("ann:secret"));
         let permits = in_group.membership.password_checks().unwrap();
         let others = permits.forget_permits(usize::MAX);
-        let mut waiting = std::pin::pin!(in_group.verify(Some(&ann)));
+        let mut waiting = std::pin::pin!(in_group.verify(CLIENT, Some(&ann)));
         tokio::select! {
             biased;
             _ = &mut waiting => panic!("the group had no permit"),
-            result = alone.verify(Some(&ann)) => assert!(result.is_ok()),
+            result = alone.verify(CLIENT, Some(&ann)) => assert!(result.is_ok()),
         }
         assert_eq!(in_group.checks.hash_permits.available_permits(), CONCURRENT_HASHES_MAX - 1);
         permits.add_permits(others);
@@ -345,27 +364,44 @@ mod tests {
                 (Some(b"Bearer x".to_vec()), Err(BasicAuthError::Denied)),
                 (None, Err(BasicAuthError::Denied)),
             ] {
-                assert_eq!(basic.verify(authorization.as_deref()).await, expected, "{authorization:?}");
+                assert_eq!(
+                    basic.verify(CLIENT, authorization.as_deref()).await,
+                    expected,
+                    "{authorization:?}"
+                );
             }
         }
     }
 
     #[tokio::test]
+    async fn the_guesses_of_one_address_do_not_hold_up_another() {
+        let (basic, ann) = (basic(&[("ann", "secret")]), credentials("ann:secret"));
+        let guesses = Vec::from_iter((0..2 * PENDING_CHECKS_MAX).map(|n| credentials(&format!("ann:{n}"))));
+        let mut waiting =
+            Vec::from_iter(guesses.iter().map(|guess| Box::pin(basic.verify(CLIENT, Some(guess)))));
+        waiting.retain_mut(|guess| tokio::task::unconstrained(guess).now_or_never().is_none());
+        let other = basic.verify([192, 0, 2, 1].into(), Some(&ann));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(30), other).await, Ok(Ok(())));
+    }
+
+    #[tokio::test]
     async fn a_full_queue_rejects_guesses_but_not_cached_credentials() {
         let basic = basic(&[("ann", "secret")]);
-        assert_eq!(basic.verify(Some(&credentials("ann:secret"))).await, Ok(()));
-        let _pending = Vec::from_iter((0..=255).map(|n| lock(&basic.checks.results).join([n; 32]).unwrap()));
-        assert_eq!(basic.verify(Some(&credentials("ann:guess"))).await, Err(BasicAuthError::Busy));
-        assert_eq!(basic.verify(Some(&credentials("ann:secret"))).await, Ok(()));
+        assert_eq!(basic.verify(CLIENT, Some(&credentials("ann:secret"))).await, Ok(()));
+        let _pending = Vec::from_iter(
+            (0..=255).map(|n| share(&mut lock(&basic.checks.results).pending, [n; 32], ().into()).unwrap()),
+        );
+        assert_eq!(basic.verify(CLIENT, Some(&credentials("ann:guess"))).await, Err(BasicAuthError::Busy));
+        assert_eq!(basic.verify(CLIENT, Some(&credentials("ann:secret"))).await, Ok(()));
     }
 
     #[tokio::test]
     async fn requests_with_the_same_credentials_share_a_check_that_outlives_the_first() {
         let (basic, ann) = (basic(&[("ann", "secret")]), credentials("ann:secret"));
-        basic.verify(Some(&ann)).now_or_never();
+        basic.verify(CLIENT, Some(&ann)).now_or_never();
         // A second computation would wait for this permit forever.
         let others = Arc::clone(&basic.checks.hash_permits).acquire_many_owned(2);
-        let requests = join_all((0..2 * PENDING_CHECKS_MAX).map(|_| basic.verify(Some(&ann))));
+        let requests = join_all((0..2 * PENDING_CHECKS_MAX).map(|_| basic.verify(CLIENT, Some(&ann))));
         let both = tokio::time::timeout(Duration::from_secs(30), join(others, requests));
         assert!(both.await.unwrap().1.iter().all(Result::is_ok));
     }
@@ -380,16 +416,19 @@ mod tests {
         };
         let (old, new, ann) = (AuthState::default(), AuthState::default(), credentials("ann:secret"));
         let without_ann = start(&old, &[("bob", &first)]);
-        assert_eq!(without_ann.verify(Some(&ann)).await, Err(BasicAuthError::Denied));
-        assert_eq!(start(&old, &[("ann", &first)]).verify(Some(&ann)).await, Ok(()));
-        assert_eq!(without_ann.verify(Some(&ann)).await, Err(BasicAuthError::Denied));
-        assert_eq!(start(&old, &[("ann", &second)]).verify(Some(&ann)).await, Err(BasicAuthError::Denied));
+        assert_eq!(without_ann.verify(CLIENT, Some(&ann)).await, Err(BasicAuthError::Denied));
+        assert_eq!(start(&old, &[("ann", &first)]).verify(CLIENT, Some(&ann)).await, Ok(()));
+        assert_eq!(without_ann.verify(CLIENT, Some(&ann)).await, Err(BasicAuthError::Denied));
+        assert_eq!(
+            start(&old, &[("ann", &second)]).verify(CLIENT, Some(&ann)).await,
+            Err(BasicAuthError::Denied)
+        );
         tokio::time::advance(Duration::from_secs(3600)).await;
         let successors = [&old, &new].map(|state| start(state, &[("ann", &first), ("bob", &second)]));
         crate::auth::state::import(new.by_name(), &crate::auth::state::export(old.by_name()));
         for basic in successors {
             basic.checks.hash_permits.forget_permits(usize::MAX);
-            assert_eq!(basic.verify(Some(&ann)).now_or_never(), Some(Ok(())));
+            assert_eq!(basic.verify(CLIENT, Some(&ann)).now_or_never(), Some(Ok(())));
         }
     }
 
@@ -415,7 +454,7 @@ mod tests {
             ("eve:secret", Ok(())),
             ("joe:third", Ok(())),
         ] {
-            assert_eq!(basic.verify(Some(&credentials(text))).await, expected, "{text}");
+            assert_eq!(basic.verify(CLIENT, Some(&credentials(text))).await, expected, "{text}");
         }
         assert!(!format!("{config:?}").contains("$2"), "hashes must be redacted");
     }
