@@ -1,6 +1,6 @@
 //! The claims of a verified JWT, for `require` rules and `{claim.NAME}` placeholders. Pure.
 
-use std::{borrow::Cow, cell::OnceCell, collections::BTreeMap};
+use std::{borrow::Cow, cell::OnceCell, collections::BTreeMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::Value;
@@ -10,15 +10,30 @@ use serde_json::Value;
 pub(crate) struct Claims {
     token: String,
     payload: OnceCell<Value>,
+    /// If these are the claims of a route's check: those of the app's, and the headers that read them.
+    of_app: Option<(Box<Claims>, Arc<[String]>)>,
 }
 
 impl Claims {
     pub(crate) fn of_verified(token: String) -> Claims {
-        Claims { token, payload: OnceCell::new() }
+        Claims { token, ..Claims::default() }
     }
 
     pub(crate) fn of_login(payload: Value) -> Claims {
-        Claims { token: String::new(), payload: OnceCell::from(payload) }
+        Claims { payload: OnceCell::from(payload), ..Claims::default() }
+    }
+
+    /// Replaces the claims of an earlier check, except in `app_headers`.
+    pub(crate) fn after(self, earlier: Option<Claims>, app_headers: &Arc<[String]>) -> Claims {
+        let earlier = earlier.filter(|_| !app_headers.is_empty());
+        Claims { of_app: earlier.map(|earlier| (Box::new(earlier), Arc::clone(app_headers))), ..self }
+    }
+
+    pub(crate) fn for_header(&self, name: &str) -> &Claims {
+        match &self.of_app {
+            Some((claims, headers)) if headers.iter().any(|header| header == name) => claims.for_header(name),
+            Some(_) | None => self,
+        }
     }
 
     /// Whether each JWT claim named in `required` has one of the values accepted for it. `scope` and `scp` are treated
@@ -47,7 +62,8 @@ impl Claims {
     fn claim(&self, name: &str) -> Option<&Value> {
         let payload = self.payload.get_or_init(|| {
             let json = self.token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
-            json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default()
+            let claims = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
+            Value::Object(flotilla_oidc::without_unverified_email(claims))
         });
         flotilla_oidc::find_claim(payload, name)
     }
@@ -71,6 +87,7 @@ mod tests {
 
     fn claims() -> Claims {
         let payload = r#"{"sub": "ann", "name": "Ann Admin", "scope": "read write", "verified": true, "level": 3,
+            "email": "a@b", "email_verified": false,
             "realm": {"roles": ["staff", "ops"]}, "groups": ["cn=a,admin", "b"], "https://a.example/team": "shop", "note": "a\r\nx-admin: 1"}"#;
         Claims::of_verified(format!("header.{}.signature", URL_SAFE_NO_PAD.encode(payload)))
     }
@@ -84,6 +101,7 @@ mod tests {
             ("https://a.example/team", "shop", true),
             ("verified", "true", true),
             ("level", "3", true),
+            ("email", "a@b", false),
             ("sub", "an", false),
             ("name", "Admin", false),
             ("realm", "staff", false),

@@ -1,12 +1,15 @@
 //! Finds the bearer token of a request, and checks its type, algorithm and claims (RFC 7519). Its signature is verified
 //! by [`flotilla_oidc::jwt`].
 
-use flotilla_http::head::Head;
+use flotilla_http::head::{Head, protected::is_same_variable};
 use flotilla_oidc::jwt::{Jwt, KeySet, ParseError, SignatureError};
 use flotilla_spec::OtherJwtAlgorithm;
 use serde::Deserialize;
 
-use crate::config::{JwtAlgorithm, JwtConfig};
+use crate::{
+    config::{JwtAlgorithm, JwtConfig},
+    rules::connection_auth::is_connection_based,
+};
 
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
@@ -51,6 +54,8 @@ struct Claims {
     aud: Audience,
     exp: Option<f64>,
     nbf: Option<f64>,
+    #[serde(default)]
+    events: serde_json::Value,
 }
 
 /// The `aud` claim of a JWT, which names its intended recipients: one name, or a list (RFC 7519 §4.1.3).
@@ -72,6 +77,12 @@ pub(crate) fn extract_token<'a>(header_name: &str, value: &'a [u8]) -> Option<&'
         _ if header_name.eq_ignore_ascii_case("authorization") => None,
         _ => Some(value),
     }
+}
+
+/// Whether a target could find a token in a header value in which [`extract_token`] finds none, as in `JWT TOKEN`.
+pub(crate) fn may_hold_token(value: &[u8]) -> bool {
+    let is_basic = value.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
+    value.contains(&b'.') || !(value.is_empty() || is_basic || is_connection_based(value))
 }
 
 /// Verifies a JWT's signature and claims at `now`, in seconds since the Unix epoch. Its algorithm must be in `config` or
@@ -112,16 +123,22 @@ pub(crate) fn verify_token(
 }
 
 /// Returns the JWTs that a request may carry in cookies: the non-empty values of all cookies with this name (RFC 6265
-/// §4.2.1).
+/// §4.2.1), or with one that a target may read as the same: to PHP, `auth.token` is `auth_token`.
 pub(crate) fn cookie_tokens<'a>(request: &'a Head, name: &'a str) -> impl Iterator<Item = String> + 'a {
-    request.cookies(name).filter_map(|value| {
-        let value = String::from_utf8_lossy(value);
-        Some(value.trim_matches('"').to_owned()).filter(|value| !value.is_empty())
-    })
+    request.all_cookies().filter(move |(other, _)| is_same_variable(other, name.as_bytes())).filter_map(
+        |(_, value)| {
+            let value = String::from_utf8_lossy(value);
+            Some(value.trim_matches('"').to_owned()).filter(|value| !value.is_empty())
+        },
+    )
 }
 
 /// Validates the claims of a JWT (RFC 7519 §4.1). A token without `exp` is rejected, because it could never be revoked.
 fn check_claims(claims: &Claims, config: &JwtConfig, now: f64) -> Result<(), JwtError> {
+    // A logout token need not have a `typ` (Back-Channel Logout 1.0 §2.4).
+    if claims.events.get("http://schemas.openid.net/event/backchannel-logout").is_some() {
+        return Err(JwtError::Type);
+    }
     let leeway = config.leeway.as_secs_f64();
     if claims.exp.is_none_or(|exp| now >= exp + leeway) {
         return Err(JwtError::Expired);

@@ -9,7 +9,7 @@ use std::{
 };
 
 use flotilla_http::head::Head;
-use flotilla_oidc::{Endpoint, Environment, HttpClient, RelyingParty, Secrets, Settings, User};
+use flotilla_oidc::{Endpoint, Environment, HttpClient, RelyingParty, Secrets, SessionStore, Settings, User};
 use flotilla_spec::OidcHeaderPart;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
@@ -73,7 +73,8 @@ impl Logins {
                 return Err(format!("access: two OIDC clients use the path `{}`", oidc.client.path));
             }
             let rule = LoginRule::compile(oidc)?;
-            settings.required_claims.extend(rule.require.keys().cloned());
+            let passed = config.login_claims.iter().filter(|(path, _)| *path == oidc.client.path);
+            settings.required_claims.extend(rule.require.keys().chain(passed.map(|(_, name)| name)).cloned());
             for part in rule.headers.iter().flat_map(|(_, parts)| parts) {
                 match part {
                     OidcHeaderPart::Claim(name) => settings.required_claims.insert(name.clone()),
@@ -141,6 +142,16 @@ impl Retained for RelyingParty {
 
     fn import(&self, saved: &Value) {
         self.import_metadata(saved);
+    }
+}
+
+impl Retained for SessionStore {
+    fn export(&self) -> Option<Value> {
+        Some(self.export_refreshes())
+    }
+
+    fn import(&self, saved: &Value) {
+        self.import_refreshes(saved);
     }
 }
 

@@ -30,13 +30,24 @@ pub(crate) struct RouteAdditions {
 pub(crate) struct AccessAdditions {
     pub(crate) jwt_algorithms: Vec<OtherJwtAlgorithm>,
     pub(crate) forward_headers: EditConfig,
+    /// The headers that a route with claims of its own inherits from an app with claims. They read the app's.
+    pub(crate) app_headers: Vec<String>,
 }
 
 impl Additions {
     /// Takes the settings from a parsed spec. `secrets` is the directory with the file for each `secret:NAME`.
     pub fn from_spec(spec: &AppSpec, secrets: &Path) -> Self {
         let routes = spec.route.iter().enumerate().filter_map(|(index, route)| {
-            let access = AccessAdditions::from_spec(&route.access, secrets);
+            let mut access = AccessAdditions::from_spec(&route.access, secrets);
+            if [&spec.access, &route.access]
+                .iter()
+                .all(|it| it.inherit && (it.jwt.is_some() || it.oidc.is_some()))
+            {
+                let [of_app, own] = [&spec.request_headers, &route.request_headers]
+                    .map(|it| it.set.keys().chain(it.add.keys()));
+                let inherited = of_app.filter(|name| !own.clone().any(|own| own.eq_ignore_ascii_case(name)));
+                access.app_headers = inherited.cloned().collect();
+            }
             let own = RouteAdditions { shares_cache: route.share_cache, access };
             (own != RouteAdditions::default()).then(|| (route.label(index).into_owned(), own))
         });
@@ -96,6 +107,7 @@ impl AccessAdditions {
         Self {
             jwt_algorithms: access.jwt.iter().flat_map(|jwt| &jwt.other_algorithms).copied().collect(),
             forward_headers: forward_headers.unwrap_or_default(),
+            app_headers: Vec::new(),
         }
     }
 }

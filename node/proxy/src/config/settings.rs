@@ -21,6 +21,10 @@ pub(crate) struct AppSettings {
     pub(crate) route_policies: Arc<[(String, Option<Box<RoutePolicy>>)]>,
     /// The request headers that tell targets who the user is, on any route. No route accepts them from a client.
     pub(crate) identity_headers: Vec<String>,
+    /// The claims that `request_headers` pass on, each after the path of the OpenID Connect client that supplies it.
+    pub(crate) login_claims: BTreeSet<(String, String)>,
+    /// Whether the app or any route has forward auth or `ext_authz`.
+    pub(crate) has_auth_service: bool,
     /// See [`super::RouteConfig::host_headers`].
     pub(crate) host_headers: Vec<(String, String)>,
     pub(crate) cache_scope: super::CacheScope,
@@ -74,6 +78,8 @@ impl AppSettings {
     pub(crate) fn new(config: AppConfig, additions: Additions) -> Self {
         let (identity_headers, cache_scope) =
             (identity_headers(&config), super::CacheScope::of(&config, &additions));
+        let login_claims = login_claims(&config, &additions);
+        let has_auth_service = config.access_configs().any(|it| it.forward.is_some() || it.grpc.is_some());
         let AppConfig {
             routes,
             app,
@@ -104,6 +110,8 @@ impl AppSettings {
         Self {
             route_policies,
             identity_headers,
+            login_claims,
+            has_auth_service,
             host_headers: Vec::new(),
             cache_scope,
             additions: Arc::new(additions),
@@ -154,10 +162,64 @@ fn identity_headers(config: &AppConfig) -> Vec<String> {
     names.into_iter().collect()
 }
 
+fn login_claims(config: &AppConfig, additions: &Additions) -> BTreeSet<(String, String)> {
+    let mut claims = BTreeSet::new();
+    let mut add = |access: &AccessConfig, edits: &super::EditConfig| {
+        let Some(oidc) = &access.oidc else { return };
+        let values = edits.set.iter().chain(&edits.add);
+        let rests =
+            values.flat_map(|(_, value)| value.split(flotilla_spec::CLAIM_PLACEHOLDER_PREFIX).skip(1));
+        claims.extend(
+            rests.filter_map(|rest| Some((oidc.client.path.clone(), rest.split_once('}')?.0.to_owned()))),
+        );
+    };
+    add(&config.access, &additions.access.forward_headers);
+    for route in &config.routes {
+        let policy = route.policy.as_deref();
+        let inherited = Some(&config.access).filter(|_| policy.is_none_or(|own| !own.skips_app_access));
+        for access in inherited.into_iter().chain(policy.map(|own| &own.access)) {
+            add(access, &route.request_headers);
+            additions
+                .routes
+                .get(&route.name)
+                .into_iter()
+                .for_each(|own| add(access, &own.access.forward_headers));
+        }
+    }
+    claims
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::config::RouteConfig;
+
+    #[test]
+    fn a_login_must_supply_the_claims_in_the_headers_of_its_routes() {
+        let client = crate::config::OidcClientConfig {
+            issuer: String::new(),
+            client_id: String::new(),
+            client_secret: "/secret".into(),
+            ca: None,
+            scopes: Vec::new(),
+            params: BTreeMap::new(),
+            path: "/oauth2".into(),
+            session_lifetime: std::time::Duration::ZERO,
+            logout_redirect: None,
+            uses_userinfo: true,
+            key: Default::default(),
+        };
+        let mut config = AppConfig::http("web", ([127, 0, 0, 1], 80).into(), ["a:1"]);
+        config.access.oidc =
+            Some(crate::config::OidcConfig { client, require: BTreeMap::new(), headers: BTreeMap::new() });
+        for (value, skips_app_access) in [("{claim.a} {host} {claim.b}", false), ("{claim.c}", true)] {
+            let mut route = RouteConfig::hosts("all", ["a.example"], "default");
+            route.request_headers.set.push(("x-user".into(), value.into()));
+            route.policy = Some(Box::new(RoutePolicy { skips_app_access, ..RoutePolicy::default() }));
+            config.routes.push(route);
+        }
+        assert!(AppSettings::from(config).login_claims.iter().map(|(_, name)| name).eq(["a", "b"]));
+    }
 
     #[test]
     fn the_access_settings_of_routes_are_kept() {

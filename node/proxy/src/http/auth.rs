@@ -38,7 +38,7 @@ mod header_mutation;
 mod query;
 mod subrequest;
 
-pub(super) use header_mutation::{HeaderMutations, SHARED_CACHE_HEADERS};
+pub(super) use header_mutation::HeaderMutations;
 
 impl Auth {
     /// Runs all auth providers on a request, and applies their changes to it. If one rejects the request, the error
@@ -54,8 +54,10 @@ impl Auth {
         let Some(metrics) = &worker_config.local.auth_metrics else { return Ok(()) };
         if let Some(basic) = &self.basic {
             let authorization = header_value(&bufs.request, "authorization").map(<[u8]>::to_vec);
+            let client = connection.client_info.ip;
             let verified =
-                with_timeout(connection, basic.timeout, basic.verify(authorization.as_deref())).await?;
+                with_timeout(connection, basic.timeout, basic.verify(client, authorization.as_deref()))
+                    .await?;
             match verified {
                 Some(Ok(())) => {}
                 Some(Err(BasicAuthError::Denied)) => {
@@ -79,7 +81,8 @@ impl Auth {
         }
         if let Some(jwt_auth) = &self.jwt {
             let claims = jwt_auth.authenticate(connection, &mut bufs.request, options, metrics).await?;
-            bufs.policy_state.get_or_insert_default().claims = Some(claims);
+            let state = bufs.policy_state.get_or_insert_default();
+            state.claims = Some(claims.after(state.claims.take(), &options.app_headers));
         }
         if let (Some(forward), Some(pool)) = (&self.forward, options.pools.forward) {
             let previous = tighten_deadline(connection, forward.timeout);
@@ -135,6 +138,10 @@ impl JwtAuth {
         let mut tokens = Vec::from_iter(bearer_token(request, &self.config.header)?);
         if let Some(name) = &self.config.cookie {
             let mut cookies = jwt::cookie_tokens(request, name);
+            let unread = header_value(request, &self.config.header).filter(|_| tokens.is_empty());
+            if unread.is_some_and(jwt::may_hold_token) {
+                return Err(reject_token(JwtError::Malformed, metrics));
+            }
             tokens.extend(cookies.next());
             if cookies.next().is_some() {
                 return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));

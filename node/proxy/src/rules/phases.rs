@@ -142,6 +142,11 @@ pub(crate) fn replace_untrusted_headers(
     if rules.policies.gets_foreign_logins {
         headers::remove_login_cookies(request);
     }
+    // Most balancers pass a client's value on. The router, the service and the target must agree on one host.
+    if client_info.is_peer_trusted() && rules.config.has_auth_service {
+        request.remove_named(b"x-forwarded-host");
+        request.remove_named(b"forwarded");
+    }
     headers::set_forwarding_headers(request, client_info);
     if request.has(KnownHeader::ClientCert)
         && (!client_info.is_peer_trusted() || rules.verifies_client_certificates)

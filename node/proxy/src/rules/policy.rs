@@ -62,6 +62,8 @@ pub(crate) struct AuthOptions {
     pub(crate) jwt_algorithms: Vec<flotilla_spec::OtherJwtAlgorithm>,
     /// For the request to a forward auth service.
     pub(crate) forward_headers: HeaderEdits,
+    /// See [`AccessAdditions::app_headers`].
+    pub(crate) app_headers: Arc<[String]>,
 }
 
 /// The compiled request policies (such as access rules, rate limits and auth) of one config generation, for the app and
@@ -288,6 +290,7 @@ impl Builder<'_> {
         let options = Arc::new(AuthOptions {
             pools: AuthPools::resolve(access, self.config.pools.keys()),
             jwt_algorithms: additions.jwt_algorithms.clone(),
+            app_headers: additions.app_headers.as_slice().into(),
             forward_headers: HeaderEdits::compile_for_requests(&additions.forward_headers, None)
                 .map_err(|error| format!("access.forward: {error}"))?,
         });

@@ -223,7 +223,8 @@ impl HeaderEdits {
                 continue;
             }
             value.clear();
-            template.expand(original.unwrap_or(request), input, &mut value);
+            let claims = input.claims.map(|claims| claims.for_header(name));
+            template.expand(original.unwrap_or(request), TemplateInput { claims, ..input }, &mut value);
             if let value @ [_, ..] = value.trim_ascii() {
                 request.add(name, &[value]);
             }

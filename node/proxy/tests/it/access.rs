@@ -559,7 +559,18 @@ async fn ext_authz_service() -> Origin {
                     let contains =
                         |text: &str| bytes.windows(text.len()).any(|window| window == text.as_bytes());
                     assert!(contains("/a?b") && contains("web.test"), "{}", bytes.escape_ascii());
+                    let has = |name: &str, value: &str| {
+                        contains(&format!(
+                            "{name}\x12{}{value}",
+                            char::from(u8::try_from(value.len()).unwrap())
+                        ))
+                    };
+                    assert!(has(":path", "/a?b") && has(":authority", "web.test") && has(":method", "GET"));
+                    assert!(
+                        has("x-forwarded-proto", "http") && contains("x-request-id") && !contains("x-hop")
+                    );
                     let (verdict, code) = if contains("pass") {
+                        assert!(has("x-say", "pass,2") && has("upgrade", "a") && has("content-length", "0"));
                         let field = |key: &str, value: &str| HeaderValueOption {
                             header: Some(HeaderPair { key: key.to_owned(), value: value.to_owned() }),
                         };
@@ -610,9 +621,10 @@ async fn ext_authz_authorizes_requests_over_grpc() {
     })
     .await;
     let mut client = connect(listen).await;
+    let headers = "x-say: pass\r\nX-Say: 2\r\nx-user: root\r\nupgrade: a\r\ncontent-length: 0\r\n\
+                   connection: x-hop\r\nx-hop: 1\r\n";
     for _again in 0..2 {
-        let (status, head, forwarded) =
-            get_with_headers(&mut client, "x-say: pass\r\nx-user: root\r\n").await;
+        let (status, head, forwarded) = get_with_headers(&mut client, headers).await;
         assert_eq!((status, header_value(&forwarded, "x-user")), (200, Some("ann")), "{forwarded}");
         assert!(!forwarded.contains("root") && forwarded.starts_with("GET /a HTTP/1.1\r\n"), "{forwarded}");
         assert!(head.contains("set-cookie: a=1\r\nset-cookie: b=2\r\n"), "{head}");

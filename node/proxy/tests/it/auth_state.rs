@@ -1,4 +1,4 @@
-//! Tests that credentials can be revoked, and that fetched keys outlive a rollout and a hot restart.
+//! Tests which credentials count, that they can be revoked, and that fetched keys outlive a rollout and a hot restart.
 
 use std::{
     net::SocketAddr,
@@ -7,7 +7,9 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flotilla_proxy::config::{ApiKeyConfig, BasicConfig, JwtAlgorithm, JwtConfig, Protocol::Http};
+use flotilla_proxy::config::{
+    ApiKeyConfig, BasicConfig, JwtAlgorithm, JwtConfig, Protocol::Http, RouteConfig, RoutePolicy,
+};
 use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
 use serde_json::json;
 
@@ -22,7 +24,11 @@ fn jwt(jwks: String) -> JwtConfig {
 }
 
 fn token() -> String {
-    let claims = json!({ "exp": get_current_timestamp() + 600 });
+    token_of("ann")
+}
+
+fn token_of(subject: &str) -> String {
+    let claims = json!({ "sub": subject, "exp": get_current_timestamp() + 600 });
     format!("Bearer {}", encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret")).unwrap())
 }
 
@@ -114,4 +120,36 @@ async fn fetched_keys_pass_to_the_successors_of_their_app_until_the_server_remov
     wait_for_status(listen, &token, 401).await;
     new.import_auth_state(&saved);
     assert_eq!(status_for(listen, &token).await, 401, "an import replaces nothing newer");
+}
+
+#[tokio::test]
+async fn the_target_gets_only_verified_tokens_and_each_header_the_claims_of_its_own_level() {
+    let (proxy, origin) = (proxy(), crate::client_certificates::head_echo_origin().await);
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&keys, KEYS).unwrap();
+    let ((mut config, listen), jwt) = (app(Http, &[origin.address]), jwt(keys.path().display().to_string()));
+    config.access.jwt = Some(JwtConfig { cookie: Some("a_t".into()), ..jwt.clone() });
+    let (mut route, mut policy) = (RouteConfig::hosts("all", ["a"], "default"), RoutePolicy::default());
+    policy.access.jwt = Some(JwtConfig { header: "x-token".into(), ..jwt });
+    route.request_headers.set = ["x-user", "x-device"].map(|name| (name.into(), "{claim.sub}".into())).into();
+    config.routes.push(RouteConfig { policy: Some(Box::new(policy)), ..route });
+    let settings = "access.jwt.jwks = '/keys'
+        request_headers.set.x-user = '{claim.sub}'
+        route = [{ name = 'all', access.jwt.jwks = '/keys', request_headers.set.x-device = '{claim.sub}' }]";
+    serve_with_spec(&proxy, &config, settings).await;
+    let valid = format!("cookie: a_t={}\r\nx-token: {}", &token()[7..], token_of("phone"));
+    for (header, expected) in [
+        ("authorization: Basic YTpi", 200),
+        ("authorization: Basic a.b.c", 401),
+        ("authorization: Bearer\tforged", 401),
+        ("authorization: JWT forged", 401),
+        ("cookie: a.t=forged", 400),
+    ] {
+        let mut client = connect(listen).await;
+        send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{valid}\r\n{header}\r\n\r\n")).await;
+        let (head, forwarded) = read_response(&mut client).await;
+        assert_eq!(status(&head), expected, "{header}");
+        let names = ["x-user", "x-device"].map(|name| header_value(&forwarded, name));
+        assert!(expected != 200 || names == [Some("ann"), Some("phone")], "{forwarded}");
+    }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use flotilla_proxy::{
     AppConfig,
-    config::{ForwardAuthConfig, Protocol, RouteConfig},
+    config::{ForwardAuthConfig, Protocol, RouteConfig, RoutePolicy},
 };
 use tokio::sync::mpsc;
 
@@ -25,6 +25,7 @@ impl Service {
                 while let Ok(head) = read_head(&mut stream).await {
                     sender.send(head).await.unwrap();
                     send(&mut stream, "HTTP/1.1 200 OK\r\nset-cookie: a=2\r\nset-cookie: b=2\r\n").await;
+                    send(&mut stream, "x-forwarded-user: ann\r\n").await;
                     send(&mut stream, format!("content-length: 70000\r\n\r\n{}", " ".repeat(70_000))).await;
                 }
             })
@@ -99,5 +100,61 @@ async fn the_cookies_of_the_service_reach_the_client_even_if_the_target_fails() 
         assert!(head.contains("Set-Cookie: a=2\r\nSet-Cookie: b=2\r\n"), "{head}");
         assert!(expected != 200 || head.find("a=3") > head.find("a=2"), "the target's cookie wins: {head}");
         assert!(head.contains("Cache-Control: private") && !head.contains("cdn-"), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn the_router_the_service_and_the_target_agree_on_the_host() {
+    for trusted in ["127.0.0.0/8", "192.0.2.0/24"] {
+        let (origin, proxy) = (head_echo_origin().await, proxy());
+        let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+        let mut service = Service::guard(&mut app).await;
+        app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
+        serve_with_spec(
+            &proxy,
+            &app,
+            "access.forward = { targets = ['a:1'], request_headers.set.x-host = '{host}' }",
+        )
+        .await;
+        let (mut client, own) = (connect(listen).await, format!(":{}", listen.port()));
+        for name in ["web", "WEB", "web."] {
+            for (port, kept) in [("", ""), (":80", ""), (":1", ""), (&*own, &*own)] {
+                for forged in [
+                    "",
+                    "x-forwarded-host: forged\r\n",
+                    "forwarded: host=forged\r\n",
+                    "client-cert: :forged:\r\n",
+                ] {
+                    send(&mut client, format!("GET / HTTP/1.1\r\nhost: {name}{port}\r\n{forged}\r\n")).await;
+                    let (_, forwarded) = read_response(&mut client).await;
+                    assert_eq!(header_value(&forwarded, "forwarded"), None);
+                    assert_eq!(header_value(&forwarded, "x-forwarded-host"), Some(&*format!("{name}{port}")));
+                    let request = service.requests.recv().await.unwrap();
+                    assert!(!request.contains("forged"), "{request}");
+                    for header in ["host", "x-forwarded-host", "x-host"] {
+                        assert_eq!(header_value(&request, header), Some(&*format!("web{kept}")), "{request}");
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_second_check_gets_the_cookies_and_the_identity_from_the_first() {
+    let (origin, proxy) = (head_echo_origin().await, proxy());
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut service = Service::guard(&mut app).await;
+    app.access.forward.as_mut().unwrap().copy = vec!["x-forwarded-user".to_owned()];
+    let policy = Some(Box::new(RoutePolicy { access: app.access.clone(), ..RoutePolicy::default() }));
+    app.routes.push(RouteConfig { policy, ..RouteConfig::hosts("all", ["web"], "default") });
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: web\r\ncookie: a=1; c=1\r\nx-forwarded-user: eve\r\n\r\n")
+        .await;
+    read_response(&mut client).await;
+    for expected in [[Some("a=1; c=1"), None], [Some("c=1; a=2; b=2"), Some("ann")]] {
+        let request = service.requests.recv().await.unwrap();
+        assert_eq!(["cookie", "x-forwarded-user"].map(|name| header_value(&request, name)), expected);
     }
 }

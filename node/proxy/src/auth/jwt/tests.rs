@@ -63,6 +63,8 @@ fn claims_are_validated() {
         ("nbf", json!(NOW + 30.0), Ok(())),
         ("nbf", json!(NOW + 31.0), Err(JwtError::NotYetValid)),
         ("nbf", Value::Null, Ok(())),
+        ("events", json!(["concert"]), Ok(())),
+        ("events", json!({ "http://schemas.openid.net/event/backchannel-logout": {} }), Err(JwtError::Type)),
     ] {
         let mut claims = valid_claims();
         claims[field] = value.clone();
@@ -83,7 +85,7 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
         ("matching kid", hs256(Some("b"), &t), Ok(())),
         ("kid of another key", hs256(Some("a"), &t), Err(JwtError::Signature)),
         ("no kid", hs256(None, &t), Ok(())),
-        ("no kid, unknown key", hs256(None, &u), Err(JwtError::Signature)),
+        ("no kid, unknown key", hs256(None, &u), Err(JwtError::UnknownKey)),
         ("unknown kid", hs256(Some("c"), &s), Err(JwtError::UnknownKey)),
         (
             "algorithm not allowed",

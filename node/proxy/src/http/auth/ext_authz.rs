@@ -4,27 +4,23 @@
 //! attribute_context.proto, envoy/config/core/v3/base.proto and address.proto, google/rpc/status.proto). All others are
 //! skipped when a message is read.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, net::SocketAddr, time::Duration};
 
-use flotilla_http::head::{Head, HeaderField, KnownHeader};
+use flotilla_http::head::{Head, KnownHeader};
 use prost::Message;
 
 use super::{
     super::{
         connection::{Connection, Downstream},
-        forward::RequestBuffers,
+        forward::{RequestBuffers, protocol, template_input},
     },
     header_mutation::{AppendAction, HeaderMutations},
     query,
-    subrequest::{AuthRequest, new_request, send_auth_request, visible_headers},
+    subrequest::{AuthRequest, new_request, routed_host, send_auth_request, visible_headers},
 };
 use crate::{
-    rules::{
-        direct_response::LocalResponse,
-        error::ProxyError,
-        headers::{self, ClientInfo},
-        route::RouteFilters,
-    },
+    auth::unix_time,
+    rules::{direct_response::LocalResponse, error::ProxyError, headers, route::RouteFilters},
     worker::generation::WorkerConfig,
 };
 
@@ -32,6 +28,9 @@ const METHOD: &str = "/envoy.service.auth.v3.Authorization/Check";
 /// Length in bytes of the prefix of a gRPC message, which holds a compression flag and the message's size
 /// ("Length-Prefixed-Message" in the gRPC protocol over HTTP/2).
 const PREFIX_BYTES: usize = 5;
+/// The headers that the proxy manages, and that Envoy sends too.
+const MANAGED_HEADERS: [&str; 5] =
+    ["content-length", "expect", "upgrade", "x-forwarded-for", "x-forwarded-proto"];
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct CheckRequest {
@@ -43,6 +42,8 @@ pub(super) struct CheckRequest {
 struct Attributes {
     #[prost(message, optional, tag = "1")]
     source: Option<Peer>,
+    #[prost(message, optional, tag = "2")]
+    destination: Option<Peer>,
     #[prost(message, optional, tag = "4")]
     request: Option<Request>,
 }
@@ -51,6 +52,8 @@ struct Attributes {
 struct Peer {
     #[prost(message, optional, tag = "1")]
     address: Option<Address>,
+    #[prost(string, tag = "4")]
+    principal: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -63,16 +66,30 @@ struct Address {
 struct SocketAddress {
     #[prost(string, tag = "2")]
     address: String,
+    #[prost(uint32, tag = "3")]
+    port: u32,
+}
+
+#[derive(Clone, PartialEq, prost::Message)]
+struct Timestamp {
+    #[prost(uint64, tag = "1")]
+    seconds: u64,
+    #[prost(uint32, tag = "2")]
+    nanos: u32,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct Request {
+    #[prost(message, optional, tag = "1")]
+    time: Option<Timestamp>,
     #[prost(message, optional, tag = "2")]
     http: Option<HttpRequest>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
 struct HttpRequest {
+    #[prost(string, tag = "1")]
+    id: String,
     #[prost(string, tag = "2")]
     method: String,
     #[prost(map = "string, string", tag = "3")]
@@ -83,6 +100,9 @@ struct HttpRequest {
     host: String,
     #[prost(string, tag = "6")]
     scheme: String,
+    /// The length of the body in bytes; -1 if the request states none.
+    #[prost(int64, tag = "9")]
+    size: i64,
     #[prost(string, tag = "10")]
     protocol: String,
 }
@@ -180,9 +200,7 @@ pub(super) async fn authorize<C: Downstream>(
     pool: usize,
     route: Option<&RouteFilters>,
 ) -> Result<(), ProxyError> {
-    let fields =
-        visible_headers(&bufs.request, &worker_config.local.generation.config.identity_headers, route);
-    let message = encode_message(&build_check_request(&bufs.request, fields, &connection.client_info));
+    let message = encode_message(&build_check_request(connection, worker_config, bufs, route));
     let mut head = new_request("POST", METHOD)?;
     for (name, value) in [("Host", "ext-authz"), ("Content-Type", "application/grpc"), ("TE", "trailers")] {
         head.add(name, &[value.as_bytes()]);
@@ -191,7 +209,7 @@ pub(super) async fn authorize<C: Downstream>(
     let auth_request = AuthRequest { pool, head: &head, body: &message, is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
     let RequestBuffers { request, response, auth_headers, .. } = bufs;
-    if response.status() != 200 || grpc_status(response, &auth_response.trailers) != Some(0) {
+    if response.status() != 200 || headers::grpc_status(response, &auth_response.trailers) != Some(0) {
         return Err(ProxyError::Upstream("the ext_authz call failed\n"));
     }
     let verdict =
@@ -200,36 +218,54 @@ pub(super) async fn authorize<C: Downstream>(
 }
 
 /// Builds the `ext_authz` `CheckRequest` message for a client request.
-fn build_check_request<'a>(
-    request: &Head,
-    fields: impl Iterator<Item = HeaderField<'a>>,
-    client_info: &ClientInfo,
+fn build_check_request<C: Downstream>(
+    connection: &Connection<C>,
+    worker_config: &WorkerConfig,
+    RequestBuffers { request, auth_headers, .. }: &RequestBuffers,
+    route: Option<&RouteFilters>,
 ) -> CheckRequest {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let mut header_map = HashMap::<String, String>::new();
-    for field in fields {
-        let value = text(field.value);
-        // Headers with the same name are joined (RFC 9110 §5.3).
-        header_map
-            .entry(text(field.name).to_ascii_lowercase())
-            .and_modify(|joined| {
-                joined.push(',');
-                joined.push_str(&value);
-            })
-            .or_insert(value);
+    let (client_info, mut fields) = (&connection.client_info, Head::default());
+    visible_headers(request, &worker_config.local.generation.config, route)
+        .for_each(|field| fields.add(&text(field.name), &[field.value]));
+    for name in MANAGED_HEADERS {
+        request.get_all_named(name.as_bytes()).for_each(|value| fields.add(name, &[value]));
     }
-    let http = HttpRequest {
-        method: text(request.method()),
-        headers: header_map,
-        path: request.path_and_query().to_owned(),
-        host: headers::original_host(request, client_info).to_owned(),
-        scheme: if client_info.is_secure() { "https" } else { "http" }.to_owned(),
-        protocol: "HTTP/1.1".to_owned(),
+    auth_headers.update_cookies(&mut fields);
+    let (method, path) = (text(request.method()), request.path_and_query().to_owned());
+    let host = routed_host(request, client_info);
+    let scheme = if client_info.is_secure() { "https" } else { "http" }.to_owned();
+    let pseudo = [(":method", &method), (":path", &path), (":authority", &host), (":scheme", &scheme)];
+    let mut headers = HashMap::from(pseudo.map(|(name, value)| (name.to_owned(), value.clone())));
+    for field in fields.iter() {
+        let (name, value) = (text(field.name).to_ascii_lowercase(), text(field.value));
+        // Headers with the same name are joined (RFC 9110 §5.3).
+        let separator = if name == "cookie" { "; " } else { "," };
+        headers.entry(name).and_modify(|joined| joined.extend([separator, value.as_str()])).or_insert(value);
+    }
+    let id = request.get_all_named(b"x-request-id").next().map(text).unwrap_or_default();
+    let size = headers.get("content-length").and_then(|length| length.parse().ok()).unwrap_or(-1);
+    let protocol = protocol::<C>(request).to_owned();
+    let http = Some(HttpRequest { id, method, headers, path, host, scheme, size, protocol });
+    let now = Duration::from_secs_f64(unix_time());
+    let time = Some(Timestamp { seconds: now.as_secs(), nanos: now.subsec_nanos() });
+    let principal = template_input(connection, worker_config, None, None).identity.map(|identity| {
+        // A comma within a name is escaped, and must not start another name.
+        let names = identity.san.split(',').take_while(|name| !name.ends_with('\\'));
+        let first = |kind: &str| names.clone().find_map(|name| name.strip_prefix(kind));
+        first("URI:").or_else(|| first("DNS:")).unwrap_or(&identity.subject)
+    });
+    let peer = |address: SocketAddr, principal: &str| {
+        let socket_address =
+            Some(SocketAddress { address: address.ip().to_string(), port: address.port().into() });
+        Some(Peer { address: Some(Address { socket_address }), principal: principal.to_owned() })
     };
-    let address = SocketAddress { address: client_info.client().to_owned() };
-    let source = Peer { address: Some(Address { socket_address: Some(address) }) };
-    let attributes = Attributes { source: Some(source), request: Some(Request { http: Some(http) }) };
-    CheckRequest { attributes: Some(attributes) }
+    let client = client_info.split_key().address;
+    let source = peer(client, principal.unwrap_or_default());
+    let destination = peer(connection.listener.connection_info(client, &worker_config.shared).local, "");
+    CheckRequest {
+        attributes: Some(Attributes { source, destination, request: Some(Request { time, http }) }),
+    }
 }
 
 /// Applies the `CheckResponse` of an `ext_authz` service: edits the request's headers, and collects the headers for the
@@ -321,17 +357,6 @@ fn decode_message(bytes: &[u8]) -> Option<CheckResponse> {
     if is_complete { CheckResponse::decode(message).ok() } else { None }
 }
 
-/// Returns a call's `grpc-status`, from the trailers, or from the headers if the response has no body.
-fn grpc_status(response: &Head, trailers: &[u8]) -> Option<u32> {
-    let lines = trailers.split(|byte| *byte == b'\n').filter_map(|line| {
-        let at = line.iter().position(|byte| *byte == b':')?;
-        Some((&line[..at], line[at + 1..].trim_ascii()))
-    });
-    let mut headers = response.iter().map(|field| (field.name, field.value)).chain(lines);
-    let status = headers.find(|(name, _)| name.eq_ignore_ascii_case(b"grpc-status"))?.1;
-    std::str::from_utf8(status).ok()?.parse().ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -361,26 +386,6 @@ mod tests {
         head.iter()
             .map(|field| format!("{}: {}", field.name.escape_ascii(), field.value.escape_ascii()))
             .collect()
-    }
-
-    #[test]
-    fn the_check_request_describes_the_request_and_its_client() {
-        let client_info = ClientInfo::new("192.0.2.7:1".parse().unwrap(), 80, true);
-        let request = request();
-        let fields = visible_headers(&request, &[], None);
-        let check = decode_request(&encode_message(&build_check_request(&request, fields, &client_info)));
-        let attributes = check.attributes.unwrap();
-        let source = attributes.source.unwrap().address.unwrap().socket_address.unwrap();
-        assert_eq!(source.address, "192.0.2.7");
-        let http = attributes.request.unwrap().http.unwrap();
-        assert_eq!((http.method.as_str(), http.path.as_str(), http.host.as_str()), ("GET", "/a?b", "web"));
-        assert_eq!(http.scheme, "https");
-        assert_eq!(http.headers["x-a"], "1,2");
-        assert!(!http.headers.contains_key("x-hop"), "hop-by-hop headers must not be sent");
-    }
-
-    fn decode_request(bytes: &[u8]) -> CheckRequest {
-        CheckRequest::decode(&bytes[PREFIX_BYTES..]).unwrap()
     }
 
     #[test]

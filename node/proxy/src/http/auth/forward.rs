@@ -9,7 +9,7 @@ use super::{
         forward::{RequestBuffers, template_input},
     },
     header_mutation::AppendAction,
-    subrequest::{AuthRequest, new_request, send_auth_request, visible_headers},
+    subrequest::{AuthRequest, new_request, routed_host, send_auth_request, visible_headers},
 };
 use crate::{
     access_log,
@@ -17,9 +17,9 @@ use crate::{
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
-        headers::{self, ClientInfo, is_forwardable_header},
+        headers::{ClientInfo, is_forwardable_header},
         phases,
-        rewrite::HeaderEdits,
+        rewrite::{HeaderEdits, TemplateInput},
         route::RouteFilters,
     },
     worker::generation::WorkerConfig,
@@ -41,12 +41,14 @@ pub(super) async fn authorize<C: Downstream>(
 ) -> Result<(), ProxyError> {
     let request = &bufs.request;
     let mut head = new_request("GET", &config.path)?;
-    let fields = visible_headers(request, &worker_config.local.generation.config.identity_headers, route);
-    describe(request, fields, &connection.client_info, &mut head);
+    let fields = visible_headers(request, &worker_config.local.generation.config, route);
+    let host = routed_host(request, &connection.client_info);
+    describe(request, host.as_bytes(), fields, &connection.client_info, &mut head);
+    bufs.auth_headers.update_cookies(&mut head);
     let request_id = edits.uses_request_id.then(|| access_log::request_id(&connection.worker, request));
     let input =
         template_input(connection, worker_config, bufs.policy_state.as_deref(), request_id.as_deref());
-    edits.apply_to_subrequest(&mut head, Some(request), input);
+    edits.apply_to_subrequest(&mut head, Some(request), TemplateInput { host: Some(&host), ..input });
     phases::address_to_pool(&worker_config.local.pools[pool].config, None, &mut head);
     let auth_request = AuthRequest { pool, head: &head, body: &[], is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
@@ -70,11 +72,11 @@ pub(super) async fn authorize<C: Downstream>(
 /// Describes `request` in the headers of a subrequest: with `X-Forwarded-*`, as Traefik does, and with its `fields`.
 fn describe<'a>(
     request: &Head,
+    host: &[u8],
     fields: impl Iterator<Item = HeaderField<'a>>,
     client_info: &ClientInfo,
     subrequest: &mut Head,
 ) {
-    let host = headers::original_host(request, client_info).as_bytes();
     for (name, value) in [
         ("Host", if host.is_empty() { b"localhost" } else { host }),
         ("X-Forwarded-Method", request.method()),

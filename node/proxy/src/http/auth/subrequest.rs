@@ -16,7 +16,13 @@ use super::super::{
     upstream::{ConnectionOwner, UpstreamRequest, send_upstream},
 };
 use crate::{
-    rules::{error::ProxyError, headers, route::RouteFilters},
+    auth::may_be_copied,
+    config::AppSettings,
+    rules::{
+        error::ProxyError,
+        headers::{self, ClientInfo},
+        route::RouteFilters,
+    },
     runtime::clock::Expiry,
     worker::generation::WorkerConfig,
 };
@@ -59,20 +65,32 @@ pub(super) struct AuthResponse {
 /// that the service cannot mistake for the proxy's.
 pub(super) fn visible_headers<'a>(
     request: &'a Head,
-    identity_headers: &'a [String],
+    config: &'a AppSettings,
     filters: Option<&'a RouteFilters>,
 ) -> impl Iterator<Item = HeaderField<'a>> {
-    let is_forged = move |name: &[u8]| {
+    request.iter().filter(move |&HeaderField { kind, name, .. }| {
         let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
-        // The client's identity headers are already gone, so these come from an earlier check.
-        !(is("authorization") || is("cookie") || identity_headers.iter().any(|own| is(own)))
+        let is_forged = !(is("authorization") || is("cookie"))
             && (ORIGINAL_REQUEST_HEADERS.iter().any(|pattern| matches_pattern(pattern, name))
-                || filters.is_some_and(|filters| filters.request.overwrites(name)))
-    };
-    request.iter().filter(move |header| {
-        header.kind == KnownHeader::ClientCert
-            || headers::is_forwardable_header(request, header.name) && !is_forged(header.name)
+                || filters.is_some_and(|filters| filters.request.overwrites(name)));
+        // The client's identity headers are already gone, so these come from an earlier check.
+        config.identity_headers.iter().any(|own| is(own)) && may_be_copied(&String::from_utf8_lossy(name))
+            || kind == KnownHeader::ClientCert && config.verifies_client_certificates()
+            || headers::is_forwardable_header(request, name) && !is_forged
     })
+}
+
+/// Returns the host as routing reads it, so that no other spelling selects another rule of the service. Routing ignores
+/// the port, so it stays only if it is the one that the client has connected to, and a URL needs it.
+pub(super) fn routed_host(request: &Head, client_info: &ClientInfo) -> String {
+    let name = headers::host_name(request).to_ascii_lowercase();
+    let default = if client_info.is_secure() { "443" } else { "80" };
+    match headers::host_of(request).rsplit_once(':') {
+        Some((_, port)) if port != default && port.as_bytes() == client_info.local_port() => {
+            format!("{name}:{port}")
+        }
+        Some(_) | None => name,
+    }
 }
 
 /// Returns a request without headers.

@@ -231,7 +231,7 @@ pub(super) async fn authorize<C: Downstream>(
             Box::pin(login::require_session(connection, exchange, bufs, logins)).await?;
         }
         for (auth, options) in &policies.of(exchange.route).auth {
-            if options.forward_headers.uses_request_id {
+            if options.forward_headers.uses_request_id || options.pools.grpc.is_some() {
                 access_log::fix_request_id(
                     exchange.log_record.as_deref_mut(),
                     &connection.worker,
@@ -304,12 +304,7 @@ pub(super) async fn request_filters<C: Downstream>(
         source: client_info.split_key().address,
         connection: listener.connection_info(client_info.split_key().address, &worker_config.shared),
         is_secure: client_info.is_secure(),
-        protocol: match C::VERSION {
-            // HTTP/2 and HTTP/3 have no minor version.
-            Some(version) => version.trim_end_matches(".0"),
-            None if request.is_http10() => "HTTP/1.0",
-            None => "HTTP/1.1",
-        },
+        protocol: protocol::<C>(request),
         start: exchange.start,
         route: exchange.route.map(|route| local.generation.router.name(route).to_owned()),
         pool: routed
@@ -333,6 +328,15 @@ pub(super) async fn request_filters<C: Downstream>(
     // A filter may have changed the method, and with it whether the request is idempotent.
     routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
     Ok(())
+}
+
+/// Returns the HTTP version as Envoy names it.
+pub(in crate::http) fn protocol<C: Downstream>(request: &Head) -> &'static str {
+    match C::VERSION {
+        Some(version) => version.trim_end_matches(".0"),
+        None if request.is_http10() => "HTTP/1.0",
+        None => "HTTP/1.1",
+    }
 }
 
 /// Applies the matched route's header changes (`request_headers`) and path rewrite (`rewrite`) to the request.
@@ -367,6 +371,7 @@ pub(in crate::http) fn template_input<'a, C: Downstream>(
         tls: connection.listener.info.as_ref().and_then(|info| info.tls.as_ref()),
         identity: identity(connection, worker_config),
         claims: policy_state.and_then(|state| state.claims.as_ref()),
+        host: None,
         request_id: request_id.unwrap_or_default(),
     }
 }

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_http::head::{Head, header_lines::write_line};
-use flotilla_oidc::{Endpoint, RelyingParty, RenewedCookies, Request, Response, User};
+use flotilla_oidc::{Endpoint, RelyingParty, Request, Response, User};
 
 use super::{Exchange, RequestBuffers, buffer::read_body};
 use crate::{
@@ -26,10 +26,6 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum body size of an OpenID Connect back-channel logout request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
-
-/// The cookies of the OpenID Connect sessions that were refreshed during a request; usually none.
-#[derive(Default)]
-pub(super) struct SessionCookies(Vec<RenewedCookies>);
 
 /// The origin and path prefix under which the browser has reached the app, and the time of its request.
 struct Site<'a> {
@@ -76,20 +72,22 @@ pub(super) fn is_logout(exchange: &Exchange, request: &Head) -> bool {
 pub(super) async fn require_session<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
-    RequestBuffers { request: head, policy_state, .. }: &mut RequestBuffers,
+    RequestBuffers { request: head, policy_state, auth_headers, .. }: &mut RequestBuffers,
     logins: &Logins,
 ) -> Result<(), ProxyError> {
     // The app and its route often share a client, whose session is then read once.
     let mut current: Option<(usize, User, Claims)> = None;
-    for rule in exchange.policy().auth.iter().filter_map(|(auth, _)| auth.login_rule()) {
+    for (auth, options) in &exchange.policy().auth {
+        let Some(rule) = auth.login_rule() else { continue };
         let index = logins.index_of(rule);
-        let (_, user, claims) = match current.take().filter(|(other, ..)| *other == index) {
-            Some(same) => current.insert(same),
-            None => {
+        let (_, user, claims) = match current.take() {
+            Some(same) if same.0 == index => current.insert(same),
+            earlier => {
                 let mut user =
                     authenticate(connection, exchange, head, logins, &logins.clients[index]).await?;
-                policy_state.get_or_insert_default().session_cookies.0.extend(user.renewed_cookies.take());
-                let claims = Claims::of_login(user.claims.take());
+                auth_headers.sessions.extend(user.renewed_cookies.take());
+                let claims = Claims::of_login(user.claims.take())
+                    .after(earlier.map(|(.., claims)| claims), &options.app_headers);
                 current.insert((index, user, claims))
             }
         };
@@ -207,38 +205,4 @@ fn respond(response: Option<Response>) -> ProxyError {
     let mut header_lines = Vec::new();
     headers.iter().for_each(|(name, value)| write_line(name.as_bytes(), value.as_bytes(), &mut header_lines));
     ProxyError::from_response(LocalResponse { status, header_lines, body: body.into() })
-}
-
-impl SessionCookies {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    /// Adds the `Set-Cookie` headers of a refreshed OpenID Connect session to a response, and replaces its cache
-    /// control headers so that downstream caches cannot serve these cookies to other users. Does nothing if there are
-    /// no cookies.
-    #[inline]
-    pub(super) fn apply(&self, response: &mut Head) {
-        if !self.is_empty() {
-            response.retain(|header| !is_cache_control(header.name));
-            self.headers().for_each(|(name, value)| response.add(name, &[value.as_bytes()]));
-        }
-    }
-
-    /// Adds the `Set-Cookie` headers of a refreshed OpenID Connect session, and `Cache-Control: no-store`, to a
-    /// response that the proxy generates itself.
-    pub(super) fn apply_to_local(&self, response: &mut LocalResponse) {
-        let lines = &mut response.header_lines;
-        self.headers().for_each(|(name, value)| write_line(name.as_bytes(), value.as_bytes(), lines));
-    }
-
-    fn headers(&self) -> impl Iterator<Item = (&str, &str)> {
-        let cookies = self.0.iter().flat_map(RenewedCookies::values);
-        cookies.map(|cookie| ("Set-Cookie", cookie.as_str())).chain([("Cache-Control", "no-store")])
-    }
-}
-
-fn is_cache_control(name: &[u8]) -> bool {
-    let mut names = crate::http::auth::SHARED_CACHE_HEADERS.iter().chain(&["cache-control"]);
-    names.any(|other| name.eq_ignore_ascii_case(other.as_bytes()))
 }

@@ -151,7 +151,7 @@ impl ClientInfo {
         self.peer.ip
     }
 
-    pub(super) fn local_port(&self) -> &[u8] {
+    pub(crate) fn local_port(&self) -> &[u8] {
         &self.peer.local_port[..usize::from(self.peer.local_port_len)]
     }
 }

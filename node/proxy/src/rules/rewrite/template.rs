@@ -30,6 +30,8 @@ pub(crate) struct TemplateInput<'a> {
     pub(crate) identity: Option<&'a Identity>,
     pub(crate) claims: Option<&'a Claims>,
     pub(crate) tls: Option<&'a TlsSession>,
+    /// Replaces the request's host in `{host}`.
+    pub(crate) host: Option<&'a str>,
     /// The request id for the `{request_id}` placeholder; empty unless a template uses it.
     pub(crate) request_id: &'a [u8],
 }
@@ -38,7 +40,7 @@ impl<'a> TemplateInput<'a> {
     /// Creates the values for template placeholders from the client info alone, without a client certificate, JWT
     /// claims, TLS session or request id.
     pub(crate) fn new(client_info: &'a ClientInfo) -> Self {
-        TemplateInput { client_info, identity: None, claims: None, tls: None, request_id: b"" }
+        TemplateInput { client_info, identity: None, claims: None, tls: None, host: None, request_id: b"" }
     }
 }
 
@@ -176,7 +178,7 @@ fn push_variables(mut text: &str, parts: &mut Vec<Part>) {
 
 impl Variable {
     fn value<'a>(self, request: &'a Head, input: TemplateInput<'a>) -> &'a [u8] {
-        let TemplateInput { client_info, identity, claims: _, tls, request_id } = input;
+        let TemplateInput { client_info, identity, claims: _, tls, host, request_id } = input;
         match self {
             Variable::RequestId => request_id,
             Variable::TlsVersion => match client_info.tls {
@@ -192,7 +194,7 @@ impl Variable {
                 identity.map_or(&[], |identity| identity.fingerprint.as_bytes())
             }
             Variable::ClientIp => client_info.client_ascii(),
-            Variable::Host => headers::host_bytes(request),
+            Variable::Host => host.map_or_else(|| headers::host_bytes(request), str::as_bytes),
             Variable::Method => request.method(),
             Variable::Path => request.path_bytes(),
             Variable::Scheme if client_info.is_secure() => b"https",
