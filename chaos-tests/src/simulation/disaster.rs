@@ -73,6 +73,7 @@ pub async fn run(seed: u64, verbose: bool) -> RunSummary {
     match seed % 8 {
         0 => run.corrupt_a_replica().await,
         1..4 => run.recover_in_a_partition().await,
+        4 => run.restore_the_first_voter().await,
         _ => run.restore_disks().await,
     }
     run.heal().await;
@@ -91,7 +92,12 @@ impl Disaster {
         while self.members().iter().all(|member| member.fleet().cluster.controller.term == 0) {
             self.step(STEP).await;
         }
+        let snapshot_before = 1 + self.below(2);
         for index in 1..size {
+            if index == snapshot_before {
+                let first = &self.machines[0];
+                self.records[0].snapshot = Some((first.disk.copy(), first.cluster.clone(), first.node));
+            }
             while !self.join(index, self.members()[0].clone(), None).await {}
         }
         self.run_for(Duration::from_secs(5)).await;
@@ -136,6 +142,23 @@ impl Disaster {
         for _ in 0..2 * size {
             self.start(self.random_machine()).await;
             self.run_for(random.duration_up_to(5_000)).await;
+            self.write().await;
+        }
+    }
+
+    /// Restores the first machine to a time when it was the only voter. It elects itself and accepts a write, and then
+    /// the others start one by one. They are a majority, so none of their writes may be lost.
+    async fn restore_the_first_voter(&mut self) {
+        self.write().await;
+        self.protected.clone_from(&self.acknowledged);
+        self.run_for(Duration::from_secs(1)).await;
+        for machine in &mut self.machines {
+            machine.crash(&self.env).await;
+        }
+        self.machines[0].disk.restore(self.records[0].snapshot.take().unwrap().0);
+        for index in 0..self.machines.len() {
+            self.start(index).await;
+            self.run_for(self.env.random.duration_up_to(12_000)).await;
             self.write().await;
         }
     }
@@ -379,8 +402,11 @@ impl Disaster {
 
     async fn join(&mut self, index: usize, leader: Arc<Member>, rejoining: Option<Rejoining>) -> bool {
         let member = profile(&self.machines[index].name, &self.machines[index].zone);
-        let response = self.propose(&leader, leader.admit(member, rejoining)).await;
+        let response = self.propose(&leader, leader.admit(member, rejoining.clone())).await;
         let Some(Reply::Member { node }) = response else { return false };
+        if rejoining.is_some_and(|rejoining| leader.is_provisional(node, &rejoining)) {
+            return false;
+        }
         (self.machines[index].cluster, self.machines[index].node) = (leader.identity().cluster.clone(), node);
         self.records[index].rejoining = None;
         self.start(index).await;

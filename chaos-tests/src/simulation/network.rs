@@ -208,7 +208,13 @@ impl Transport {
     pub async fn query_high_water_mark(self, address: String, request: RecallRequest) -> Option<RecallReply> {
         let host = self.find(|identity| address.strip_suffix(":7400") == Some(&identity.node_name))?;
         self.network.count_request(prost::Message::encoded_len(&request));
-        self.call(host, CALL_TIMEOUT, async |member| member.recall(request).await).await.ok()?
+        let caller = format!("{}:7400", self.identity.node_name);
+        self.call(host, CALL_TIMEOUT, async move |member| {
+            member.record_caller(&request, &caller);
+            member.recall(request).await
+        })
+        .await
+        .ok()?
     }
 
     /// Sends a status report of `bytes` bytes, and returns the leader's response.

@@ -283,6 +283,11 @@ impl Member {
         admission::insecure_admission(&self.fleet(), member, rejoining)
     }
 
+    /// Whether the node that was admitted as `node` must repeat its request.
+    pub fn is_provisional(&self, node: NodeId, rejoining: &Rejoining) -> bool {
+        admission::is_provisional(&self.fleet(), node, rejoining)
+    }
+
     pub fn fleet(&self) -> Arc<Fleet> {
         self.replica.fleet()
     }
@@ -457,6 +462,14 @@ impl Member {
         response: &AppendEntriesResponse<NodeId>,
     ) -> bool {
         self.replica.peers.acknowledged.check(follower, SentAppend::from_request(request), response).is_ok()
+    }
+
+    pub fn record_caller(&self, request: &RecallRequest, address: &str) {
+        if let Some(envelope) =
+            request.envelope.as_ref().filter(|it| it.cluster_id == self.identity().cluster.0)
+        {
+            self.replica.record_caller(NodeId(envelope.from), address);
+        }
     }
 
     pub async fn recall(&self, request: RecallRequest) -> Option<RecallReply> {

@@ -35,6 +35,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct Admission {
     pub change: Change,
     key: Option<PublicKey>,
+    rejoining: Option<v1::Rejoining>,
 }
 
 /// Prepares the Raft command that adds `member` to the cluster, whether or not the cluster uses mTLS. `principal` is
@@ -51,7 +52,11 @@ pub async fn prepare_admission(
         return Err(ApiError::Starting.into());
     }
     let Some(trust) = &fleet.trust else {
-        return Ok(Admission { change: insecure_admission(&fleet, member, rejoining), key: None });
+        return Ok(Admission {
+            change: insecure_admission(&fleet, member, rejoining.clone()),
+            key: None,
+            rejoining,
+        });
     };
     let Some(v1::NodePublicKey { public_key, exchange }) = key else {
         let version = &member.binary_version;
@@ -87,10 +92,10 @@ pub async fn prepare_admission(
             node_key(&digest(&public_key), &Blob(exchange), &data_key).map_err(internal_error)
         })?;
     let change = match former {
-        Some(former) => replacement(former, (member, rejoining), Some(key), invitation),
+        Some(former) => replacement(former, (member, rejoining.clone()), Some(key), invitation),
         None => Change::AdmitMember { member, key, invitation },
     };
-    Ok(Admission { change, key: Some(public) })
+    Ok(Admission { change, key: Some(public), rejoining })
 }
 
 /// Builds the state change that adds `member` to a cluster that does not use mTLS. Performs no I/O.
@@ -99,6 +104,17 @@ pub fn insecure_admission(fleet: &Fleet, member: Member, rejoining: Option<v1::R
         Some(former) => replacement(former, (member, rejoining), None, None),
         None => Change::AddMember { member },
     }
+}
+
+/// Whether a rejoining node that was admitted as `node` must repeat its request, which then replaces that id.
+///
+/// This happens if the cluster's history lacks the node's first admission. Only a replacement raises the alarm about a
+/// diverged store, and the log index of the admission may be the id that the node had in its own history.
+pub fn is_provisional(fleet: &Fleet, node: NodeId, rejoining: &v1::Rejoining) -> bool {
+    let key = fleet.trust.as_ref().and_then(|trust| trust.nodes.get(&node)).map(|key| &key.digest);
+    let lacks_alarm = rejoining.diverged_store.is_some() && !fleet.recovery.has_rejoined(node);
+    (lacks_alarm || node.0 == rejoining.former)
+        && rejoin::replaced_id(fleet, &fleet.node_name(node), key, Some(rejoining)) == Some(node)
 }
 
 fn replacement(
@@ -183,6 +199,11 @@ impl Admission {
     /// mTLS.
     pub fn reply(&self, replica: &Replica, node: NodeId) -> Result<v1::AdmitReply, Status> {
         let fleet = replica.fleet();
+        if self.rejoining.as_ref().is_some_and(|rejoining| is_provisional(&fleet, node, rejoining)) {
+            return Err(Status::aborted(format!(
+                "the id {node} is provisional, and the next attempt replaces it"
+            )));
+        }
         let mut reply = v1::AdmitReply {
             cluster_id: replica.identity.cluster.0.clone(),
             cluster_name: fleet.cluster.name.clone(),

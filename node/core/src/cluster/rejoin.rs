@@ -379,6 +379,10 @@ mod tests {
         let n2 = NodeId(log.fleet.index);
         let rejoining = v1::Rejoining { former: n2.0, diverged_store: None };
         assert_eq!(replaced_id(&log.fleet, "n2", None, Some(&rejoining)), Some(n2));
+        for (former, store, expected) in [(99, None, false), (99, Some("lost-1"), true), (n2.0, None, true)] {
+            let rejoining = v1::Rejoining { former, diverged_store: store.map(str::to_owned) };
+            assert_eq!(crate::cluster::admission::is_provisional(&log.fleet, n2, &rejoining), expected);
+        }
         // A new machine that only has the same name.
         assert_eq!(replaced_id(&log.fleet, "n2", None, None), None);
         // The node was removed, and another machine has its name now.

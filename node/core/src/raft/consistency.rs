@@ -64,6 +64,9 @@ struct State {
     /// Members whose replicated state differs from this node's. An entry is removed when the two state digests are
     /// equal again.
     differences: BTreeMap<NodeId, Difference>,
+    /// Nodes of this cluster that have polled this node but are not in its state, with their address and the time of
+    /// their last call. They have joined in a part of the history that this node lacks.
+    unknown_callers: BTreeMap<NodeId, (String, Instant)>,
     digest: Option<v1::StateDigest>,
     next_digest: Option<Instant>,
     /// Whether this node has seen a Raft leader during any of its periodic consistency checks, which compare its Raft

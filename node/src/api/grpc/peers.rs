@@ -221,12 +221,16 @@ impl Peer for Service {
     }
 
     async fn recall(&self, request: Request<v1::RecallRequest>) -> Result<Response<v1::RecallReply>, Status> {
-        let (replica, request) = (self.shared.replica()?, request.into_inner());
+        let (replica, (metadata, _, request)) = (self.shared.replica()?, request.into_parts());
         // Members of a cluster that this one was recovered from use the former cluster id, and are served too.
         let is_former =
             |from: &v1::Envelope| replica.fleet().cluster.formerly.iter().any(|id| id.0 == from.cluster_id);
         if !request.envelope.as_ref().is_some_and(is_former) {
-            self.check_envelope(request.envelope.as_ref())?;
+            let (_, from) = self.check_envelope(request.envelope.as_ref())?;
+            let address = metadata.get(raft::consistency::poll::CALLER_ADDRESS_KEY);
+            if let Some(address) = address.and_then(|address| address.to_str().ok()) {
+                replica.record_caller(from, address);
+            }
         }
         let reply = replica.handle_recall(request).await;
         Ok(Response::new(reply.ok_or_else(|| ApiError::WrongNode("it is for another cluster".to_owned()))?))

@@ -91,14 +91,16 @@ async fn poll_peers(replica: &Replica, fleet: &Fleet, config: &Config) -> Vec<Pe
         // Log indexes of diverged histories are not comparable.
         let comparable = peer.filter(|peer| peer.difference.is_none() || peer.leader.is_some());
         PeerState {
-            name: fleet.node_name(*node),
+            name: peer.map_or_else(|| fleet.node_name(*node), |peer| peer.name.clone()),
             is_voter: is_voter(replica, *node),
             can_vote: comparable.is_some_and(|peer| peer.can_vote),
             progress: comparable.map(|peer| (peer.last_index, peer.leader)),
         }
     };
     let others = fleet.members.keys().filter(|node| **node != replica.me() && fleet.member(**node).is_ok());
-    others.map(other).collect()
+    // These have joined while this node was down.
+    let unknown = view.peers.iter().map(|peer| &peer.id).filter(|node| !fleet.members.contains_key(*node));
+    others.chain(unknown).map(other).collect()
 }
 
 /// Returns why disaster recovery, which forces a new cluster from this node's state, must be rejected; `None` if it may

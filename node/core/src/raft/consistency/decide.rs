@@ -7,6 +7,9 @@
 //! | the cluster was recovered elsewhere | stay | join it, unless this side kept accepting writes |
 //!
 //! A store is set aside only if the destination cluster can admit the node immediately.
+//!
+//! A restored store also restores an earlier set of voters, whose quorum need not overlap with the current one. A leader
+//! with another history therefore counts only as far as [`ClusterView::accepts_quorum_of`] allows.
 
 use std::collections::BTreeSet;
 
@@ -58,6 +61,8 @@ pub struct LogState {
 #[derive(Clone, Debug, Default)]
 pub struct PeerState {
     pub id: NodeId,
+    /// The id that this node has on record for the peer's address. In another history, the peer may have another.
+    pub(crate) recorded_id: Option<NodeId>,
     pub name: String,
     /// The state of the peer's Raft log; `None` if the peer has no Raft store, or runs a version that does not report
     /// it.
@@ -196,6 +201,13 @@ impl Destination {
     }
 }
 
+impl LogState {
+    /// Whether all voters of `other` together would be no majority of this log's voters.
+    fn outvotes(&self, other: &Self) -> bool {
+        (1..=self.voters.len() / 2).contains(&other.voters.len())
+    }
+}
+
 impl ClusterRef {
     pub(super) fn from_identity(identity: &Identity) -> Self {
         Self { id: identity.cluster.clone(), name: identity.cluster_name.clone() }
@@ -235,16 +247,37 @@ impl ClusterView {
     }
 
     fn leader(&self) -> Option<&PeerState> {
-        self.peers.iter().find(|peer| peer.is_leader)
+        self.peers.iter().find(|peer| peer.is_leader && self.accepts_quorum_of(peer))
+    }
+
+    /// Whether the quorum of `leader` is authoritative for this node. If it has other voters and lacks this node's
+    /// history, it must be larger than this node's quorum, or include a majority of this node's voters.
+    fn accepts_quorum_of(&self, leader: &PeerState) -> bool {
+        let Some((ours, theirs)) = self.me.log.as_ref().zip(leader.log.as_ref()) else { return true };
+        let continues_ours = leader.difference != Some(Difference::History) && theirs.last >= ours.last;
+        let follows = |peer: &&PeerState| {
+            peer.leader == Some(leader.id) && peer.recorded_id.is_some_and(|id| ours.voters.contains(&id))
+        };
+        continues_ours
+            || theirs.voters == ours.voters
+            || theirs.voters.len() > ours.voters.len()
+            || (!ours.outvotes(theirs) && self.peers.iter().filter(follows).count() * 2 > ours.voters.len())
+    }
+
+    fn is_outvoted_by(&self, peer: &PeerState) -> bool {
+        self.me.log.as_ref().zip(peer.log.as_ref()).is_some_and(|(ours, theirs)| theirs.outvotes(ours))
     }
 
     /// Returns the peers whose records of this node's Raft log are used to detect that this node has lost entries. If
     /// this node follows a leader that has a quorum, only that leader is used, because the quorum's history is
-    /// authoritative. Peers whose log history has diverged from this node's are ignored, because their log indexes are
-    /// not comparable.
+    /// authoritative, unless a peer's voters outvote it. Peers whose log history has diverged from this node's are
+    /// ignored, because their log indexes are not comparable.
     fn trusted_peers(&self) -> impl Iterator<Item = &PeerState> {
         let shares_history = |peer: &&PeerState| peer.difference != Some(Difference::History);
-        self.peers.iter().filter(shares_history).filter(|peer| peer.is_leader || self.me.leader.is_none())
+        self.peers
+            .iter()
+            .filter(shares_history)
+            .filter(|peer| peer.is_leader || self.me.leader.is_none() || self.is_outvoted_by(peer))
     }
 
     /// Whether a peer's records show that this node's Raft log was once longer than it is now, which means that the
@@ -290,7 +323,10 @@ fn check_successor(view: &ClusterView, decision: &mut Decision) {
         false => !decision.keeps_history && !view.peers.iter().any(|peer| peer.keeps_history),
     };
     if joins && !related.is_read_only {
-        decision.action = Action::Rejoin(view.destination(&related.cluster, related.lacks_our_write));
+        decision.action = match related.has_removed_us {
+            true => Action::Removed,
+            false => Action::Rejoin(view.destination(&related.cluster, related.lacks_our_write)),
+        };
         decision.is_read_only = true;
         return;
     }
@@ -339,28 +375,25 @@ fn check_store(view: &ClusterView, decision: &mut Decision) {
     for peer in view.peers.iter().filter(|peer| peer.is_stale) {
         decision.alarms.push(stale_alarm(&peer.name));
     }
-    if has_diverged(view) {
-        // Until the node has rejoined, it must neither be elected nor count towards a quorum.
-        decision.is_stale = true;
-        decision.action = match view.leader() {
-            Some(_) => Action::Rejoin(view.destination(&me.cluster, true)),
-            None => Action::StepDown { term: me.log.as_ref().map_or(0, |log| log.term) + 1 },
+    // Until such a node has rejoined, it must neither be elected nor count towards a quorum.
+    let has_diverged = has_diverged(view);
+    decision.is_stale = has_diverged
+        || match me.participation {
+            // Members of version 0.2 record the index that a node serves, which is ahead of its log while it catches up.
+            Participation::Full => view
+                .trusted_peers()
+                .any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some())),
+            Participation::Stale => true,
+            Participation::Resumed { .. } => false,
         };
-        return;
-    }
-    decision.is_stale = match me.participation {
-        // Members of version 0.2 record the index that a node serves, which is ahead of its log while it catches up.
-        Participation::Full => {
-            view.trusted_peers().any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some()))
-        }
-        Participation::Stale => true,
-        Participation::Resumed { .. } => false,
-    };
     if !decision.is_stale {
         return;
     }
     decision.action = match view.leader() {
-        Some(_) => Action::Rejoin(view.destination(&me.cluster, false)),
+        Some(_) => Action::Rejoin(view.destination(&me.cluster, has_diverged)),
+        None if me.leader == Some(me.id) => {
+            Action::StepDown { term: me.log.as_ref().map_or(0, |log| log.term) + 1 }
+        }
         None => resume(view).unwrap_or_default(),
     };
     if decision.action == Action::None {
@@ -384,12 +417,17 @@ fn has_diverged(view: &ClusterView) -> bool {
         // A leader that has only just been elected may be the one that has diverged.
         let agrees_with_us =
             |peer: &&PeerState| peer.can_vote && peer.difference.is_none() && peer.leader != Some(leader.id);
-        return !is_majority(
-            voting().filter(agrees_with_us).count() + usize::from(voters.contains(&view.me.id)),
-        );
+        let has_more_voters = leader.log.as_ref().is_some_and(|log| log.voters.len() > voters.len());
+        return has_more_voters
+            || !is_majority(
+                voting().filter(agrees_with_us).count() + usize::from(voters.contains(&view.me.id)),
+            );
     }
     let has_leader = view.leader().is_some() || view.me.leader == Some(view.me.id);
-    has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count())
+    let outvotes =
+        |peer: &PeerState| peer.difference == Some(Difference::History) && view.is_outvoted_by(peer);
+    (view.leader().is_none() && view.peers.iter().any(outvotes))
+        || (has_leader && is_majority(voting().filter(|peer| peer.difference.is_some()).count()))
 }
 
 /// Decides whether a node whose store has lost acknowledged log entries may take part in Raft again.

@@ -8,6 +8,7 @@ use flotilla_raft_store::{
     Availability, ClusterId, EventId, Fleet, KeyDigest, LogEnd, NodeId, Timestamp, types::LogId,
 };
 use futures_util::future::join_all;
+use tokio::time::Instant;
 
 use super::decide::{
     ClusterRef, ClusterRelation, ClusterView, Difference, LocalNode, LogState, MembershipStatus, PeerState,
@@ -25,6 +26,10 @@ const POLLED_MAX: usize = 32;
 /// Maximum number of the cluster's earlier ids that a node tries when it polls former members to compare Raft states.
 /// Each disaster recovery gives the cluster a new id, and a former member may still use an old one.
 const PREDECESSORS_MAX: usize = 4;
+/// How long a node that is not in the cluster state is polled after its last call, in heartbeat intervals.
+const UNKNOWN_CALLER_HEARTBEATS: u32 = 120;
+/// The metadata of a `Recall` request that holds the caller's cluster address.
+pub const CALLER_ADDRESS_KEY: &str = "flotilla-caller-address";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How a node reaches its peers to check whether its Raft store is stale or has diverged: over gRPC, or over the
@@ -84,6 +89,10 @@ impl Transport for GrpcTransport<'_> {
             Some(node) => self.replica.peers.client(node).ok()?,
             None => PeerClient::new(self.replica.peers.connector.channel(&target.address).ok()?),
         };
+        let mut request = tonic::Request::new(request);
+        if let Ok(address) = self.replica.member.cluster_address.parse() {
+            request.metadata_mut().insert(CALLER_ADDRESS_KEY, address);
+        }
         Some(client.recall(request).await.ok()?.into_inner())
     }
 }
@@ -154,8 +163,8 @@ pub async fn collect_view(
     view
 }
 
-/// Returns the nodes to poll when this node checks its Raft state for consistency with theirs: the voters if this node
-/// has a leader, and otherwise every known address.
+/// Returns the nodes to poll when this node checks its Raft state for consistency with theirs: the voters and unknown
+/// callers if this node has a leader, and otherwise every known address.
 fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget> {
     let (has_leader, voters) = (replica.has_live_leader(), voters(replica));
     let target = |node: &NodeId, cluster: &ClusterId| PollTarget {
@@ -166,14 +175,24 @@ fn targets(replica: &Replica, fleet: &Fleet, seeds: &[String]) -> Vec<PollTarget
     let cluster = &replica.identity.cluster;
     let others = fleet.members.keys().filter(|node| **node != replica.me() && fleet.member(**node).is_ok());
     let (voter_nodes, learner_nodes): (Vec<_>, Vec<_>) = others.partition(|node| voters.contains(node));
-    let members = voter_nodes.into_iter().chain(learner_nodes.into_iter().filter(|_| !has_leader));
+    // A learner that does not report may follow another leader, and a sole voter has no other peer to compare with.
+    let is_leader = replica.leader_term().is_some();
+    let is_polled = |node: &&NodeId| {
+        !has_leader || (is_leader && (voters.len() == 1 || !replica.liveness.is_live(**node)))
+    };
+    let members = voter_nodes.into_iter().chain(learner_nodes.into_iter().filter(is_polled));
     let mut targets: Vec<_> = members.take(POLLED_MAX).map(|node| target(node, cluster)).collect();
     // After several recoveries, a former member may still be in any of the earlier clusters.
     for predecessor in fleet.cluster.formerly.iter().rev().take(PREDECESSORS_MAX) {
         let former = fleet.recovery.expected.keys().filter(|node| fleet.has_rejoin_invitation(**node));
         targets.extend(former.take(POLLED_MAX).map(|node| target(node, predecessor)));
     }
-    for seed in seeds.iter().filter(|_| !has_leader).take(POLLED_MAX) {
+    let mut state = replica.consistency.state();
+    state.unknown_callers.retain(|node, (_, called)| {
+        !fleet.members.contains_key(node) && called.elapsed() < replica.heartbeat * UNKNOWN_CALLER_HEARTBEATS
+    });
+    let callers = state.unknown_callers.values().map(|(address, _)| address);
+    for seed in seeds.iter().filter(|_| !has_leader).take(POLLED_MAX).chain(callers) {
         if *seed != replica.member.cluster_address && !targets.iter().any(|target| target.address == *seed) {
             targets.push(PollTarget { address: seed.clone(), node: None, cluster: cluster.clone() });
         }
@@ -216,6 +235,7 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     // Members of version 0.2 report only these fields. If such a member has a leader, it is treated as the leader.
     let basics = PeerState {
         id: target.node.unwrap_or(peer::ANY_NODE),
+        recorded_id: target.node,
         name: target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node)),
         last_index: reply.reached,
         leader,
@@ -303,6 +323,21 @@ fn related_node(
 }
 
 impl Replica {
+    /// Records the address of a node of this cluster that has sent a `Recall` request, so that it is polled in turn
+    /// even if this node's store is older than its admission.
+    pub fn record_caller(&self, node: NodeId, address: &str) {
+        if self.fleet().members.contains_key(&node) {
+            return;
+        }
+        let mut state = self.consistency.state();
+        if state.unknown_callers.insert(node, (address.to_owned(), Instant::now())).is_none() {
+            self.consistency.wake.notify_one();
+        }
+        if state.unknown_callers.len() > POLLED_MAX {
+            state.unknown_callers.pop_last();
+        }
+    }
+
     /// Handles a `Recall` request, with which a peer fetches this node's Raft state to detect lost log entries or
     /// diverged replicas. The peer must belong to this cluster, or to an earlier cluster from which this one was
     /// created by disaster recovery; otherwise the result is `None`.
@@ -314,17 +349,26 @@ impl Replica {
         let fleet = self.fleet();
         let theirs = request.history.unwrap_or_default();
         let state = self.replica_state(&fleet, &theirs, is_leader);
+        let current = fleet.recovery.current_id(from);
+        let is_removed = self.has_left(current);
         if fleet.cluster.formerly.contains(&cluster) {
             let (cluster_id, cluster_name) = (fleet.cluster.id.to_string(), fleet.cluster.name.clone());
             let successor = Some(v1::Successor { cluster_id, cluster_name });
-            return Some(v1::RecallReply { successor, state: Some(state), ..v1::RecallReply::default() });
+            // A recovery by version 0.2 has not recorded which members it expects back.
+            let dismissed = is_removed
+                && fleet.recovery.last.is_some()
+                && !fleet.recovery.expected.contains_key(&current);
+            return Some(v1::RecallReply {
+                successor,
+                dismissed,
+                state: Some(state),
+                ..v1::RecallReply::default()
+            });
         }
         if cluster != self.identity.cluster {
             return None;
         }
         self.compare(from, &fleet, &theirs);
-        let current = fleet.recovery.current_id(from);
-        let is_removed = self.has_left(current);
         Some(v1::RecallReply {
             applied: self.progress_of(from),
             dismissed: is_removed,
@@ -377,7 +421,7 @@ impl Replica {
     /// Compares the event history and the cluster state digest of the peer `node` with this node's, where they are
     /// comparable, and records whether the two Raft replicas have diverged.
     fn compare(&self, node: NodeId, fleet: &Fleet, theirs: &v1::History) {
-        if theirs.version != VERSION || self.store_error.is_some() || fleet.member(node).is_err() {
+        if theirs.version != VERSION || self.store_error.is_some() || self.has_left(node) {
             return;
         }
         let newest = theirs.newest_event.map(event_id);

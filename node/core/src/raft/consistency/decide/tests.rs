@@ -2,9 +2,15 @@ use openraft::CommittedLeaderId;
 
 use super::*;
 
-fn log(index: u64) -> Option<LogState> {
+/// The voters are 1, 2 and 3, unless one of `words` names others, such as `voters=145`.
+fn log(index: u64, words: &str) -> Option<LogState> {
+    let voters = words.split(' ').find_map(|word| word.strip_prefix("voters=")).unwrap_or("123");
     let last = Some(LogId::new(CommittedLeaderId::new(3, NodeId(2)), index));
-    Some(LogState { last, term: 3, voters: [1, 2, 3].map(NodeId).into() })
+    Some(LogState {
+        last,
+        term: 3,
+        voters: voters.bytes().map(|digit| NodeId((digit - b'0').into())).collect(),
+    })
 }
 
 fn cluster(id: &str) -> ClusterRef {
@@ -18,7 +24,7 @@ fn me(words: &str) -> LocalNode {
         id: NodeId(1),
         name: "n1".to_owned(),
         cluster: cluster("b"),
-        log: log(10).filter(|_| !has("no-store")),
+        log: log(10, words).filter(|_| !has("no-store")),
         participation: match (has("stale"), has("resumed")) {
             (true, _) => Participation::Stale,
             (_, true) => Participation::Resumed { floor: None },
@@ -37,8 +43,9 @@ fn peer(words: &str) -> PeerState {
     let id = NodeId(words[..1].parse().unwrap());
     PeerState {
         id,
+        recorded_id: Some(id),
         name: format!("n{id}"),
-        log: log(if has("newest") { 30 } else { 20 }).filter(|_| !has("no-store") && !has("v0.2")),
+        log: log(if has("newest") { 30 } else { 20 }, words).filter(|_| !has("no-store") && !has("v0.2")),
         last_index: 20,
         leader: (has("leads") || has("follows")).then_some(NodeId(2)),
         is_leader: has("leads"),
@@ -156,8 +163,25 @@ fn only_the_minority_counts_as_diverged() {
 }
 
 #[test]
+fn a_minority_that_was_restored_with_earlier_voters_never_wins() {
+    check("starts", &["2 leads forked voters=2"], "");
+    check("stale", &["2 leads forked voters=2"], "stale alarm");
+    check("voters=12345", &["2 leads forked", "3 follows forked"], "");
+    check("voters=145", &["2 leads forked", "3 follows forked"], "");
+    check("voters=12345", &["2 leads forked", "3 follows", "4 follows"], "rejoin b diverged");
+    check("leads voters=1", &["2 forked"], "step down");
+    check("leads voters=1", &["2 remembers"], "step down");
+    check("stale voters=1", &["2 forked"], "stale alarm");
+    check("leads voters=1", &["2 leads forked"], "rejoin b diverged");
+    check("leads", &["2 leads forked voters=12345", "3"], "rejoin b diverged");
+    // The peer has only missed the demotions.
+    check("leads voters=1", &["2"], "");
+}
+
+#[test]
 fn a_removed_or_duplicated_node_stops() {
     check("starts", &["2 removed"], "removed");
+    check("starts", &["c leads removed"], "removed");
     check("starts no-store", &["2 leads removed"], "removed");
     check("starts", &["2 leads remembers duplicate"], "duplicate");
     check("", &["2 leads replaced duplicate"], "duplicate");
