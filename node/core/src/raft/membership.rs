@@ -120,8 +120,9 @@ pub fn plan(
 }
 
 /// Returns the desired Raft voters: an odd number, at most five, spread over as many zones as possible. Existing voters
-/// are kept while they are cluster members, so a restart changes nothing. A voter that has been unreachable for too
-/// long is replaced by an eligible learner. Voters that are leaving the cluster are demoted, the leader last.
+/// are kept unless a learner improves that spread, so a restart changes nothing. A voter that has been unreachable for
+/// too long is replaced by an eligible learner. Voters that are leaving are demoted: those that are down first, the
+/// leader last.
 ///
 /// Every change of voters uses joint consensus (Raft §6), which needs a majority of both the old and the new set until
 /// it completes. A new voter therefore counts before the one it replaces is removed. A set in which fewer than a
@@ -143,19 +144,26 @@ fn desired_voters(
     // Remove at most one voter, and observe the result before the next change.
     let leaving = existing.iter().filter(|node| must_be_demoted(&candidates[node]));
     let lost = existing.iter().filter(|node| candidates[node].lost);
-    if let Some(demoted) = leaving.copied().min_by_key(|node| (*node == current.leader, *node)) {
+    if let Some(demoted) =
+        leaving.copied().min_by_key(|node| (candidates[node].live, *node == current.leader, *node))
+    {
         chosen.remove(&demoted);
     } else if let Some(lost) = lost.copied().next().filter(|_| !promotable.is_empty()) {
         chosen.remove(&lost);
-    } else if target_voter_count(chosen.len(), promotable.len()) == chosen.len()
-        && promotable.iter().any(|node| candidates[node].preference == VoterPreference::Preferred)
-    {
-        let is_replaceable = |node: &&NodeId| {
-            **node != current.leader && candidates[*node].preference == VoterPreference::Open
-        };
-        let replaced = existing.iter().copied().filter(|node| is_replaceable(&node));
+    } else if target_voter_count(chosen.len(), promotable.len()) == chosen.len() {
         let zone_size = |node: &NodeId| count_in_zone(&existing, candidates, &candidates[node].zone);
-        if let Some(replaced) = replaced.max_by_key(|node| (zone_size(node), *node)) {
+        let is_better = |learner: &NodeId, voter: &NodeId| {
+            candidates[learner].preference == VoterPreference::Preferred
+                || zone_size(learner) + 1 < zone_size(voter)
+        };
+        let replaceable = existing.iter().copied().filter(|node| {
+            *node != current.leader
+                && candidates[node].preference == VoterPreference::Open
+                && promotable.iter().any(|learner| is_better(learner, node))
+        });
+        if let Some(replaced) =
+            replaceable.max_by_key(|node| (zone_size(node), !candidates[node].live, *node))
+        {
             chosen.remove(&replaced);
         }
     }
@@ -401,6 +409,23 @@ mod tests {
     }
 
     #[test]
+    fn no_order_of_joining_leaves_a_majority_in_one_of_three_zones() {
+        for order in 0..3_u32.pow(7) {
+            let zone = |node: u32| order / 3_u32.pow(node - 1) % 3;
+            let largest =
+                |nodes: &[u32]| (0..3).map(|of| nodes.iter().filter(|node| zone(**node) == of).count()).max();
+            if largest(&[1, 2, 3, 4, 5, 6, 7]) > Some(3) {
+                continue;
+            }
+            let members = [1, 2, 3, 4, 5, 6, 7].map(|node| format!("{node} {}", zone(node)));
+            let steps = simulate(&members.each_ref().map(String::as_str), &[1, 2, 3, 4, 5]);
+            let last = steps.last().map_or("12345", String::as_str);
+            let voters: Vec<u32> = last.chars().filter_map(|digit| digit.to_digit(10)).collect();
+            assert_eq!((voters.len(), largest(&voters)), (5, Some(2)), "{members:?}: {steps:?}");
+        }
+    }
+
+    #[test]
     fn a_voter_that_is_down_keeps_its_vote() {
         check(&[(1, "a", true), (2, "b", false), (3, "c", true), (4, "c", true)], &[1, 2, 3], &[4], None);
     }
@@ -524,5 +549,7 @@ mod tests {
         // The node that is down can be removed.
         let dead = ["voters [1, 2]", "dismiss 3", "forget 3"];
         assert_eq!(simulate(&["1 a", "2 b", "3 c down leaves"], &[1, 2, 3]), dead);
+        let both = ["voters [1, 2]", "voters [1]", "dismiss 3", "forget 3"];
+        assert_eq!(simulate(&["1 a", "2 b demoted", "3 c down leaves"], &[1, 2, 3]), both);
     }
 }
