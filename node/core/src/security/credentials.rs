@@ -331,11 +331,12 @@ fn predecessor_chains(trust: &Trust) -> Vec<Blob> {
 }
 
 /// Whether a certificate is due for renewal: after two thirds of its lifetime, which leaves a third to fix a failure.
+/// One that was issued while the clock was ahead is due as well, since it is not valid yet.
 pub(super) fn needs_renewal(certificate: &Blob, now: Timestamp) -> bool {
-    let not_after =
-        X509Certificate::from_der(&certificate.0).map_or(0, |(_, parsed)| not_after_secs(&parsed));
-    let remaining = Duration::from_secs(not_after.saturating_sub(now.0 / 1000));
-    remaining < ca::NODE_CERT_LIFETIME / 3
+    let Ok((_, parsed)) = X509Certificate::from_der(&certificate.0) else { return true };
+    let remaining = Duration::from_secs(not_after_secs(&parsed).saturating_sub(now.0 / 1000));
+    let not_before = u64::try_from(parsed.validity().not_before.timestamp()).unwrap_or(0);
+    remaining < ca::NODE_CERT_LIFETIME / 3 || now.0 / 1000 < not_before
 }
 
 #[cfg(test)]

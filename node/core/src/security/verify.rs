@@ -225,7 +225,7 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let public = PublicKey::parse(&key.subject_public_key_info()).unwrap();
         let own = Blob(signer.sign(CertSubject::Node("n1"), &public, Timestamp(NOW * 1000)).unwrap());
-        for (days, due) in [(0, false), (4, false), (5, true), (30, true)] {
+        for (days, due) in [(-60, true), (0, false), (4, false), (5, true), (30, true)] {
             let now = Timestamp(NOW.saturating_add_signed(days * DAY) * 1000);
             assert_eq!(needs_renewal(&own, now), due, "after {days} days");
         }
