@@ -9,7 +9,7 @@ use flotilla_chaos_tests::{
     load::Load,
     origin, peers,
     poll::eventually,
-    process::{SOON, TestFleet},
+    process::{NodeSettings, SOON, TestFleet},
     spec,
 };
 use serde_json::Value;
@@ -147,6 +147,49 @@ async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn a_node_restored_to_when_it_was_alone_rejoins_the_members_that_it_does_not_know() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let echo = origin::Echo::start("echo");
+    live_snapshot(&fleet, 0);
+    for _ in 0..2 {
+        let node = fleet.add(NodeSettings::default()).await;
+        fleet.join(node, 0).await;
+    }
+    fleet.wait_until_settled().await;
+    fleet.apply(&app("web", 9000, &echo)).await.assert_exit(0);
+
+    (1..3).for_each(|node| fleet.node_mut(node).kill());
+    restore(&mut fleet, 0);
+    fleet.node_mut(0).start().await;
+    fleet.apply(&app("alone", 9001, &echo)).await.assert_exit(0);
+    fleet.node_mut(1).start().await;
+    wait_for_status(&fleet, 0, "n1 has stepped down", |status| status["health"] == "no quorum").await;
+    fleet.node_mut(2).start().await;
+    wait_for_alarms(&fleet, 1).await;
+    wait_until_served(&fleet, 9000, "echo").await;
+    fleet.cli(["node", "diff", "n1"]).await.assert_contains("alone");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn status_names_a_store_that_is_deleted_also_after_a_restart_without_a_leader() {
+    let mut fleet = TestFleet::start(PROGRAM, 2).await;
+    let reports = async |fleet: &TestFleet, text: &str| {
+        eventually(text, SOON, async || {
+            let output = fleet.cli_at(0, ["status"]).await.to_string();
+            if output.contains(text) { Ok(()) } else { Err(output) }
+        })
+        .await;
+    };
+    fs::remove_file(fleet.node(0).data_dir().join("log/db")).unwrap();
+    reports(&fleet, "was deleted or replaced").await;
+    fleet.node_mut(0).kill();
+    fleet.node_mut(0).start().await;
+    reports(&fleet, "the store is closed").await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn nodes_with_outdated_disks_wait_for_the_newest_and_lose_nothing() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let echo = origin::Echo::start("echo");
@@ -180,6 +223,7 @@ async fn a_node_keeps_its_settings_and_its_clients_however_its_store_is_lost() {
     let mut id =
         member(&wait_for_status(&fleet, 0, "two voters", |status| status["voters"] == 2).await, "n3")["id"]
             .clone();
+    fleet.cli(["status"]).await.assert_contains("only 2 of 3 nodes vote");
     let mut has_rejoined = async |fleet: &TestFleet, state: &str| {
         let is_back = |status: &Value| {
             let n3 = member(status, "n3");

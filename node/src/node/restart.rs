@@ -162,6 +162,10 @@ impl Node {
                 "the store is damaged: {why}. No other node has a copy: run `flotilla cluster backup --allow-stale FILE`, \
                  restart the node with an empty data directory, and run `cluster init` and `cluster restore FILE`"
             ),
+            OpenError::Lost { why } => format!(
+                "the store is damaged: {why}. The node rejoins once the others have a leader; if they cannot elect one \
+                 without it, run `flotilla cluster recover` on one of them"
+            ),
             _ => err.to_string(),
         };
         let previous_error = self.replica.borrow().as_ref().and_then(|replica| replica.store_error.clone());

@@ -7,7 +7,7 @@ use flotilla_api::{
     health::{ProblemKind, Severity, list_names},
     v1::{self, HealthProblem},
 };
-use flotilla_raft_store::{Availability, Fleet, Member, NodeId};
+use flotilla_raft_store::{Availability, Fleet, Member, NodeId, VoterPreference};
 
 use super::{HealthInput, NO_LEADER, app::AppAssessment};
 use crate::cluster::observed::{ObservedNode, ObservedState};
@@ -82,6 +82,17 @@ pub(super) fn problems(
         members.filter_map(|(node, member)| problem(fleet, observed, (node, member), apps)).collect();
     let lost = lost_voters(input, observed);
     let (voters, left) = (input.voters.len(), input.voters.len() - lost.len());
+    let demoted =
+        fleet.current_members().find(|(node, _)| fleet.ballots.get(node) == Some(&VoterPreference::Never));
+    let members = fleet.current_members().count();
+    if let Some((_, demoted)) = demoted.filter(|_| lost.is_empty() && voters < 3 && members >= 3) {
+        let risk =
+            format!("only {voters} of {members} nodes vote, so the failure of one voter blocks all changes");
+        problems.push(HealthProblem {
+            hint: format!("add a node, or run `flotilla cluster promote {}`", demoted.name),
+            ..HealthProblem::new(ProblemKind::QuorumAtRisk, Severity::Warning, "", risk)
+        });
+    }
     if lost.is_empty() || left > voters / 2 + 1 {
         return problems;
     }

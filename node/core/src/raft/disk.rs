@@ -5,9 +5,15 @@
 //! | below `[limits] free_space_min_bytes` | proposes no changes, and transfers leadership to a node with free space |
 //! | almost no free space | also stops accepting log entries, and resumes when space is available |
 //! | no response for 5 s | does not count as a leader or toward the quorum, until it responds |
+//! | files deleted or replaced | reports it, and transfers leadership |
 //! | read or write errors | closes its store, serves the last known good state, and reopens the store when it can |
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io::ErrorKind,
+    os::unix::fs::MetadataExt as _,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use flotilla_raft_store::{FsyncObserver, StoreOptions, StoreStatus};
 use tracing::{info, warn};
@@ -15,6 +21,8 @@ use tracing::{info, warn};
 use crate::{config::Config, raft::replica::Replica, telemetry::metrics};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The file in the data directory that an open store writes its log to.
+const LOG_FILE: &str = "log/db";
 
 /// The state of a node's data disk, as included in the node's status reports to the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,6 +54,15 @@ impl DiskStatus {
         Self::default()
     }
 
+    pub(super) fn deleted(store: &StoreStatus) -> Self {
+        let problem = format!(
+            "the store in {} was deleted or replaced, so the node loses its state when it stops: run \
+             `flotilla cluster backup FILE` now",
+            store.dir().display()
+        );
+        Self { problem, is_unwritable: false, is_degraded: true }
+    }
+
     pub fn hung() -> Self {
         let problem = "the disk hangs: the node keeps serving but cannot apply changes".to_owned();
         Self { problem, is_unwritable: true, is_degraded: true }
@@ -68,8 +85,16 @@ pub async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut before = DiskStatus::default();
+    let mut opened_inode = None;
     loop {
         ticker.tick().await;
+        // Writes to an open file still succeed after it has been unlinked.
+        let path = replica.store.dir().join(LOG_FILE);
+        let is_deleted = match tokio::task::spawn_blocking(move || path.metadata()).await? {
+            Ok(file) => *opened_inode.get_or_insert(file.ino()) != file.ino(),
+            Err(err) => err.kind() == ErrorKind::NotFound,
+        };
+        replica.is_store_deleted.store(is_deleted, Ordering::Relaxed);
         let now = replica.disk();
         match (before.is_degraded, now.is_degraded) {
             (true, false) => info!("the data disk is healthy again"),

@@ -2,7 +2,10 @@
 //! members.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -76,6 +79,8 @@ pub struct Replica {
     pub leadership: LeadershipState,
     pub(super) watchdog: Watchdog,
     pub store: StoreStatus,
+    /// Whether the files of the open store have been deleted or replaced.
+    pub(super) is_store_deleted: AtomicBool,
     /// Why the node's Raft store could not be opened. If set, the node keeps serving traffic and sending status
     /// reports, but does not take part in Raft.
     pub store_error: Option<String>,
@@ -171,6 +176,7 @@ impl Replica {
             progress: Progress::default(),
             consistency: Consistency::default(),
             last_report_ack: Mutex::default(),
+            is_store_deleted: AtomicBool::new(false),
             leader_status: Mutex::new(LeaderStatus::new(None)),
             was_leader,
             log_end,
@@ -205,6 +211,7 @@ impl Replica {
         match &self.store_error {
             Some(reason) => DiskStatus::failed(reason),
             None if self.is_hung() => DiskStatus::hung(),
+            None if self.is_store_deleted.load(Ordering::Relaxed) => DiskStatus::deleted(&self.store),
             None => DiskStatus::from_store(&self.store),
         }
     }

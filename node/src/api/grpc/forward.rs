@@ -66,7 +66,12 @@ pub(super) fn check_joined(replica: &Replica) -> Result<(), Status> {
 pub(super) fn check_whole_state(replica: &Replica) -> Result<(), Status> {
     check_joined(replica)?;
     let is_partial = replica.store_error.is_some() && replica.fleet().members.len() > 1;
-    if is_partial { Err(ApiError::NoLeader.into()) } else { Ok(()) }
+    if !is_partial {
+        return Ok(());
+    }
+    let status = Status::from(ApiError::NoLeader);
+    let message = format!("{}; node {}: {}", status.message(), replica.member.name, replica.disk().problem);
+    Err(Status::with_metadata(status.code(), message, status.metadata().clone()))
 }
 
 fn leader_on<T>(class: PeerChannel, replica: &Replica, request: &Request<T>) -> Result<Leader, Status> {
