@@ -82,6 +82,11 @@ impl ServerStream {
         self.mux.borrow_mut().poll_discard(self.slot, cx)
     }
 
+    /// Sends a PING on the stream's connection. Its ACK is ignored.
+    pub fn send_ping(&self) {
+        self.mux.borrow_mut().send_ping([0; 8]);
+    }
+
     /// Aborts the response by resetting its HTTP/2 stream, unless the response is already complete.
     #[inline]
     pub fn reset(&mut self) {

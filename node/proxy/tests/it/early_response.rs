@@ -143,6 +143,16 @@ async fn a_client_that_truncates_its_upload_after_an_error_status_gets_the_rest_
 }
 
 #[tokio::test]
+async fn a_frame_follows_an_upload_that_is_truncated_after_the_whole_response() {
+    let origin = Origin::respond_once(format!("{UNAUTHORIZED}who"), AfterResponse::Hold).await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut upload = Upload::start(listen, Some(9)).await;
+    upload.receive_until(|upload| upload.is_complete).await;
+    upload.end().await;
+    assert!(matches!(timeout(TIMEOUT, upload.receive()).await, Ok(PING | RST_STREAM)));
+}
+
+#[tokio::test]
 async fn curl_reports_an_early_error_from_the_target_and_from_the_proxy() {
     let Some(curl) = program("curl") else { return };
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -41,6 +41,10 @@ pub(super) async fn discard_request(stream: &ServerStream, worker: &Worker, time
     });
     let _done_or_timed_out =
         worker.clock.timeout_at(timer, worker.clock.after(DISCARD_TIME_MAX), discard).await;
+    if !stream.is_receiving() {
+        // No reset follows, and curl 7 notices that it has closed the stream only when another frame arrives.
+        stream.send_ping();
+    }
 }
 
 impl Downstream for ServerStream {
