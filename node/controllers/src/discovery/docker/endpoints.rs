@@ -180,14 +180,15 @@ impl Network {
         [&self.v4, &self.v6].into_iter().filter_map(|ip| ip.parse().ok())
     }
 
+    fn has_gateway(&self, interface: &Interface) -> bool {
+        [&self.v4_gateway, &self.v6_gateway].iter().any(|gateway| gateway.parse() == Ok(interface.address))
+    }
+
     /// Returns the container's address on this Docker network, if the node also has an interface on it.
     fn attached_address(&self, host: &Host) -> Option<IpAddr> {
         // The bridges of a rootless engine are not visible to the node. A local interface with the gateway's address
         // belongs to another engine that uses the same subnet.
-        let is_other_bridge = |interface: &Interface| {
-            let is_gateway = |gateway: &String| gateway.parse() == Ok(interface.address);
-            host.is_rootless && (is_gateway(&self.v4_gateway) || is_gateway(&self.v6_gateway))
-        };
+        let is_other_bridge = |interface: &Interface| host.is_rootless && self.has_gateway(interface);
         self.addresses().find(|ip| {
             host.interfaces
                 .iter()
@@ -240,7 +241,10 @@ pub(super) fn endpoint(
             return Ok(Some(with_port(ip)));
         }
     }
-    let attached = networks().find_map(|(_, network)| network.attached_address(host));
+    // A host shares the subnet of a macvlan or ipvlan network too, but cannot reach its own containers there.
+    let bridges =
+        networks().filter(|(_, network)| host.interfaces.iter().any(|own| network.has_gateway(own)));
+    let attached = bridges.chain(networks()).find_map(|(_, network)| network.attached_address(host));
     // The node may have a route to a network on which it has no interface, unless the engine is rootless.
     let routed =
         || networks().find_map(|(_, network)| network.addresses().next()).filter(|_| !host.is_rootless);
@@ -379,8 +383,9 @@ mod tests {
             if let Some(network) = network {
                 details["Config"]["Labels"][NETWORK_LABEL] = network.into();
             }
-            let interface = Interface { address: own.parse().unwrap(), netmask: [255, 255, 0, 0].into() };
-            let host = Host { is_rootless, interfaces: vec![interface] };
+            let interface =
+                |own: &str| Interface { address: own.parse().unwrap(), netmask: [255, 255, 0, 0].into() };
+            let host = Host { is_rootless, interfaces: own.split(' ').map(interface).collect() };
             let query = Query { labels: Vec::new(), port: None, is_udp, family: Family::Any };
             let found = endpoint(&serde_json::from_value(details).unwrap(), &query, &host);
             let text = found.map_or_else(|error| error, |address| address.unwrap().to_string());
@@ -396,6 +401,8 @@ mod tests {
         check("10.9.0.1", None, true, true, "127.0.0.1:5353");
         check("10.9.0.1", Some("front"), true, false, "127.0.0.1:8080");
         check("10.2.0.3", Some("front"), true, false, "10.2.0.7:80");
+        // `back` is a macvlan network.
+        check("10.1.0.3 10.2.0.1", None, false, false, "10.2.0.7:80");
         // A second engine that runs as root has a bridge with the same subnet.
         check("10.1.0.1", None, true, false, "127.0.0.1:8080");
         // The node runs in a container of the rootless engine.
