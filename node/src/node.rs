@@ -18,7 +18,6 @@ use flotilla_raft_store::{
 };
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tokio::{
-    signal::unix::{SignalKind, signal},
     sync::{mpsc, watch},
     task::{JoinError, JoinSet},
     time::Instant,
@@ -92,7 +91,7 @@ const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long control plane tasks and their connections may take to stop before they are aborted.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a node until SIGTERM or SIGINT. A second signal aborts the drain.
+/// Runs a node until SIGTERM or SIGINT. A further SIGINT aborts the drain.
 pub fn run(config: Config) -> anyhow::Result<()> {
     let _log = init_logging(&config)?;
     run_node(config, None)
@@ -212,6 +211,7 @@ struct Node {
     draining_tasks: JoinSet<()>,
     /// Tasks that run as long as the process, whether it is a member or drains.
     process_tasks: JoinSet<()>,
+    trace_export: start::TraceExport,
 }
 
 impl Node {
@@ -274,23 +274,22 @@ impl Node {
             upgrades,
             draining_tasks: JoinSet::new(),
             process_tasks,
+            trace_export: start::TraceExport::default(),
         }
     }
 
     /// Runs the node's main loop. Returns the SIGTERM and SIGINT streams if, after a binary upgrade, this process must
     /// keep running to supervise the new one.
     async fn run(mut self) -> anyhow::Result<Option<supervisor::StopSignals>> {
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut signals = supervisor::StopSignals::listen()?;
         let outcome = loop {
             // Cancel-safe: signals, channels and JoinSets lose nothing.
             let handled = tokio::select! {
-                _ = terminate.recv() => break Ok(None),
+                _ = signals.recv() => break Ok(None),
                 () = self.shared.removed.cancelled() => {
                     warn!("this node has been removed from the cluster; to join as a new node it needs an empty data directory");
                     break Ok(None);
                 }
-                _ = interrupt.recv() => break Ok(None),
                 Some(request) = self.requests.recv() => self.handle_request(request).await,
                 Some(result) = self.opening.join_next() => self.resume_membership(result).await,
                 Some(Ok(rejoin)) = self.postponed_rejoin.join_next() => self.rejoin_with_new_id(rejoin).await,
@@ -308,9 +307,7 @@ impl Node {
             }
         };
         if let Ok(Some(new_process)) = &outcome {
-            return self
-                .drain_after_upgrade(new_process, supervisor::StopSignals { terminate, interrupt })
-                .await;
+            return self.drain_after_upgrade(new_process, signals).await;
         }
         if let Err(err) = &outcome {
             error!(error = format!("{err:#}"), "stopping the node because a task failed");
@@ -320,6 +317,7 @@ impl Node {
         let stop = async {
             let started = Instant::now();
             systemd::extend_timeout(leave::time_limit(&self.shared.config));
+            self.upgrades.abort().await;
             if can_serve {
                 leave::wait_for_replacements(&self.shared).await;
             }
@@ -328,8 +326,7 @@ impl Node {
         // Cancel-safe: a second signal only shortens the wait.
         tokio::select! {
             () = stop => {}
-            _ = terminate.recv() => warn!("received a second signal; aborting open sessions"),
-            _ = interrupt.recv() => warn!("received a second signal; aborting open sessions"),
+            _ = signals.interrupt.recv() => warn!("received a second signal; aborting open sessions"),
         }
         outcome.map(|_| None)
     }
@@ -355,6 +352,7 @@ impl Node {
         }
         self.stop.cancel();
         let ended = async {
+            self.trace_export.finish().await;
             while next_member_task(&mut self.member_tasks).await.is_some() {}
             while self.tasks.join_next().await.is_some() {}
         };

@@ -22,7 +22,7 @@ use flotilla_chaos_tests::{
 use flotilla_test_tls::Params;
 use nix::{
     sys::signal::{
-        Signal::{SIGHUP, SIGKILL, SIGTERM},
+        Signal::{SIGHUP, SIGKILL, SIGTERM, SIGUSR1},
         kill,
     },
     unistd::Pid,
@@ -112,7 +112,7 @@ fn edit_settings(fleet: &TestFleet, old: &str, new: &str) {
     fs::write(settings(fleet), text.replacen(old, new, 1)).unwrap();
 }
 
-async fn reload(fleet: &TestFleet) -> Output {
+pub(crate) async fn reload(fleet: &TestFleet) -> Output {
     run(fleet, &[0], &format!("node upgrade -f {}", settings(fleet).display())).await.assert_exit(0)
 }
 
@@ -197,6 +197,40 @@ async fn the_main_process_ends_with_the_one_that_serves_while_an_older_one_drain
         kill(serving, signal).unwrap();
         assert_eq!(fleet.node_mut(0).wait_for_exit().await.code(), Some(code), "{reloads_before} {signal}");
     }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_stop_is_graceful_during_a_reload_and_with_signals_to_every_process() {
+    let (mut fleet, origin) = (TestFleet::empty(PROGRAM), Echo::start("web"));
+    fleet.add(NodeSettings { drain: "10m".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
+    let old = open_session(&fleet).await;
+    let serving = reload_with_long_drain(&fleet).await;
+    let new = open_session(&fleet).await;
+    let signal_all = || {
+        for signal in [SIGUSR1, SIGTERM] {
+            fleet.node(0).signal(signal);
+            kill(serving, signal).unwrap();
+        }
+    };
+    let stuck = fleet.file("stuck", "#!/bin/sh\n: >\"$0.runs\"\nwhile read -r _; do :; done\nexit 1\n");
+    fs::set_permissions(&stuck, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    let upgrade = format!("node upgrade -f {} --binary {stuck}", settings(&fleet).display());
+    let stop = async {
+        eventually("the reload has begun", SOON, async || fs::metadata(format!("{stuck}.runs"))).await;
+        signal_all();
+    };
+    tokio::join!(run(&fleet, &[0], &upgrade), stop).0.assert_contains("the node is stopping");
+    signal_all();
+    let address = fleet.node(0).port(8080);
+    eventually("the port closes", SOON, async || TcpStream::connect(address).await.err().ok_or("open")).await;
+    for mut session in [new, old] {
+        session.write_all(b"!").await.unwrap();
+        while session.read_u8().await.unwrap() != b'!' {}
+    }
+    assert!(fleet.node_mut(0).wait_for_exit().await.success());
 }
 
 #[tokio::test]

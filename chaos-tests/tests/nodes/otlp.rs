@@ -387,3 +387,27 @@ async fn the_connection_to_a_silent_collector_is_replaced() {
     let _silent = listener.accept().await.unwrap();
     tokio::time::timeout(2 * SOON, listener.accept()).await.unwrap().unwrap();
 }
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_request_that_ends_in_a_replaced_process_has_its_span() {
+    let collector = Collector::start(Transport::Grpc).await;
+    let fleet = start_node(format!("[otlp]\nendpoint = 'http://{}'", collector.address())).await;
+    let target = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let app = spec::app(
+        "web",
+        "'http:8080'",
+        &[target.local_addr().unwrap()],
+        "trace.sample = 1.0\ncheck = 'none'",
+    );
+    fleet.apply(&app).await.assert_exit(0);
+    let respond = async {
+        let (mut stream, _) = target.accept().await.unwrap();
+        crate::half_dead::reload(&fleet).await;
+        stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+        stream
+    };
+    let (response, _stream) = tokio::join!(get(fleet.node(0).port(8080), "/old"), respond);
+    assert_eq!(response.unwrap().0, 200);
+    wait_for_trace(&collector, "/old").await;
+}

@@ -15,6 +15,7 @@ use anyhow::Context as _;
 use flotilla_proxy::Proxy;
 use flotilla_raft_store::{Identity, LastKnownGood, LastKnownGoodFile, OpenError, Store, StoreStatus};
 use futures_util::FutureExt as _;
+use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use super::{
@@ -244,15 +245,47 @@ impl Node {
         self.spawn("metrics", exporter.run_gc(proxy.clone(), move || Some(node.replica().ok()?.fleet())));
         let node = self.shared.clone();
         self.spawn("traffic", traffic_history::run(traffic, move || node.generation_stats()));
-        let otlp = otlp::Settings::new(config.otlp.as_ref(), &|name| std::env::var(name).ok());
+        let mut otlp = otlp::Settings::new(config.otlp.as_ref(), &|name| std::env::var(name).ok());
         for error in &otlp.warnings {
             tracing::warn!(error, "ignoring an invalid OpenTelemetry environment variable");
+        }
+        let (traces, TraceExport { stop, done, is_started }) =
+            (otlp.split_off_traces(), &mut self.trace_export);
+        // It still runs after a failed upgrade.
+        if traces.is_enabled() && !std::mem::replace(is_started, true) {
+            let (node, done) = (self.shared.clone(), done.clone());
+            let export = otlp::run(
+                traces,
+                config.clone(),
+                proxy.clone(),
+                move || scrape(&node).samples(),
+                stop.clone(),
+            );
+            self.process_tasks.spawn(export.boxed().map(move |_| done.cancel()));
         }
         if otlp.is_enabled() {
             let node = self.shared.clone();
             self.tasks.spawn(
                 otlp::run(otlp, config, proxy, move || scrape(&node).samples(), self.stop.clone()).boxed(),
             );
+        }
+    }
+}
+
+/// The export of traces, which outlasts the control plane in a process that drains after an upgrade.
+#[derive(Default)]
+pub(super) struct TraceExport {
+    is_started: bool,
+    stop: CancellationToken,
+    done: CancellationToken,
+}
+
+impl TraceExport {
+    /// Exports the traces that are still queued.
+    pub(super) async fn finish(&self) {
+        self.stop.cancel();
+        if self.is_started {
+            let _done_or_timed_out = tokio::time::timeout(super::STOP_TIMEOUT, self.done.cancelled()).await;
         }
     }
 }

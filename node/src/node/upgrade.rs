@@ -140,6 +140,24 @@ impl UpgradeState {
         self.incoming.recv().await.expect("`self` holds a sender")
     }
 
+    /// Ends an upgrade in progress. Its process would outlive this one, and its failure would count as the node's.
+    pub(super) async fn abort(&mut self) {
+        const REASON: &str = "the node is stopping";
+        if !self.is_in_progress {
+            return;
+        }
+        supervisor::kill_successor();
+        while let Ok(event) = timeout(EXIT_TIMEOUT, self.next_event()).await {
+            match event {
+                UpgradeEvent::Requested(request) => request.respond(Err(REASON.to_owned())),
+                UpgradeEvent::Prepared(request, outcome) => {
+                    let reason = outcome.map_or_else(|_| REASON.to_owned(), |process| process.abort(REASON));
+                    return request.respond(Err(reason));
+                }
+            }
+        }
+    }
+
     fn hello(&self, running: &RunningState, workers: usize) -> Hello {
         let healthy = running.healthy_generations().map(|(app, generation)| format!("{app}/{generation}"));
         Hello {
@@ -399,6 +417,7 @@ impl Node {
             0 | 1 => info!(open = self.shared.proxy.connections(), "the drain has ended"),
             _ => warn!("received a second signal; aborting open sessions"),
         }
+        self.trace_export.finish().await;
         if relay.count() > 0 {
             return supervisor::wait_for_children(signals, relay).await.map(|()| None);
         }

@@ -38,7 +38,7 @@ pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// supervisor that forwards signals to the new process. One of its runtime threads may have received such a signal just
 /// before exiting, and the signal must not be lost.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_millis(20);
-const FORWARDED_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP];
+const HANDLED_SIGNALS: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1];
 
 /// Makes this process a child subreaper (`PR_SET_CHILD_SUBREAPER`). Each binary upgrade starts the new node process as
 /// a child of the old one. When the old one exits, the new one is then reparented to this process rather than to init.
@@ -48,13 +48,19 @@ pub(in super::super) fn become_subreaper() -> io::Result<()> {
 
 /// The async signal streams on which this process receives SIGTERM and SIGINT.
 pub(in super::super) struct StopSignals {
-    pub(in super::super) terminate: Signals,
+    terminate: Signals,
     pub(in super::super) interrupt: Signals,
 }
 
 impl StopSignals {
+    /// Also ignores SIGUSR1 from now on, which logrotate scripts written for nginx send.
+    pub(in super::super) fn listen() -> io::Result<Self> {
+        drop(signal(SignalKind::user_defined1())?);
+        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+    }
+
     /// Waits for the next SIGTERM or SIGINT. Cancel-safe: no signal is lost.
-    pub(super) async fn recv(&mut self) -> Signal {
+    pub(in super::super) async fn recv(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::SIGTERM,
             _ = self.interrupt.recv() => Signal::SIGINT,
@@ -69,7 +75,7 @@ impl StopSignals {
 /// exits without signalling it, and that process is then reparented to the supervisor.
 ///
 /// A process that has forwarded a signal must wait for its children to exit. Otherwise they would be reparented and
-/// signalled again, and a second stop signal aborts their sessions.
+/// signalled again, and a second SIGINT aborts their sessions.
 #[derive(Default)]
 pub(super) struct SignalRelay {
     received: Vec<Signal>,
@@ -85,7 +91,10 @@ impl SignalRelay {
     }
 
     pub(super) fn receive(&mut self, signal: Signal) {
-        self.received.push(signal);
+        // A service manager may send SIGTERM to every process, so that it arrives from the parent too.
+        if self.received.is_empty() || signal == Signal::SIGINT {
+            self.received.push(signal);
+        }
     }
 
     /// Forwards to each child process the stop signals that it has not been sent yet.
@@ -112,7 +121,7 @@ pub(in super::super) fn exec_supervisor(
     mut stop_signals: StopSignals,
 ) -> anyhow::Result<()> {
     // Once the other threads have exited, new signals stay pending until the supervisor can forward them.
-    forwarded_set().thread_block().context("failed to block signals")?;
+    handled_set().thread_block().context("failed to block signals")?;
     drop(control);
     // This may take a second, so it comes before the last check for a signal.
     log_queue::flush();
@@ -127,8 +136,8 @@ pub(in super::super) fn exec_supervisor(
     Err(error).context("failed to re-execute as the node's supervisor")
 }
 
-fn forwarded_set() -> SigSet {
-    FORWARDED_SIGNALS.into_iter().collect()
+fn handled_set() -> SigSet {
+    HANDLED_SIGNALS.into_iter().collect()
 }
 
 /// Runs in the node's original process after a binary upgrade has replaced it, because service managers track the node
@@ -136,13 +145,7 @@ fn forwarded_set() -> SigSet {
 /// the node does.
 pub fn supervise() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
-        let stop_signals = StopSignals {
-            terminate: signal(SignalKind::terminate())?,
-            interrupt: signal(SignalKind::interrupt())?,
-        };
-        wait_for_children(stop_signals, SignalRelay::default()).await
-    })
+    runtime.block_on(async { wait_for_children(StopSignals::listen()?, SignalRelay::default()).await })
 }
 
 /// Forwards stop signals to the child processes until all have exited. Fails as soon as the one that serves has.
@@ -151,7 +154,7 @@ pub(super) async fn wait_for_children(
     mut relay: SignalRelay,
 ) -> anyhow::Result<()> {
     let (mut hangup, mut child) = (signal(SignalKind::hangup())?, signal(SignalKind::child())?);
-    forwarded_set().thread_unblock()?;
+    handled_set().thread_unblock()?;
     let (mut successors, mut failure) = (Successors::new(Pid::this(), None), None);
     loop {
         successors.discover()?;
@@ -278,6 +281,14 @@ pub(super) fn request_reload() -> io::Result<()> {
         let _ignored = kill(child, Signal::SIGHUP);
     }
     Ok(())
+}
+
+/// Kills the child that prepares to take over from this process.
+pub(super) fn kill_successor() {
+    for child in children(Pid::this()).into_iter().flatten().filter(|child| is_successor(*child)) {
+        // The child may have exited meanwhile.
+        let _ignored = kill(child, Signal::SIGKILL);
+    }
 }
 
 /// Keeps the old and new processes of upgrades within one memory budget.

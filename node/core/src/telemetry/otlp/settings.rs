@@ -73,6 +73,12 @@ impl Settings {
         Self { traces, metrics, metrics_interval, resource, warnings: environment.warnings }
     }
 
+    /// Moves the export of traces into settings of its own.
+    #[must_use]
+    pub fn split_off_traces(&mut self) -> Self {
+        Self { traces: self.traces.take(), resource: self.resource.clone(), ..Self::default() }
+    }
+
     /// Whether traces or metrics are exported.
     pub fn is_enabled(&self) -> bool {
         self.traces.is_some() || self.metrics.is_some()
