@@ -165,6 +165,21 @@ async fn a_drain_waits_for_the_last_session_and_an_undrain_for_the_server() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn no_wait_declares_the_only_live_server_idle() {
+    let (fleet, live, dead) = (TestFleet::start(PROGRAM, 1).await, Echo::start("live"), Echo::start("dead"));
+    let addresses = [live.address(), dead.address()];
+    fleet.apply(&spec::app("web", "8080", &addresses, "check.interval = '1h'")).await.assert_exit(0);
+    drop(dead);
+    let [live, dead] = addresses;
+    run(&fleet, 0, &format!("target drain web {live} --wait")).await.assert_exit(1).assert_contains("E0312");
+    run(&fleet, 0, &format!("target remove web localhost:{} --wait", live.port())).await.assert_exit(6);
+    for _ in 0..2 {
+        run(&fleet, 0, &format!("target remove web {dead} --wait")).await.assert_exit(0);
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn concurrent_edits_of_targets_all_take_effect() {
     let (fleet, origins) = (TestFleet::start(PROGRAM, 3).await, ["a", "b", "c", "d", "e"].map(Http::start));
     let addresses = origins.each_ref().map(|origin| origin.address().to_string());

@@ -106,6 +106,7 @@ pub(super) async fn remove(args: RemoveArgs, globals: &GlobalArgs) -> Result<Exi
         RemoveTargetRequest { app: app.clone(), target: target.clone(), pool, wait_ms: Some(WAIT_MS) };
     let mut client = globals.client();
     let wait = if wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
+    let wait = wait.map(Wait::require_known).transpose()?;
     let call = async |channel| TargetsClient::new(channel).remove_target(request.clone()).await;
     let changed = send_in_turn(&client, globals, &app, call).await?;
     if changed.outcome() == Outcome::Unchanged {

@@ -103,7 +103,17 @@ pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit,
     } else {
         None
     };
-    let request = SetTargetRequest { app, target, ..base_request(Action::Drain, args.even.yes) };
+    let mut request = SetTargetRequest { app, target, ..base_request(Action::Drain, args.even.yes) };
+    if let Some(wait) = &wait
+        && !args.even.yes
+        && wait.is_last_alive(&client).await?
+    {
+        let message = format!("{} is the last target of its pool that passes a health check", request.target);
+        let help =
+            "start or undrain another target first, or pass --yes to accept that clients will get errors";
+        confirm(globals, Failure::new(Exit::Failed, message).code(LAST_TARGET).help(help))?;
+        request.even_the_last = true;
+    }
     let changed = set(&client, globals, &request).await?;
     let mut open = "requests in progress may finish";
     if let Some(wait) = wait {

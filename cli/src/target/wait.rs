@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use flotilla_api::v1::{
-    GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient,
+    GetTargetActivityRequest, ListTargetsRequest, TargetActivity, TargetActivityOnNode,
+    targets_client::TargetsClient,
 };
 use tokio::time::{Instant, sleep};
 
 use crate::{
     app::with_suggestion,
-    client::Client,
+    client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
     humanize::printable,
@@ -63,6 +64,30 @@ impl<'a> Wait<'a> {
         } else {
             Err(Failure::new(Exit::NotFound, message).code("E0311").help(help))
         }
+    }
+
+    /// Whether the target is the only one of a pool that passes a new check. The regular checks take `fall` intervals
+    /// to notice a failure.
+    pub(super) async fn is_last_alive(&self, client: &Client) -> Result<bool, Failure> {
+        let request = ListTargetsRequest { app: self.app.clone(), troubled: false };
+        let listed = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await?;
+        let in_use = listed.targets.iter().filter(|one| one.weight > 0);
+        let (own, others): (Vec<_>, Vec<_>) = in_use.partition(|one| one.target == self.target);
+        'pools: for pool in own.iter().flat_map(|own| &own.pools) {
+            for other in others.iter().filter(|other| other.pools.contains(pool)) {
+                if self.passes_check(client, &other.target).await? {
+                    continue 'pools;
+                }
+            }
+            return self.passes_check(client, &self.target).await;
+        }
+        Ok(false)
+    }
+
+    async fn passes_check(&self, client: &Client, target: &str) -> Result<bool, Failure> {
+        let wait = Self { app: self.app.clone(), target: target.to_owned(), ..*self };
+        let nodes = wait.poll(client, true).await?.nodes;
+        Ok(nodes.iter().any(|node| node.error.is_empty() && node.unhealthy.is_empty()))
     }
 
     /// Fails if a target that has been removed stays in rotation, so that waiting is of no use.

@@ -43,6 +43,7 @@ pub(super) async fn get(
         || fleet
             .specs_in_use(&app)
             .flat_map(|spec| targets_of(spec))
+            .chain(app.history.iter().flat_map(|version| targets_of(&version.spec)))
             .any(|(_, one)| targets.contains(&one.address));
     let here = local(shared, query, targets);
     if forward::is_forwarded(&request) {
