@@ -15,6 +15,7 @@ flotilla app apply -f /test/web.toml
 dpkg --listfiles flotilla | grep -q man1/flotilla-app-apply.1.gz
 dpkg --listfiles flotilla | grep --line-regexp "$(grep -o '/usr/share/doc/[^ ]*' /etc/flotilla/node.toml)"
 dpkg --listfiles flotilla | grep /flotilla/v1/fleet.proto
+perl -c /etc/needrestart/conf.d/flotilla.conf
 readelf --section-headers /usr/bin/flotilla >/run/sections
 [ "$(grep --count -e symtab -e debug_info /run/sections)" = 0 ]
 bash -ec '. /usr/share/bash-completion/completions/flotilla; complete -p flotilla'
