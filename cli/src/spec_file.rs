@@ -308,7 +308,7 @@ fn render(errors: &[SpecError<'_>], style: Style) -> String {
             text += &error.line();
         }
     }
-    let count = errors.len();
+    let (text, count) = (output::sanitize::text(&text, style), errors.len());
     let shown =
         if count > MAX_SHOWN { format!(", of which the first {MAX_SHOWN} are shown") } else { String::new() };
     text + &format!(
@@ -457,6 +457,12 @@ mod tests {
         assert!(rendered(&files, Style { color: true, animate: true }).contains("\x1b["));
         assert!(!rendered(&files, Style { color: false, animate: true }).contains("\x1b["));
         assert!(!rendered(&files, Style::PLAIN).contains("\x1b["));
+    }
+
+    #[test]
+    fn an_error_does_not_repeat_the_control_characters_of_a_value() {
+        let file = document("a.toml", "[[app]]\nname = 'a'\nbalance = \"\\u001b[2J\"");
+        assert!(rendered(&[file], Style::PLAIN).contains("\u{fffd}[2J"));
     }
 
     #[test]
