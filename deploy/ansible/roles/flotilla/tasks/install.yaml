@@ -57,9 +57,19 @@
         | selectattr('nodes', 'contains', inventory_hostname) | list | length > 0
 
     - name: Restart the node for a setting that needs it
-      ansible.builtin.systemd:
-        name: flotilla
-        state: restarted
+      # The drain moves apps that have no other replica. It fails if it cuts sessions or no node can take an app.
+      ansible.builtin.shell: |
+        node() { /usr/bin/flotilla --addr {{ flotilla_listen }} --timeout 2m node "$@" {{ inventory_hostname | quote }}; }
+        {% if inventory_hostname in in_service and in_service | length > 1 %}
+        trap 'node undrain || exit' EXIT
+        node drain --deadline 1m
+        {% endif %}
+        systemctl restart flotilla
+      vars:
+        in_service: >-
+          {{ (flotilla_before.stdout | default('{}', true) | from_json).nodes | default([])
+          | rejectattr('health.state', 'in', ['cordoned', 'draining', 'drained']) | map(attribute='name') | list }}
+      changed_when: true
       when: "'only at a restart' in flotilla_reload.stdout | default('')"
 
     - name: Keep a copy of the node.toml that is in effect
