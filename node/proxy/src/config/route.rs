@@ -40,6 +40,7 @@ pub struct RouteConfig {
     /// Changes to request headers before the request is forwarded.
     pub request_headers: EditConfig,
     /// Changes to the headers of upstream responses, except informational responses and protocol upgrades.
+    /// A name in `set` with a leading `?` is set only if the response lacks that header.
     pub response_headers: EditConfig,
     /// Mirroring of requests to another pool; `None` = off.
     pub mirror: Option<MirrorConfig>,

@@ -13,6 +13,7 @@ mod expression;
 mod matcher;
 mod path_index;
 mod pool_cookie;
+pub(crate) mod response_edits;
 mod split;
 
 use super::{
@@ -89,7 +90,7 @@ pub(crate) struct RouteFilters {
     pub(crate) timeout: Option<Duration>,
     pub(crate) rewrite: Rewrite,
     pub(crate) request: HeaderEdits,
-    pub(crate) response: HeaderEdits,
+    pub(crate) response: response_edits::ResponseEdits,
     pub(crate) mirror: Option<Mirror>,
     /// Whether the route has its own access control, limits or CORS policy. If so, the check for ambiguous request
     /// paths never treats this route as equivalent to another. A path is ambiguous if upstream servers could interpret
@@ -437,7 +438,7 @@ impl RouteFilters {
             timeout: route.timeout,
             rewrite: Rewrite::compile(&route.rewrite)?,
             request: HeaderEdits::compile_for_requests(&route.request_headers, pattern)?,
-            response: HeaderEdits::compile(&route.response_headers)?,
+            response: response_edits::ResponseEdits::compile(&route.response_headers)?,
             mirror,
             has_security_policy: route.policy.as_ref().is_some_and(|policy| policy.is_security_relevant()),
         };

@@ -694,6 +694,22 @@ async fn early_hints_are_forwarded_unchanged_and_the_final_response_has_a_date()
 }
 
 #[tokio::test]
+async fn a_default_response_header_yields_to_that_of_the_target() {
+    let origin = Origin::respond_once("HTTP/1.1 204 OK\r\nX-A: own\r\n\r\n", AfterResponse::Hold).await;
+    let (_proxy, listen) = crate::route::serve_http_app(&origin, |app| {
+        app.routes = vec![crate::route::route("all", "/")];
+        app.routes[0].response_headers.set =
+            ["?x-a", "?x-b"].map(|name| (name.to_owned(), "default".to_owned())).to_vec();
+    })
+    .await;
+    let mut client = connect(listen).await;
+    send(&mut client, GET).await;
+    let head = read_head(&mut client).await.unwrap();
+    assert_eq!(["x-a", "x-b"].map(|name| header_value(&head, name)), [Some("own"), Some("default")]);
+    assert_eq!(head.matches("default").count(), 1, "{head}");
+}
+
+#[tokio::test]
 async fn response_rules_apply_to_interim_responses_and_host_headers_to_errors() {
     use flotilla_proxy::config::{EditConfig, RouteConfig};
     let upgrade = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat\r\n\r\n";

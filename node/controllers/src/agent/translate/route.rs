@@ -85,7 +85,17 @@ fn with_app_headers(app: &spec::AppSpec, mut routes: Vec<proxy::RouteConfig>) ->
             proxy::RouteTo::Redirect(_) => continue,
         }
         route.request_headers = merge(edits(&app.request_headers), mem::take(&mut route.request_headers));
-        route.response_headers = merge(app_edits.clone(), mem::take(&mut route.response_headers));
+        let own = mem::take(&mut route.response_headers);
+        route.response_headers = merge(app_edits.clone(), own.clone());
+        // A target's own policy may be stricter than that of `security`.
+        for (name, _) in &mut route.response_headers.set {
+            let mut written = app.response_headers.set.keys().chain(own.set.iter().map(|(name, _)| name));
+            if matches!(name.as_str(), "x-frame-options" | "referrer-policy")
+                && !written.any(|written| written.eq_ignore_ascii_case(name))
+            {
+                name.insert(0, '?');
+            }
+        }
     }
     routes
 }

@@ -17,7 +17,7 @@ use crate::{
     metrics::LocalCounter,
     rules::{
         headers::{self, ResponseOptions},
-        rewrite::HeaderEdits,
+        route::response_edits::ResponseEdits,
     },
     runtime::clock::Clock,
 };
@@ -29,7 +29,7 @@ pub(super) struct DownstreamBody<'a, C> {
     pub(super) sent: &'a LocalCounter,
     pub(super) is_http10: bool,
     /// The route's changes to response headers, which also apply to 103.
-    pub(super) response_edits: Option<&'a HeaderEdits>,
+    pub(super) response_edits: Option<&'a ResponseEdits>,
     /// The copy of the request that is sent to a mirror pool; `None` if the request is not mirrored.
     pub(super) mirror: Option<&'a mut MirrorRequest>,
     /// The request's state in the app's chain of WebAssembly filters; `None` if the app has no filters.
