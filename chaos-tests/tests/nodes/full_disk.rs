@@ -38,6 +38,8 @@ async fn start_fleet(extra_config: &str, one: &origin::Echo) -> TestFleet {
     fleet
 }
 
+const BEHIND: &str = "not ready: the node lacks targets or changes";
+
 /// Uses up all free space on the small file system that holds one test node's data.
 fn fill_disk() {
     let junk = format!("cat /dev/zero >{DISK}/junk");
@@ -58,16 +60,18 @@ async fn wait_for_origin(fleet: &TestFleet, node: usize, name: &str) {
 }
 
 /// Checks that a node's disk failure is reported by the cluster status, `flotilla check` and that node's admin
-/// endpoints.
-async fn assert_disk_failure_reported(fleet: &TestFleet) {
+/// endpoints. `readiness` is how the response to `/readyz` must begin.
+async fn assert_disk_failure_reported(fleet: &TestFleet, readiness: &str) {
     eventually("the status reports the disk failure", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
         (status.contains("node n3:") && status.contains("cannot apply changes")).then_some(()).ok_or(status)
     })
     .await;
     let text = eventually("the node has finished starting", SOON, async || {
-        let (status, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await?;
-        if status == 200 { Ok(text) } else { Err(text) }
+        // Only a node that the same balancer checks can take over.
+        get(fleet.node(0).admin_address(), "/readyz").await?;
+        let (_, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await?;
+        if text.starts_with(readiness) { Ok(text) } else { Err(text) }
     })
     .await;
     assert!(text.contains("disk: "), "{text}");
@@ -96,7 +100,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
     fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
     wait_for_origin(&fleet, 0, "two").await;
     wait_for_origin(&fleet, 2, "one").await;
-    assert_disk_failure_reported(&fleet).await;
+    assert_disk_failure_reported(&fleet, BEHIND).await;
     for is_graceful in [true, false] {
         match is_graceful {
             true => assert!(fleet.node_mut(2).stop().await.success()),
@@ -104,7 +108,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
         }
         fleet.node_mut(2).start().await;
         wait_for_origin(&fleet, 2, "one").await;
-        assert_disk_failure_reported(&fleet).await;
+        assert_disk_failure_reported(&fleet, BEHIND).await;
     }
     fs::remove_file(format!("{DISK}/junk")).unwrap();
     wait_for_origin(&fleet, 2, "two").await;
@@ -137,7 +141,7 @@ async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     }
     eventually("the store fails", SOON, async || failed().then_some(()).ok_or("no write has failed")).await;
     wait_for_origin(&fleet, 2, "one").await;
-    assert_disk_failure_reported(&fleet).await;
+    assert_disk_failure_reported(&fleet, BEHIND).await;
     let process = fleet.node(2).pid();
     fs::remove_file(format!("{DISK}/junk")).unwrap();
     let version = async |node: usize| {
@@ -174,10 +178,35 @@ async fn a_node_starts_on_a_read_only_disk_and_serves() {
     remount("ro");
     fleet.node_mut(2).start().await;
     wait_for_origin(&fleet, 2, "one").await;
-    assert_disk_failure_reported(&fleet).await;
+    assert_disk_failure_reported(&fleet, "ready").await;
     remount("rw");
     fleet.wait_until_settled().await;
     let two = origin::Echo::start("two");
     fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
     wait_for_origin(&fleet, 2, "two").await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_removed_user_changes_nothing_through_a_node_on_a_full_disk() {
+    if !network::enter_namespace(MOUNT) {
+        return;
+    }
+    let fleet = start_fleet("", &origin::Echo::start("one")).await;
+    let token = fleet.cli("cluster user add ann --role admin".split(' ')).await.assert_exit(0).stdout;
+    let (home, address) = (tempfile::tempdir().unwrap(), fleet.node(2).cluster_address().to_string());
+    let ann = flotilla_chaos_tests::process::Cli::new(PROGRAM, home.path(), &address);
+    ann.run(["context", "add", "test", "--token-file", &fleet.file("token", &token)]).await.assert_exit(0);
+    ann.run(["whoami"]).await.assert_exit(0).assert_contains("ann");
+    fill_disk();
+    let two = origin::Echo::start("two");
+    fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
+    eventually("the disk has failed", SOON, async || {
+        let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
+        status.contains("cannot apply changes").then_some(()).ok_or(status)
+    })
+    .await;
+    fleet.cli_at(0, "cluster user remove ann".split(' ')).await.assert_exit(0);
+    ann.run("cluster user add bob --role admin".split(' ')).await.assert_contains("E0602");
+    ann.run("ban add 192.0.2.1 --timeout 3s".split(' ')).await.assert_contains("E0406");
 }

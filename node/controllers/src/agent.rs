@@ -142,6 +142,8 @@ pub struct Agent {
     modules: ModuleCache,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
     drain_mode: drain::DrainMode,
+    /// Apps whose connections the proxy drains, because other nodes serve them better.
+    outranked: BTreeSet<AppName>,
     running: watch::Sender<RunningState>,
 }
 
@@ -187,6 +189,7 @@ impl Agent {
                 acme_challenges: acme_challenges::ChallengeResponder::default(),
                 modules: ModuleCache::default(),
                 drain_mode: drain::DrainMode::default(),
+                outranked: BTreeSet::new(),
                 running,
             },
             reports,
@@ -259,8 +262,7 @@ impl Agent {
             let mut released = self.update_deferred_ports();
             apps.append(&mut self.check_drift_batch(&fleet, std::mem::take(&mut drift_batch), &apps).await);
             apps.append(&mut released);
-            let wanted = drain::desired_mode(fleet.members.get(&self.me).map(AsRef::as_ref));
-            drain::apply(&self.proxy, wanted, &mut self.drain_mode);
+            self.drain_connections();
             self.publish(&fleet, &apps);
             let premature = self.premature.iter().filter(|(app, _)| apps.contains(app));
             let matured: Vec<_> = premature.filter(|key| !self.is_premature(&fleet, key)).cloned().collect();
@@ -535,10 +537,7 @@ impl Agent {
     /// generation can send traffic to those targets.
     fn apply_target_weights(&self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         for app in apps {
-            let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
-            let weights =
-                set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
-            self.proxy.set_weights(app.as_str(), &weights.collect());
+            paused_apps::apply_target_weights(&self.proxy, fleet, app);
         }
     }
 

@@ -5,6 +5,8 @@
 //! applies the rule to each shift on its node, the leader to a rollback and to the drain of a target, and
 //! `balancer::leaving` to a move between nodes.
 
+use std::collections::BTreeSet;
+
 use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId};
 use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
 
@@ -44,6 +46,18 @@ impl<'a> Targets<'a> {
     /// Whether a pool with traffic has no endpoint.
     pub(crate) fn lacks_endpoint(&self) -> bool {
         !pools_with_traffic(self.spec, self.spec).iter().all(|pool| self.has_endpoint(pool))
+    }
+
+    /// Returns the pools with traffic that have no endpoint after their first lookups and checks.
+    pub(crate) fn down_pools(&self) -> BTreeSet<String> {
+        let is_down = |pool: &PoolSettings<'_>| {
+            !self.has_endpoint(pool) && !self.of_pool(pool).any(TargetReport::is_pending)
+        };
+        pools_with_traffic(self.spec, self.spec)
+            .into_iter()
+            .filter(is_down)
+            .map(|pool| pool.name.to_owned())
+            .collect()
     }
 
     pub(crate) fn has_endpoint(&self, pool: &PoolSettings<'_>) -> bool {

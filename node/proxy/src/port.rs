@@ -6,7 +6,7 @@
 //! [`PortBinding`] and does not affect the other apps.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     net::{IpAddr, Ipv4Addr},
     sync::{
         Arc, Mutex, OnceLock, Weak,
@@ -116,6 +116,12 @@ impl ListenerState {
         binding
     }
 
+    pub(crate) fn drain_connections_of(&self, apps: &BTreeSet<&str>) {
+        for binding in lock(&self.apps).iter().filter_map(Weak::upgrade) {
+            binding.is_draining.store(apps.contains(&*binding.app), Relaxed);
+        }
+    }
+
     /// Visits every app of the port; `None` if none serves it.
     pub(crate) fn limits(&self) -> Option<PortLimits> {
         let of = |active: &ActiveConfig| {
@@ -192,6 +198,8 @@ pub(crate) struct PortBinding {
     pub(crate) heavy_hitters: OnceLock<Box<HeavyHitters>>,
     /// Whether the app was removed from the port, so that no new client is routed to it.
     pub(crate) is_removed: AtomicBool,
+    /// Whether HTTP clients are signalled to reconnect; see [`crate::proxy::Proxy::drain_connections_of`].
+    pub(crate) is_draining: AtomicBool,
 }
 
 /// The apps that share one listening port.
@@ -237,6 +245,10 @@ impl<'a> ServerName<'a> {
 }
 
 impl PortBinding {
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Relaxed)
+    }
+
     pub(crate) fn new(app: &Arc<str>) -> PortBinding {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         PortBinding {
@@ -247,6 +259,7 @@ impl PortBinding {
             connection_limit: Arc::default(),
             heavy_hitters: OnceLock::new(),
             is_removed: AtomicBool::new(false),
+            is_draining: AtomicBool::new(false),
         }
     }
 }

@@ -137,7 +137,8 @@ fn details(shared: &NodeContext, serving: &ServingState) -> String {
             Some(Health::Challenge) => "waiting for a certificate",
             Some(_) if running.impaired.down.contains(app) => "has no available target",
             Some(_) if running.impaired.outdated.contains(app) => "serves an outdated version",
-            Some(Health::Ready | Health::Outdated | Health::Down) => "ready",
+            Some(Health::Outdated | Health::Down) => "lacks targets or changes that other nodes have",
+            Some(Health::Ready) => "ready",
         };
         lines.push(format!("app {app}: {summary}\n"));
     }

@@ -1,9 +1,12 @@
-//! Determines how this node handles client connections while it is draining. Only `apply` has side effects.
+//! Determines how this node handles client connections while it is draining, or other nodes do better.
 
 use std::time::Duration;
 
 use flotilla_proxy::Proxy;
 use flotilla_raft_store::{DrainPhase, Member, Timestamp};
+use flotilla_spec::AppName;
+
+use super::Agent;
 
 /// Maximum period over which graceful connection closes are spread, so that clients do not all reconnect to other nodes
 /// at once. The period is an eighth of the drain timeout if that is shorter.
@@ -19,6 +22,23 @@ pub(super) enum DrainMode {
     /// The last phase of a node drain, in which the remaining client connections are closed immediately. `since` is
     /// when the phase began, which distinguishes one drain of the node from the next.
     ForceClose { since: Timestamp },
+}
+
+impl Agent {
+    /// A load balancer moves only new connections, so the node closes those that it should no longer have.
+    pub(super) fn drain_connections(&mut self) {
+        let outranked = self.readiness.as_ref().map(|readiness| readiness.outranked()).unwrap_or_default();
+        let wanted = match desired_mode(self.applied_fleet.members.get(&self.me).map(AsRef::as_ref)) {
+            _ if outranked.is_drained => DrainMode::ForceClose { since: Timestamp(0) },
+            DrainMode::Off if outranked.is_draining => DrainMode::Graceful { spread: SPREAD_MAX },
+            mode @ (DrainMode::Off | DrainMode::Graceful { .. } | DrainMode::ForceClose { .. }) => mode,
+        };
+        apply(&self.proxy, wanted, &mut self.drain_mode);
+        if outranked.apps != self.outranked {
+            self.outranked.clone_from(&outranked.apps);
+            self.proxy.drain_connections_of(&self.outranked.iter().map(AppName::as_str).collect());
+        }
+    }
 }
 
 pub(super) fn desired_mode(member: Option<&Member>) -> DrainMode {

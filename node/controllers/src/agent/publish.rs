@@ -109,6 +109,9 @@ impl Agent {
         }
         let previous = Some(&state.generations).filter(|_| state.applied > 0);
         self.standing.update((fleet, self.me), app, previous, &mut reports, Instant::now());
+        if self.proxy.is_suspended(app.as_str()) {
+            self.standing.impaired.down_pools.remove(app);
+        }
         match reports.iter().any(|(_, report)| report.readiness == Readiness::Draining) {
             true => self.draining.insert(app.clone()),
             false => self.draining.remove(app),

@@ -8,7 +8,10 @@ use imbl::OrdSet;
 use tokio::time::Instant;
 
 use super::app_range;
-use crate::cluster::observed::{GenerationReport, Generations, ImpairedApps, Readiness};
+use crate::{
+    cluster::observed::{GenerationReport, Generations, ImpairedApps, Readiness},
+    withdrawal,
+};
 
 pub(crate) struct Standing {
     pub impaired: ImpairedApps,
@@ -45,8 +48,16 @@ impl Standing {
         let is_outdated = is_assigned
             && !is_down
             && !reports.iter().any(|(id, report)| report.percent > 0 && is_current(*id));
-        let was_up = !self.impaired.outdated.contains(app)
+        let main =
+            reports.iter().filter(|(_, one)| is_assigned && responds(one)).max_by_key(|(_, one)| one.percent);
+        let targets = main.and_then(|(id, report)| withdrawal::targets(fleet, &(app.clone(), *id), report));
+        let down_pools = targets.map(|targets| targets.down_pools()).unwrap_or_default();
+        let was_up = self.impaired.down_pools.remove(app).is_none_or(|before| before.is_subset(&down_pools))
+            && !self.impaired.outdated.contains(app)
             && previous.is_none_or(|all| all.range(app_range(app)).any(|(_, report)| responds(report)));
+        if !down_pools.is_empty() {
+            self.impaired.down_pools.insert(app.clone(), down_pools);
+        }
         set(&mut self.impaired.down, app, is_down);
         set(&mut self.impaired.outdated, app, is_outdated);
         let is_up = is_assigned && !is_down && !is_outdated;

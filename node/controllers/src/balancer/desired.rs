@@ -14,7 +14,8 @@ use flotilla_spec::{AppName, AppSpec, Listen, Protocol, ProxyMode};
 
 use super::{
     names,
-    readiness::{Health, Listener, NodeReadiness, NodeStatus, observed_status, outranked, ports_of},
+    ranking::outranked,
+    readiness::{Health, Listener, NodeReadiness, NodeStatus, observed_status, ports_of},
     status::Server,
 };
 use crate::cluster::observed::{ImpairedApps, ObservedState};
@@ -170,22 +171,23 @@ pub fn desired(fleet: &Fleet, observed: &ObservedState) -> Services {
     let unreported =
         if observed.grace_period_elapsed() { EndpointState::Silent } else { EndpointState::Unknown };
     // An outdated version is as good as any while no node can answer with the current one.
-    let with_outdated = observed.reports.iter().filter(|(_, one)| !one.rotation.impaired.outdated.is_empty());
-    let outdated = with_outdated.map(|(&node, report)| {
-        let (outranked, outdated) =
-            (outranked(fleet, observed, node), report.rotation.impaired.outdated.iter());
-        let outdated = outdated.filter(|app| outranked.apps.contains(*app)).cloned().collect();
-        (node, ImpairedApps { outdated, ..ImpairedApps::default() })
-    });
-    let impaired: BTreeMap<NodeId, ImpairedApps> = outdated.collect();
+    let impaired = &ImpairedApps::default();
     // A node whose store is not writable still serves traffic, so its report counts.
-    let status_of = |node| {
-        let status = observed_status(fleet, observed, node)?;
-        Some(NodeStatus { impaired: impaired.get(&node).unwrap_or(status.impaired), ..status })
-    };
-    let statuses: BTreeMap<_, _> =
-        observed.reports.keys().filter_map(|&node| Some((node, status_of(node)?))).collect();
-    compute(fleet, |node| statuses.get(&node).copied(), unreported)
+    let status_of = |node| Some(NodeStatus { impaired, ..observed_status(fleet, observed, node)? });
+    let mut desired = compute(fleet, status_of, unreported);
+    let ranks: BTreeMap<_, _> =
+        observed.reports.keys().map(|&node| (node, outranked(fleet, observed, node))).collect();
+    for service in &mut desired.services {
+        let port = service.port_id();
+        for endpoint in service.endpoints.iter_mut().filter(|one| one.state == EndpointState::Ready) {
+            let Some(rank) = ranks.get(&endpoint.node) else { continue };
+            if service.app.as_ref().map_or(rank.ports.contains(&port), |app| rank.apps.contains(app)) {
+                endpoint.state = EndpointState::Down;
+            }
+        }
+        service.fail_open();
+    }
+    desired
 }
 
 /// Computes the services. `unreported` is the state of the endpoints of nodes without a status.

@@ -84,7 +84,7 @@ pub struct Verdict {
 pub(super) struct Snapshot {
     pub served: LastKnownGood,
     running: RunningState,
-    outranked: Option<Arc<Outranked>>,
+    outranked: Arc<Outranked>,
     is_catching_up: bool,
     is_stopping: bool,
 }
@@ -223,6 +223,11 @@ impl LocalReadiness {
         history.outranked = Some((Arc::new(outranked), Instant::now() + valid_for));
     }
 
+    pub(crate) fn outranked(&self) -> Arc<Outranked> {
+        let reply = self.history().outranked.clone().filter(|(_, until)| Instant::now() < *until);
+        reply.map(|(outranked, _)| outranked).unwrap_or_default()
+    }
+
     /// Returns what the leader needs to know beside `running`, of which the report must be the same state.
     /// `quiet_for` is the time since the last client arrived, if any has.
     pub(crate) fn rotation(&self, running: &RunningState, quiet_for: Option<Duration>) -> Rotation {
@@ -258,13 +263,12 @@ impl LocalReadiness {
 
     /// The fleet is read after `running`, so it has every generation of the report that is still assigned.
     fn snapshot_of(&self, running: RunningState) -> Snapshot {
-        let (history, now) = (self.history(), Instant::now());
-        let is_catching_up = history.is_catching_up(running.applied, now);
-        let outranked = history.outranked.as_ref().filter(|(_, until)| now < *until);
+        let is_catching_up = self.history().is_catching_up(running.applied, Instant::now());
+        let outranked = self.outranked();
         Snapshot {
             served: self.served.borrow().clone(),
             running,
-            outranked: outranked.map(|(outranked, _)| outranked.clone()),
+            outranked,
             is_catching_up,
             is_stopping: self.stopping.is_cancelled(),
         }
@@ -296,7 +300,7 @@ impl Snapshot {
             applied: *applied,
             is_catching_up,
             is_stopping,
-            is_needed: self.outranked.as_ref().is_some_and(|outranked| outranked.is_needed),
+            is_needed: self.outranked.is_needed,
         };
         (*applied > 0).then_some(status)
     }
@@ -307,31 +311,30 @@ impl Snapshot {
         };
         let LastKnownGood { identity, fleet } = &self.served;
         let readiness = NodeReadiness { fleet, node: identity.node, status: Some(status) };
-        let health = match subject {
-            Subject::Node if self.running.awaited.is_some() => {
-                Some(readiness.of_node().max(Health::Starting))
-            }
-            Subject::Node => Some(readiness.of_node()),
-            Subject::App(app) if self.running.unserved.contains_key(app) => None,
-            Subject::App(app) => readiness.of_app(app),
-            Subject::Port(port) => readiness.of_port(*port),
-            Subject::AppOnPort(app, port) => readiness.of_app_on(app, *port),
+        let best = match subject {
+            _ if self.outranked.is_drained => Health::Closing,
+            _ if self.outranked.is_draining => Health::Drain,
+            Subject::Node if self.running.awaited.is_some() => Health::Starting,
+            Subject::Node | Subject::App(_) | Subject::Port(_) | Subject::AppOnPort(..) => Health::Ready,
+        };
+        let is_unserved = matches!(subject, Subject::App(app) if self.running.unserved.contains_key(app));
+        let health = readiness.of(subject).filter(|_| !is_unserved).map(|health| health.max(best));
+        let is_outranked = match subject {
+            Subject::Node => self.outranked.node,
+            Subject::App(app) | Subject::AppOnPort(app, _) => self.outranked.apps.contains(app),
+            Subject::Port(port) => self.outranked.ports.contains(port),
         };
         let reason = self.describe(subject, health);
         match health {
-            Some(health) if health.is_relative() && !self.is_outranked(subject) => {
+            Some(health) if health.is_relative() && !is_outranked => {
                 Verdict { health: Some(Health::Ready), reason }
             }
+            Some(Health::Ready) if is_outranked => Verdict {
+                health: Some(Health::Outdated),
+                reason: format!("{subject} lacks targets or changes that other nodes have"),
+            },
             Some(_) | None => Verdict { health, reason },
         }
-    }
-
-    fn is_outranked(&self, subject: &Subject) -> bool {
-        self.outranked.as_ref().is_some_and(|outranked| match subject {
-            Subject::Node => outranked.node,
-            Subject::App(app) | Subject::AppOnPort(app, _) => outranked.apps.contains(app),
-            Subject::Port(port) => outranked.ports.contains(port),
-        })
     }
 
     fn describe(&self, subject: &Subject, health: Option<Health>) -> String {

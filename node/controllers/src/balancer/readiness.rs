@@ -2,19 +2,18 @@
 //!
 //! A node evaluates this for its own checks, and the leader for the balancers that it manages, both from the fleet and
 //! the node's report. The result needs neither a leader nor a quorum. Only whether another node would do better does:
-//! the leader finds that with `outranked`, and a node that does not know stays in the balancers.
+//! the leader finds that in `ranking`, and a node that does not know stays in the balancers.
 
 use std::collections::BTreeSet;
 
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, AppSpec, Listen, RedirectHttps, Replicas};
 
-use super::leaving::LeavingNode;
+use super::{leaving::LeavingNode, local::Subject};
 use crate::{
     certificates::challenge,
     cluster::observed::{
-        GenerationReport, Generations, ImpairedApps, ObservedNode, ObservedState, Outranked, Readiness,
-        app_range,
+        GenerationReport, Generations, ImpairedApps, ObservedNode, ObservedState, Readiness, app_range,
     },
 };
 
@@ -24,7 +23,8 @@ pub enum Health {
     Ready,
     /// An app waits for a certificate, and ACME challenges must reach its port.
     Challenge,
-    /// The node serves a version that has been withdrawn, because the current one cannot take over there.
+    /// The node serves a version that has been withdrawn, because the current one cannot take over there. A node also
+    /// reports this for a fault that only the leader can judge.
     Outdated,
     /// Clients would get errors.
     Down,
@@ -45,7 +45,7 @@ pub(crate) struct NodeStatus<'a> {
     pub applied: u64,
     pub is_catching_up: bool,
     pub is_stopping: bool,
-    /// See [`Outranked::is_needed`].
+    /// Whether the node drains, and must return because its successors have failed.
     pub is_needed: bool,
 }
 
@@ -127,72 +127,6 @@ pub(super) fn observed_status<'a>(
     Some(NodeStatus { is_needed, ..observed.recent_report(node)?.into() })
 }
 
-/// Returns what `node` serves worse than another node that is up in the balancers. The best node is never outranked, so
-/// an outage that all nodes share leaves them in the balancers.
-pub(crate) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -> Outranked {
-    let Some((report, status)) = observed.recent_report(node).zip(observed_status(fleet, observed, node))
-    else {
-        return Outranked::default();
-    };
-    let (ImpairedApps { down, outdated }, is_needed) = (status.impaired, status.is_needed);
-    if down.is_empty() && outdated.is_empty() {
-        return Outranked { is_needed, ..Outranked::default() };
-    }
-    // The result must be there when the node has finished starting.
-    let status = NodeStatus { incomplete_ports: &BTreeSet::new(), is_catching_up: false, ..status };
-    let own = NodeReadiness { fleet, node, status: Some(status) };
-    let others = observed.reports.keys().filter_map(|&other| {
-        let theirs = observed.recent_report(other)?;
-        // This also skips `node`, and keeps a fleet-wide outage from costing the leader apps times nodes per report.
-        let may_be_better = theirs.rotation.impaired != report.rotation.impaired;
-        may_be_better.then(|| {
-            (theirs, NodeReadiness { fleet, node: other, status: observed_status(fleet, observed, other) })
-        })
-    });
-    let others: Vec<_> = others.collect();
-    let is_balanced = |theirs: &ObservedNode, app: Option<&AppName>| {
-        let app = app.and_then(|app| fleet.apps.get(app));
-        let mut ports = app.into_iter().flat_map(|app| fixed_ports(fleet.current_spec(app)));
-        let is_checked = |port| report.rotation.checks.is_some() && report.rotation.is_checked_on(port);
-        (theirs.rotation.is_polled || !report.rotation.is_polled)
-            && ports.all(|port| !is_checked(port) || theirs.rotation.is_checked_on(port))
-    };
-    // An app that cannot start has no listener here.
-    let of_app =
-        |on: &NodeReadiness<'_>, app: &AppName| on.of_app(app).or((on.node == node).then_some(Health::Down));
-    let is_outranked = |health_of: &dyn Fn(&NodeReadiness<'_>) -> Option<Health>,
-                        app: Option<&AppName>,
-                        is_whole_node: bool| {
-        let Some(health) = health_of(&own).filter(|own| own.is_relative()) else { return false };
-        // What still answers gives way only to a node that the balancers are seen to have.
-        let needs_proof = health != Health::Down || is_whole_node;
-        others.iter().any(|(theirs, other)| {
-            app.is_none_or(|app| has_risen(theirs, app))
-                && (!needs_proof || is_balanced(theirs, app))
-                && health_of(other).is_some_and(|theirs| theirs < health)
-        })
-    };
-    let apps = down
-        .iter()
-        .chain(outdated)
-        .filter(|app| !others.is_empty() && is_outranked(&|on| of_app(on, app), Some(app), false));
-    let apps: BTreeSet<AppName> = apps.cloned().collect();
-    let listeners = apps.iter().flat_map(|app| own.listeners(app));
-    let mut ports: BTreeSet<PortId> = listeners.flat_map(|one| ports_of(one.listen(), one.port)).collect();
-    // A port that the fleet has allocated has its own number on each node, and only one app.
-    let is_allocated = |port: PortId| {
-        let mut listeners = own.apps_on(port).take(1).flat_map(|app| own.listeners(app));
-        listeners.any(|listener| listener.port == port.number && listener.listen().port == 0)
-    };
-    ports.retain(|port| is_allocated(*port) || is_outranked(&|on| on.of_port(*port), None, false));
-    Outranked {
-        node: !apps.is_empty() && is_outranked(&|on| Some(on.of_node()), None, true),
-        apps,
-        ports,
-        is_needed,
-    }
-}
-
 impl Health {
     /// Whether this takes a node out of the balancers only while another node is known to do better.
     pub(crate) fn is_relative(self) -> bool {
@@ -201,9 +135,19 @@ impl Health {
 }
 
 impl<'a> NodeReadiness<'a> {
+    /// Returns `None` if the node does not serve the subject.
+    pub(super) fn of(&self, subject: &Subject) -> Option<Health> {
+        match subject {
+            Subject::Node => Some(self.of_node()),
+            Subject::App(app) => self.of_app(app),
+            Subject::Port(port) => self.of_port(*port),
+            Subject::AppOnPort(app, port) => self.of_app_on(app, *port),
+        }
+    }
+
     pub(crate) fn of_node(&self) -> Health {
         let Some(status) = self.status else { return self.absence().unwrap_or(Health::Ready) };
-        let ImpairedApps { down, outdated } = status.impaired;
+        let ImpairedApps { down, outdated, .. } = status.impaired;
         let responds = |report: &GenerationReport| report.percent > 0 && report.can_respond;
         let cannot_start = |app| {
             let has = |state| status.generations.range(app_range(app)).any(|(_, one)| one.readiness == state);
@@ -240,7 +184,7 @@ impl<'a> NodeReadiness<'a> {
         self.combine(port, self.apps_on(port).filter_map(|app| self.of_app_on(app, port)))
     }
 
-    fn apps_on(&self, port: PortId) -> impl Iterator<Item = &'a AppName> + use<'a> {
+    pub(super) fn apps_on(&self, port: PortId) -> impl Iterator<Item = &'a AppName> + use<'a> {
         // The owners of an HTTP/3 port are recorded under its TCP port.
         let owners = |port| self.fleet.ports.get(&(self.node, port));
         owners(port).or_else(|| owners(PortId::tcp(port.number))).into_iter().flat_map(|owners| &owners.apps)

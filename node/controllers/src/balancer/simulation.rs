@@ -23,7 +23,7 @@ use self::{
     front::{Front, Kind},
     node::{Link, Node},
 };
-use super::{desired::desired, leaving::LeavingNode, readiness::outranked, testing::member};
+use super::{desired::desired, leaving::LeavingNode, ranking::outranked, testing::member};
 use crate::{
     cluster::{
         observed::{NodeLoad, ObservedBalancer, ObservedState},

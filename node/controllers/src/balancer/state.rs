@@ -15,7 +15,7 @@ use super::{
     envoy::XdsSubscribers,
     leaving::{LeavingNode, truncate_reasons},
     local::LocalReadiness,
-    readiness,
+    ranking,
     status::{BalancerStatuses, ObservedState},
     sync::LocalSyncer,
 };
@@ -114,12 +114,13 @@ impl Balancers {
 
     /// Compares `node`, which has reported `rotation`, with the others.
     pub fn outranked(&self, node: NodeId, rotation: &Rotation) -> Outranked {
-        let is_impaired = !(rotation.impaired.down.is_empty() && rotation.impaired.outdated.is_empty());
         let fleet = self.replica.fleet();
         let drains =
             fleet.members.get(&node).and_then(|one| one.drain).is_some_and(|one| !one.phase.is_over());
-        let observed = (is_impaired || drains).then(|| self.reports.observed_if_leader()).flatten();
-        observed.map_or_else(Outranked::default, |all| readiness::outranked(&fleet, &all, node))
+        let may_differ =
+            drains || rotation.impaired != observed::ImpairedApps::default() || self.reports.is_stuck(node);
+        let observed = may_differ.then(|| self.reports.observed_if_leader()).flatten();
+        observed.map_or_else(Outranked::default, |all| ranking::outranked(&fleet, &all, node))
     }
 
     /// Whether all managed balancers have stopped sending new sessions to `node`. Always false on a Raft follower.

@@ -133,6 +133,12 @@ impl Reports {
         Self { pending_appends, ..self }
     }
 
+    /// Whether a node is unreachable, stalled, or unable to write to its disk.
+    pub fn is_stuck(&self, node: NodeId) -> bool {
+        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.get(&node).is_some_and(|received| received.stuck_since.is_some())
+    }
+
     /// Stores a node's status report on the leader. Returns false if it is a delta against a report that the leader
     /// does not have, in which case the node must send a full one.
     pub fn insert(&self, node: NodeId, mut report: Report, now: Instant) -> bool {

@@ -355,7 +355,9 @@ impl<C: Downstream> Connection<C> {
     /// listener is closing.
     pub(crate) fn should_close(&self) -> bool {
         let is_closing = || self.listener.binding.current_config(&self.worker).shared.closing;
-        self.worker.should_drain(self.drain_order) || is_closing()
+        self.worker.should_drain(self.drain_order)
+            || self.listener.binding.shared.is_draining()
+            || is_closing()
     }
 
     /// Counts a request on this client connection, and returns `true` if it is the last one that the per-connection

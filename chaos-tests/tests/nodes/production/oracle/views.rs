@@ -36,8 +36,9 @@ pub(in crate::production) async fn converge(
     }
     let placement = wait_until("`app ports`, /readyz and the balancer agree", async || {
         let placement = app_ports(nodes).await?;
-        readyz(nodes, &placement).await?;
-        balancer_state(nodes, balancers, &placement).await?;
+        let behind = node_without_overlap(nodes).await;
+        readyz(nodes, &placement, behind).await?;
+        balancer_state(nodes, balancers, &placement, behind).await?;
         anyhow::Ok(placement)
     })
     .await;
@@ -65,6 +66,13 @@ fn has_missed_overlap(nodes: &[Machine], health: &Value) -> bool {
     let reason = |node: &Machine| format!("{}: the node cannot apply changes because of its disk", node.name);
     health["name"] == "docs"
         && nodes.iter().any(|node| matches!(node.state, State::BadDisk) && health["reason"] == reason(node))
+}
+
+/// Returns the node that has left the port of `docs`, because it has missed that rollout.
+async fn node_without_overlap(nodes: &[Machine]) -> Option<IpAddr> {
+    let node = nodes.iter().find(|node| node.state == State::BadDisk)?;
+    let (_, reason) = node.get("/readyz?app=docs").await.ok()?;
+    reason.contains("changes that other nodes have").then_some(node.address.into())
 }
 
 async fn json(arguments: &str) -> Result<Value> {
@@ -151,14 +159,16 @@ fn serving_nodes(nodes: &[Machine], placement: &Placement, app: &str) -> BTreeSe
     serving.map(|node| node.address.into()).collect()
 }
 
-async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
+async fn readyz(nodes: &[Machine], placement: &Placement, behind: Option<IpAddr>) -> Result<()> {
     for node in nodes.iter().filter(|node| node.is_running()) {
         let apps =
             placement.iter().map(|(app, on)| (format!("/readyz?app={app}"), on.contains_key(&node.name)));
         for (path, is_assigned) in apps.chain([("/readyz".to_owned(), true)]) {
             let (status, reason) =
                 node.get(&path).await.map_err(|error| anyhow!("{}: {error}", node.name))?;
-            let wanted = if should_serve(node) && is_assigned { 200 } else { 503 };
+            let is_behind = behind == Some(node.address.into())
+                && matches!(path.as_str(), "/readyz" | "/readyz?app=docs");
+            let wanted = if should_serve(node) && is_assigned && !is_behind { 200 } else { 503 };
             ensure!(status == wanted, "{}{path} is {status}: {reason}", node.name);
         }
     }
@@ -166,14 +176,20 @@ async fn readyz(nodes: &[Machine], placement: &Placement) -> Result<()> {
 }
 
 /// Compares the nodes that should receive traffic with the live state of HAProxy and nftables.
-async fn balancer_state(nodes: &[Machine], balancers: &Balancers, placement: &Placement) -> Result<()> {
+async fn balancer_state(
+    nodes: &[Machine],
+    balancers: &Balancers,
+    placement: &Placement,
+    behind: Option<IpAddr>,
+) -> Result<()> {
     for balancer in &balancers.machines {
         let backends = balancer.backends().await.map_err(anyhow::Error::msg)?;
         ensure!(backends.len() == 9, "the backends are {backends:?}");
         for (backend, found) in backends {
             // All other apps run on every node.
-            let wanted =
+            let mut wanted =
                 serving_nodes(nodes, placement, if backend == "tcp_8080" { "reports" } else { "www" });
+            wanted.retain(|node| backend != "tcp_443" || Some(*node) != behind);
             ensure!(found == wanted, "backend {backend} uses {found:?}, expected {wanted:?}");
         }
         for (port, app) in [(53, "dns"), (443, "www")] {

@@ -1,11 +1,18 @@
 use std::sync::Arc;
 
-use flotilla_raft_store::{Change, DrainPhase, Transition};
+use flotilla_raft_store::{Blob, Change, DrainPhase, Transition, TrustChange};
 
 use super::{Health::*, *};
 use crate::{
-    balancer::testing::{NODES, Scenario, shared},
+    agent::standing::Standing,
+    balancer::{
+        desired::EndpointState,
+        ranking::outranked,
+        testing::{NODES, Scenario, shared},
+    },
+    cluster::observed::Outranked,
     testing::app,
+    withdrawal::tests::targets,
 };
 
 const ME: NodeId = NodeId(1);
@@ -117,6 +124,94 @@ fn a_node_is_outranked_only_by_one_that_stays_and_does_better() {
         change(&mut scenario);
         let Outranked { apps, ports, node, .. } = outranked(&scenario.log.fleet, &scenario.observed, ME);
         assert_eq!(((apps.len(), !ports.is_empty()), node), (expected, expected.1), "case {number}");
+    }
+}
+
+/// Whether a node is out for port 80, which must be the same for its own checks and for managed balancers.
+fn is_out(scenario: &Scenario, node: NodeId) -> bool {
+    let rank = outranked(&scenario.log.fleet, &scenario.observed, node);
+    let port = scenario.services().services.into_iter().find(|service| service.name == "tcp_80").unwrap();
+    let is_ready = port.endpoints.iter().any(|one| one.node == node && one.state == EndpointState::Ready);
+    assert_eq!([rank.ports.contains(&PortId::tcp(80)), rank.node], [!is_ready; 2], "{rank:?}");
+    !is_ready
+}
+
+#[test]
+fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leaves() {
+    let mut scenario = Scenario::default();
+    let assets = r#","pool":{"assets":{"targets":["10.0.0.2:80"]}},"route":[{"match":{"path_prefix":"/a"},"pool":"assets"}]"#;
+    scenario.deploy("web", &shared(80, "web.example"), assets);
+    scenario.deploy("blog", &shared(80, "blog.example"), "");
+    let fleet = scenario.log.fleet.clone();
+    for case in 0..512_u16 {
+        // One bit for each pool that a node reaches.
+        let reached = [case & 7, (case >> 3) & 7, case >> 6];
+        for (node, pools) in NODES.into_iter().zip(reached) {
+            let [main, assets, blog] = [1, 2, 4].map(|bit| if pools & bit == 0 { "down" } else { "up" });
+            let (report, mut standing) = (scenario.report(node), Standing::new(std::time::Duration::ZERO));
+            for (name, states) in
+                [("web", format!("default:{main} assets:{assets}")), ("blog", format!("default:{blog}"))]
+            {
+                let key = (app(name), fleet.apps[&app(name)].wanted);
+                let one = Arc::make_mut(&mut report.generations[&key]);
+                (one.targets, one.can_respond) = (targets(&states), states.contains("up"));
+                standing.update(
+                    (&fleet, node),
+                    &key.0,
+                    None,
+                    &mut [(key.1, one.clone())],
+                    tokio::time::Instant::now(),
+                );
+            }
+            (report.rotation.impaired, report.rotation.checks) = (standing.impaired, Some(Arc::default()));
+        }
+        let out = NODES.map(|node| is_out(&scenario, node));
+        let kept: Vec<u16> = (0..3).filter(|node| !out[*node]).map(|node| reached[node]).collect();
+        let union = |pools: &[u16]| pools.iter().copied().reduce(|all, one| all | one);
+        assert_eq!(union(&kept), union(&reached), "{reached:?}");
+        assert!(kept.len() * 2 >= reached.iter().filter(|pools| **pools != 0).count(), "{reached:?}");
+        let is_laggard =
+            reached[1] == reached[2] && reached[0] != reached[1] && reached[0] & !reached[1] == 0;
+        assert!(out[0] || !is_laggard, "{reached:?}");
+    }
+}
+
+#[test]
+fn a_node_that_cannot_apply_changes_leaves_once_it_has_missed_one() {
+    let put_secret = |it: &mut Scenario| {
+        let change = Box::new(Change::Trust(TrustChange::PutSecret {
+            name: "users".to_owned(),
+            sealed: Blob(vec![1]),
+        }));
+        drop(it.log.apply(Change::By { who: "ann".to_owned(), change }));
+        // This fleet has no keys to store a secret with.
+        Arc::make_mut(it.log.fleet.audit.back_mut().unwrap()).refusal.clear();
+    };
+    type Setup<'a> = &'a dyn Fn(&mut Scenario);
+    let cases: [(Setup<'_>, bool); 5] = [
+        (&|_| {}, false),
+        (&|it| it.deploy("web", &shared(80, "web.example"), r#","description":"new""#), true),
+        (&|it| it.deploy("new", &shared(80, "new.example"), ""), true),
+        (&|it| drop(it.log.apply(Change::DeleteApp { app: app("web"), if_version: None })), true),
+        (&put_secret, true),
+    ];
+    for (number, (change, expected)) in cases.into_iter().enumerate() {
+        let mut scenario = Scenario::default();
+        scenario.deploy("web", &shared(80, "web.example"), "");
+        scenario.deploy("blog", &shared(80, "blog.example"), "");
+        let stuck = ObservedNode { is_unreachable: true, ..scenario.report(ME).clone() };
+        change(&mut scenario);
+        *scenario.report(ME) = stuck;
+        assert_eq!(NODES.map(|node| is_out(&scenario, node)), [expected, false, false], "case {number}");
+        for (phase, expected) in [
+            (DrainPhase::LameDuck, [false; 2]),
+            (DrainPhase::Quiet, [true, false]),
+            (DrainPhase::Cut, [true; 2]),
+        ] {
+            scenario.drain(ME, phase);
+            let rank = outranked(&scenario.log.fleet, &scenario.observed, ME);
+            assert_eq!([rank.is_draining, rank.is_drained], expected, "case {number}");
+        }
     }
 }
 

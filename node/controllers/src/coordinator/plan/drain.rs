@@ -53,7 +53,7 @@ impl DrainingNode<'_> {
             )]);
         }
         if self.drain.phase != DrainPhase::LameDuck && self.now >= self.cut_at() {
-            let left = match self.observed.live(self.node) {
+            let left = match self.observed.recent_report(self.node) {
                 Some(node_report) => describe_connections(node_report.connections),
                 None => "the node is not reporting".to_owned(),
             };
@@ -91,7 +91,7 @@ impl DrainingNode<'_> {
     }
 
     fn await_idle(&self) -> DrainAction {
-        let Some(node_report) = self.observed.live(self.node) else {
+        let Some(node_report) = self.observed.recent_report(self.node) else {
             return DrainAction::Wait(vec!["the node is not reporting".to_owned()]);
         };
         let leaving = self.leaving();
@@ -115,7 +115,7 @@ impl DrainingNode<'_> {
     }
 
     fn await_empty(&self) -> DrainAction {
-        let Some(node_report) = self.observed.live(self.node) else {
+        let Some(node_report) = self.observed.recent_report(self.node) else {
             return DrainAction::Wait(vec!["the node is not reporting".to_owned()]);
         };
         let since = self.now.since(self.drain.since);
