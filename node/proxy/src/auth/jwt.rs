@@ -6,10 +6,7 @@ use flotilla_oidc::jwt::{Jwt, KeySet, ParseError, SignatureError};
 use flotilla_spec::OtherJwtAlgorithm;
 use serde::Deserialize;
 
-use crate::{
-    config::{JwtAlgorithm, JwtConfig},
-    rules::connection_auth::is_connection_based,
-};
+use crate::config::{JwtAlgorithm, JwtConfig};
 
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
@@ -77,12 +74,6 @@ pub(crate) fn extract_token<'a>(header_name: &str, value: &'a [u8]) -> Option<&'
         _ if header_name.eq_ignore_ascii_case("authorization") => None,
         _ => Some(value),
     }
-}
-
-/// Whether a target could find a token in a header value in which [`extract_token`] finds none, as in `JWT TOKEN`.
-pub(crate) fn may_hold_token(value: &[u8]) -> bool {
-    let is_basic = value.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
-    value.contains(&b'.') || !(value.is_empty() || is_basic || is_connection_based(value))
 }
 
 /// Verifies a JWT's signature and claims at `now`, in seconds since the Unix epoch. Its algorithm must be in `config` or

@@ -23,6 +23,7 @@ use crate::{
     metrics::AuthMetrics,
     rules::{
         challenge::{forbidden, unauthorized},
+        connection_auth::is_connection_based,
         error::ProxyError,
         headers::{BadRequest, ClientInfo},
         policy::AuthOptions,
@@ -139,7 +140,7 @@ impl JwtAuth {
         if let Some(name) = &self.config.cookie {
             let mut cookies = jwt::cookie_tokens(request, name);
             let unread = header_value(request, &self.config.header).filter(|_| tokens.is_empty());
-            if unread.is_some_and(jwt::may_hold_token) {
+            if unread.is_some_and(may_hold_token) {
                 return Err(reject_token(JwtError::Malformed, metrics));
             }
             tokens.extend(cookies.next());
@@ -199,6 +200,12 @@ fn bearer_token(request: &mut Head, name: &str) -> Result<Option<String>, ProxyE
     }
     request.protect(name.as_bytes());
     Ok(header_value(request, name).and_then(|value| jwt::extract_token(name, value)).map(str::to_owned))
+}
+
+/// Whether a target could find a token in a header value in which [`jwt::extract_token`] finds none, as in `JWT TOKEN`.
+fn may_hold_token(value: &[u8]) -> bool {
+    let is_basic = value.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
+    value.contains(&b'.') || !(value.is_empty() || is_basic || is_connection_based(value))
 }
 
 fn reject_token(reason: JwtError, metrics: &AuthMetrics) -> ProxyError {
