@@ -188,6 +188,14 @@ async fn each_action_needs_one_confirmation() {
     go_to(&mut browser, "apps/web/configuration?version=1").await;
     browser.wait_for_text("#shown-version", "has not moved to version 3").await;
     browser.wait_for_text("#pools", &web.address().to_string()).await;
+    // A confirmation applies only to the version that it names.
+    go_to(&mut browser, "apps/web").await;
+    browser.wait_for_text("[data-rollout=web] .status", "awaiting promotion").await;
+    browser.click("[aria-label='Promote the rollout of web']").await;
+    let newer = fleet.file("canary.toml", &canary.replace("[50, 100]", "[40, 100]"));
+    fleet.cli(["app", "apply", "--no-wait", "-f", &newer]).await.assert_exit(0);
+    browser.click("#confirm-yes").await;
+    browser.wait_for_text("#notice", "version").await;
     fleet.cli(["rollout", "promote", "web", "--full"]).await.assert_exit(0);
     go_to(&mut browser, "").await;
     browser

@@ -54,16 +54,16 @@ export const actionLabel = (action) => ROLLOUT_ACTIONS[action][0];
 export function controlRollout({ app, fromVersion, toVersion }, action) {
   const [yes, describe] = ROLLOUT_ACTIONS[action];
   const [text, successText] = describe(app, toVersion, fromVersion);
-  return confirmAndPost({ title: `${yes} the rollout of ${app}?`, text, yes }, `/v1/rollouts/${encodeURIComponent(app)}`, { word: action }, successText);
+  return confirmAndPost({ title: `${yes} the rollout of ${app}?`, text, yes }, `/v1/rollouts/${encodeURIComponent(app)}`, { word: action, ifVersion: toVersion }, successText);
 }
 
-export function rollBack(app, to) {
+export function rollBack(app, to, ifVersion) {
   const confirmation = {
     title: `Roll ${app} back to version ${to}?`,
     text: `A new version with the spec of version ${to} will be deployed as soon as it is ready, without canary steps or a promotion.`,
     yes: "Roll back",
   };
-  return confirmAndPost(confirmation, `/v1/apps/${encodeURIComponent(app)}/rollback`, { to }, `${app} is rolling back to version ${to}.`);
+  return confirmAndPost(confirmation, `/v1/apps/${encodeURIComponent(app)}/rollback`, { to, ifVersion }, `${app} is rolling back to version ${to}.`);
 }
 
 export function drain(node, isLeader) {

@@ -64,7 +64,7 @@ export function versionsTab({ app: name, params }) {
       const actions = h("div.actions", null,
         previous && h("a", { href: `${href("apps", name, "versions")}?from=${previous.version}&to=${version}` }, "Changes"),
         h("a", { href: `${href("apps", name, "spec")}?version=${version}` }, "Spec"),
-        canRollBack && button("Roll back", () => rollBack(name, version), `Roll back to version ${version}`));
+        canRollBack && button("Roll back", () => rollBack(name, version, app.version), `Roll back to version ${version}`));
       const title = [h("strong", null, `Version ${version}`), version === app.servingVersion && h("span.badge", null, "serving")];
       return { key: version, cells: [title, formatTime(timeMs), appMessage(name, cause, versions), status(outcome), actions] };
     };
