@@ -109,6 +109,7 @@ impl LoadMeter {
         NodeLoad {
             expiring: self.expiring.clone(),
             concerns: flotilla_proxy::Concern::all(),
+            unanswered: BTreeMap::new(),
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
             apps,

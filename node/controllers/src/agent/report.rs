@@ -62,12 +62,12 @@ pub async fn report(
     // The last report that the leader acknowledged; a new leader has none yet.
     let mut last_ack: Option<AckedReport> = None;
     let mut comparisons = RolloutComparisons::default();
-    let measure = |meter: &mut LoadMeter| {
+    let measure = |meter: &mut LoadMeter, unanswered| {
         let load = meter.measure(&proxy);
         // Workers that have exited make no progress either.
-        Arc::new(NodeLoad { is_stalled: load.is_stalled && !stopping.is_cancelled(), ..load })
+        Arc::new(NodeLoad { is_stalled: load.is_stalled && !stopping.is_cancelled(), unanswered, ..load })
     };
-    let mut load = measure(&mut meter);
+    let mut load = measure(&mut meter, BTreeMap::new());
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let state = running.borrow_and_update().clone();
@@ -119,7 +119,7 @@ pub async fn report(
             () = balancers.local.wants_to_stop.cancelled(), if !reported_wish => reported_wish = true,
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
-                load = measure(&mut meter);
+                load = measure(&mut meter, comparisons.unanswered(&proxy));
                 comparisons.mark_recent(&load, &proxy);
                 if Instant::now() >= store_size_due {
                     store_bytes = replica.store.size_bytes().unwrap_or(0);
@@ -167,6 +167,16 @@ struct RolloutComparisons {
 }
 
 impl RolloutComparisons {
+    /// Both generations are measured against the latency limit of the newest spec.
+    fn read(&self, app: &AppName, generation: GenerationId, proxy: &Proxy) -> Option<GenerationStats> {
+        proxy.rollout_stats(app.as_str(), generation.0, self.fleet.apps.get(app)?.spec.rollout.abort_on.p99)
+    }
+
+    fn unanswered(&self, proxy: &Proxy) -> BTreeMap<GenerationKey, u64> {
+        let count = |key: &GenerationKey| (key.clone(), proxy.unanswered_requests(key.0.as_str(), key.1.0));
+        self.pairs.values().flatten().map(count).filter(|(_, count)| *count > 0).collect()
+    }
+
     fn mark_recent(&mut self, load: &NodeLoad, proxy: &Proxy) {
         if self.marked_at.is_some_and(|at| at.elapsed() < MARK_INTERVAL) {
             return;
@@ -176,7 +186,7 @@ impl RolloutComparisons {
         // During a rollout, the leader subtracts one reading from another.
         for app in busy.map(|(app, _)| app).filter(|app| !self.pairs.contains_key(*app)) {
             let Some(serving) = self.fleet.apps.get(app).and_then(|record| record.serving) else { continue };
-            let Some(now) = proxy.generation_stats(app.as_str(), serving.0) else { continue };
+            let Some(now) = self.read(app, serving, proxy) else { continue };
             let [older, newer] = self.marks.entry((app.clone(), serving)).or_default();
             if now.requests.abs_diff(newer.requests) >= MARK_REQUESTS_MIN {
                 *older = std::mem::replace(newer, now);
@@ -200,7 +210,7 @@ impl RolloutComparisons {
         self.fleet = fleet.clone();
         // Cache hits count, as they do in the baseline.
         let tally = |key: &GenerationKey| {
-            let total = proxy.generation_stats(key.0.as_str(), key.1.0)?;
+            let total = self.read(&key.0, key.1, proxy)?;
             Some((key.clone(), self.marks.get(key).map_or(total.clone(), |[older, _]| delta(&total, older))))
         };
         self.pairs.values().flatten().filter_map(tally).collect()

@@ -7,14 +7,20 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
+use tokio::time::Instant;
+
 use crate::{cache::CacheResult, metrics::LATENCY_BUCKETS};
 
 const BUCKETS: usize = LATENCY_BUCKETS.len() + 1;
+/// A client that disconnects after waiting this long for a response head is assumed to have timed out.
+const CLIENT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+/// For how many seconds waiting requests are counted by their start; more than `UNANSWERED_AFTER`.
+const RECENT_SECONDS: usize = 8;
 
 /// Cumulative traffic counters of an app's config generation since it was loaded on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -22,12 +28,12 @@ pub struct GenerationStats {
     /// Number of completed HTTP requests, plus TCP sessions that either connected to an upstream target or failed to
     /// find one.
     pub requests: u64,
-    /// Number of requests with a 5xx response, from the target or from the proxy.
+    /// Number of requests with a 5xx response, from the target or from the proxy, or with an equivalent gRPC status.
     pub errors: u64,
     /// Number of TCP sessions for which no upstream target could be reached.
     pub unreached: u64,
     /// Number of TCP sessions that the upstream target reset, plus truncated responses, for one config generation.
-    /// Resets by a client are not counted, because the configuration does not cause them.
+    /// A reset by a client counts only if it had waited for a response head for at least a second.
     pub resets: u64,
     /// Number of connections rejected before a request or session began: by the app's access lists or limits, for lack
     /// of a PROXY header, or because the client's first bytes were malformed.
@@ -42,6 +48,18 @@ pub struct GenerationStats {
     pub cache_hits: u64,
 }
 
+impl GenerationStats {
+    /// How long a request waits for a response head before it counts as unanswered.
+    #[doc(hidden)]
+    pub const UNANSWERED_AFTER: Duration = Duration::from_secs(5);
+
+    /// Returns the index of the first latency bucket that begins at or above `limit`, or else of the last one.
+    #[doc(hidden)]
+    pub fn first_bucket_above(limit: Duration) -> usize {
+        (bucket_of(limit) + 1).min(BUCKETS - 1)
+    }
+}
+
 /// The traffic statistics of one config generation, with one set of counters per worker.
 #[derive(Debug)]
 pub(crate) struct SharedStats {
@@ -49,6 +67,11 @@ pub(crate) struct SharedStats {
     /// The counters for the requests that were served from the HTTP cache; empty if the config generation does not use
     /// the cache.
     cached: Box<[Counters]>,
+    created: Instant,
+    /// The latency limit of the app's rollouts; 0 if there is none.
+    limit_micros: AtomicU64,
+    /// For each latency bucket, the requests that belong in its neighbour when the bound between them is the limit.
+    across_limit: [AtomicU64; BUCKETS],
 }
 
 #[repr(align(128))]
@@ -61,12 +84,51 @@ struct Counters {
     rejected: AtomicU64,
     cache_lookups: AtomicU64,
     latency: [AtomicU64; BUCKETS],
+    /// Number of requests without a response head so far.
+    waiting: AtomicU32,
+    /// A ring of recent seconds, each with the number of waiting requests that began in it.
+    waiting_since: [(AtomicU32, AtomicU32); RECENT_SECONDS],
 }
 
 impl SharedStats {
     pub(crate) fn new(workers: usize, has_cache: bool) -> SharedStats {
         let counters = |count: usize| (0..count).map(|_| Counters::default()).collect();
-        SharedStats { forwarded: counters(workers), cached: counters(if has_cache { workers } else { 0 }) }
+        SharedStats {
+            forwarded: counters(workers),
+            cached: counters(if has_cache { workers } else { 0 }),
+            created: Instant::now(),
+            limit_micros: AtomicU64::new(0),
+            across_limit: Default::default(),
+        }
+    }
+
+    /// Sets the latency limit for later requests, and returns the stats with one bucket bound moved to the limit.
+    pub(crate) fn sum_with_limit(&self, limit: Duration) -> GenerationStats {
+        self.limit_micros.store(u64::try_from(limit.as_micros()).unwrap_or(u64::MAX), Relaxed);
+        let mut sum = self.sum();
+        for (bucket, count) in self.across_limit.iter().enumerate() {
+            let count = count.load(Relaxed).min(sum.latency[bucket]);
+            sum.latency[bucket] -= count;
+            sum.latency[if bucket + 1 < BUCKETS { bucket + 1 } else { bucket - 1 }] += count;
+        }
+        sum
+    }
+
+    pub(crate) fn unanswered(&self, now: Instant) -> u64 {
+        let oldest = u64::from(self.second(now)).saturating_sub(GenerationStats::UNANSWERED_AFTER.as_secs());
+        let of_worker = |counters: &Counters| {
+            let before = counters.waiting.load(Relaxed);
+            let recent =
+                counters.waiting_since.iter().filter(|(second, _)| u64::from(second.load(Relaxed)) >= oldest);
+            let recent: u32 = recent.map(|(_, count)| count.load(Relaxed)).sum();
+            // Requests begin and end while the ring is read.
+            u64::from(before.min(counters.waiting.load(Relaxed)).saturating_sub(recent))
+        };
+        self.forwarded.iter().map(of_worker).sum()
+    }
+
+    fn second(&self, at: Instant) -> u32 {
+        u32::try_from(at.duration_since(self.created).as_secs()).unwrap_or(u32::MAX)
     }
 
     pub(crate) fn sum(&self) -> GenerationStats {
@@ -114,13 +176,37 @@ impl LocalStats {
         }
         if status >= 500 {
             increment(&counters.errors);
+        } else if status == 499 && elapsed >= CLIENT_TIMEOUT_MIN {
+            increment(&counters.resets);
         }
-        counters.record_latency(elapsed);
+        self.record_latency(counters, elapsed);
+    }
+
+    /// Counts the statuses that google/rpc/code.proto maps to 5xx as errors.
+    pub(crate) fn record_grpc_status(&self, status: Option<u32>) {
+        if matches!(status, Some(2 | 4 | 12..=15)) {
+            increment(&self.counters().errors);
+        }
+    }
+
+    /// Changes the number of requests that began at `start` and wait for a response head.
+    pub(crate) fn add_waiting(&self, start: Instant, change: i32) {
+        let add = |count: &AtomicU32| count.store(count.load(Relaxed).wrapping_add_signed(change), Relaxed);
+        let since = self.shared.second(start);
+        let (second, count) = &self.counters().waiting_since[since as usize % RECENT_SECONDS];
+        if second.load(Relaxed) < since {
+            count.store(0, Relaxed);
+            second.store(since, Relaxed);
+        }
+        if second.load(Relaxed) == since {
+            add(count);
+        }
+        add(&self.counters().waiting);
     }
 
     /// Counts a TCP session. `elapsed` is the time until it was connected to its target.
     pub(crate) fn record_session(&self, elapsed: Duration) {
-        self.counters().record_latency(elapsed);
+        self.record_latency(self.counters(), elapsed);
     }
 
     pub(crate) fn record_no_target(&self) {
@@ -136,20 +222,72 @@ impl LocalStats {
         increment(&self.counters().rejected);
     }
 
+    fn record_latency(&self, counters: &Counters, elapsed: Duration) {
+        let bucket = bucket_of(elapsed);
+        increment(&counters.requests);
+        increment(&counters.latency[bucket]);
+        let limit = Duration::from_micros(self.shared.limit_micros.load(Relaxed));
+        if !limit.is_zero() && (elapsed > limit) != (bucket >= GenerationStats::first_bucket_above(limit)) {
+            self.shared.across_limit[bucket].fetch_add(1, Relaxed);
+        }
+    }
+
     fn counters(&self) -> &Counters {
         &self.shared.forwarded[self.worker]
     }
 }
 
-impl Counters {
-    fn record_latency(&self, elapsed: Duration) {
-        let seconds = elapsed.as_secs_f64();
-        increment(&self.requests);
-        increment(&self.latency[LATENCY_BUCKETS.partition_point(|bound| *bound < seconds)]);
-    }
+fn bucket_of(elapsed: Duration) -> usize {
+    let seconds = elapsed.as_secs_f64();
+    LATENCY_BUCKETS.partition_point(|bound| *bound < seconds)
 }
 
 /// Increments a counter without an atomic addition, which is safe because this worker is its only writer.
 fn increment(counter: &AtomicU64) {
     counter.store(counter.load(Relaxed).wrapping_add(1), Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stats() -> LocalStats {
+        LocalStats::new(&Arc::new(SharedStats::new(1, false)), 0)
+    }
+
+    #[test]
+    fn any_latency_limit_is_exact() {
+        let times = [1, 2, 250, 299, 300, 301, 500, 1_200, 7_000, 10_000, 10_001, 60_000, 60_001]
+            .map(Duration::from_millis);
+        for (index, limit) in times.into_iter().enumerate() {
+            let stats = stats();
+            stats.shared.sum_with_limit(limit);
+            times.iter().for_each(|time| stats.record_request(200, *time, None));
+            let latency = stats.shared.sum_with_limit(limit).latency;
+            let fast: u64 = latency[..GenerationStats::first_bucket_above(limit)].iter().sum();
+            assert_eq!((fast, latency.iter().sum::<u64>()), (index as u64 + 1, 13), "{limit:?}");
+        }
+    }
+
+    #[test]
+    fn a_request_is_unanswered_from_five_seconds_until_it_ends() {
+        let stats = stats();
+        let at = |second| stats.shared.created + Duration::from_secs(second);
+        for second in 0..30 {
+            stats.add_waiting(at(second), 2);
+            stats.add_waiting(at(second), -1);
+            assert_eq!(stats.shared.unanswered(at(second)), second.saturating_sub(5));
+        }
+        (0..20).for_each(|second| stats.add_waiting(at(second), -1));
+        assert_eq!([29, 99].map(|second| stats.shared.unanswered(at(second))), [4, 10]);
+    }
+
+    #[test]
+    fn a_client_that_disconnects_counts_only_after_a_wait() {
+        let stats = stats();
+        for (millis, resets) in [(999, 0), (1_000, 1)] {
+            stats.record_request(499, Duration::from_millis(millis), None);
+            assert_eq!(stats.shared.sum().resets, resets);
+        }
+    }
 }

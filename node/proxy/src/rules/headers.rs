@@ -490,6 +490,17 @@ pub(crate) fn is_grpc(request: &Head) -> bool {
     })
 }
 
+/// Returns a call's `grpc-status`, from the trailers, or from the headers if the response has no body.
+pub(crate) fn grpc_status(response: &Head, trailers: &[u8]) -> Option<u32> {
+    let lines = trailers.split(|byte| *byte == b'\n').filter_map(|line| {
+        let at = line.iter().position(|byte| *byte == b':')?;
+        Some((&line[..at], line[at + 1..].trim_ascii()))
+    });
+    let mut headers = response.iter().map(|field| (field.name, field.value)).chain(lines);
+    let status = headers.find(|(name, _)| name.eq_ignore_ascii_case(b"grpc-status"))?.1;
+    std::str::from_utf8(status).ok()?.parse().ok()
+}
+
 /// Returns the maximum size of a request head (request line and headers) for an app, in bytes.
 pub(crate) fn max_head_bytes(limits: &Limits) -> usize {
     if limits.max_header_bytes == 0 { HEADER_BYTES_MAX } else { limits.max_header_bytes }

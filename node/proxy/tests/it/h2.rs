@@ -45,7 +45,7 @@ impl Client {
         Client { send, connection: tasks }
     }
 
-    async fn plain(address: SocketAddr) -> Client {
+    pub(crate) async fn plain(address: SocketAddr) -> Client {
         Client::over(connect(address).await).await
     }
 
@@ -62,7 +62,7 @@ impl Client {
         send.send_request(request, is_end).unwrap()
     }
 
-    async fn get(&self, path: &str) -> Result<(u16, String), h2::Error> {
+    pub(crate) async fn get(&self, path: &str) -> Result<(u16, String), h2::Error> {
         let (response, _) = self.start_request(request("GET", path), true).await;
         let (response, body, _) = collect_response(response).await?;
         Ok((response.status().as_u16(), body))
@@ -678,4 +678,20 @@ async fn a_query_with_quotes_and_brackets_is_accepted_in_http1_and_http2() {
         };
         assert!(forwarded.starts_with(&line) && !forwarded.contains("target-"), "{forwarded}");
     }
+}
+
+#[tokio::test]
+async fn the_connections_of_a_drained_app_close_after_their_next_response() {
+    let origin = Origin::http("ok").await;
+    let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    for (app, expected) in [("web", Some("close")), ("other", None), ("web", Some("close"))] {
+        proxy.drain_connections_of(&[app].into());
+        let mut client = connect(listen).await;
+        send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        assert_eq!(header_value(&read_response(&mut client).await.0, "connection"), expected);
+    }
+    // A client that has no other node must still be served.
+    let mut client = Client::plain(listen).await;
+    assert_eq!(client.get("/").await.unwrap().0, 200);
+    timeout(TIMEOUT, client.connection.join_next()).await.expect("no GOAWAY").unwrap().unwrap().unwrap();
 }

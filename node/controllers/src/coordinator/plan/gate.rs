@@ -20,7 +20,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::{GenerationStats, metrics::LATENCY_BUCKETS};
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::AbortOn;
 
@@ -33,6 +33,11 @@ pub(crate) const BASELINE_REQUESTS_MIN: u64 = 20;
 /// Minimum time without requests before an app's traffic counts as stopped during a rollout. It allows for clients that
 /// send a request only every few seconds.
 const SILENCE_MIN: Duration = Duration::from_secs(10);
+/// Age of a bake from which unanswered requests fail it. Until then they extend it, because they may only be slow.
+const UNANSWERED_BAKE_MAX: Duration = Duration::from_secs(30);
+/// If both generations exceed the latency limit, the new one may have twice the old one's share of slow requests, plus
+/// this many percentage points. Equal generations differ by chance.
+const SLOW_MARGIN_PERCENT: u64 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -47,8 +52,7 @@ pub(super) enum Verdict {
     Fail {
         description: String,
     },
-    /// The app has stopped receiving traffic while a rollout is monitoring its new config generation. `left` is how
-    /// much longer that must last before the rollout fails.
+    /// Requests or responses have stopped. `left` is how much longer that must last before the rollout fails.
     Silent {
         description: String,
         left: Duration,
@@ -68,10 +72,7 @@ pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId
     ];
     for (description, count) in failure_kinds {
         let (bad, old_bad) = (count(new), count(old));
-        if policy.error_percent > 0
-            && bad > 0
-            && exceeds(policy, bad, new.requests, old_bad, comparable_requests(old, new))
-        {
+        if exceeds(policy, bad, new.requests, old_bad, comparable_requests(old, new)) {
             let with_old = match old.requests {
                 0 => String::new(),
                 total => format!("; with generation {from} {} of {total}", percent(old_bad, total)),
@@ -82,19 +83,14 @@ pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId
             };
         }
     }
-    if let Some(description) = check_rejections(policy, window) {
+    if let Some(description) = check_rejections(policy, window).or_else(|| check_latency(policy, window)) {
         return Verdict::Fail { description };
     }
-    if !policy.p99.is_zero() {
-        let (slow, total) = count_slow(new, policy.p99);
-        let (old_slow, old_total) = count_slow(old, policy.p99);
-        let old_is_slow = old_total >= BASELINE_REQUESTS_MIN && old_slow * 100 > old_total;
-        if slow * 100 > total.max(needed) && !old_is_slow {
-            let limit = humantime::format_duration(policy.p99);
-            let description =
-                format!("{} of {total} requests took longer than {limit}", percent(slow, total));
-            return Verdict::Fail { description };
-        }
+    if let Some(description) = check_unanswered(policy, window) {
+        return match UNANSWERED_BAKE_MAX.saturating_sub(window.age) {
+            Duration::ZERO => Verdict::Fail { description },
+            left => Verdict::Silent { description, left },
+        };
     }
     if policy.error_percent > 0
         && let Some(description) = check_silence(needed, window)
@@ -102,7 +98,7 @@ pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId
         return Verdict::Silent { description, left: SILENCE_MIN.saturating_sub(window.age) };
     }
     if new.requests < needed {
-        let has_clients = window.baseline.min_rate > 0 && !window.others_silent;
+        let has_clients = window.new_unanswered > 0 || window.baseline.min_rate > 0 && !window.others_silent;
         let is_idle = new.requests + old.requests + excess_rejections(window) == 0 && !has_clients;
         return Verdict::TooFewSamples { sampled: new.requests, required: needed, is_idle };
     }
@@ -117,14 +113,44 @@ fn comparable_requests(old: &GenerationStats, new: &GenerationStats) -> u64 {
     u64::try_from(scaled).unwrap_or(u64::MAX).max(BASELINE_REQUESTS_MIN).min(old.requests)
 }
 
+/// The nodes have moved a bound of their histograms to the limit, so the counts are exact.
+fn check_latency(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
+    let &BakeWindow { ref new, ref old, new_unanswered, old_unanswered, .. } = window;
+    let first = GenerationStats::first_bucket_above(policy.p99);
+    let slow = |bucket| count_slow(new, new_unanswered, bucket);
+    let old_slow = |bucket| count_slow(old, old_unanswered, bucket);
+    let (total, old_total) = (new.requests + new_unanswered, comparable_requests(old, new) + old_unanswered);
+    let sample = total.max(policy.min_requests.into()).max(1);
+    let is_worse = if old_total >= BASELINE_REQUESTS_MIN && old_slow(first) * 100 > old_total {
+        (first..new.latency.len()).any(|bucket| {
+            slow(bucket) * 100 / sample > old_slow(bucket) * 200 / old_total + SLOW_MARGIN_PERCENT
+        })
+    } else {
+        slow(first) * 100 > sample
+    };
+    let limit = humantime::format_duration(policy.p99);
+    (is_worse && !policy.p99.is_zero())
+        .then(|| format!("{} of {total} requests took longer than {limit}", percent(slow(first), total)))
+}
+
+/// Detects requests that hang. Long polls do not count, because the old generation has them too, and neither do slow
+/// responses, because as many of them end.
+fn check_unanswered(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
+    let &BakeWindow { ref new, ref old, new_unanswered, old_unanswered, .. } = window;
+    let first = GenerationStats::first_bucket_above(GenerationStats::UNANSWERED_AFTER);
+    let (total, old_total) = (new.requests + new_unanswered, comparable_requests(old, new) + old_unanswered);
+    let usual = (count_slow(old, old_unanswered, first) * total).checked_div(old_total).unwrap_or(0);
+    let hanging = new_unanswered.saturating_sub(usual.max(count_slow(new, 0, first)));
+    exceeds(policy, hanging, total, 0, 0)
+        .then(|| format!("{} of {total} requests are still unanswered", percent(new_unanswered, total)))
+}
+
 fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     let BakeWindow { age, new, old, node_requests, baseline, .. } = window;
     let excess = excess_rejections(window);
     let (received, old_received) = (new.requests + new.rejected, old.requests + old.rejected);
-    let is_bad = policy.error_percent > 0
-        && excess > 0
-        && exceeds(policy, excess, received, old.rejected, old_received)
-        && node_requests + excess / 2 <= Baseline::expected_count(baseline.requests, *age);
+    let is_bad = exceeds(policy, excess, received, old.rejected, old_received)
+        && node_requests + excess.div_ceil(2) <= Baseline::expected_count(baseline.requests, *age);
     is_bad.then(|| {
         let share = percent(new.rejected, received);
         format!(
@@ -182,15 +208,14 @@ fn exceeds(policy: &AbortOn, bad: u64, requests: u64, old_bad: u64, old_requests
     let (old_bad, total) =
         if old_requests < BASELINE_REQUESTS_MIN { (0, 1) } else { (old_bad, old_requests) };
     let (bad, old_bad, total) = (u128::from(bad), u128::from(old_bad), u128::from(total));
-    bad * 100 * total > (u128::from(policy.error_percent) * total + old_bad * 100) * n
+    policy.error_percent > 0
+        && bad * 100 * total > (u128::from(policy.error_percent) * total + old_bad * 100) * n
 }
 
-/// Returns the number of requests that are known to have taken longer than `limit`, and the total number of requests.
-fn count_slow(stats: &GenerationStats, limit: Duration) -> (u64, u64) {
-    let limit = limit.as_secs_f64();
-    let lower_bounds = std::iter::once(0.0).chain(LATENCY_BUCKETS);
-    let slow = stats.latency.iter().zip(lower_bounds).filter(|(_, lower)| *lower >= limit);
-    (slow.map(|(count, _)| count).sum(), stats.latency.iter().sum())
+/// Returns the number of requests in the latency buckets from `first` on, with the open ones that are already as slow.
+fn count_slow(stats: &GenerationStats, unanswered: u64, first: usize) -> u64 {
+    let is_as_slow = first <= GenerationStats::first_bucket_above(GenerationStats::UNANSWERED_AFTER);
+    stats.latency[first..].iter().sum::<u64>() + if is_as_slow { unanswered } else { 0 }
 }
 
 fn percent(part: u64, total: u64) -> String {
@@ -359,5 +384,38 @@ mod tests {
         check(slow(9), make_stats(0, 0), "pass");
         check(slow(10), make_stats(0, 0), "2.0 % of 1000 requests took longer than 500ms");
         check(slow(10), slow(10), "pass");
+    }
+
+    /// Returns 1,000 requests, of which `count` are in a latency bucket.
+    fn with_slow(count: u64, bucket: usize) -> GenerationStats {
+        let mut stats = make_stats(1000, 0);
+        (stats.latency[0], stats.latency[bucket]) = (1000 - count, count);
+        stats
+    }
+
+    #[test]
+    fn a_slow_old_generation_excuses_only_a_similar_new_one() {
+        let all_slow = "100.0 % of 1000 requests took longer than 500ms";
+        check(with_slow(1000, 10), with_slow(25, 10), all_slow);
+        check(with_slow(1000, 12), with_slow(1000, 10), all_slow);
+        check(with_slow(60, 10), with_slow(25, 10), "pass");
+        check(with_slow(1000, 10), with_slow(1000, 12), "pass");
+    }
+
+    #[test]
+    fn requests_that_hang_fail_but_long_polls_and_slow_responses_do_not() {
+        let hanging = BakeWindow { new: with_slow(0, 1), new_unanswered: 1000, ..BakeWindow::default() };
+        check_window(&hanging, "50.0 % of 2000 requests took longer than 500ms");
+        let description = || "50.0 % of 2000 requests are still unanswered".to_owned();
+        let age = UNANSWERED_BAKE_MAX;
+        for (window, expected) in [
+            (hanging.clone(), Verdict::Silent { description: description(), left: age }),
+            (BakeWindow { age, ..hanging.clone() }, Verdict::Fail { description: description() }),
+            (BakeWindow { old_unanswered: 3, ..hanging.clone() }, Verdict::Pass),
+            (BakeWindow { old: with_slow(500, 14), ..hanging.clone() }, Verdict::Pass),
+            (BakeWindow { new: with_slow(1000, 13), ..hanging }, Verdict::Pass),
+        ] {
+            assert_eq!(evaluate(&AbortOn::default(), &window, GenerationId(1)), expected, "{window:?}");
+        }
     }
 }

@@ -120,7 +120,7 @@ fn enforce<C: Downstream>(
 
 impl Exchange {
     #[inline]
-    fn released_at(&self) -> Instant {
+    pub(super) fn released_at(&self) -> Instant {
         if self.held.was_held() { self.start + self.held.duration() } else { self.start }
     }
 }
