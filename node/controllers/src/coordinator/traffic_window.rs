@@ -5,8 +5,11 @@
 //! The measurements exist only in the leader's memory, so a new leader starts measuring from zero. Only measured time
 //! counts towards a step's observation period, so a generation is never promoted on the basis of time that no leader
 //! observed.
+//!
+//! Failures are counted until the rollout ends, also across restarts of a bake. Their window slides, so that the hours
+//! for which a canary has worked do not hide that it fails now.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp};
@@ -18,6 +21,11 @@ use crate::{
     restrictions::SuspendedApps,
 };
 
+/// A window that slides keeps at least this time, a whole bake, and `SAMPLES_MIN` times `min_requests`. It is evaluated
+/// many times, so a small sample would eventually fail by chance.
+const SPAN_MIN: Duration = Duration::from_secs(60);
+const SAMPLES_MIN: u64 = 10;
+
 type NodeReports = BTreeMap<NodeId, ObservedNode>;
 
 #[derive(Default)]
@@ -28,12 +36,24 @@ pub(crate) struct BakeWindows {
 
 struct OpenWindow {
     generation: GenerationId,
-    /// When the rollout step began. Traffic is measured separately for each step.
-    since: Timestamp,
-    /// Whether the app was paused or in maintenance mode during the rollout's current observation period. If so, the
-    /// traffic on the new config generation cannot be compared with the app's earlier traffic.
-    was_suspended: bool,
+    percent: u8,
+    /// When the bake began, according to the rollout's step.
+    since: Option<Timestamp>,
+    /// Whether the amount of traffic can be compared with that before the shift: the node is not done, and the app has
+    /// not been paused or in maintenance.
+    has_baseline: bool,
+    /// The amount of traffic is measured from here.
+    bake: Reading,
+    /// Failures and latency are measured from here.
+    start: Reading,
+    next_start: Reading,
+}
+
+/// The counters of both generations at one time.
+#[derive(Clone)]
+struct Reading {
     new: GenerationStats,
+    unanswered: u64,
     cohort: Arc<Cohort>,
 }
 
@@ -54,6 +74,7 @@ struct Cohort {
 }
 
 /// The traffic of the old generation on all nodes.
+#[derive(Clone)]
 struct CohortTraffic {
     /// Since the cohort's windows were opened.
     during: GenerationStats,
@@ -87,35 +108,66 @@ impl BakeWindows {
             let (RolloutState::Progressing, Some(from)) = (rollout.state, rollout.from) else { continue };
             let reports = RolloutReports { reports, app, generation, from, steps: &rollout.steps };
             let (mut new_cohort, mut traffic_by_cohort) = (None, BTreeMap::new());
+            let Ok(record) = fleet.generation(app, generation) else { continue };
+            let policy = &record.spec.rollout;
+            let old_unanswered = reports.reports.keys().map(|node| reports.unanswered(*node, from)).sum();
             for (&node, step) in &rollout.steps {
-                let Step::Monitoring { since, .. } = *step else { continue };
-                let key = (app.clone(), node);
-                let is_current = |open: &OpenWindow| open.generation == generation && open.since == since;
-                let mut open = previous.remove(&key).filter(is_current).unwrap_or_else(|| OpenWindow {
-                    generation,
-                    since,
-                    was_suspended: false,
-                    new: reports.stats(node, generation),
-                    cohort: Arc::clone(new_cohort.get_or_insert_with(|| Arc::new(reports.cohort(now)))),
+                let percent = match step {
+                    Step::Monitoring { percent, .. } => *percent,
+                    // After a pause or an election, the first report includes failures that are long past.
+                    Step::Done if reports.reported(node, generation).is_some() => 100,
+                    Step::Done
+                    | Step::Preparing { .. }
+                    | Step::Ready
+                    | Step::Shifting { .. }
+                    | Step::Failed { .. } => continue,
+                };
+                let (key, since) = ((app.clone(), node), step.since());
+                let (total, unanswered) =
+                    (reports.stats(node, generation), reports.unanswered(node, generation));
+                let mut read = || {
+                    let cohort = Arc::clone(new_cohort.get_or_insert_with(|| Arc::new(reports.cohort(now))));
+                    Reading { new: total.clone(), unanswered, cohort }
+                };
+                // A node that has restarted counts from 0.
+                let is_current = |open: &OpenWindow| {
+                    (open.generation, open.percent) == (generation, percent)
+                        && open.next_start.new.requests <= total.requests
+                };
+                let mut open = previous.remove(&key).filter(is_current).unwrap_or_else(|| {
+                    let (bake, start, next_start) = (read(), read(), read());
+                    OpenWindow { generation, percent, since, has_baseline: true, bake, start, next_start }
                 });
-                open.was_suspended |= self.suspended.contains_key(app.as_str());
-                let traffic = traffic_by_cohort
-                    .entry(Arc::as_ptr(&open.cohort))
-                    .or_insert_with(|| reports.traffic(&open.cohort, now));
-                let new = delta(&reports.stats(node, generation), &open.new);
-                let mut old = traffic.during.clone();
+                if since > open.since {
+                    (open.since, open.bake, open.has_baseline) = (since, read(), true);
+                }
+                open.has_baseline &= since.is_some() && !self.suspended.contains_key(app.as_str());
+                let sampled = total.requests - open.next_start.new.requests;
+                if now.since(open.next_start.cohort.opened_at) >= policy.min_healthy.max(SPAN_MIN)
+                    && sampled >= SAMPLES_MIN * u64::from(policy.abort_on.min_requests)
+                {
+                    open.start = std::mem::replace(&mut open.next_start, read());
+                }
+                let [traffic, bake_traffic] = [&open.start.cohort, &open.bake.cohort].map(|cohort| {
+                    let entry = traffic_by_cohort.entry(Arc::as_ptr(cohort));
+                    CohortTraffic::clone(entry.or_insert_with(|| reports.traffic(cohort, now)))
+                });
+                let (new, baked) = (delta(&total, &open.start.new), delta(&total, &open.bake.new));
+                let mut old = traffic.during;
                 // On the only or the last node, the old generation gets no traffic any more. What it did just before
                 // is then the baseline.
-                if old.requests < BASELINE_REQUESTS_MIN && new.requests > 0 {
+                if old.requests < BASELINE_REQUESTS_MIN && new.requests + unanswered > 0 {
                     add(&mut old, &traffic.before);
                 }
                 let window = BakeWindow {
-                    age: now.since(open.cohort.opened_at),
-                    node_requests: new.requests + reports.old_since(&open.cohort, node).requests,
-                    new,
+                    age: now.since(open.bake.cohort.opened_at),
+                    node_requests: baked.requests + reports.old_since(&open.bake.cohort, node).requests,
+                    new: GenerationStats { rejected: new.rejected.min(baked.rejected), ..new },
                     old,
-                    baseline: if open.was_suspended { Baseline::default() } else { reports.baseline(node) },
-                    others_silent: traffic.others_silent,
+                    new_unanswered: unanswered.saturating_sub(open.start.unanswered),
+                    old_unanswered,
+                    baseline: if open.has_baseline { reports.baseline(node) } else { Baseline::default() },
+                    others_silent: bake_traffic.others_silent,
                 };
                 windows.insert(key.clone(), window);
                 self.open.insert(key, open);
@@ -127,9 +179,16 @@ impl BakeWindows {
 
 impl RolloutReports<'_> {
     fn stats(&self, node: NodeId, generation: GenerationId) -> GenerationStats {
-        let stats =
-            self.reports.get(&node).and_then(|report| report.stats.get(&(self.app.clone(), generation)));
-        stats.cloned().unwrap_or_default()
+        self.reported(node, generation).cloned().unwrap_or_default()
+    }
+
+    fn reported(&self, node: NodeId, generation: GenerationId) -> Option<&GenerationStats> {
+        self.reports.get(&node)?.stats.get(&(self.app.clone(), generation))
+    }
+
+    fn unanswered(&self, node: NodeId, generation: GenerationId) -> u64 {
+        let key = (self.app.clone(), generation);
+        self.reports.get(&node).and_then(|report| report.load.unanswered.get(&key)).copied().unwrap_or(0)
     }
 
     fn baseline(&self, node: NodeId) -> Baseline {

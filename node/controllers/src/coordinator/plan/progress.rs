@@ -19,7 +19,7 @@ use super::{
 use crate::{
     balancer::names,
     certificates,
-    cluster::observed::{GenerationReport, ObservedNode, Readiness},
+    cluster::observed::{BakeWindow, GenerationReport, ObservedNode, Readiness},
     coordinator::pace,
 };
 
@@ -164,6 +164,21 @@ fn pending_handover(next_owners: &[NextOwner<'_>]) -> Option<WaitReason> {
 
 impl ActiveRollout<'_> {
     fn next_action(&self, node: NodeId, step: &Step) -> NodeAction {
+        // Wherever the new generation has traffic, it is evaluated until the rollout ends, whether healthy or not.
+        let report = self.view.report(node, self.generation);
+        let serves = report.is_some_and(|report| report.readiness == Readiness::Serving);
+        let window = self.view.observed.windows.get(&(self.view.name.clone(), node));
+        let compared = window.zip(self.rollout.from).filter(|_| self.has_bake());
+        let verdict =
+            compared.map(|(window, from)| gate::evaluate(&self.record.spec.rollout.abort_on, window, from));
+        if serves && step.share().is_some() && matches!(self.view.liveness(node), NodeLiveness::Live(_)) {
+            if let Some(failure) = report.and_then(GenerationReport::liveness_failure) {
+                return NodeAction::Fail(failure);
+            }
+            if let Some(Verdict::Fail { description }) = verdict {
+                return NodeAction::Fail(description);
+            }
+        }
         match step {
             Step::Done => return NodeAction::Idle,
             Step::Failed { reason } => return NodeAction::Fail(reason.clone()),
@@ -175,7 +190,6 @@ impl ActiveRollout<'_> {
             NodeLiveness::Down => return NodeAction::Wait(WaitReason::Down),
             NodeLiveness::Unknown => return NodeAction::Wait(WaitReason::NoReportYet),
         };
-        let report = self.view.report(node, self.generation);
         if let Some(report) = report {
             match report.readiness {
                 Readiness::Rejected if self.will_reallocate_ports(node) => {
@@ -199,15 +213,10 @@ impl ActiveRollout<'_> {
             return NodeAction::Wait(WaitReason::Certificate { host, reason: why });
         }
         let detail = report.map_or(String::new(), |report| report.detail.clone());
-        let serves = report.is_some_and(|report| report.readiness == Readiness::Serving);
         let is_healthy = report.is_some_and(GenerationReport::is_healthy);
         let has_share = |percent| serves && report.is_some_and(|report| report.percent >= percent);
         let now = self.view.now;
-        let liveness_failure = report.and_then(GenerationReport::liveness_failure);
         match step {
-            Step::Shifting { .. } | Step::Monitoring { .. } if serves && liveness_failure.is_some() => {
-                NodeAction::Fail(liveness_failure.unwrap_or_default())
-            }
             Step::Preparing { .. } if is_healthy => NodeAction::Shift,
             Step::Preparing { since } => {
                 let since = &certificates::last_progress_at(self.view.fleet, &self.record.spec).max(*since);
@@ -229,7 +238,9 @@ impl ActiveRollout<'_> {
                 let overdue = self.check_deadline(*since, node_report, "not serving", &detail);
                 overdue.unwrap_or(NodeAction::Wait(WaitReason::Shifting { detail }))
             }
-            Step::Monitoring { since, percent } if serves && is_healthy => self.bake(node, *since, *percent),
+            Step::Monitoring { since, percent } if serves && is_healthy => {
+                self.bake(window, verdict, *since, *percent)
+            }
             Step::Monitoring { since, percent } if now.since(*since) >= BAKE_RESTART_INTERVAL => {
                 NodeAction::Step(Step::Monitoring { since: now, percent: *percent })
             }
@@ -317,16 +328,19 @@ impl ActiveRollout<'_> {
     /// generation serves traffic and is monitored. Only time monitored by the current leader counts towards the period.
     /// The period is extended if there are too few requests to evaluate the generation, unless the app has no traffic
     /// at all.
-    fn bake(&self, node: NodeId, since: Timestamp, percent: u8) -> NodeAction {
+    fn bake(
+        &self,
+        window: Option<&BakeWindow>,
+        verdict: Option<Verdict>,
+        since: Timestamp,
+        percent: u8,
+    ) -> NodeAction {
         let Some(from) = self.rollout.from.filter(|_| self.has_bake()) else {
             return NodeAction::Passed { percent, observation: None };
         };
-        let policy = &self.record.spec.rollout;
-        let required = policy.min_healthy;
-        let window = self.view.observed.windows.get(&(self.view.name.clone(), node));
+        let required = self.record.spec.rollout.min_healthy;
         let observed_for = window.map_or(Duration::ZERO, |window| window.age);
         let baked = self.view.now.since(since).min(observed_for);
-        let verdict = window.map(|window| gate::evaluate(&policy.abort_on, window, from));
         let left = required.saturating_sub(baked);
         match verdict {
             Some(Verdict::Fail { description }) => NodeAction::Fail(description),
@@ -469,7 +483,14 @@ impl ActiveRollout<'_> {
         // failure domain at a time.
         let zone =
             |node: &NodeId| self.view.fleet.members.get(node).map(|member| (&member.region, &member.zone));
-        may_shift.sort_by_cached_key(|node| (self.view.is_serving_healthy(*node), zone(node), *node));
+        // A canary without requests would prove nothing.
+        let is_idle = |node: NodeId| {
+            let load = self.view.observed.live(node).and_then(|report| report.load.apps.get(self.view.name));
+            self.record.spec.rollout.canaries() > 0 && load.is_none_or(|load| load.requests_per_second == 0)
+        };
+        may_shift.sort_by_cached_key(|node| {
+            (self.view.is_serving_healthy(*node), is_idle(*node), zone(node), *node)
+        });
         let steps = &self.rollout.steps;
         let has_started = self.has_started_shifting();
         let is_down = |node: &NodeId| matches!(self.view.liveness(*node), NodeLiveness::Down);
@@ -492,10 +513,14 @@ impl ActiveRollout<'_> {
             waits.extend(may_shift.into_iter().map(|node| (node, reason.clone())));
             return;
         }
-        let shift = |node, percent| (node, Step::Shifting { since: self.view.now, percent });
+        may_shift.retain(|&node| {
+            let Some(reason) = self.wait_for_last_step(node) else { return true };
+            waits.push((node, reason));
+            false
+        });
         // No earlier generation is serving, so all nodes can shift at once.
         if self.rollout.from.is_none() {
-            moves.extend(may_shift.into_iter().map(|node| shift(node, 100)));
+            moves.extend(may_shift.into_iter().map(|node| self.first_shift(node, 100)));
             return;
         }
         match self.record.spec.rollout.strategy {
@@ -510,9 +535,41 @@ impl ActiveRollout<'_> {
                 if !has_started && self.waits_for_promotion(percent) {
                     waits.extend(may_shift.into_iter().map(|node| (node, WaitReason::Promotion)));
                 } else {
-                    moves.extend(may_shift.into_iter().map(|node| shift(node, percent)));
+                    moves.extend(may_shift.into_iter().map(|node| self.first_shift(node, percent)));
                 }
             }
+        }
+    }
+
+    /// Whether the node serves an older generation. Without one, the new generation gets all of its clients.
+    fn can_split(&self, node: NodeId) -> bool {
+        self.view
+            .on_node(node)
+            .any(|entry| entry.generation != self.generation && entry.assignment.desired == Desired::Serve)
+    }
+
+    fn first_shift(&self, node: NodeId, percent: u8) -> (NodeId, Step) {
+        let percent = if self.can_split(node) { percent } else { 100 };
+        (node, Step::Shifting { since: self.view.now, percent })
+    }
+
+    /// Holds a node that cannot split its traffic until the rollout may go to 100 %, unless no node serves the app.
+    fn wait_for_last_step(&self, node: NodeId) -> Option<WaitReason> {
+        let steps = &self.rollout.steps;
+        if self.percents()[0] == 100
+            || self.can_split(node)
+            || steps.values().any(|step| step.share() == Some(100))
+        {
+            return None;
+        }
+        let is_up = |other: NodeId| !matches!(self.view.liveness(other), NodeLiveness::Down);
+        let is_served = self.view.with_desired(Desired::Serve).any(|entry| is_up(entry.node));
+        let goes_first = |(&other, step): (&NodeId, &Step)| {
+            self.can_split(other) && (self.in_flight(other, step) || is_up(other))
+        };
+        match steps.iter().any(goes_first) {
+            true => Some(WaitReason::Canaries),
+            false => (is_served && self.waits_for_promotion(100)).then_some(WaitReason::Promotion),
         }
     }
 
@@ -525,7 +582,6 @@ impl ActiveRollout<'_> {
         waits: &mut Vec<(NodeId, WaitReason)>,
     ) {
         let (policy, steps) = (&self.record.spec.rollout, &self.rollout.steps);
-        let since = self.view.now;
         let canaries = usize::try_from(policy.canaries()).unwrap_or(usize::MAX).min(steps.len());
         // A node that finishes in this round frees its slot immediately, in the same command.
         let all_steps = steps.iter().chain(moves.iter().map(|(node, step)| (node, step)));
@@ -551,7 +607,7 @@ impl ActiveRollout<'_> {
             } else {
                 in_flight += 1;
                 shifting.insert(node);
-                moves.push((node, Step::Shifting { since, percent }));
+                moves.push(self.first_shift(node, percent));
                 continue;
             };
             waits.push((node, reason));
@@ -608,8 +664,11 @@ impl ActiveRollout<'_> {
         };
         let another =
             view.assigned.iter().any(|entry| stays(entry.node) && view.is_serving_healthy(entry.node));
-        let alone =
-            !self.rollout.steps.keys().any(|other| *other != node && view.observed.live(*other).is_some());
+        let alone = !self.rollout.steps.keys().any(|other| {
+            *other != node
+                && view.observed.live(*other).is_some()
+                && self.wait_for_last_step(*other).is_none()
+        });
         view.is_serving_healthy(node) && !another && (!alone || self.awaits_join)
     }
 

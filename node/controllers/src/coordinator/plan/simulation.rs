@@ -13,7 +13,8 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step, Transition,
+    ApplyApp, Availability, Change, Desired, Fleet, NodeId, Reply, RolloutAction, RolloutState, Step,
+    Transition,
 };
 use flotilla_spec::{AppName, Replicas, RolloutStrategy};
 
@@ -33,6 +34,16 @@ const FAULT_STEPS: u32 = 120;
 /// of an app's rollout deadlines.
 const RECOVERY_STEPS: u32 = 600;
 const APPS: [&str; 3] = ["one", "two", "three"];
+const STRATEGIES: [&str; 8] = [
+    r#""strategy":"rolling""#,
+    r#""strategy":"rolling""#,
+    r#""strategy":"rolling","steps":[10,100]"#,
+    r#""strategy":"canary","steps":[1,50,100]"#,
+    r#""strategy":"canary","steps":[5,100],"canary":2,"auto_promote":false"#,
+    r#""strategy":"blue_green","auto_promote":false"#,
+    r#""strategy":"blue_green","steps":[50,100]"#,
+    r#""strategy":"all_at_once""#,
+];
 
 /// The simulation's SplitMix64 random number generator, which is stable across platforms and versions, so a seed always
 /// reproduces the same run. Any predetermined choices, such as fuzzer input, are used before generated ones.
@@ -102,6 +113,8 @@ struct Simulation {
     /// real rollout coordinator, they are updated only for apps that changed.
     incremental_windows: BakeWindows,
     verbose: bool,
+    /// Each node serves fewer requests than this in a step.
+    requests_max: u64,
     /// The kinds of state transitions that the rollout planner has produced in this simulation run.
     transition_kinds: BTreeSet<&'static str>,
 }
@@ -124,6 +137,7 @@ impl Simulation {
             dirty_set: DirtySet::default(),
             incremental_windows: BakeWindows::default(),
             verbose,
+            requests_max: 400,
             transition_kinds: BTreeSet::new(),
         }
     }
@@ -219,16 +233,7 @@ impl Simulation {
         let replicas = self.random.pick(&["\"all\"", "1", "2", "3"]);
         let parallel = self.random.pick(&["1", "2", "3", "\"auto\"", "\"50%\""]);
         let auto_rollback = self.random.chance(80);
-        let strategy = self.random.pick(&[
-            r#""strategy":"rolling""#,
-            r#""strategy":"rolling""#,
-            r#""strategy":"rolling","steps":[10,100]"#,
-            r#""strategy":"canary","steps":[1,50,100]"#,
-            r#""strategy":"canary","steps":[5,100],"canary":2,"auto_promote":false"#,
-            r#""strategy":"blue_green","auto_promote":false"#,
-            r#""strategy":"blue_green","steps":[50,100]"#,
-            r#""strategy":"all_at_once""#,
-        ]);
+        let strategy = self.random.pick(&STRATEGIES);
         let tables = format!(
             r#","rollout":{{{strategy},"min_healthy":"3s","healthy_deadline":"20s","progress_deadline":"40s","drain":"5s",
             "max_parallel":{parallel},"auto_rollback":{auto_rollback}}},"placement":{{"replicas":{replicas}}}"#
@@ -272,7 +277,7 @@ impl Simulation {
         for id in ids {
             let lags = self.random.chance(fault_percent);
             let pins = self.random.below(3);
-            let requests = self.random.below(400);
+            let requests = self.random.below(self.requests_max);
             let loses_report = self.random.chance(fault_percent);
             let node = self.nodes.get_mut(&id).unwrap();
             if !node.up {
@@ -303,6 +308,7 @@ impl Simulation {
             self.transition_kinds.insert(kind(&transition));
             check_replicas(&before, &self.log.fleet, &observed, &transition);
             check_wave(&before, &self.log.fleet, &transition);
+            check_share(&before, &transition);
             check_completion(&before, &observed, &transition);
         }
         self.trace(|| {
@@ -415,7 +421,18 @@ fn check_replicas(before: &Fleet, after: &Fleet, observed: &ObservedState, trans
     if together || after.rollouts[&key].from.is_none() || !takes_some {
         return;
     }
-    let alone = after.rollouts[&key].steps.keys().filter(|node| live(node).is_some()).count() == 1;
+    // A node that is new to the app cannot take a partial share, so it cannot go first.
+    let is_partial = moving.iter().all(|node| after.rollouts[&key].steps[node].share() < Some(100));
+    let could_go_first = |node: &NodeId| {
+        !is_partial
+            || moving.contains(node)
+            || before
+                .assignments_of(*node, app)
+                .any(|(id, one)| id != *generation && one.desired == Desired::Serve)
+    };
+    let alone =
+        after.rollouts[&key].steps.keys().filter(|node| live(node).is_some() && could_go_first(node)).count()
+            == 1;
     assert!(alone || !ready.is_subset(&moving), "{moving:?} are shifting, but only {ready:?} are healthy");
 }
 
@@ -459,6 +476,22 @@ fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Trans
         assert!(
             !serves || !is_eligible || rollout.steps.contains_key(node),
             "node {node} loses {app}: {rollout:?}"
+        );
+    }
+}
+
+/// Checks that a node begins with a partial share only if it has a generation for the rest of its traffic.
+fn check_share(before: &Fleet, transition: &Transition) {
+    let Transition::Advance { app, generation, steps, .. } = transition else { return };
+    for (node, step) in steps {
+        let is_first = before.rollouts[&(app.clone(), *generation)]
+            .steps
+            .get(node)
+            .is_some_and(|step| step.share().is_none());
+        let is_partial = is_first && matches!(step, Step::Shifting { percent: ..100, .. });
+        assert!(
+            !is_partial || before.traffic(*node, app).is_some(),
+            "{transition:?} gives node {node} 100 %"
         );
     }
 }
@@ -533,6 +566,54 @@ fn rollouts_converge_after_random_faults() {
     assert_eq!(counts.len(), 12, "the runs covered only {counts:?}");
 }
 
+#[cfg(test)]
+fn apply_working_version(simulation: &mut Simulation, listen: &str, tables: &str) {
+    // Simulated nodes fail a third of the requests of a generation whose id is divisible by four.
+    if (simulation.log.fleet.index + 1).is_multiple_of(4) {
+        simulation.log.take_control(NodeId(1));
+    }
+    let spec = spec("web", listen, tables);
+    let placed = simulation.placed(&spec.name, &spec);
+    simulation.apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+}
+
+#[test]
+fn a_version_that_begins_to_fail_at_any_time_of_its_rollout_is_rolled_back() {
+    let waiting_canary = r#""strategy":"canary","auto_promote":false"#;
+    let mut rollbacks = 0;
+    for strategy in STRATEGIES.into_iter().chain([waiting_canary]) {
+        for (good_seconds, is_healthy) in [(5, true), (5, false), (40, true), (40, false), (1_000, true)] {
+            let mut simulation = Simulation::new(Random::seeded(1), 3, false);
+            simulation.requests_max = 5;
+            let tables =
+                format!(r#","rollout":{{{strategy},"min_healthy":"30s","abort_on":{{"min_requests":20}}}}"#);
+            for (listen, seconds) in [("80", 5), ("81", good_seconds)] {
+                apply_working_version(&mut simulation, listen, &tables);
+                (0..seconds).for_each(|_| simulation.step(Duration::from_secs(1), 0));
+            }
+            let (generation, rollout) = simulation.log.fleet.newest_rollout(&app("web")).unwrap();
+            let first = rollout.steps.iter().find(|(_, step)| step.share().is_some());
+            let Some((&node, _)) = first.filter(|_| !rollout.state.is_finished()) else { continue };
+            let key = (app("web"), generation);
+            // No single second has enough failures.
+            for _ in 0..35 {
+                let proxy = &mut simulation.nodes.get_mut(&node).unwrap().proxy;
+                proxy.targets_healthy = is_healthy;
+                let stats = proxy.stats.entry(key.clone()).or_default();
+                (stats.requests, stats.errors) = (stats.requests + 1, stats.errors + 1);
+                simulation.step(Duration::from_secs(1), 0);
+            }
+            let (_, rollout) = simulation.log.fleet.newest_rollout(&key.0).unwrap();
+            assert!(
+                rollout.reason.contains("5xx"),
+                "{strategy}, {good_seconds} s, {is_healthy}: {rollout:?}"
+            );
+            rollbacks += 1;
+        }
+    }
+    assert!(rollbacks >= 30, "only {rollbacks} cases had traffic on the new version");
+}
+
 /// Rolls out a second version with default settings on healthy nodes under load. Returns how long that took, and the
 /// largest number of nodes that were shifting traffic at the same time.
 #[cfg(test)]
@@ -541,14 +622,7 @@ fn default_rollout(nodes: usize) -> (Duration, usize) {
     let web = app("web");
     let mut outcome = (Duration::ZERO, 0);
     for listen in ["80", "81"] {
-        // Simulated nodes fail a third of the requests of a generation whose id is divisible by four.
-        if (simulation.log.fleet.index + 1).is_multiple_of(4) {
-            simulation.log.take_control(NodeId(1));
-        }
-        let spec = spec("web", listen, "");
-        let placed = simulation.placed(&web, &spec);
-        simulation
-            .apply_as_user(Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] });
+        apply_working_version(&mut simulation, listen, "");
         let (started, mut widest) = (simulation.log.now, 0);
         loop {
             simulation.step(Duration::from_millis(500), 0);

@@ -8,7 +8,7 @@
 //!                           APP .. & APP .. are one change
 //! rollback APP | delete APP
 //! obey [N..]                these nodes, or all that are up, apply their assignments and report
-//! report N APP/new READINESS [pins=N] [digest=other] [targets=down] [: detail]
+//! report N APP/new READINESS [pins=N] [digest=other] [targets=down] [probe=failing] [: detail]
 //!                           a report on the wanted generation; APP/old: on the one before it
 //! traffic N APP/new requests=N [errors=N] [unreached=N] [resets=N] [rejected=N] [slow=N]
 //!                           adds to that generation's counters on the node
@@ -45,7 +45,8 @@ use flotilla_spec::AppName;
 use super::plan;
 use crate::{
     cluster::observed::{
-        Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Readiness,
+        AppLoad, Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, ProbeKind,
+        ProbeReport, ProbeState, Readiness,
     },
     coordinator::{placement, traffic_window::BakeWindows},
     testing::{TestLog, app, expected_report, member, report, spec},
@@ -246,8 +247,7 @@ impl Scenario {
         let (rollout, placement) = (rollout.join(","), placement.join(","));
         let spec = spec(name, &listen, &format!(r#","rollout":{{{rollout}}},"placement":{{{placement}}}"#));
         let fleet = &self.log.fleet;
-        let on = |node: &NodeId| fleet.assignments_of(*node, &spec.name).next().is_some();
-        let current = fleet.members.keys().copied().filter(on).collect();
+        let current = placement::nodes_of(fleet, &spec.name);
         let live = self.nodes.iter().filter(|(_, node)| node.up).map(|(id, _)| *id).collect();
         let placed = placement::place(fleet, &spec, &current, &live);
         ApplyApp { spec, if_version: None, placed }
@@ -309,6 +309,12 @@ impl Scenario {
             match setting.split_once('=') {
                 Some(("pins", pins)) => report.in_use = pins.parse().unwrap(),
                 Some(("targets", "down")) => report.can_respond = false,
+                Some(("probe", "failing")) => report.probes.push(ProbeReport {
+                    name: "live".to_owned(),
+                    kind: ProbeKind::Liveness,
+                    state: ProbeState::Failing,
+                    detail: detail.to_owned(),
+                }),
                 Some(("digest", _)) => report.digest = [0; 32],
                 _ => panic!("unknown setting `{setting}`"),
             }
@@ -370,7 +376,11 @@ impl Scenario {
             let age = node.silent_for;
             let (live_for, applied_index, generations) =
                 (node.live_for, node.applied_index, node.generations.clone());
-            let load = Arc::new(NodeLoad { quiet_for: node.quiet_for, ..NodeLoad::default() });
+            let apps = node.baselines.iter().map(|((app, _), baseline)| {
+                (app.clone(), AppLoad { connections: 0, requests_per_second: baseline.requests / 60 })
+            });
+            let load =
+                Arc::new(NodeLoad { quiet_for: node.quiet_for, apps: apps.collect(), ..NodeLoad::default() });
             let connections = node.connections;
             let (stats, baselines) = (node.stats.clone(), node.baselines.clone());
             (
