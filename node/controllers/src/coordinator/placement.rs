@@ -181,10 +181,14 @@ pub fn place_among(
     }
 }
 
-/// Returns the nodes on which at least one config generation of the app is placed.
+/// Returns the nodes on which at least one config generation of the app is placed. A node that only finishes its
+/// sessions, which may take days, counts only if there is no other.
 pub fn nodes_of(fleet: &Fleet, app: &AppName) -> BTreeSet<NodeId> {
-    let nodes = fleet.assignments.keys().copied();
-    nodes.filter(|node| fleet.assignments_of(*node, app).next().is_some()).collect()
+    let desired = |node: &NodeId| fleet.assignments_of(*node, app).map(|(_, one)| one.desired).min();
+    let nodes = fleet.assignments.keys().copied().filter(|node| desired(node).is_some());
+    let (placed, leaving): (BTreeSet<NodeId>, _) =
+        nodes.partition(|node| desired(node) <= Some(Desired::Serve));
+    if placed.is_empty() { leaving } else { placed }
 }
 
 /// Ranks the nodes that are eligible to run an app, to decide where the app is placed.

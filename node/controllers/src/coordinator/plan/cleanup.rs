@@ -49,6 +49,10 @@ fn drain(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
             Readiness::Preparing | Readiness::Ready => {
                 Some(WaitReason::Draining { in_use: report.in_use, left })
             }
+            // Removing the node's last generation of the app would close its sessions.
+            Readiness::Draining if report.in_use > 0 && has_only_moved(view, entry) => {
+                Some(WaitReason::Removing { in_use: report.in_use })
+            }
             Readiness::Draining => {
                 let is_drained = report.in_use == 0 || left.is_zero();
                 (!is_drained).then_some(WaitReason::Draining { in_use: report.in_use, left })
@@ -59,6 +63,18 @@ fn drain(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
         Some(reason) => plan.waiting.push(view.wait_status(generation, node, reason)),
         None => plan.commands.push(assign(view, entry, Desired::Remove)),
     }
+}
+
+/// Whether the app has left a node that could still run it with the same ports, as by rebalancing or scaling down.
+fn has_only_moved(view: &AppView<'_>, entry: &DesiredState<'_>) -> bool {
+    let spec = |generation| view.fleet.generation(view.name, generation).ok().map(|record| &record.spec);
+    let (Some(own), Some(serving)) = (spec(entry.generation), view.app.serving.and_then(spec)) else {
+        return false;
+    };
+    !view.app.deleted
+        && view.fleet.traffic(entry.node, view.name).is_none()
+        && own.listen == serving.listen
+        && placement::may_run(view.fleet, serving, entry.node, true)
 }
 
 fn drain_time_left(view: &AppView<'_>, generation: GenerationId, since: Timestamp) -> std::time::Duration {
