@@ -103,6 +103,8 @@ fn best_of_two(candidates: &Candidates<'_>, cost: impl Fn(usize) -> f64) -> Opti
     };
     // Cross-multiply to avoid a division.
     let [first_cost, second_cost] = [first, second].map(|entry| cost(available[entry] as usize));
-    let is_better = second_cost * weight(candidates, first) < first_cost * weight(candidates, second);
+    // The second sample must differ, so it is drawn far beyond a small weight, and being idle must not be enough.
+    let is_better =
+        second_cost.max(0.5) * weight(candidates, first) < first_cost * weight(candidates, second);
     Some(available[if is_better { second } else { first }])
 }

@@ -163,6 +163,14 @@ fn p2c_picks_the_less_loaded_of_two() {
 }
 
 #[test]
+fn p2c_keeps_a_small_weight_small_under_light_load() {
+    let (set, mut random, pending) = (set(&[100, 1], &[]), random(5), |i: usize| [9, 0][i]);
+    let picks = (0..10_000)
+        .filter(|_| P2c.pick(&Candidates { pending: &pending, ..candidates(&set, random()) }) == Some(1));
+    assert!((50..150).contains(&picks.count()));
+}
+
+#[test]
 fn p2c_never_picks_the_most_loaded_of_many() {
     let set = set(&[1; 10], &[]);
     let mut random = random(5);
