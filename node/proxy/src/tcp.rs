@@ -13,7 +13,7 @@ use std::{
     ops::Range,
     os::fd::{AsFd, BorrowedFd},
     pin::pin,
-    rc::Rc,
+    rc::{Rc, Weak},
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
@@ -22,7 +22,7 @@ use std::{
 use bytes::{Buf, Bytes};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::{io::Interest, net::TcpStream, task::AbortHandle};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     access_log::{AttemptLog, Reason},
@@ -47,9 +47,9 @@ use crate::{
     upstream::{
         conn::UpstreamGuard,
         conn_pool::InFlight,
-        connect::{Attempts, ConnectError, PickedEndpoint, QueueError},
+        connect::{Attempts, ConnectError, PickedEndpoint, ProvisionalSuccess, QueueError},
         hash_key,
-        pool::PickError,
+        pool::{EndpointView, PickError},
     },
     worker::{
         Worker,
@@ -154,6 +154,7 @@ pub(crate) fn serve(
                 .await
             }
         };
+        result.report(&worker, session.success, &session.view, &endpoint.address);
         admitted.set_close_reason(result.reason);
         if let Some(record) = record {
             record.finish_session(
@@ -206,16 +207,7 @@ pub(crate) async fn serve_with_preamble(
             return;
         }
     };
-    let Session {
-        upstream,
-        idle,
-        metrics,
-        send_proxy,
-        in_flight,
-        _generation,
-        _upstream_guard,
-        _health_watch,
-    } = session;
+    let Session { upstream, idle, metrics, send_proxy, in_flight, .. } = session;
     DeferredOptions { keepalive: in_flight.0.keepalive() }.apply(upstream.tcp());
     let to_upstream = match send_proxy {
         None => buffered.clone(),
@@ -227,6 +219,7 @@ pub(crate) async fn serve_with_preamble(
     let header_len = (to_upstream.len() - buffered.len()) as u64;
     let prefixes = [to_upstream, Bytes::new()];
     let result = relay::copy_streams(&worker, timer, client, upstream, idle, &metrics, prefixes).await;
+    result.report(&worker, session.success, &session.view, &in_flight.0.address);
     admitted.set_close_reason(result.reason);
     if let Some(record) = record {
         record.finish_session(
@@ -245,6 +238,8 @@ struct Session {
     send_proxy: Option<ProxyVersion>,
     _generation: GenerationGuard,
     in_flight: InFlight,
+    success: ProvisionalSuccess,
+    view: Weak<EndpointView>,
     _upstream_guard: UpstreamGuard,
     /// Closes the TCP session when its upstream endpoint is marked down, if the app is configured to do so.
     _health_watch: Option<HealthWatch>,
@@ -255,11 +250,16 @@ struct Session {
 struct HealthWatch(AbortHandle);
 
 impl HealthWatch {
-    fn new(down_token: &Arc<CancellationToken>, timer: &Timer) -> HealthWatch {
+    fn new(
+        down_token: &Arc<CancellationToken>,
+        checks: Option<Arc<DropGuard>>,
+        timer: &Timer,
+    ) -> HealthWatch {
         let (down_token, session) = (Arc::clone(down_token), timer.abort_handle());
         let task = async move {
             down_token.cancelled().await;
             session.abort();
+            drop(checks);
         };
         // The session does not wait for this task.
         HealthWatch(spawn_with_cleanup(task, || ()))
@@ -293,8 +293,9 @@ async fn connect(
             .and_then(|route| route.pool()),
         None => config.shared.session_pool,
     };
-    let pool = pool.map(|pool| &local.pools[pool]);
-    let Some(pool) = pool else { return Err(no_target(&local.metrics)) };
+    let Some(index) = pool else { return Err(no_target(&local.metrics)) };
+    let pool = &local.pools[index];
+    let checks = pool.config.closes_sessions.then(|| local.generation.pools[index].task.upgrade()).flatten();
     // Behind a load balancer that does not forward client addresses, all clients would have the same hash key.
     let is_client = |ip: &IpAddr| !config.shared.trusts(*ip) && !worker.shared.admission.is_balancer(*ip);
     let key = pool.hash_on().and_then(|_hash_on| peer()).filter(is_client).map(hash_key::hash_client_ip);
@@ -318,7 +319,7 @@ async fn connect(
             Err(ConnectError::Overloaded) => return Err(CloseReason::Busy),
         }
     };
-    attempts.report(worker, &chosen, Outcome::Success);
+    let success = attempts.report(worker, &chosen, Outcome::Success);
     attempt_log.into_iter().for_each(|attempt_log| attempt_log.set_last_target(&chosen.in_flight.0.address));
     Ok(Session {
         upstream,
@@ -327,7 +328,9 @@ async fn connect(
         send_proxy: pool.config.send_proxy,
         _upstream_guard: UpstreamGuard::new(&local.metrics),
         _generation: guard,
-        _health_watch: chosen.session_token().map(|down_token| HealthWatch::new(down_token, timer)),
+        _health_watch: chosen.session_token().map(|down_token| HealthWatch::new(down_token, checks, timer)),
+        success,
+        view: Rc::downgrade(&pool.view(worker)),
         in_flight: chosen.in_flight,
     })
 }
@@ -421,6 +424,18 @@ pub(crate) struct CopyResult {
     pub(crate) reason: CloseReason,
     pub(crate) bytes_up: u64,
     pub(crate) bytes_down: u64,
+}
+
+impl CopyResult {
+    /// A reset is a failure only before the endpoint's first byte, because many servers end ordinary sessions with one.
+    fn report(self, worker: &Worker, success: ProvisionalSuccess, view: &Weak<EndpointView>, to: &Address) {
+        if self.reason == CloseReason::Aborted
+            && self.bytes_down == 0
+            && let Some(view) = view.upgrade()
+        {
+            success.retract(worker, &view, to);
+        }
+    }
 }
 
 /// Copies data between the client and the upstream until both directions have ended. `prefixes` are sent before

@@ -115,11 +115,23 @@ pub struct Endpoint {
     /// Index of the endpoint's host among the hosts that its target resolves to; set only if that host has both IPv4
     /// and IPv6 addresses.
     pub(crate) dual_stack: Option<u16>,
+    /// The other address of a host that has exactly one in each family, and so is one server.
+    pub(crate) twin: Option<Address>,
+    rank: Rank,
+    /// Lets the pool's successor continue the slow start. It takes no part in comparisons.
+    slow_start_since: Option<Instant>,
     /// A token that is cancelled to close the endpoint's sessions when health checks mark it down; `None` if its
     /// sessions are to stay open.
     pub(crate) down_token: Option<Arc<CancellationToken>>,
     /// Cancelled when DNS or service discovery removes the endpoint; `None` for static addresses.
     pub(crate) removal: Option<Arc<CancellationToken>>,
+}
+
+/// The order in which a request falls back to endpoints. Only failures take it to a higher rank, and load never does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_backup: bool,
+    is_fallback_family: bool,
 }
 
 impl PartialEq for Endpoint {
@@ -132,12 +144,15 @@ impl PartialEq for Endpoint {
             is_half_open,
             keeps_sessions,
             dual_stack,
+            twin,
+            rank,
+            slow_start_since: _,
             down_token,
             removal,
         } = self;
         (address, target, *weight, *is_half_open, *dual_stack)
             == (&other.address, &other.target, other.weight, other.is_half_open, other.dual_stack)
-            && *keeps_sessions == other.keeps_sessions
+            && (*keeps_sessions, twin, *rank) == (other.keeps_sessions, &other.twin, other.rank)
             && stats.as_ref().map(Arc::as_ptr) == other.stats.as_ref().map(Arc::as_ptr)
             && down_token.as_ref().map(Arc::as_ptr) == other.down_token.as_ref().map(Arc::as_ptr)
             && removal.as_ref().map(Arc::as_ptr) == other.removal.as_ref().map(Arc::as_ptr)
@@ -196,6 +211,10 @@ impl EndpointSet {
         self.layout.as_ref()?.downcast_ref()
     }
 
+    fn usable(&self) -> impl Iterator<Item = u32> + '_ {
+        self.available.iter().chain(&self.reserve).copied()
+    }
+
     /// Returns a process-wide unique id of this endpoint set, for load balancing strategies that cache state per set.
     pub fn version(&self) -> u64 {
         self.version
@@ -220,6 +239,9 @@ impl Endpoint {
             is_half_open: false,
             keeps_sessions: false,
             dual_stack: None,
+            twin: None,
+            rank: Rank::default(),
+            slow_start_since: None,
             down_token: None,
             removal: None,
         }
@@ -241,6 +263,13 @@ pub struct TargetStatus {
     pub endpoints: Vec<EndpointStatus>,
 }
 
+impl TargetStatus {
+    /// Whether an endpoint has had no health check yet. Until then, its clients would be sent elsewhere.
+    pub fn has_unchecked_endpoint(&self) -> bool {
+        self.endpoints.iter().any(|endpoint| endpoint.available.is_none() && endpoint.last_error.is_none())
+    }
+}
+
 /// Result of the DNS lookup of an upstream target's host name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
@@ -256,7 +285,8 @@ pub enum Resolution {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointStatus {
     pub address: Address,
-    /// Whether the endpoint passes its health checks; `None` until the first check has finished.
+    /// Whether the endpoint passes its health checks; `None` until the first check has finished, and while a newly
+    /// discovered server may still be starting.
     pub available: Option<bool>,
     /// Why the endpoint's last health check failed, or a message that its requests are failing; `None` if neither
     /// applies.
@@ -363,6 +393,7 @@ impl Upstream {
             TransportProtocol::Tcp,
             exclusions,
             &weights,
+            None,
             context,
             layout,
             tasks,
@@ -380,6 +411,7 @@ impl Upstream {
         protocol: TransportProtocol,
         exclusions: Exclusions,
         weights: &Arc<Weights>,
+        predecessor: Option<&Self>,
         context: PoolContext<'_>,
         layout: Option<Layout>,
         tasks: &TaskTracker,
@@ -403,7 +435,7 @@ impl Upstream {
             protocol,
             services,
         });
-        let task = PoolTask::new(upstream.clone(), context, pool, layout);
+        let task = PoolTask::new(upstream.clone(), context, pool, layout, predecessor);
         // A single address without checks never changes, so 10,000 apps of that kind cost no task at all.
         match task.is_static() {
             true => upstream.is_static.store(true, Relaxed),
@@ -441,7 +473,7 @@ impl Upstream {
         self.weights.store(Arc::clone(weights));
         match self.is_static.load(Relaxed) {
             // The pool has no running task. Constructing a new one finds the same endpoints and publishes them.
-            true => drop(PoolTask::new(Arc::clone(self), context, pool, layout)),
+            true => drop(PoolTask::new(Arc::clone(self), context, pool, layout, None)),
             false => self.weights_changed.notify_one(),
         }
     }

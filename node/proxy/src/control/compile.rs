@@ -201,7 +201,9 @@ pub(crate) fn compile(
                 Some(same) => Ok(Arc::clone(same)),
                 None => {
                     let exclusions = Exclusions { listen_addresses, membership: Arc::clone(&membership) };
-                    let running = Arc::new(start_pool(config, name, pool, exclusions, &weights, compiler)?);
+                    let old = existing.iter().rfind(|old| old.name == *name).map(|old| &*old.upstream);
+                    let running =
+                        Arc::new(start_pool(config, name, pool, exclusions, &weights, old, compiler)?);
                     if pool.warm > 0 {
                         (compiler.preconnect)(Arc::downgrade(&running));
                     }
@@ -215,6 +217,7 @@ pub(crate) fn compile(
         upstream: Arc::clone(&running.upstream),
         config: Arc::clone(&running.config),
         transport: running.transport.clone(),
+        task: Arc::downgrade(&running.task),
     });
     let generation = Generation {
         uid,
@@ -255,6 +258,7 @@ fn start_pool(
     pool: &PoolConfig,
     exclusions: Exclusions,
     weights: &Arc<Weights>,
+    predecessor: Option<&Upstream>,
     compiler: &Compiler<'_>,
 ) -> Result<RunningPool, String> {
     let has_http = config.ports.iter().any(|port| port.protocol.is_http());
@@ -273,6 +277,7 @@ fn start_pool(
             upstream_protocol(config, name),
             exclusions,
             weights,
+            predecessor,
             context,
             layout,
             compiler.tasks,
@@ -280,8 +285,8 @@ fn start_pool(
             on_change,
         )
     };
-    let (app, config) = (Arc::clone(&config.app), Arc::new(pool.clone()));
-    Ok(RunningPool { app, name: name.to_owned(), config, transport, upstream, _stop: stop.drop_guard() })
+    let (app, config, task) = (Arc::clone(&config.app), Arc::new(pool.clone()), Arc::new(stop.drop_guard()));
+    Ok(RunningPool { app, name: name.to_owned(), config, transport, upstream, task })
 }
 
 /// Returns the protocol with which an app reaches the targets of a pool: UDP if only UDP ports forward to the pool, and

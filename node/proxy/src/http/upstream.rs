@@ -36,7 +36,7 @@ use crate::{
     upstream::{
         conn::UpstreamConn,
         conn_pool::{InFlight, LocalEndpoint, PendingConnect},
-        connect::{Attempts, ConnectError, PickedEndpoint},
+        connect::{Attempts, ConnectError, PickedEndpoint, ProvisionalSuccess},
         h2::ClientConn,
         pool::PickError,
         retry::{self, RetryBudget, RetryReason},
@@ -112,6 +112,8 @@ pub(crate) struct UpstreamRequest<'a> {
 pub(crate) struct UpstreamResponse {
     pub(crate) conn: UpstreamConn,
     pub(crate) in_flight: InFlight,
+    success: ProvisionalSuccess,
+    pool: u16,
     /// How much of the request had been sent upstream when the response head arrived.
     pub(crate) upload: UploadState,
     /// Whether the rest of the request body is still forwarded after the response has ended.
@@ -122,6 +124,15 @@ pub(crate) struct UpstreamResponse {
 }
 
 impl UpstreamResponse {
+    /// Counts a broken body as a failure of the endpoint, unless an incomplete request may be the cause.
+    pub(crate) fn report_truncated(&self, worker: &Worker, worker_config: &WorkerConfig) {
+        if self.upload == UploadState::Done
+            && let Some(pool) = worker_config.local.pools.get(usize::from(self.pool))
+        {
+            self.success.retract(worker, &pool.view(worker), &self.in_flight.0.address);
+        }
+    }
+
     /// Whether it came over a connection on which one client is logged in.
     pub(crate) fn is_private(&self) -> bool {
         self.lease.is_some()
@@ -277,7 +288,7 @@ impl<'a> RetryState<'a> {
         attempts.attempt_log = req.attempt_log;
         attempts.is_probe = worker_config.shared.is_probe_listener;
         if let Some(tried) = req.tried {
-            attempts.exclude(&tried.borrow());
+            attempts.exclude_for_hedge(&tried.borrow());
         }
         if let Some(endpoint) = lease.as_ref().and_then(|lease| lease.endpoint()) {
             attempts.restrict_to(endpoint);
@@ -514,7 +525,7 @@ impl<'a> RetryState<'a> {
         if self.is_retry() {
             self.worker_config.local.metrics.retries_ok.inc();
         }
-        self.attempts.report_response(self.worker, &self.picked, req.response.status());
+        let success = self.attempts.report_response(self.worker, &self.picked, req.response.status());
         if self.is_fallback() {
             self.picked.in_flight.0.mark_http1_only(self.worker.clock.now());
         }
@@ -528,6 +539,8 @@ impl<'a> RetryState<'a> {
         UpstreamResponse {
             conn,
             in_flight: self.picked.in_flight,
+            success,
+            pool: u16::try_from(req.pool).unwrap_or(u16::MAX),
             upload,
             finishes_upload,
             lease: self.lease,

@@ -36,11 +36,13 @@ impl Proxy {
         // This comes first: a request that was sent to a target before it left the rotation is then counted.
         let served = self.served_endpoints(app, targets);
         let any = |test: fn(&Endpoint) -> bool| served.iter().flatten().any(|one| test(&one.endpoint));
+        let twins = served.iter().flatten().filter_map(|one| Some(one.endpoint.twin.as_ref()?.to_string()));
+        let targets: BTreeSet<String> = twins.chain(targets.iter().cloned()).collect();
         TargetUsage {
             is_app_served: served.is_some(),
             is_in_rotation: any(|endpoint| endpoint.weight > 0),
             is_sticky: any(|endpoint| endpoint.keeps_sessions),
-            in_flight: self.count_in_flight(app, Some(targets)).await,
+            in_flight: self.count_in_flight(app, Some(&targets)).await,
         }
     }
 

@@ -63,6 +63,9 @@ const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum number of sessions and requests per app and worker that may be waiting to retry after every upstream endpoint
 /// refused the connection. Any further ones fail without that retry.
 const CONNECT_RETRIES_WAITING_MAX: usize = 1_000;
+/// How long after a connect or a response head a reset still counts as a failure. Without a limit, every restart of a
+/// server with long-lived streams would eject it.
+const RESET_WINDOW_SECONDS: u16 = 10;
 
 /// The reason why no connection to any upstream endpoint could be established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,6 +184,31 @@ impl PickedEndpoint {
     }
 }
 
+/// A success that was reported at a connect or a response head, because the session or body may last for days.
+/// It is small enough for the padding of a response, of which a request's task has several copies.
+#[derive(Clone, Copy)]
+pub(crate) struct ProvisionalSuccess {
+    ended_failures: u16,
+    at_seconds: u16,
+}
+
+impl ProvisionalSuccess {
+    /// Counts it as a failure, because the endpoint has broken the connection.
+    #[cold]
+    pub(crate) fn retract(self, services: &Services, view: &EndpointView, address: &Address) {
+        let endpoint = view.set.endpoints.iter().find(|one| one.address == *address);
+        if wrapping_seconds(services).wrapping_sub(self.at_seconds) < RESET_WINDOW_SECONDS
+            && let Some(Endpoint { stats: Some(stats), is_half_open, .. }) = endpoint
+        {
+            stats.retract(services.index, self.ended_failures.into(), *is_half_open);
+        }
+    }
+}
+
+fn wrapping_seconds(services: &Services) -> u16 {
+    u16::try_from((services.clock.now() / 1_000) & 0xffff).unwrap_or_default()
+}
+
 /// The upstream endpoint of an established session. While this value lives, the session counts as in flight at the
 /// endpoint and holds its concurrency permit. The session's success or failure is reported through it.
 pub(crate) struct SessionEndpoint {
@@ -271,15 +299,24 @@ impl<'a> Attempts<'a> {
         self.tried.extend(excluded.map(|(index, _)| index));
     }
 
+    /// Excludes the servers that already have the request. They have not failed, so the backups are excluded too.
+    pub(crate) fn exclude_for_hedge(&mut self, busy: &[Address]) {
+        let set = &self.view.set;
+        self.tried.extend(set.usable().filter(|index| {
+            let Endpoint { address, twin, rank, .. } = &set.endpoints[*index as usize];
+            rank.is_backup && !busy.is_empty() && set.reserve.contains(index)
+                || twin.iter().chain([address]).any(|one| busy.contains(one))
+        }));
+    }
+
     /// Restricts load balancing to the given endpoint, provided that it is still eligible for traffic.
     pub(crate) fn restrict_to(&mut self, endpoint: &LocalEndpoint) {
         let EndpointView { set, endpoints, .. } = &*self.view;
-        let usable = || set.available.iter().chain(&set.reserve).copied();
         let is_wanted = |index: &u32| {
             endpoints[*index as usize].is_same_peer(endpoint) && !set.endpoints[*index as usize].is_half_open
         };
-        if let Some(wanted) = usable().find(is_wanted) {
-            self.tried = usable().filter(|&index| index != wanted).collect();
+        if let Some(wanted) = set.usable().find(is_wanted) {
+            self.tried = set.usable().filter(|&index| index != wanted).collect();
         }
     }
 
@@ -397,6 +434,8 @@ impl<'a> Attempts<'a> {
         deadline: u64,
     ) -> Result<PickedEndpoint, PickError> {
         self.deadline = deadline;
+        self.mark_tried(services, failed);
+        self.exclude(failed.endpoint().twin.as_slice());
         match self.pick_replacement(services, failed) {
             Err(PickError::NoEndpoint) => self.pick_again(services, failed),
             picked => picked,
@@ -433,19 +472,28 @@ impl<'a> Attempts<'a> {
 
     /// Records that an upstream attempt to the endpoint `picked` got an HTTP response with this `status`. Logs the
     /// status, and passes the resulting success or failure to [`Attempts::report`].
-    pub(crate) fn report_response(&self, services: &Services, picked: &PickedEndpoint, status: u16) {
+    pub(crate) fn report_response(
+        &self,
+        services: &Services,
+        picked: &PickedEndpoint,
+        status: u16,
+    ) -> ProvisionalSuccess {
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_status(&picked.in_flight.0.address, status);
         }
-        self.report(services, picked, Outcome::from_status(status));
+        self.report(services, picked, Outcome::from_status(status))
     }
 
     /// Reports the success or failure of an attempt at the picked endpoint. Call this once per attempt.
-    pub(crate) fn report(&self, services: &Services, picked: &PickedEndpoint, outcome: Outcome) {
+    pub(crate) fn report(
+        &self,
+        services: &Services,
+        picked: &PickedEndpoint,
+        outcome: Outcome,
+    ) -> ProvisionalSuccess {
         let Endpoint { stats, is_half_open, .. } = picked.endpoint();
-        if let Some(stats) = stats {
-            stats.report(services.index, outcome, *is_half_open);
-        }
+        let ended_failures =
+            stats.as_ref().map_or(0, |stats| stats.report(services.index, outcome, *is_half_open));
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_outcome(&picked.in_flight.0.address, outcome);
         }
@@ -455,6 +503,12 @@ impl<'a> Attempts<'a> {
             if self.pool.has_target_metrics {
                 endpoint.request_metrics(services, &self.pool.app).record(outcome, elapsed);
             }
+        }
+        // Any other outcome has already counted.
+        let age = if outcome == Outcome::Success { 0 } else { RESET_WINDOW_SECONDS };
+        ProvisionalSuccess {
+            ended_failures: u16::try_from(ended_failures).unwrap_or(u16::MAX),
+            at_seconds: wrapping_seconds(services).wrapping_sub(age),
         }
     }
 
@@ -531,6 +585,11 @@ impl<'a> Attempts<'a> {
             }
             if services.clock.now() >= self.deadline {
                 return Err(ConnectError::Timeout);
+            }
+            self.mark_tried(services, picked);
+            if is_dual_stack && let Some(fallback) = self.pick_other_family(services, picked.endpoint()) {
+                *picked = self.start_attempt(fallback);
+                continue;
             }
             let next = match self.pick_replacement(services, picked) {
                 Err(PickError::NoEndpoint)
@@ -636,25 +695,22 @@ impl<'a> Attempts<'a> {
                 && !candidate.is_half_open
                 && !self.tried.contains(index)
         };
-        let alternatives = || set.available.iter().chain(&set.reserve).copied().filter(is_other_family);
+        let alternatives = || set.usable().filter(is_other_family);
         let index = alternatives().nth(scale_to(services.random(), alternatives().count()))?;
         Some((index, self.pool.acquire_permit(&self.view, index).ok()?))
     }
 
-    /// Marks the endpoint whose connection attempt failed as tried, and picks another endpoint of the pool.
-    fn pick_replacement(
-        &mut self,
-        services: &Services,
-        failed: &mut PickedEndpoint,
-    ) -> Result<PickedEndpoint, PickError> {
+    fn mark_tried(&mut self, services: &Services, failed: &PickedEndpoint) {
         self.has_failed = true;
         self.refresh_view(services);
         self.exclude(std::slice::from_ref(&failed.endpoint().address));
-        if failed.endpoint().dual_stack.is_some()
-            && let Some(fallback) = self.pick_other_family(services, failed.endpoint())
-        {
-            return Ok(self.start_attempt(fallback));
-        }
+    }
+
+    fn pick_replacement(
+        &self,
+        services: &Services,
+        failed: &mut PickedEndpoint,
+    ) -> Result<PickedEndpoint, PickError> {
         let picked = self.pick(services);
         if matches!(picked, Err(PickError::AtCapacity)) {
             failed.in_flight.release_permit();

@@ -71,34 +71,42 @@ impl EndpointStats {
     }
 
     /// Records the success or failure of a request. `is_trial` means that the circuit breaker was half-open, so the
-    /// pool's background task is waiting for this result.
-    pub(crate) fn report(&self, worker: usize, outcome: Outcome, is_trial: bool) {
+    /// pool's background task is waiting for this result. Returns the number of consecutive failures that it has ended.
+    pub(crate) fn report(&self, worker: usize, outcome: Outcome, is_trial: bool) -> u32 {
         if let Some(counts) = self.counts.get(worker) {
-            // Adds one by a load and a store, not by an atomic addition: this worker is the only writer.
-            let add = |count: &AtomicU64| count.store(count.load(Relaxed).wrapping_add(1), Relaxed);
-            add(&counts.total);
-            if outcome != Outcome::Success {
-                add(&counts.errors);
-            }
+            increment(&counts.total);
         }
-        match outcome {
-            Outcome::Success | Outcome::Error if self.consecutive_failures.load(Relaxed) != 0 => {
-                self.consecutive_failures.store(0, Relaxed);
-            }
-            Outcome::Success | Outcome::Error => {}
-            Outcome::Failed if self.failures_max > 0 => {
-                self.last_failure_seconds.store(self.created_at.elapsed().as_secs(), Relaxed);
-                // The pool task is notified again after the same number of further failures, in case the endpoint could
-                // not be ejected the first time.
-                if (self.consecutive_failures.fetch_add(1, Relaxed) + 1).is_multiple_of(self.failures_max) {
-                    self.notify.notify_one();
-                }
-            }
-            Outcome::Failed => {}
+        self.record(worker, outcome, 1, is_trial)
+    }
+
+    /// Turns a reported success into a failure, and restores the consecutive failures that it had ended.
+    pub(super) fn retract(&self, worker: usize, ended: u32, is_trial: bool) {
+        self.record(worker, Outcome::Failed, ended.saturating_add(1), is_trial);
+    }
+
+    fn record(&self, worker: usize, outcome: Outcome, failures: u32, is_trial: bool) -> u32 {
+        if let Some(counts) = self.counts.get(worker).filter(|_| outcome != Outcome::Success) {
+            increment(&counts.errors);
         }
         if is_trial {
             self.notify.notify_one();
         }
+        match outcome {
+            Outcome::Success | Outcome::Error if self.consecutive_failures.load(Relaxed) != 0 => {
+                return self.consecutive_failures.swap(0, Relaxed);
+            }
+            Outcome::Failed if self.failures_max > 0 => {
+                self.last_failure_seconds.store(self.created_at.elapsed().as_secs(), Relaxed);
+                // The pool task is notified again after the same number of further failures, in case the endpoint could
+                // not be ejected the first time.
+                let before = self.consecutive_failures.fetch_add(failures, Relaxed);
+                if failures >= self.failures_max - before % self.failures_max {
+                    self.notify.notify_one();
+                }
+            }
+            Outcome::Success | Outcome::Error | Outcome::Failed => {}
+        }
+        0
     }
 
     pub(super) fn has_reached_failure_limit(&self) -> bool {
@@ -133,6 +141,11 @@ impl EndpointStats {
     pub(crate) fn try_acquire_trial(&self) -> bool {
         self.trial_permits.fetch_update(Relaxed, Relaxed, |trials| trials.checked_sub(1)).is_ok()
     }
+}
+
+/// Adds one by a load and a store, not by an atomic addition: the calling worker is the only writer.
+fn increment(count: &AtomicU64) {
+    count.store(count.load(Relaxed).wrapping_add(1), Relaxed);
 }
 
 #[cfg(test)]

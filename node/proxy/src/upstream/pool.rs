@@ -1,6 +1,10 @@
 //! A pool of upstream endpoints, and the per-worker load balancing that selects among them.
 
-use std::{cell::RefCell, rc::Rc, sync::Arc};
+use std::{
+    cell::RefCell,
+    rc::Rc,
+    sync::{Arc, Weak},
+};
 
 use flotilla_http::head::Head;
 use tokio_util::sync::DropGuard;
@@ -25,6 +29,8 @@ pub(crate) struct Pool {
     pub(crate) upstream: Arc<Upstream>,
     pub(crate) config: Arc<PoolConfig>,
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
+    /// See [`RunningPool::task`].
+    pub(crate) task: Weak<DropGuard>,
 }
 
 /// One worker's view of a pool: the published endpoints with the worker's own counters and load balancer.
@@ -257,7 +263,9 @@ impl LocalPool {
                 }
             }
         }
-        let reserve = view.set.reserve.iter().filter(|endpoint| !tried.contains(endpoint));
+        let rank = |endpoint: u32| view.set.endpoints[endpoint as usize].rank;
+        let reserve =
+            view.set.reserve.iter().filter(|one| !tried.contains(one) && rank(**one) <= rank(chosen));
         reserve.copied().find_map(|endpoint| take(endpoint, hard)).ok_or(PickError::AtCapacity)
     }
 
@@ -291,10 +299,11 @@ impl LocalPool {
     }
 }
 
-/// Picks an untried reserve endpoint (a backup, or one in another zone). Used when no other endpoint is left.
+/// Picks an untried reserve endpoint of the lowest rank. Used when no other endpoint is left.
 fn pick_reserve(set: &EndpointSet, tried: &[u32], random: u64) -> Option<u32> {
     let (before, from) = set.reserve.split_at(upstream::scale_to(random, set.reserve.len()));
-    from.iter().chain(before).copied().find(|endpoint| !tried.contains(endpoint))
+    let untried = from.iter().chain(before).copied().filter(|endpoint| !tried.contains(endpoint));
+    untried.min_by_key(|&endpoint| set.endpoints[endpoint as usize].rank)
 }
 
 /// A running upstream pool, whose targets are being resolved and health-checked. Config generations of an app share it
@@ -305,8 +314,9 @@ pub(crate) struct RunningPool {
     pub(crate) config: Arc<PoolConfig>,
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
     pub(crate) upstream: Arc<Upstream>,
-    /// A guard that stops an upstream pool's DNS and health check tasks once no config generation uses the pool.
-    pub(crate) _stop: DropGuard,
+    /// Stops the DNS lookups and health checks when dropped. Sessions that a failed check must close hold it too,
+    /// because they may outlive their config generation.
+    pub(crate) task: Arc<DropGuard>,
 }
 
 impl RunningPool {

@@ -75,8 +75,10 @@ pub(super) struct PoolTask {
     /// Wakes the upstream pool's background task when an endpoint reaches its limit of consecutive failures, or a trial
     /// request of its half-open circuit breaker finishes.
     outcome_notify: Arc<Notify>,
-    /// Number of the pool's endpoints that outlier detection currently has ejected.
-    ejected: usize,
+    /// Whether any endpoint was ejected at the last evaluation.
+    has_ejected: bool,
+    /// When the slow start of each usable endpoint began in the pool that this one replaces.
+    inherited: BTreeMap<Address, Option<Instant>>,
     /// The endpoints that have left since the last publication.
     removed: Vec<EndpointState>,
     targets: Vec<Target>,
@@ -116,7 +118,7 @@ struct EndpointState {
     is_loop: bool,
     /// Whether the endpoint is outside the networks that the app is allowed to connect to.
     is_denied: bool,
-    /// When the endpoint's slow start began; `None` if it was present from the start or has reached its full weight.
+    /// When the endpoint's slow start began; `None` once it has reached its full weight.
     slow_start_since: Option<Instant>,
     /// Host name of the first configured target that resolves to this endpoint's address.
     host: Arc<str>,
@@ -142,6 +144,7 @@ impl PoolTask {
         PoolContext { app, pool, zone, workers }: PoolContext<'_>,
         config: &PoolConfig,
         layout: Option<Layout>,
+        predecessor: Option<&Upstream>,
     ) -> Self {
         let zone = zone.filter(|_| config.balance.zone_aware);
         let is_udp = upstream.protocol == TransportProtocol::Udp;
@@ -152,6 +155,8 @@ impl PoolTask {
             };
             upstream.services.resolver.subscribe(query)
         };
+        let old = predecessor.filter(|_| !config.balance.slow_start.is_zero()).map(|old| old.set.load_full());
+        let usable = old.iter().flat_map(|set| set.usable().map(|index| &set.endpoints[index as usize]));
         let mut task = Self {
             transport: upstream.transport().cloned(),
             upstream: Arc::clone(&upstream),
@@ -165,7 +170,8 @@ impl PoolTask {
             layout,
             workers,
             outcome_notify: Arc::default(),
-            ejected: 0,
+            has_ejected: false,
+            inherited: usable.map(|one| (one.address.clone(), one.slow_start_since)).collect(),
             removed: Vec::new(),
             targets: config.targets.iter().map(|target| Target::new(target, zone, &mut watch)).collect(),
             endpoints: BTreeMap::new(),
@@ -178,8 +184,6 @@ impl PoolTask {
             log_messages: Vec::new(),
         };
         task.apply_weights();
-        // Endpoints that are there from the beginning need no slow start, as all of them are equally new.
-        task.endpoints.values_mut().for_each(|endpoint_state| endpoint_state.slow_start_since = None);
         task.publish();
         task
     }
@@ -191,6 +195,7 @@ impl PoolTask {
             outlier.consecutive_failures > 0 && outlier::may_eject(0, self.endpoints.len(), outlier);
         self.due.is_empty()
             && !may_eject
+            && !self.is_in_slow_start()
             // Checks begin when a denied endpoint is allowed.
             && !self.endpoints.values().any(|endpoint_state| endpoint_state.is_denied)
             && self.config.breaker.is_none()
@@ -314,26 +319,25 @@ impl PoolTask {
         self.settle_targets();
     }
 
-    /// Returns the load balancing weight of an endpoint address: its override if one is set, otherwise its share of its
+    /// Returns the load balancing weight of an endpoint address: the override of its server, otherwise its share of its
     /// target's weight.
     fn weight(&self, target_address: &TargetAddress) -> u32 {
         if !self.upstream.listen_addresses().is_empty() && self.endpoints[&target_address.address].is_loop {
             // Otherwise panic mode would send traffic to it.
             return 0;
         }
-        let address_override = || self.weights.get(&target_address.address.to_string()).copied();
-        if self.weights.is_empty() {
-            target_address.weight
-        } else {
-            address_override().unwrap_or(target_address.weight)
-        }
+        let addresses = [&target_address.address].into_iter().chain(&target_address.twin);
+        let overrides = addresses
+            .filter(|_| !self.weights.is_empty())
+            .filter_map(|one| self.weights.get(&one.to_string()));
+        overrides.min().copied().unwrap_or(target_address.weight)
     }
 
     /// Updates a pool's upstream endpoints to match the addresses that its targets currently resolve to. Endpoints that
     /// remain keep their health state.
     fn reconcile(&mut self) {
         let mut before = std::mem::take(&mut self.endpoints);
-        let is_checked = self.has_health_checks();
+        let (is_checked, now) = (self.has_health_checks(), Instant::now());
         for target in &self.targets {
             for TargetAddress { address, .. } in &target.addresses {
                 self.endpoints.entry(address.clone()).or_insert_with(|| {
@@ -363,7 +367,7 @@ impl PoolTask {
                         is_suspended: false,
                         is_loop,
                         is_denied,
-                        slow_start_since: (!is_checked).then(Instant::now),
+                        slow_start_since: self.inherited.remove(address).unwrap_or(Some(now)),
                         host: target.host.clone(),
                         target: target.label.clone(),
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
@@ -383,8 +387,6 @@ impl PoolTask {
         if self.may_delay_checks() {
             self.endpoints.values_mut().for_each(|endpoint_state| endpoint_state.subscription = None);
         }
-        self.ejected =
-            self.endpoints.values().filter(|endpoint_state| endpoint_state.ejection.is_ejected()).count();
         self.due.retain(|(_, address)| {
             self.endpoints.get(address).is_some_and(|endpoint_state| !endpoint_state.is_denied)
         });
@@ -455,7 +457,7 @@ impl PoolTask {
     /// Returns when the pool's background task must next evaluate outlier ejections and circuit breakers, unless a
     /// worker wakes it earlier.
     fn next_evaluation_at(&self) -> Option<Instant> {
-        if self.ejected == 0 && self.config.breaker.is_none() {
+        if !self.has_ejected && self.config.breaker.is_none() {
             return None;
         }
         let now = Instant::now();
@@ -473,8 +475,8 @@ impl PoolTask {
     /// Ejects failing endpoints, restores those whose ejection has expired, and updates the circuit breakers. Returns
     /// whether anything changed.
     fn evaluate_outcomes(&mut self) -> bool {
-        let (app, pool, now, all) = (&self.app, &self.pool, Instant::now(), self.endpoints.len());
-        let mut usable = self.endpoints.values().filter(|endpoint_state| endpoint_state.is_usable()).count();
+        let (app, pool, now) = (&self.app, &self.pool, Instant::now());
+        let mut failing = Vec::new();
         let log_messages = &mut self.log_messages;
         let mut has_changed = false;
         for (address, endpoint_state) in &mut self.endpoints {
@@ -482,28 +484,12 @@ impl PoolTask {
             if endpoint_state.ejection.restore_if_expired(now) {
                 stats.reset_failures();
                 endpoint_state.slow_start_since = Some(now);
-                self.ejected -= 1;
-                usable += usize::from(endpoint_state.is_usable());
                 has_changed = true;
                 info!(%app, pool, %address, "endpoint no longer ejected");
                 log_messages.push(format!("target {address} no longer ejected"));
             }
-            let outlier = &self.config.outlier;
-            if stats.has_reached_failure_limit()
-                && !endpoint_state.ejection.is_ejected()
-                && usable > usize::from(endpoint_state.is_usable())
-                && outlier::may_eject(self.ejected, all, outlier)
-            {
-                usable -= usize::from(endpoint_state.is_usable());
-                endpoint_state.ejection.eject(outlier, now);
-                self.ejected += 1;
-                has_changed = true;
-                metrics::target_ejected(app, &endpoint_state.target);
-                warn!(%app, pool, %address, failures = outlier.consecutive_failures, "endpoint ejected");
-                log_messages.push(format!(
-                    "target {address} ejected after {} consecutive failures",
-                    outlier.consecutive_failures
-                ));
+            if stats.has_reached_failure_limit() && !endpoint_state.ejection.is_ejected() {
+                failing.push(address.clone());
             }
             let Some(breaker) = &self.config.breaker else { continue };
             match endpoint_state.circuit.update(stats.totals(), breaker, now) {
@@ -525,6 +511,44 @@ impl PoolTask {
                 &endpoint_state.target,
                 endpoint_state.circuit.state.metric_value(),
             );
+        }
+        has_changed |= !failing.is_empty() && self.eject(&failing, now);
+        self.has_ejected = self.endpoints.values().any(|state| state.ejection.is_ejected());
+        has_changed
+    }
+
+    /// Ejects as many of the endpoints as the pool can spare, and returns whether there were any. The limit counts
+    /// servers, and one with two addresses is lost only with both.
+    fn eject(&mut self, failing: &[Address], now: Instant) -> bool {
+        let (app, pool, outlier, endpoints) =
+            (&self.app, &self.pool, &self.config.outlier, &mut self.endpoints);
+        let listed = self.targets.iter().flat_map(|target| &target.addresses);
+        let twins: BTreeMap<_, _> =
+            listed.filter_map(|one| Some((&one.address, one.twin.as_ref()?))).collect();
+        let twin = |address: &Address| twins.get(address).copied();
+        let is_replaceable = |address: &Address, all: &BTreeMap<Address, EndpointState>| {
+            twin(address).and_then(|twin| all.get(twin)).is_some_and(EndpointState::is_usable)
+        };
+        let server = |address: &Address| twin(address).unwrap_or(address).min(address).clone();
+        let is_lost =
+            |one: &&Address| endpoints[*one].ejection.is_ejected() && !is_replaceable(one, endpoints);
+        let mut lost: HashSet<_> = endpoints.keys().filter(is_lost).map(server).collect();
+        let mut usable = endpoints.values().filter(|state| state.is_usable()).count();
+        let (servers, mut has_changed) = (endpoints.len() - twins.len() / 2, false);
+        for address in failing {
+            let is_free = outlier.max_ejected > 0 && is_replaceable(address, endpoints);
+            let Some(state) = endpoints.get_mut(address) else { continue };
+            let others = usable - usize::from(state.is_usable());
+            if is_free || others > 0 && outlier::may_eject(lost.len(), servers, outlier) {
+                state.ejection.eject(outlier, now);
+                lost.extend((!is_free).then(|| server(address)));
+                (usable, has_changed) = (others, true);
+                metrics::target_ejected(app, &state.target);
+                let failures = outlier.consecutive_failures;
+                warn!(%app, pool, %address, failures, "endpoint ejected");
+                self.log_messages
+                    .push(format!("target {address} ejected after {failures} consecutive failures"));
+            }
         }
         has_changed
     }
@@ -580,7 +604,7 @@ impl PoolTask {
             stats.reset_failures();
         }
         if before != health.available() {
-            *slow_start_since = Some(Instant::now());
+            *slow_start_since = before.map(|_| Instant::now()).or(*slow_start_since);
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
             {
                 // Sessions that still start there, in panic mode, get a new token and live until it is next marked down.

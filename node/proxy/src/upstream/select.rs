@@ -100,7 +100,6 @@ fn select_by_zone<'a>(
     let local_share = (ZONE_WEIGHT_TOTAL * local_available * OVERPROVISIONING_PERCENT / 100 / local_total)
         .min(ZONE_WEIGHT_TOTAL);
     if local_share == ZONE_WEIGHT_TOTAL {
-        // Endpoints in other zones come before the backups.
         reserve.splice(0..0, remote.iter().map(|&(index, _)| index));
         return Selection { chosen: effective_weights(&local), reserve, is_panic: false };
     }

@@ -30,6 +30,7 @@ impl Fixture {
             crate::config::TransportProtocol::Tcp,
             super::Exclusions::default(),
             &Arc::default(),
+            None,
             POOL_CONTEXT,
             None,
             &tasks,

@@ -129,7 +129,7 @@ pub(crate) fn endpoints_to_pb(
                     target: target.target.to_string(),
                     address,
                     state: state.to_owned(),
-                    detail: endpoint.last_error.clone().unwrap_or_default(),
+                    detail: endpoint.available.and(endpoint.last_error.clone()).unwrap_or_default(),
                 };
                 // A target in several pools may pass only the check of its role, such as primary or replica.
                 let key = (&generation.app, &target.target, &endpoint.address);

@@ -1,6 +1,9 @@
 //! Derives what the workers pick from, and the status of the targets, from the state of a pool's endpoints.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use tokio::time::Instant;
 use tracing::warn;
@@ -13,7 +16,7 @@ use crate::{
     metrics,
     net::address::Address,
     upstream::{
-        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, TargetStatus, Upstream,
+        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, Rank, TargetStatus, Upstream,
         select::{self, Candidate, Selection},
     },
 };
@@ -57,7 +60,7 @@ impl PoolTask {
     /// pick.
     fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
         let now = Instant::now();
-        let mut seen = HashSet::new();
+        let (listings, mut fallbacks) = (self.listings(), Vec::new());
         let mut endpoints = Vec::with_capacity(self.endpoints.len());
         let mut candidates = Vec::with_capacity(self.endpoints.len());
         let has_ready_primary = self.has_ready_endpoint(|target| !target.is_backup);
@@ -70,7 +73,7 @@ impl PoolTask {
                 let weight = self.weight(target_address);
                 let endpoint_state = &self.endpoints[address];
                 // Retries and the panic mode use endpoints that are down, so a denied one is not listed at all.
-                if endpoint_state.is_denied || !seen.insert(address) {
+                if endpoint_state.is_denied || !std::ptr::eq(listings[address], target_address) {
                     continue;
                 }
                 let is_fallback = family == FamilyPreference::Fallback && on_preferred_family.contains(&host);
@@ -78,12 +81,14 @@ impl PoolTask {
                 let is_terminating = target.is_terminating(target_address);
                 let is_outranked = priority > lowest || is_terminating && has_ready_primary;
                 let stands_in = target.is_replaced && endpoint_state.health.available().is_none();
+                let is_backup = target.is_backup || is_outranked || stands_in && has_ready_primary;
+                let is_unused = weight == 0 || is_terminating && !has_ready_primary && has_ready_backup;
+                // While both families work, the second is only another way to connect, and has no share of its own.
+                let is_spare = is_fallback && !is_unused && self.is_available(target_address);
+                fallbacks.extend(u32::try_from(endpoints.len()).ok().filter(|_| is_spare));
                 candidates.push(Candidate {
-                    weight: if is_terminating && !has_ready_primary && has_ready_backup { 0 } else { weight },
-                    is_backup: target.is_backup
-                        || is_outranked
-                        || is_fallback
-                        || stands_in && has_ready_primary,
+                    weight: if is_unused || is_spare { 0 } else { weight },
+                    is_backup: is_backup || is_fallback,
                     is_local_zone: self.is_local_zone(target, address),
                     is_passing: endpoint_state.health.available().or(stands_in.then_some(true)),
                     is_ejected: endpoint_state.ejection.is_ejected(),
@@ -100,11 +105,31 @@ impl PoolTask {
                         && !endpoint_state.circuit.state.is_open()
                         && !endpoint_state.circuit.state.is_half_open(),
                     dual_stack: (family != FamilyPreference::SingleStack).then_some(host),
+                    twin: target_address.twin.clone(),
+                    rank: Rank { is_backup, is_fallback_family: is_fallback },
+                    slow_start_since: endpoint_state
+                        .slow_start_since
+                        .filter(|since| now < *since + self.config.balance.slow_start),
                     ..Endpoint::new(address.clone(), target.label.clone(), weight)
                 });
             }
         }
-        (endpoints, select::select(&candidates, self.config.balance.panic_threshold))
+        let mut selection = select::select(&candidates, self.config.balance.panic_threshold);
+        selection.reserve.splice(0..0, fallbacks);
+        (endpoints, selection)
+    }
+
+    /// Chooses the entry that applies to each address, which several targets may list: a primary before a backup, and
+    /// then the lowest weight, so that a drain takes effect. A configured weight of 0 claims nothing.
+    fn listings(&self) -> HashMap<&Address, &TargetAddress> {
+        let all =
+            self.targets.iter().flat_map(|target| target.addresses.iter().map(move |one| (target, one)));
+        let mut all = Vec::from_iter(all);
+        all.sort_by_key(|(target, one)| {
+            let is_unused = one.weight == 0 && !self.weights.contains_key(&*target.label);
+            (is_unused, target.is_backup, one.priority, one.weight)
+        });
+        all.into_iter().rev().map(|(_, one)| (&one.address, one)).collect()
     }
 
     /// Whether any target for which `is_selected` returns true has an endpoint that gets traffic and is not shutting
@@ -158,10 +183,7 @@ impl PoolTask {
         let endpoint_state = &self.endpoints[&target_address.address];
         // An endpoint that an operator has drained must not keep lower-ranked endpoints from being used.
         let is_drained = !self.weights.is_empty() && self.weight(target_address) == 0;
-        !is_drained
-            && endpoint_state.health.available() == Some(true)
-            && !endpoint_state.ejection.is_ejected()
-            && !endpoint_state.circuit.state.is_open()
+        !is_drained && endpoint_state.is_usable() && !endpoint_state.circuit.state.is_open()
     }
 
     /// Returns how many tenths of its weight an endpoint gets during slow start.
@@ -183,24 +205,16 @@ impl PoolTask {
         let endpoint = |target: &Target, target_address: &TargetAddress, is_target_usable: bool| {
             let (address, is_terminating) = (&target_address.address, target.is_terminating(target_address));
             let state @ EndpointState { health, ejection, circuit, .. } = &self.endpoints[address];
-            if is_target_usable && state.is_starting() {
-                return EndpointStatus {
-                    address: address.clone(),
-                    available: None,
-                    last_error: None,
-                    ejected: false,
-                    is_terminating,
-                };
-            }
+            let is_starting = is_target_usable && state.is_starting();
             let is_circuit_open = state.is_usable() && circuit.state.is_open();
             EndpointStatus {
                 address: address.clone(),
-                available: health.available(),
+                available: health.available().filter(|_| !is_starting),
                 last_error: is_circuit_open
                     .then_some(CIRCUIT_OPEN)
                     .or(health.last_error())
                     .map(str::to_owned),
-                ejected: ejection.is_ejected(),
+                ejected: ejection.is_ejected() && !is_starting,
                 is_terminating,
             }
         };

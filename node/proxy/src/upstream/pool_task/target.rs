@@ -53,6 +53,8 @@ pub(super) struct TargetAddress {
     /// traffic.
     pub(super) priority: u32,
     pub(super) family: FamilyPreference,
+    /// See [`crate::upstream::Endpoint::twin`].
+    pub(super) twin: Option<Address>,
     pub(super) weight: u32,
     pub(super) is_stale: bool,
 }
@@ -171,6 +173,7 @@ impl TargetAddress {
             host: 0,
             priority: 0,
             family: FamilyPreference::SingleStack,
+            twin: None,
             weight,
             is_stale: false,
         }
@@ -200,11 +203,11 @@ fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec
             u32::try_from(share).unwrap_or(weight).max(weight.min(1))
         }
     };
-    let mut families: HashMap<u16, [usize; 2]> = HashMap::new();
+    let mut families: HashMap<u16, [Vec<IpAddr>; 2]> = HashMap::new();
     for resolved in resolved {
-        families.entry(resolved.host).or_default()[usize::from(resolved.ip.is_ipv6())] += 1;
+        families.entry(resolved.host).or_default()[usize::from(resolved.ip.is_ipv6())].push(resolved.ip);
     }
-    let family = |resolved: &ResolvedAddress| match families[&resolved.host] {
+    let family = |resolved: &ResolvedAddress| match families[&resolved.host].each_ref().map(Vec::len) {
         [0, _] | [_, 0] => FamilyPreference::SingleStack,
         [v4, v6] if v6 < v4 => FamilyPreference::Equal,
         [..] if resolved.ip.is_ipv6() => FamilyPreference::Preferred,
@@ -216,11 +219,16 @@ fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec
             Some(service) => (service.port, service.priority.into(), share(service)),
         };
         let address = SocketAddr::new(resolved.ip, port).into();
+        let twin = match families[&resolved.host].each_ref().map(Vec::as_slice) {
+            [&[v4], &[v6]] => Some(if resolved.ip == v4 { v6 } else { v4 }),
+            _ => None,
+        };
         TargetAddress {
             address,
             host: resolved.host,
             priority,
             family: family(resolved),
+            twin: twin.map(|ip| SocketAddr::new(ip, port).into()),
             weight,
             is_stale: resolved.is_stale,
         }

@@ -61,7 +61,7 @@ impl Download {
             buffers: &worker.buffers,
             received: &local.metrics.received_upstream,
         };
-        let mut last_demand = Demand::None;
+        let (mut last_demand, mut is_truncated) = (Demand::None, false);
         let has_ended = poll_fn(|cx| {
             loop {
                 let demand = self.writer.demand(cx);
@@ -80,6 +80,7 @@ impl Download {
                 }
                 if let Poll::Ready(result) = reader.poll_bytes(cx) {
                     if result.is_err() || reader.is_end() {
+                        is_truncated = result.is_err();
                         return Poll::Ready(result.is_ok());
                     }
                     let Some(bytes) = self.unread(reader.bytes()) else { return Poll::Ready(false) };
@@ -106,6 +107,9 @@ impl Download {
             reader.consume(reader.bytes().len());
         } else if self.storing.is_some() {
             context.record_truncated_refresh();
+        }
+        if is_truncated {
+            upstream.report_truncated(worker, &context.worker_config);
         }
         upstream.release(worker, has_ended && keeps_alive);
     }
