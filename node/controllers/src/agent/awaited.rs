@@ -66,7 +66,9 @@ pub(crate) enum Pending {
 
 impl Pending {
     pub(crate) fn of(generation: GenerationId, targets: Targets<'_>, is_catching_up: bool) -> Option<Self> {
-        if !targets.is_pending() {
+        // A backup must not get the clients of a primary whose check is slower.
+        let is_checking = targets.reports.iter().any(|target| target.endpoints > 0 && target.is_pending());
+        if !targets.is_pending() && !is_checking {
             let is_behind = is_catching_up || targets.app.serving > Some(generation);
             targets.lacks_endpoint().then_some(if is_behind { Self::CatchUp } else { Self::Target })
         } else if targets.reports.iter().any(|target| target.resolution == Resolution::Pending) {

@@ -258,6 +258,8 @@ pub fn report(
         None if missing.is_empty() && needs_target && !can_respond => DRAINED.to_owned(),
         Some(_) | None => missing,
     };
+    let missing =
+        if missing.is_empty() { describe_unchecked(&status.targets, status.phase) } else { missing };
     let unready = if missing.is_empty() { describe_blocking_probes(&probes, status.phase) } else { missing };
     let (readiness, detail) = match status.phase {
         Phase::Prepared if unready.is_empty() => (Readiness::Ready, unready),
@@ -280,6 +282,13 @@ pub fn report(
 pub(super) fn deferred_port(status: &GenerationStatus, deferred: &BTreeSet<u16>) -> Option<u16> {
     let closed = status.ports.iter().filter(|port| port.state == PortState::Bound);
     closed.map(|port| port.port).find(|port| deferred.contains(port))
+}
+
+/// Names a target whose first health check a generation must await, even if others are healthy. Its clients would get a
+/// 503, go to a backup or lose their sticky sessions.
+fn describe_unchecked(targets: &[TargetStatus], phase: Phase) -> String {
+    let unchecked = targets.iter().find(|target| phase == Phase::Prepared && target.has_unchecked_endpoint());
+    unchecked.map(|target| format!("pool `{}`: checking {}", target.pool, target.target)).unwrap_or_default()
 }
 
 /// Returns a message that describes the readiness and liveness probes of a config generation that are failing. Until
@@ -430,7 +439,7 @@ fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport 
         flotilla_proxy::Resolution::Resolved => (Resolution::Resolved, None),
         flotilla_proxy::Resolution::Failed(reason) => (Resolution::Failed, Some(reason.as_str())),
     };
-    let error = target.endpoints.iter().find_map(|endpoint| endpoint.last_error.as_deref());
+    let error = target.endpoints.iter().find_map(|one| one.available.and(one.last_error.as_deref()));
     let is_last_resort =
         |endpoint: &EndpointStatus| endpoint.is_terminating && endpoint.available == Some(true);
     let terminating = (!target.endpoints.is_empty() && target.endpoints.iter().all(is_last_resort))
@@ -724,6 +733,11 @@ mod tests {
         let pending = || target("d:1", R::Pending, &[]);
         let stale = || target("f:1", R::Failed("timed out".to_owned()), &[Some(true)]);
         let lost = || target("e:1", R::Failed("no such name".to_owned()), &[]);
+        let mut slow = [up(), target("g:1", R::Resolved, &[Some(true), Some(false), None])];
+        assert_eq!(describe_unchecked(&slow, Phase::Prepared), "pool `default`: checking g:1");
+        assert_eq!(describe_unchecked(&slow, Phase::Serving), "");
+        slow[1].endpoints[2].last_error = Some("connection refused".to_owned());
+        assert_eq!(describe_unchecked(&slow, Phase::Prepared), "", "a starting server is not awaited");
         for (targets, needed, expected, warned) in [
             (vec![up(), up()], 1, "", 0),
             (vec![up(), new()], 1, "", 0),

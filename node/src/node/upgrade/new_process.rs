@@ -22,7 +22,7 @@ use nix::{
 };
 use tokio::{
     sync::watch,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -34,13 +34,15 @@ use super::{
 use crate::{
     agent::{Agent, CrashJournal},
     api::context::Components,
-    cluster::observed::{Readiness, RunningState},
+    cluster::observed::{Readiness, RunningState, TargetReport},
     config::Config,
     host::sockets,
 };
 
 /// How often the new process of a binary upgrade checks that the node's supervisor process is still running.
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the new process waits for the first lookups and health checks of apps that have a problem in the old one.
+const FIRST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 /// A connection to the old process of a binary upgrade, which keeps serving until this process takes over.
 pub(crate) struct OldProcess {
@@ -179,17 +181,32 @@ async fn warm_up(
     healthy: &BTreeSet<&str>,
     Components { config, proxy, secrets, .. }: &Components,
 ) -> anyhow::Result<()> {
-    let (_sender, desired) = watch::channel(build_state(me, prepare_only(fleet, me), config));
+    let fleet = prepare_only(fleet, me);
+    let assigned = fleet.assignments.get(&me).cloned().unwrap_or_default();
+    let is_checked = |running: &RunningState| {
+        assigned.keys().all(|key| {
+            running.generations.get(key).is_some_and(|report| {
+                report.readiness != Readiness::Preparing
+                    || !report.targets.is_empty() && !report.targets.iter().any(TargetReport::is_pending)
+            })
+        })
+    };
+    let (_sender, desired) = watch::channel(build_state(me, fleet, config));
     let (agent, mut running) =
         Agent::new(desired, proxy.clone(), config, secrets.clone(), CrashJournal::default());
+    let deadline = Instant::now() + PREPARE_TIMEOUT;
     let ready = async {
         loop {
             let waiting = pending_generations(&running.borrow_and_update(), healthy)?;
             if waiting.is_empty() {
+                // The other apps may never get ready, but their working targets have clients too.
+                drop(
+                    timeout_at(deadline.min(Instant::now() + FIRST_CHECK_WAIT), running.wait_for(is_checked))
+                        .await,
+                );
                 return Ok(());
             }
-            let changed = timeout(PREPARE_TIMEOUT, running.changed());
-            if changed.await.is_err() {
+            if timeout_at(deadline, running.changed()).await.is_err() {
                 bail!("not ready after {} s: {}", PREPARE_TIMEOUT.as_secs(), waiting.join("; "));
             }
         }
@@ -216,6 +233,9 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
 fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
+    let refuses = |target: &TargetReport| {
+        target.endpoints == 1 && target.detail == io::ErrorKind::ConnectionRefused.to_string()
+    };
     for ((app, generation), report) in &running.generations {
         let key = format!("{app}/{generation}");
         if !healthy.contains(key.as_str()) {
@@ -223,6 +243,8 @@ fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyh
         }
         match report.readiness {
             Readiness::Ready | Readiness::Serving => {}
+            // The old process has yet to notice this. Any other failure may be the fault of the new one.
+            Readiness::Preparing if !report.targets.is_empty() && report.targets.iter().all(refuses) => {}
             Readiness::Rejected => bail!("generation {generation} of {app} cannot run: {}", report.detail),
             Readiness::Preparing | Readiness::Draining | Readiness::Removed => {
                 waiting.push(format!("generation {generation} of {app}: {}", report.detail));
