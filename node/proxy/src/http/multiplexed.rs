@@ -193,14 +193,19 @@ impl ConnectionState {
     /// Whether the client connection should be drained, because the node or the app is shutting down, or the client's
     /// address is no longer allowed.
     pub(super) fn should_drain(&self) -> bool {
+        // The client may have no other node, or not retry, so a new connection gets to send one request.
+        let may_move = !self.is_unused();
         let is_closing = || match self.app() {
             Some(app) => {
                 let local = app.current_config(&self.worker);
-                local.shared.closing || !local.shared.admits(self.client_info.ip)
+                may_move && (app.shared.is_draining() || local.shared.closing)
+                    || !local.shared.admits(self.client_info.ip)
             }
             None => self.listener.shared.as_ref().is_some_and(|shared| shared.is_rejected()),
         };
-        !self.is_draining && (self.worker.should_drain(self.drain_order) || is_closing())
+        let is_due =
+            if may_move { self.worker.should_drain(self.drain_order) } else { self.worker.is_stopping() };
+        !self.is_draining && (is_due || is_closing())
     }
 
     /// Marks an HTTP/2 or HTTP/3 client connection as draining, after GOAWAY was sent.

@@ -643,6 +643,25 @@ async fn a_connection_with_an_invalid_preface_is_rejected() {
 }
 
 #[tokio::test]
+async fn a_drain_sends_no_goaway_before_the_first_request() {
+    let origin = Origin::http("ok").await;
+    let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    proxy.drain_connections(Some(std::time::Duration::ZERO));
+    let mut raw = RawH2Conn::connect(listen).await;
+    for _ in 0..2 {
+        raw.send(&frame(PING, 0, 0, &[0; 8])).await;
+        loop {
+            match raw.read_frame().await.expect("a PING") {
+                (PING, ACK, ..) => break,
+                (kind, ..) => assert_ne!(kind, GOAWAY),
+            }
+        }
+    }
+    raw.send(&complete_request(1, &get_header_block("/", &[]))).await;
+    assert_eq!(read_goaway(&mut raw).await.1, NO_ERROR);
+}
+
+#[tokio::test]
 async fn a_draining_port_sends_goaway_twice_and_loses_no_stream_in_between() {
     let (permits, origin) = gated_origin().await;
     let (proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
