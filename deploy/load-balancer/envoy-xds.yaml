@@ -26,8 +26,8 @@ static_resources:
           "@type": type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy
           stat_prefix: tcp_8080
           cluster: tcp_8080
-          # Longer than the apps' own timeouts.tcp_idle, so that the fleet decides when a session is idle.
-          idle_timeout: 900s
+          # Longer than the apps' own timeouts, so that the fleet decides when a session is idle.
+          idle_timeout: 7200s
           # If a node refuses a connection, it is retried on another node, transparently to the client.
           max_connect_attempts: 3
 

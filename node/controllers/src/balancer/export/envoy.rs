@@ -19,7 +19,7 @@ pub(super) fn complete(layout: &Layout<'_>) -> Export {
         layout.frontends.iter().map(|frontend| frontend.without_host_header("Envoy")).unzip();
     let document = json!({
         "static_resources": {
-            "listeners": frontends.iter().map(listener).collect::<Vec<_>>(),
+            "listeners": frontends.iter().map(|one| listener(one, layout.idle_hours)).collect::<Vec<_>>(),
             "clusters": layout.backends.iter().map(cluster).collect::<Vec<_>>(),
         }
     });
@@ -44,7 +44,7 @@ fn note(service: &Service) -> Option<String> {
     Some(client_address_note(service).join(" ")).filter(|note| !note.is_empty())
 }
 
-fn listener(Frontend { port, routes, default, .. }: &Frontend<'_>) -> Value {
+fn listener(Frontend { port, routes, default, .. }: &Frontend<'_>, idle_hours: u64) -> Value {
     if port.is_udp() {
         return udp_listener(port);
     }
@@ -56,7 +56,7 @@ fn listener(Frontend { port, routes, default, .. }: &Frontend<'_>) -> Value {
                     "@type": format!("{TYPES}.extensions.filters.network.tcp_proxy.v3.TcpProxy"),
                     "stat_prefix": cluster,
                     "cluster": cluster,
-                    "idle_timeout": "900s",
+                    "idle_timeout": format!("{}s", idle_hours * 3600),
                     "max_connect_attempts": 3,
                 },
             }],

@@ -23,15 +23,13 @@ defaults
     option dontlognull
     timeout connect 2s
     timeout check 2s
-    timeout client 15m
-    timeout server 15m
     # A connection that one node refuses goes to another, before the client sees anything.
     retries 3
     option redispatch 1
 ";
 
 pub(super) fn complete(layout: &Layout<'_>) -> Export {
-    let mut text = HEAD.to_owned();
+    let mut text = format!("{HEAD}    timeout client {0}h\n    timeout server {0}h\n", layout.idle_hours);
     text.extend(layout.frontends.iter().filter(|frontend| !frontend.port.is_udp()).map(frontend));
     text.extend(layout.backends.iter().map(backend));
     Export { text, notes: layout.unchecked.iter().cloned().collect() }

@@ -22,6 +22,8 @@ pub(super) struct Layout<'a> {
     pub backends: Vec<Backend<'a>>,
     /// Why the backends cannot check `/readyz`, if they cannot.
     pub unchecked: Option<String>,
+    /// How long a TCP connection may be idle.
+    pub idle_hours: u64,
 }
 
 pub(super) struct Frontend<'a> {
@@ -92,7 +94,10 @@ impl<'a> Layout<'a> {
         let routed: BTreeSet<&String> = routed.map(|service| &service.name).collect();
         let backends =
             services.iter().filter(|service| service.is_primary() || routed.contains(&service.name));
-        Self { backends: backends.copied().map(backend).collect(), frontends, unchecked: None }
+        let idle_hours =
+            services.iter().filter_map(|one| Some(routing::idle_hours(fleet, one.app.as_ref()?)));
+        let idle_hours = idle_hours.fold(routing::IDLE_HOURS_MIN, u64::max);
+        Self { backends: backends.copied().map(backend).collect(), frontends, unchecked: None, idle_hours }
     }
 }
 

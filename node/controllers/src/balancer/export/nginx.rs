@@ -41,7 +41,7 @@ pub(super) fn complete(layout: &Layout<'_>) -> Export {
         };
         body += &upstream(backend, state_of);
     }
-    body.extend(frontends.iter().map(server));
+    body.extend(frontends.iter().map(|frontend| server(frontend, layout.idle_hours)));
     let body: String = body.lines().flat_map(|line| ["    ", line, "\n"]).collect();
     let pinned = layout.backends.iter().filter(|backend| backend.service.app.is_some());
     let pinned = pinned.map(|Backend { service, .. }| {
@@ -94,11 +94,12 @@ fn upstream(backend: &Backend<'_>, state_of: impl Fn(&Endpoint) -> EndpointState
     format!("upstream {} {{\n    least_conn;\n{servers}{backups}}}\n", service.name)
 }
 
-fn server(Frontend { port: service, routes, default, .. }: &Frontend<'_>) -> String {
+fn server(Frontend { port: service, routes, default, .. }: &Frontend<'_>, idle_hours: u64) -> String {
     let (name, port) = (&service.name, service.port);
     if service.is_udp() {
         return format!(
             "server {{
+    # nginx has no checks and does not resend, so some datagrams are lost while a node restarts.
     # With `proxy_responses 1;` each datagram with one answer goes its own way, as DNS wants it.
     listen {port} udp reuseport;
     proxy_pass {name};
@@ -133,7 +134,9 @@ fn server(Frontend { port: service, routes, default, .. }: &Frontend<'_>) -> Str
     {pass}
 {header}    proxy_connect_timeout 2s;
     proxy_next_upstream on;
-    proxy_timeout 15m;
+    proxy_timeout {idle_hours}h;
+    # Needs nginx 1.21.4.
+    proxy_half_close on;
 }}
 "
     )

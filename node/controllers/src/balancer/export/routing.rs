@@ -13,6 +13,11 @@ use crate::balancer::{
     readiness::{is_restricted, ports_of},
 };
 
+const EXPORT_AGAIN: &str = "run `flotilla balancer export` again, or update your load balancer";
+/// The bounds of a load balancer's idle timeout. HAProxy accepts less than 25 days.
+pub(super) const IDLE_HOURS_MIN: u64 = 2;
+const IDLE_HOURS_MAX: u64 = 24 * 24;
+
 /// The backend of one app, or with `None` that of the whole port.
 type Destination<'a> = Option<&'a AppName>;
 
@@ -55,6 +60,17 @@ pub(super) fn listeners_on(spec: &AppSpec, port: PortId) -> impl Iterator<Item =
     spec.listen.iter().filter(move |listen| ports_of(listen, listen.port).any(|own| own == port))
 }
 
+/// Returns an idle timeout for the load balancer that outlasts those of an app, so that the app's own ones apply.
+pub(super) fn idle_hours(fleet: &Fleet, app: &AppName) -> u64 {
+    let Some(spec) = spec_of(fleet, app) else { return IDLE_HOURS_MIN };
+    let routes: Vec<_> = spec.route.iter().map(|route| route.timeouts.resolve(&spec.timeouts)).collect();
+    let all = routes.iter().chain([&spec.timeouts]);
+    all.flat_map(|one| [one.response_header, one.idle, one.stream_idle, one.tcp_idle, one.tunnel])
+        .map(|limit| if limit.is_zero() { IDLE_HOURS_MAX } else { limit.as_secs() / 3600 + 1 })
+        .fold(IDLE_HOURS_MIN, u64::max)
+        .min(IDLE_HOURS_MAX)
+}
+
 /// Says for which ports a load balancer needs a new configuration after `apps` have changed. New ports are mentioned
 /// only if `has_balancer`, because every first app has one.
 pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_balancer: bool) -> Vec<String> {
@@ -87,9 +103,11 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
             }
             _ => return None,
         };
-        Some(format!("{cause}: run `flotilla balancer export` again, or update your load balancer"))
+        Some(format!("{cause}: {EXPORT_AGAIN}"))
     };
-    ports.into_iter().filter_map(warning).collect()
+    let longer = apps.iter().filter(|app| has_balancer && idle_hours(after, app) > idle_hours(before, app));
+    let longer = longer.map(|app| format!("`{app}` may need a longer idle timeout: {EXPORT_AGAIN}"));
+    ports.into_iter().filter_map(warning).chain(longer).collect()
 }
 
 fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {

@@ -201,3 +201,23 @@ fn http3_of_a_placed_app_on_a_shared_port_is_a_warning() {
         assert_eq!(warnings.concat().contains("turn `http3` off"), expected, "{warnings:?}");
     }
 }
+
+#[test]
+fn a_load_balancer_ends_no_connection_before_its_app_would() {
+    for (tables, hours) in [
+        ("", 2),
+        (r#","timeouts":{"tunnel":"8h"}"#, 9),
+        (r#","route":[{"timeouts":{"stream_idle":"0s"}}]"#, 576),
+    ] {
+        let mut scenario = Scenario::default();
+        let before = scenario.log.fleet.clone();
+        scenario.deploy("web", r#""http:80""#, tables);
+        let [haproxy, nginx, envoy] = PROGRAMS.map(|program| whole(&scenario, program).text);
+        assert_has(&haproxy, &format!("timeout client {hours}h\n    timeout server {hours}h"));
+        assert_has(&nginx, &format!("proxy_timeout {hours}h;"));
+        assert_has(&nginx, "proxy_half_close on;");
+        assert_has(&envoy, &format!(r#""idle_timeout": "{}s""#, hours * 3600));
+        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")], true);
+        assert_eq!(warnings.concat().contains("idle timeout"), hours > 2);
+    }
+}
