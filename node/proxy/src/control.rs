@@ -27,7 +27,7 @@ use crate::{
     generation::{
         listener_filters::ListenerFilters,
         state::{ActiveConfig, Generation, TrafficSplit},
-        stats::GenerationStats,
+        stats::{GenerationStats, SharedStats},
     },
     limit::{
         admission::{ConnectionLimit, SourceCounts},
@@ -588,6 +588,10 @@ impl ControlState {
         if self.deferred.contains(&key.port) { None } else { port.listen() }
     }
 
+    pub(crate) fn drain_connections_of(&self, apps: &BTreeSet<&str>) {
+        self.ports.values().for_each(|port| port.listener.drain_connections_of(apps));
+    }
+
     /// Replaces the set of ports on which listening is deferred. Deferring lets all apps that share a port become ready
     /// before its first client is accepted. Ports that are no longer in the set start listening now, if an app serves
     /// them.
@@ -944,12 +948,8 @@ impl ControlState {
         Some(self.apps.get(app)?.connection_limit.count())
     }
 
-    pub(crate) fn stats(&self, app: &str, number: u64) -> Option<GenerationStats> {
-        Some(self.entry(app, number)?.generation.stats.sum())
-    }
-
-    pub(crate) fn forwarded_stats(&self, app: &str, number: u64) -> Option<GenerationStats> {
-        Some(self.entry(app, number)?.generation.stats.sum_forwarded())
+    pub(crate) fn stats(&self, app: &str, number: u64) -> Option<&SharedStats> {
+        Some(&self.entry(app, number)?.generation.stats)
     }
 
     pub(crate) fn all_stats(&self) -> Vec<(Arc<str>, u64, GenerationStats)> {

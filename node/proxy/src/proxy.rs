@@ -390,7 +390,8 @@ impl Proxy {
     /// Returns the state that a hot restart passes on, by name.
     pub(crate) fn retained(&self) -> Vec<crate::auth::state::Named> {
         let auth = Arc::clone(&self.state().auth);
-        auth.by_name().into_iter().chain(self.0.shared.filters.retained()).collect()
+        let sessions: crate::auth::state::Named = ("oidc refreshes".to_owned(), self.oidc_sessions());
+        auth.by_name().into_iter().chain([sessions]).chain(self.0.shared.filters.retained()).collect()
     }
 
     /// Like [`Proxy::compile`], with the settings of a spec that [`AppConfig`] has no field for.
@@ -690,13 +691,31 @@ impl Proxy {
 
     /// Returns the stats of one config generation; `None` if it is not running.
     pub fn generation_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
-        self.0.state().stats(app, generation)
+        Some(self.0.state().stats(app, generation)?.sum())
+    }
+
+    /// Like [`Proxy::generation_stats`], but for requests that end after this call, the histogram's bucket
+    /// [`GenerationStats::first_bucket_above`] begins exactly at `latency_limit`. Zero means no limit.
+    #[doc(hidden)]
+    pub fn rollout_stats(
+        &self,
+        app: &str,
+        generation: u64,
+        latency_limit: Duration,
+    ) -> Option<GenerationStats> {
+        Some(self.0.state().stats(app, generation)?.sum_with_limit(latency_limit))
+    }
+
+    /// Returns how many open requests have had no response head for [`GenerationStats::UNANSWERED_AFTER`].
+    #[doc(hidden)]
+    pub fn unanswered_requests(&self, app: &str, generation: u64) -> u64 {
+        self.0.state().stats(app, generation).map_or(0, |stats| stats.unanswered(tokio::time::Instant::now()))
     }
 
     /// Returns the traffic stats of one version (generation) of an app's configuration, like
     /// [`Proxy::generation_stats`], but without the requests that were served from the cache.
     pub fn forwarded_stats(&self, app: &str, generation: u64) -> Option<GenerationStats> {
-        self.0.state().forwarded_stats(app, generation)
+        Some(self.0.state().stats(app, generation)?.sum_forwarded())
     }
 
     /// Returns the traffic counters of all running config generations, each with its app name and generation number.
@@ -772,6 +791,12 @@ impl Proxy {
     /// of `None` stops the draining. Ports stay open, and all incoming traffic is served.
     pub fn drain_connections(&self, period: Option<Duration>) {
         self.0.command_all(|| WorkerCommand::Drain { period });
+    }
+
+    /// Signals each HTTP client on the current ports of `apps`, with its next response, to close the connection, so that
+    /// a load balancer can move it. This lasts until the method is called again without the app.
+    pub fn drain_connections_of(&self, apps: &BTreeSet<&str>) {
+        self.0.state().drain_connections_of(apps);
     }
 
     /// Force-closes every open connection. Ports stay open.

@@ -81,6 +81,9 @@ pub struct BakeWindow {
     pub age: Duration,
     pub new: GenerationStats,
     pub old: GenerationStats,
+    /// Number of open requests of the new generation that have waited long for a response head.
+    pub new_unanswered: u64,
+    pub old_unanswered: u64,
     /// Number of requests that the app has received on the node being monitored during a rollout, summed over the old
     /// and the new config generation.
     pub node_requests: u64,
@@ -196,6 +199,8 @@ pub struct ImpairedApps {
     pub down: OrdSet<AppName>,
     /// The node keeps another generation of these, because the current one cannot take over.
     pub outdated: OrdSet<AppName>,
+    /// For apps that are not down: the pools that have traffic and no usable endpoint.
+    pub down_pools: OrdMap<AppName, BTreeSet<String>>,
 }
 
 /// How a node compares with the others: what one of them is known to serve better.
@@ -207,6 +212,10 @@ pub struct Outranked {
     pub node: bool,
     /// Whether the node drains, and must return to the load balancers because its successors have failed.
     pub is_needed: bool,
+    /// Whether a drain that the node cannot apply has taken it out of the load balancers.
+    pub is_draining: bool,
+    /// Whether that drain has ended.
+    pub is_drained: bool,
 }
 
 /// A node's last status report to the leader, with its age.
@@ -289,6 +298,8 @@ pub struct NodeLoad {
     pub expiring: Vec<ExpiringCertificate>,
     /// Faults that need a person, such as a file that fails to reload.
     pub concerns: Vec<String>,
+    /// Number of open requests that have waited long for a response head, of the generations that a rollout compares.
+    pub unanswered: BTreeMap<GenerationKey, u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -17,7 +17,6 @@ use self::{
     buffer::buffer_body,
     cache::CacheExchange,
     downstream::DownstreamBody,
-    login::SessionCookies,
     rate_limit::{RateLimitHeaders, limit_rate, wait_for_rate_limits},
     respond::{
         ResponseKind, response_filters, response_headers, send_local_response, stream_body, switch_protocols,
@@ -65,7 +64,7 @@ mod rate_limit;
 mod respond;
 mod restrictions;
 
-pub(super) use admit::template_input;
+pub(super) use admit::{protocol, template_input};
 
 /// What a request holds while its client does not read: its task, its heads, and a read buffer or a stream window.
 const REQUEST_BYTES: u64 = 64 << 10;
@@ -95,7 +94,7 @@ pub(crate) struct RequestBuffers {
     pub(super) download: BodyDecoder,
     /// The writer that sends the HTTP response to the client.
     response_writer: MessageWriter,
-    /// Response headers set by an external authorization service.
+    /// Response headers set by an external authorization service or a login.
     pub(super) auth_headers: HeaderMutations,
     /// The per-request state for CORS, authentication and `RateLimit` headers; `None` unless one of them needs it.
     pub(super) policy_state: Option<Box<RequestPolicyState>>,
@@ -109,7 +108,6 @@ pub(super) struct RequestPolicyState {
     /// The claims of the request's verified JWT, or else of its OpenID Connect session.
     pub(super) claims: Option<Claims>,
     rate_limit_headers: RateLimitHeaders,
-    session_cookies: SessionCookies,
 }
 
 impl Recycle for RequestBuffers {
@@ -172,6 +170,8 @@ struct Exchange {
     /// Whether the request counts in the statistics of its config generation. It does not if it is rejected because the
     /// client is banned or the app is paused or in maintenance, since the generation is not the cause.
     is_counted: bool,
+    /// Whether those statistics count the request as waiting for its response head.
+    is_waiting: bool,
     /// The status code that is recorded for the request.
     status: u16,
     /// Whether this request reaches the maximum number of requests allowed on one client connection.
@@ -228,6 +228,7 @@ impl Exchange {
             held: HeldTime::default(),
             is_hold_refused: false,
             is_counted: true,
+            is_waiting: false,
             // As in nginx, 499 is recorded if the client disconnects before it receives a response.
             status: 499,
             max_requests_reached,
@@ -243,6 +244,14 @@ impl Exchange {
             log_record: None,
             worker_config,
         }
+    }
+
+    #[inline]
+    fn set_waiting(&mut self, is_waiting: bool) {
+        if let Some(stats) = self.worker_config.stats.as_ref().filter(|_| self.is_waiting != is_waiting) {
+            stats.add_waiting(self.released_at(), if is_waiting { 1 } else { -1 });
+        }
+        self.is_waiting = is_waiting;
     }
 
     fn metrics(&self) -> &AppMetrics {
@@ -291,6 +300,7 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
+        self.set_waiting(false);
         let metrics = &self.worker_config.local.metrics;
         metrics.in_flight.dec();
         let elapsed_time =
@@ -345,6 +355,7 @@ pub(crate) async fn serve_request<C: Downstream>(
             Err(close) => return KeepAlive::Close(close),
         },
     };
+    exchange.set_waiting(true);
     let outcome = C::maybe_box(async {
         // Parse.
         let parsed = parse(connection, exchange, bufs)?;
@@ -433,6 +444,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         response_headers(connection, exchange, bufs, &routed, upstream_response)
     })
     .await;
+    exchange.set_waiting(false);
     let keep_alive = match outcome {
         // Compress, while the body is streamed.
         Ok(ResponseKind::Body(upstream_response, plan)) => {

@@ -36,6 +36,7 @@ mod discovery;
 mod dns;
 mod dual_stack;
 mod early_response;
+mod endpoint_state;
 mod examples;
 mod failover;
 mod filters;
@@ -70,6 +71,7 @@ mod resolv_conf;
 #[cfg(target_os = "linux")]
 mod resource_limits;
 mod response_isolation;
+mod rollout_stats;
 mod route;
 mod secrets;
 mod shared_checks;

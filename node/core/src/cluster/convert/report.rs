@@ -30,6 +30,11 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         connections: load.connections,
         begun_per_second: load.requests_per_second,
     });
+    let unanswered = load.unanswered.iter().map(|((app, generation), &count)| v1::UnansweredRequests {
+        app: app.to_string(),
+        generation: generation.0,
+        count,
+    });
     v1::NodeLoad {
         quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
         cpu_percent: load.cpu_percent,
@@ -40,6 +45,7 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring.clone(),
         concerns: load.concerns.clone(),
+        unanswered: unanswered.collect(),
     }
 }
 
@@ -49,6 +55,8 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         let v1::AppLoad { connections, begun_per_second: requests_per_second, .. } = app_load;
         Ok((app, AppLoad { connections, requests_per_second }))
     });
+    let unanswered =
+        load.unanswered.iter().map(|one| Ok((generation_key(&one.app, one.generation)?, one.count)));
     Ok(NodeLoad {
         quiet_for: Duration::from_millis(load.quiet_ms),
         cpu_percent: load.cpu_percent,
@@ -59,7 +67,12 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring,
         concerns: load.concerns,
+        unanswered: unanswered.collect::<Result<_, MalformedMessage>>()?,
     })
+}
+
+fn generation_key(app: &str, generation: u64) -> Result<(AppName, GenerationId), MalformedMessage> {
+    Ok((AppName::parse(app).map_err(|err| MalformedMessage(err.to_string()))?, GenerationId(generation)))
 }
 
 pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::NodeReport {
@@ -117,7 +130,6 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
 
 pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
     let generations = report.generations.into_iter().map(|report| {
-        let app = AppName::parse(&report.app).map_err(|err| MalformedMessage(err.to_string()))?;
         let digest =
             report.digest.try_into().map_err(|_| MalformedMessage("digest is not 32 bytes".to_owned()))?;
         let has_target =
@@ -125,7 +137,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
         let targets = report.targets.into_iter().map(target).collect::<Result<_, _>>()?;
         let probes = report.probes.into_iter().map(probe).collect::<Result<_, _>>()?;
         let readiness = readiness(report.readiness)?;
-        let key = (app, GenerationId(report.generation));
+        let key = generation_key(&report.app, report.generation)?;
         Ok((
             key,
             Arc::new(GenerationReport {
@@ -149,10 +161,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
         (true, _) => GenerationReports::Unchanged,
         (false, 0) => GenerationReports::Full(generations),
         (false, sequence) => {
-            let removed = report.gone.into_iter().map(|key| {
-                let app = AppName::parse(&key.app).map_err(|err| MalformedMessage(err.to_string()))?;
-                Ok((app, GenerationId(key.generation)))
-            });
+            let removed = report.gone.iter().map(|key| generation_key(&key.app, key.generation));
             let removed = removed.collect::<Result<_, MalformedMessage>>()?;
             GenerationReports::Delta { sequence, changed: generations, removed }
         }
@@ -190,11 +199,16 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
     let Rotation { ref impaired, is_catching_up, has_clients, is_polled, is_rising, wants_to_stop, .. } =
         *rotation;
     let [incomplete_tcp_ports, incomplete_udp_ports] = ports_to_pb(&rotation.incomplete_ports);
+    let down_pools = impaired
+        .down_pools
+        .iter()
+        .flat_map(|(app, pools)| pools.iter().map(move |pool| format!("{app}/{pool}")));
     v1::Rotation {
         incomplete_tcp_ports,
         incomplete_udp_ports,
         down_apps: impaired.down.iter().map(AppName::to_string).collect(),
         outdated_apps: impaired.outdated.iter().map(AppName::to_string).collect(),
+        down_pools: down_pools.collect(),
         is_catching_up,
         has_clients,
         is_polled,
@@ -241,9 +255,15 @@ fn checks(checks: v1::Checks) -> Result<Checks, MalformedMessage> {
 
 fn rotation(rotation: v1::Rotation) -> Result<Rotation, MalformedMessage> {
     let v1::Rotation { is_catching_up, has_clients, is_polled, is_rising, wants_to_stop, .. } = rotation;
+    let (down, outdated) = (apps(&rotation.down_apps)?, apps(&rotation.outdated_apps)?);
+    let mut impaired = ImpairedApps { down, outdated, ..ImpairedApps::default() };
+    for (app, pool) in rotation.down_pools.iter().filter_map(|name| name.split_once('/')) {
+        let app = AppName::parse(app).map_err(|err| MalformedMessage(err.to_string()))?;
+        impaired.down_pools.entry(app).or_default().insert(pool.to_owned());
+    }
     Ok(Rotation {
         incomplete_ports: Arc::new(ports(rotation.incomplete_tcp_ports, rotation.incomplete_udp_ports)?),
-        impaired: ImpairedApps { down: apps(&rotation.down_apps)?, outdated: apps(&rotation.outdated_apps)? },
+        impaired,
         is_catching_up,
         has_clients,
         is_polled,
@@ -261,6 +281,8 @@ pub fn outranked_to_pb(outranked: &Outranked) -> v1::Outranked {
         udp_ports,
         node: outranked.node,
         is_needed: outranked.is_needed,
+        is_draining: outranked.is_draining,
+        is_drained: outranked.is_drained,
     }
 }
 
@@ -270,6 +292,8 @@ pub fn outranked(outranked: v1::Outranked) -> Result<Outranked, MalformedMessage
         ports: ports(outranked.tcp_ports, outranked.udp_ports)?,
         node: outranked.node,
         is_needed: outranked.is_needed,
+        is_draining: outranked.is_draining,
+        is_drained: outranked.is_drained,
     })
 }
 
@@ -463,6 +487,7 @@ mod tests {
             overloaded: true,
             is_stalled: true,
             panics: 7,
+            unanswered: [(generation_key("web", 8).unwrap(), 9)].into(),
             concerns: vec!["a file is missing".to_owned()],
             has_inexact_limits: true,
             expiring: vec![v1::ExpiringCertificate {

@@ -206,7 +206,6 @@ fn write_head<C: Downstream>(
     }
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
-        state.session_cookies.apply(response);
     }
     if coding == CodingChoice::VaryOnly && response.status() == 304 {
         Conditions::of(request).keep_weak_etag(response);
@@ -257,6 +256,9 @@ pub(super) fn stream_body<C: Downstream>(
             is_passthrough && io.is_plain_tcp() && upstream_response.conn.stream.is_plain_tcp(),
         );
         response_writer.is_last = exchange.close_requested;
+        if let (true, Some(stats)) = (upstream_response.conn.is_http2(), &worker_config.stats) {
+            stats.record_grpc_status(headers::grpc_status(response, &[]).filter(|_| exchange.status == 200));
+        }
         let mut transfer = BodyCopy {
             io,
             read_buf,
@@ -300,8 +302,15 @@ pub(super) fn stream_body<C: Downstream>(
             response_writer,
             ..
         } = transfer;
+        // A filter can end the body too.
+        if state.is_truncated && !filters_body {
+            upstream_response.report_truncated(worker, &worker_config);
+        }
         if let (true, Some(stats)) = (state.is_truncated, &worker_config.stats) {
             stats.record_reset();
+        }
+        if let (trailers @ [_, ..], Some(stats)) = (download.trailers(), &worker_config.stats) {
+            stats.record_grpc_status(headers::grpc_status(response, trailers));
         }
         metrics.request_bytes.add(upload.bytes() - uploaded);
         metrics.response_bytes.add(download.bytes());
@@ -385,7 +394,6 @@ pub(super) async fn switch_protocols<C: Downstream>(
     auth_headers.apply_to_response(response);
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
-        state.session_cookies.apply(response);
     }
     let out = response_writer.begin(BodyEncoding::Plain);
     response.write_status_line(out);
@@ -480,9 +488,6 @@ pub(super) async fn send_local_response<C: Downstream>(
     }
     if bufs.auth_headers.has_cookies() {
         bufs.auth_headers.add_cookies(&mut page.get_or_insert_with(|| error.to_response()).header_lines);
-    }
-    if let Some(state) = bufs.policy_state.as_ref().filter(|state| !state.session_cookies.is_empty()) {
-        state.session_cookies.apply_to_local(page.get_or_insert_with(|| error.to_response()));
     }
     let worker_config = Rc::clone(&exchange.worker_config);
     if let headers @ [_, ..] = &*worker_config.local.generation.config.host_headers {
