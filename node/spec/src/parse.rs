@@ -162,8 +162,7 @@ pub fn parse_with_files(
         let source = documents[number].as_ref().and_then(|document| app_table(document, index));
         if let Some(source) = source.filter(|_| violations.is_empty()) {
             violations = written::violations(spec, source);
-            let found =
-                written::warnings(spec, source).into_iter().chain(check_path::warning(spec, source));
+            let found = written::warnings(spec, source).into_iter().chain(check_path::warning(spec, source));
             warnings.extend(found.map(|warning| (spec.name.clone(), warning)));
         }
         for violation in violations {

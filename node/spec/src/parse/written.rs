@@ -53,10 +53,17 @@ pub(super) fn warnings(spec: &AppSpec, app: &Node) -> Vec<String> {
         Some(Value::Table(pools)) => &pools[..],
         _ => &[],
     };
-    let own = pools.iter().filter(|pool| has_key(&pool.value)).filter_map(|pool| spec.pool.get(&pool.key)?.balance.as_ref());
-    let unused = own.chain(has_key(app).then_some(&spec.balance)).find(|balance| !balance.policy.is_hashing());
+    let own = pools
+        .iter()
+        .filter(|pool| has_key(&pool.value))
+        .filter_map(|pool| spec.pool.get(&pool.key)?.balance.as_ref());
+    let unused =
+        own.chain(has_key(app).then_some(&spec.balance)).find(|balance| !balance.policy.is_hashing());
     let hash_on = unused.map(|balance| {
-        format!("`{}` does not hash, so `hash_on` has no effect: add `policy = \"maglev\"`", balance.policy.name())
+        format!(
+            "`{}` does not hash, so `hash_on` has no effect: add `policy = \"maglev\"`",
+            balance.policy.name()
+        )
     });
     replaced_tls(spec, app).into_iter().chain(hash_on).collect()
 }
