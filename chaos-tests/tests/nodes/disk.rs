@@ -51,7 +51,7 @@ async fn a_node_with_a_truncated_log_keeps_serving_and_rejoins_as_a_new_member()
     })
     .await;
     fleet.wait_until_settled().await;
-    assert!(fleet.node(2).log().contains("the store is lost"), "{}", fleet.node(2).log());
+    fleet.node(2).wait_for_log("the store is lost").await;
     eventually("the new member serves", SOON, async || serves(&fleet).await).await;
 }
 

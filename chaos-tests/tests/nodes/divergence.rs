@@ -129,7 +129,7 @@ async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
     fleet.cli(["check"]).await.assert_contains("W0724");
     let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await.unwrap();
     assert!(metrics.contains("\nflotilla_cluster_alarms 1"), "{metrics}");
-    assert!(fleet.node(0).log().contains("the store has diverged"));
+    fleet.node(0).wait_for_log("the store has diverged").await;
 
     // The alarm survives a restart, and any node forwards the request to the node that has the old store.
     fleet.node_mut(0).kill();

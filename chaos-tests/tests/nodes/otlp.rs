@@ -322,7 +322,7 @@ async fn the_standard_environment_variables_configure_the_export() {
         collector.metric("flotilla_http_requests_total").ok_or("none")
     })
     .await;
-    assert!(fleet.node(0).log().contains("OTEL_EXPORTER_OTLP_TIMEOUT: `soon`"), "{}", fleet.node(0).log());
+    fleet.node(0).wait_for_log("OTEL_EXPORTER_OTLP_TIMEOUT: `soon`").await;
 }
 
 #[tokio::test]

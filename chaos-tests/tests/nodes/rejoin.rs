@@ -84,7 +84,7 @@ async fn a_node_that_was_removed_while_it_was_down_exits_when_it_restarts() {
     fleet.cli(["node", "remove", &name, "--force", "--yes"]).await.assert_exit(0);
     let status = fleet.node_mut(removed).start_and_fail().await;
     assert!(status.success(), "{}", fleet.node(removed).log());
-    assert!(fleet.node(removed).log().contains("removed from the cluster"), "{}", fleet.node(removed).log());
+    fleet.node(removed).wait_for_log("removed from the cluster").await;
 }
 
 #[tokio::test]
@@ -142,7 +142,7 @@ async fn a_leader_that_has_lost_its_quorum_reports_it() {
     for gauge in ["\nflotilla_raft_has_leader 0", "\nflotilla_raft_is_leader 0"] {
         assert!(metrics.contains(gauge), "{metrics}");
     }
-    assert!(fleet.node(leader).log().contains("this node has no leader"));
+    fleet.node(leader).wait_for_log("this node has no leader").await;
 
     fleet.node_mut((leader + 1) % 3).start().await;
     eventually("the node has a leader again", SOON, async || {

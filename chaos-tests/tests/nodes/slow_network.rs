@@ -188,7 +188,7 @@ async fn a_large_snapshot_does_not_time_out_on_a_slow_link() {
     let member = fleet.node(0).cluster_address().to_string();
     fleet.cli_at(1, ["cluster", "join", &member]).await.assert_exit(0);
     wait_until_serving(&fleet, 1).await;
-    assert!(fleet.node(1).log().contains("snapshot received"));
+    fleet.node(1).wait_for_log("snapshot received").await;
 }
 
 #[tokio::test]

@@ -212,7 +212,7 @@ async fn check_large_sessions(site: &Site) {
     site.provider.set_large_account("over-limit", 40_000).await;
     let page = site.visitor(0).log_in(FIELDS, "over-limit").await;
     assert!(page.status == 502 && page.body.contains("too large for the session cookies"), "{page:?}");
-    assert!(site.fleet.node(0).log().contains("request fewer claims"));
+    site.fleet.node(0).wait_for_log("request fewer claims").await;
 }
 
 /// Tests OIDC login with the test app `notes`, which serves only a path prefix of its host and requires a login on one

@@ -84,7 +84,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
     let status = fleet.cli(["cluster", "status", "-o", "json"]).await.assert_exit(0).json();
     let leader = fleet.nodes().iter().position(|node| status["leader"] == node.name()).unwrap();
     assert!(fleet.node_mut(leader).stop().await.success());
-    assert!(fleet.node(leader).log().contains("leadership transferred"), "{}", fleet.node(leader).log());
+    fleet.node(leader).wait_for_log("leadership transferred").await;
     fleet.node_mut(leader).start().await;
     wait_for_members(&fleet, 4).await;
 
