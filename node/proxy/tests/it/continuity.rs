@@ -36,8 +36,12 @@ struct Events {
 impl Events {
     async fn assert_delivered(&mut self, event: &'static str) {
         self.sender.send(event).unwrap();
-        let received = timeout(TIMEOUT, self.body.next()).await.expect("the event is not held back");
-        assert_eq!(received.as_deref(), Some(event.as_bytes()));
+        let mut received = Vec::new();
+        while received.len() < event.len() {
+            let part = timeout(TIMEOUT, self.body.next()).await.expect("the event is not held back");
+            received.extend_from_slice(&part.expect("the stream stays open"));
+        }
+        assert_eq!(received, event.as_bytes());
     }
 }
 
