@@ -66,7 +66,7 @@ pub(crate) enum BadRequest {
     PathEscapesPrefix,
     #[error("multiple headers with credentials")]
     RepeatedCredentials,
-    #[error("the condition of a route cannot be evaluated for this request")]
+    #[error("the condition of a route cannot be evaluated for this request, or is ambiguous")]
     Expression,
 }
 

@@ -61,10 +61,18 @@ enum Repeats {
     Last,
 }
 
+/// CGI and its descendants do not tell these characters of a header name from `-`.
+fn reads_as_hyphen(character: char) -> bool {
+    !character.is_ascii_alphanumeric() && character != '-'
+}
+
 fn has_other_readings(head: &Head) -> bool {
     let (mut headers, mut parameters) = (HashSet::new(), HashSet::new());
     has_escapes(head.query().as_bytes())
-        || head.iter().any(|header| !headers.insert(header.name.to_ascii_lowercase()))
+        || head.iter().any(|header| {
+            header.name.iter().any(|&byte| reads_as_hyphen(byte.into()))
+                || !headers.insert(header.name.to_ascii_lowercase())
+        })
         || query_parameters(head.query()).any(|(name, _)| !parameters.insert(name))
 }
 
@@ -271,9 +279,13 @@ impl Indexer for Fields<'_> {
 /// one value (RFC 9110 §5.3).
 fn headers(head: Option<&Head>, repeats: Repeats) -> CelMap<'_> {
     let mut merged: HashMap<String, Cow<'_, str>> = HashMap::new();
-    for header in head.into_iter().flat_map(|head| head.iter()) {
+    let fields = head.into_iter().flat_map(|head| head.iter()).flat_map(|header| {
         let name = String::from_utf8_lossy(header.name).to_ascii_lowercase();
-        let value = String::from_utf8_lossy(header.value);
+        let has_alias = repeats != Repeats::Joined && name.contains(reads_as_hyphen);
+        let alias = has_alias.then(|| name.replace(reads_as_hyphen, "-"));
+        alias.into_iter().chain([name]).map(move |name| (name, String::from_utf8_lossy(header.value)))
+    });
+    for (name, value) in fields {
         // HTTP/2 splits the one cookie header into several.
         let (separator, repeats) = if name == "cookie" { ("; ", Repeats::Joined) } else { (", ", repeats) };
         match merged.entry(name) {

@@ -48,7 +48,7 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) head: Option<&'a Head>,
     /// Counts CEL expressions that failed to evaluate.
     pub(crate) eval_failures: Option<&'a LocalCounter>,
-    /// Set if an expression fails in such a way that no route is safe; see [`OnFailure::Reject`].
+    /// Set if no route is safe for the request; see [`OnFailure::Reject`] and [`Role::Both`].
     pub(crate) must_reject: Option<&'a Cell<bool>>,
 }
 
@@ -125,6 +125,8 @@ pub(super) enum Role {
     Guard,
     /// The route spares requests the access rules of the app or of a later route, so every reading must match.
     Exemption,
+    /// The route's access rules replace others. Neither may be the stricter ones, so readings that differ are rejected.
+    Both,
     Neutral,
 }
 
@@ -179,13 +181,16 @@ impl Role {
                 || route.policy.as_ref().is_some_and(|policy| policy.access != AccessConfig::default())
         };
         let last_denying = routes.iter().rposition(denies);
-        routes.iter().enumerate().map(move |(index, route)| match OnFailure::of(route) {
-            OnFailure::Match => Role::Guard,
-            _ if denies(route) => Role::Guard,
-            _ if Some(index) < last_denying => Role::Exemption,
-            _ if route.policy.as_ref().is_some_and(|policy| policy.skips_app_access) => Role::Exemption,
-            OnFailure::Reject => Role::Guard,
-            OnFailure::Skip => Role::Neutral,
+        routes.iter().enumerate().map(move |(index, route)| {
+            let exempts = Some(index) < last_denying
+                || route.policy.as_ref().is_some_and(|policy| policy.skips_app_access);
+            match OnFailure::of(route) {
+                OnFailure::Match => Role::Guard,
+                _ if exempts && denies(route) => Role::Both,
+                _ if exempts => Role::Exemption,
+                OnFailure::Reject => Role::Guard,
+                OnFailure::Skip => Role::Neutral,
+            }
         })
     }
 }
@@ -209,8 +214,19 @@ impl Matchers {
     }
 
     pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
+        if self.role != Role::Both {
+            return self.matches_as(self.role, request);
+        }
+        let is_match = self.matches_as(Role::Guard, request);
+        if is_match && !self.matches_as(Role::Exemption, request) {
+            request.must_reject.inspect(|must_reject| must_reject.set(true));
+        }
+        is_match
+    }
+
+    fn matches_as(&self, role: Role, request: &RouteRequest<'_>) -> bool {
         let Some(head) = request.head else { return false };
-        self.headers.iter().all(|matcher| matcher.matches_header(head, self.role))
+        self.headers.iter().all(|matcher| matcher.matches_header(head, role))
             && self.query.iter().all(|matcher| {
                 let named =
                     query_parameters(head.query()).filter(|(name, _)| equals_decoded(name, &matcher.name));
@@ -220,12 +236,12 @@ impl Matchers {
                 });
                 match results.next() {
                     None => matches!(matcher.value, ValueCondition::Absent),
-                    Some(first) if self.role == Role::Exemption => first && results.all(identity),
+                    Some(first) if role == Role::Exemption => first && results.all(identity),
                     Some(first) => first || results.any(identity),
                 }
             })
             && self.expression.as_ref().is_none_or(|expression| {
-                expression.accepts(request, self.role).unwrap_or_else(|error| {
+                expression.accepts(request, role).unwrap_or_else(|error| {
                     tracing::debug!(%error, "failed to evaluate a route expression");
                     if let Some(eval_failures) = request.eval_failures {
                         eval_failures.inc();
@@ -272,7 +288,7 @@ impl ValueMatcher {
         };
         let mut readings = head.iter().filter(|header| is_same_variable(header.name, &self.name));
         match role {
-            Role::Guard => is_match || readings.any(|header| self.accepts(header.value)),
+            Role::Guard | Role::Both => is_match || readings.any(|header| self.accepts(header.value)),
             // The lines of `Cookie` are parts of one value.
             Role::Exemption if !self.name.eq_ignore_ascii_case(b"cookie") => {
                 is_match && readings.all(|header| self.accepts(header.value))

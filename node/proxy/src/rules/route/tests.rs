@@ -513,34 +513,51 @@ fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
         to: RouteTo::Respond(RespondConfig { status: 403, headers: Vec::new(), body: "".into() }),
         ..route
     };
-    for kind in ["query", "expr", "header"] {
+    let restricted = |route: RouteConfig| {
+        let mut policy = crate::config::RoutePolicy::default();
+        policy.access.basic.get_or_insert_default();
+        RouteConfig { policy: Some(Box::new(policy)), ..route }
+    };
+    for kind in ["query", "expr", "header", "header expr"] {
         let matching = |value: &str| {
             let list = vec![ValueMatch { name: "x-do".into(), value: StringMatch::Exact(value.into()) }];
             match kind {
                 "query" => RouteConfig { query: list, ..open() },
                 "expr" => RouteConfig { expr: Some(format!("request.query['x-do'] == '{value}'")), ..open() },
+                "header expr" => RouteConfig {
+                    expr: Some(format!("request.headers['x-do'].endsWith('{value}')")),
+                    ..open()
+                },
                 _ => RouteConfig { headers: list, ..open() },
             }
         };
         let spellings = match kind {
-            "header" => ["x-do: view", "x-do: edit", "X-Do: edit", "x_do: edit"],
+            "header" | "header expr" => ["x-do: view", "x-do: edit", "X-Do: edit", "x_do: edit"],
             _ => ["x-do=view", "x-do=edit", "x-do=%65dit", "x-%64o=edit"],
         };
-        for routes in [[refusing(matching("edit")), open()], [matching("view"), refusing(open())]] {
+        for routes in [
+            [refusing(matching("edit")), open()],
+            [matching("view"), refusing(open())],
+            [restricted(matching("view")), refusing(open())],
+        ] {
             let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
             for (first, second) in
                 spellings.into_iter().flat_map(|first| spellings.map(|second| (first, second)))
             {
                 let text = match kind {
-                    "header" => format!("GET / HTTP/1.1\r\nHost: a\r\n{first}\r\n{second}\r\n\r\n"),
+                    "header" | "header expr" => {
+                        format!("GET / HTTP/1.1\r\nHost: a\r\n{first}\r\n{second}\r\n\r\n")
+                    }
                     _ => format!("GET /?{first}&{second} HTTP/1.1\r\nHost: a\r\n\r\n"),
                 };
                 let (mut head, count) = (Head::default(), LocalCounter::noop());
                 head.parse_request(text.as_bytes(), 9999).unwrap();
                 let client_info = ClientInfo::new("192.0.2.1:1".parse().unwrap(), 80, false);
-                let route =
-                    router.route(&RouteRequest::new(&head, &Method::GET, &client_info, &count)).unwrap();
-                assert_eq!(route.pool().is_some(), !text.contains("dit"), "{kind}: {text}");
+                let must_reject = std::cell::Cell::new(false);
+                let mut request = RouteRequest::new(&head, &Method::GET, &client_info, &count);
+                request.must_reject = Some(&must_reject);
+                let is_forwarded = router.route(&request).unwrap().pool().is_some() && !must_reject.get();
+                assert_eq!(is_forwarded, !text.contains("dit"), "{kind}: {text}");
             }
         }
     }
