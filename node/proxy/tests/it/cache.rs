@@ -345,6 +345,30 @@ async fn a_client_that_has_joined_a_stalled_body_continues_with_its_own_fetch_if
 }
 
 #[tokio::test]
+async fn a_joined_client_is_released_from_a_body_that_stalls_again() {
+    let site = Cached::new(short_lock_timeout).await;
+    let _first = site.begin("GET /", MANUAL).await;
+    let (_, mut stalled) = site.target.next_request().await;
+    send(&mut stalled, response("200 OK\r\ncache-control: max-age=600", "abcdef").replace("cdef", "")).await;
+    let mut second = site.begin("GET /", &format!("{MANUAL}connection: close\r\n")).await;
+    let _unanswered = site.target.next_request().await;
+    send(&mut stalled, "cd").await;
+    site.target.respond("200 OK", "abcdef").await;
+    assert_eq!(read_response(&mut second).await.1, "abcdef");
+}
+
+#[tokio::test]
+async fn trailers_reach_the_client_and_their_response_is_not_stored() {
+    let site = Cached::new(short_lock_timeout).await;
+    let mut client = site.begin("GET /", &format!("{MANUAL}te: trailers\r\nconnection: close\r\n")).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    send(&mut upstream, format!("{CHUNKED_HEAD}1\r\n~\r\n0\r\nx-sum: 1\r\n\r\n")).await;
+    assert!(read_to_end(&mut client).await.unwrap().ends_with(b"~\r\n0\r\nx-sum: 1\r\n\r\n"));
+    drop(upstream);
+    assert_eq!(site.get("/", FRESH).await, "1");
+}
+
+#[tokio::test]
 async fn an_endless_response_is_closed_after_its_last_client_has_left() {
     let site = Cached::new(short_lock_timeout).await;
     let mut client = site.begin("GET /", MANUAL).await;

@@ -34,7 +34,7 @@ use crate::{
     net::{body_io::BodyIo, close::CloseReason, raw_io},
     rules::headers::ClientInfo,
     runtime::{
-        clock::Expiry,
+        clock::{Clock, Expiry},
         pipe::{Pipe, PipePool},
     },
 };
@@ -53,21 +53,35 @@ struct Resumption {
     context: FetchContext,
     destination: Destination,
     response: Arc<CachedResponse>,
-    /// Expires when the body has stalled for `lock_timeout`; `None` if the client's own request is fetching it.
-    stall: Option<Deadline>,
+    stall: Stall,
+}
+
+/// How a client that has joined another's fetch handles a pause in the body.
+enum Stall {
+    /// The fetch is the client's own, or a second one has differed from it.
+    Ignored,
+    /// Expires when the body has stalled for `lock_timeout`.
+    Timed(Deadline),
     /// The fetch that a stall has started, and how many bytes the client had by then.
-    second: Option<(BodyCursor, u64)>,
+    Refetching(BodyCursor, u64),
+}
+
+impl Stall {
+    fn timed(clock: &Clock, policy: &CachePolicy) -> Stall {
+        let mut deadline = Deadline::new(clock);
+        deadline.start(clock, TimeoutKind::Body, policy.config.lock_timeout);
+        Stall::Timed(deadline)
+    }
 }
 
 impl Resumption {
     fn new<C>(connection: &Connection<C>, exchange: &mut Exchange) -> Option<Box<Resumption>> {
         let response = exchange.cache.as_mut()?.streamed.take()?;
         let (cache, policy) = (exchange.cache.as_ref()?, exchange.policy().cache.as_ref()?);
-        let clock = &connection.worker.clock;
-        let mut stall = (cache.result == Some(CacheResult::Collapsed)).then(|| Deadline::new(clock));
-        stall.iter_mut().for_each(|stall| stall.start(clock, TimeoutKind::Body, policy.config.lock_timeout));
+        let has_joined = cache.result == Some(CacheResult::Collapsed);
+        let stall = if has_joined { Stall::timed(&connection.worker.clock, policy) } else { Stall::Ignored };
         let context = FetchContext::new(connection, &exchange.worker_config, exchange.route);
-        Some(Box::new(Resumption { context, destination: cache.destination, response, stall, second: None }))
+        Some(Box::new(Resumption { context, destination: cache.destination, response, stall }))
     }
 
     /// Returns the client's own fetch once it has fallen behind the others, or that fetch has overtaken a stalled body.
@@ -90,19 +104,25 @@ impl Resumption {
             return Some(fetch(remainder));
         }
         let clock = &self.context.worker.clock;
-        if let Some(stall) = &self.stall {
+        // A page that only pauses may differ on each fetch, so the first stays in use until the second has matched.
+        if matches!(self.stall, Stall::Refetching(_, start) if start != body.bytes || !body.cursor.is_waiting())
+        {
+            self.stall = Stall::timed(clock, policy);
+        }
+        if let Stall::Timed(deadline) = &self.stall {
             if !body.cursor.is_waiting() {
-                stall.extend(clock);
+                deadline.extend(clock);
             }
-            if stall.poll_expired(clock, cx) == Poll::Ready(Expiry::Deadline) {
-                self.second = body.cursor.awaited_remainder().map(|rest| (fetch(rest), body.bytes));
-                self.stall = None;
+            if deadline.poll_expired(clock, cx) == Poll::Ready(Expiry::Deadline) {
+                let rest = body.cursor.awaited_remainder();
+                self.stall = rest.map_or(Stall::Ignored, |rest| Stall::Refetching(fetch(rest), body.bytes));
             }
         }
-        // A page that only pauses may differ on each fetch, so the first stays in use until the second has matched.
-        self.second.take_if(|(_, start)| *start != body.bytes || !body.cursor.bytes().is_empty());
-        let Poll::Ready(result) = self.second.as_mut()?.0.poll_bytes(cx) else { return None };
-        self.second.take().filter(|_| result.is_ok()).map(|(cursor, _)| cursor)
+        let Stall::Refetching(second, _) = &mut self.stall else { return None };
+        let Poll::Ready(result) = second.poll_bytes(cx) else { return None };
+        let second = std::mem::take(second);
+        self.stall = Stall::Ignored;
+        result.is_ok().then_some(second)
     }
 }
 
