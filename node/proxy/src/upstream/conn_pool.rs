@@ -167,8 +167,6 @@ pub(crate) struct LocalEndpoint {
     /// Per-target request metrics, registered on first use if the app enables them.
     request_metrics: OnceCell<Rc<TargetDetailMetrics>>,
     pending: Cell<u32>,
-    /// The part of `pending` that `node_pending` includes.
-    published: Cell<u32>,
     /// The requests and sessions that all workers have at this address for the app.
     pub(super) node_pending: Arc<AtomicU32>,
     /// The endpoint's expected response time, tracked only while the load balancing strategy needs it.
@@ -242,7 +240,6 @@ impl LocalEndpoint {
             target_metrics,
             request_metrics: OnceCell::new(),
             pending: Cell::new(0),
-            published: Cell::new(0),
             node_pending: Arc::default(),
             latency: Cell::default(),
             unused_sweeps: Cell::new(0),
@@ -271,13 +268,7 @@ impl LocalEndpoint {
 
     /// Returns the number of requests and sessions in progress on the node, for load balancing.
     pub(crate) fn load(&self) -> u32 {
-        self.node_pending.load(Relaxed) + (self.pending.get() - self.published.get())
-    }
-
-    /// Lets the other workers see this one's requests and sessions.
-    pub(super) fn publish_load(&self) {
-        let pending = self.pending.get();
-        self.node_pending.fetch_add(pending.wrapping_sub(self.published.replace(pending)), Relaxed);
+        self.node_pending.load(Relaxed)
     }
 
     /// Whether this address recently lost a Happy Eyeballs race to another address of the same host.
@@ -512,6 +503,7 @@ pub(crate) struct InFlight(pub(crate) Rc<LocalEndpoint>, Option<Permit>);
 impl InFlight {
     pub(crate) fn new(endpoint: &Rc<LocalEndpoint>, permit: Option<Permit>) -> InFlight {
         endpoint.pending.set(endpoint.pending.get() + 1);
+        endpoint.node_pending.fetch_add(1, Relaxed);
         endpoint.target_metrics.load.inc();
         InFlight(Rc::clone(endpoint), permit)
     }
@@ -525,9 +517,7 @@ impl Drop for InFlight {
     fn drop(&mut self) {
         self.0.pending.set(self.0.pending.get() - 1);
         self.0.target_metrics.load.dec();
-        if self.0.published.get() > self.0.pending.get() {
-            self.0.publish_load();
-        }
+        self.0.node_pending.fetch_sub(1, Relaxed);
     }
 }
 

@@ -358,10 +358,6 @@ impl<'a> Attempts<'a> {
 
     fn start_attempt(&self, (index, permit): IndexAndPermit) -> PickedEndpoint {
         let in_flight = InFlight::new(&self.view.endpoints[index as usize], permit);
-        // Without a choice, requests are spared the counter that all workers write. Sessions may outlast that.
-        if self.view.endpoints.len() > 1 || self.options == SocketOptionTiming::Later {
-            in_flight.0.publish_load();
-        }
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_attempt(&in_flight.0.address);
         }

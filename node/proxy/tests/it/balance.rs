@@ -241,3 +241,29 @@ async fn targets_added_together_get_equal_shares_during_slow_start() {
     assert!((45..=55).contains(&after["a"]), "{after:?}");
     drop(origins);
 }
+
+#[tokio::test]
+async fn requests_to_an_only_target_count_once_another_is_added() {
+    for name in ["least_conn", "p2c"] {
+        let (busy, added) = (Origin::new(|stream| Box::pin(hold(stream))).await, Origin::http("added").await);
+        let proxy = proxy_with(|config| config.workers = 4);
+        let (mut config, listen) = app(Http, &[busy.address, added.address]);
+        strategy(name)(&mut config);
+        let later = targets(&mut config).split_off(1);
+        serve(&proxy, &config).await;
+        let mut waiting = Vec::new();
+        for _ in 0..3 {
+            let mut client = connect(listen).await;
+            send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+            waiting.push(client);
+        }
+        eventually("the target has the requests", || busy.accepted() == waiting.len()).await;
+        targets(&mut config).extend(later);
+        config.generation += 1;
+        serve(&proxy, &config).await;
+        for _ in 0..40 {
+            assert_eq!(responding_origin(&mut connect(listen).await, "/", "").await, "added", "{name}");
+            eventually("the request ends", || proxy.connections() == 3).await;
+        }
+    }
+}
