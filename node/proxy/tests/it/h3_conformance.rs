@@ -202,6 +202,32 @@ async fn a_cancelled_request_is_cancelled_at_the_origin_and_a_flood_closes_the_c
 }
 
 #[tokio::test]
+async fn stop_sending_ends_a_paused_upload_at_the_target() {
+    for response in ["", "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\na"] {
+        let (target, proxy) = (tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(), proxy());
+        let ca = TestCa::new();
+        ca.issue("web", &["web.test"]);
+        let (mut app, listen) = app(Protocol::Http, &[target.local_addr().unwrap()]);
+        app.timeouts.request_body = HOUR;
+        serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
+        let (_endpoint, connection) = connect_quic(ca.client(), listen, "web.test").await.unwrap();
+        let (mut upload, mut recv) = connection.open_bi().await.unwrap();
+        upload
+            .write_all(&[frame(HEADERS, &qpack_block(&POST, &[HOST])), frame(DATA, b"a")].concat())
+            .await
+            .unwrap();
+        let (mut upstream, _) = timeout(TIMEOUT, target.accept()).await.unwrap().unwrap();
+        read_head(&mut upstream).await.unwrap();
+        if !response.is_empty() {
+            send(&mut upstream, response).await;
+            timeout(TIMEOUT, recv.read_exact(&mut [0])).await.unwrap().unwrap();
+        }
+        recv.stop(VarInt::from_u32(0x10c)).unwrap();
+        timeout(TIMEOUT, hold(upstream)).await.expect(response);
+    }
+}
+
+#[tokio::test]
 async fn a_slow_request_head_gets_408_and_garbage_datagrams_are_ignored() {
     let origin = Origin::http("x").await;
     let ca = TestCa::new();

@@ -651,11 +651,14 @@ impl BodyIo for StreamIo {
         if matches!(state, SendState::Finishing | SendState::Done) {
             return Poll::Pending;
         }
-        let stop_future = stop_future.get_or_insert_with(|| {
+        let stopped = stop_future.get_or_insert_with(|| {
             let stopped = send.stopped();
             Box::pin(async move { drop(stopped.await) })
         });
-        stop_future.as_mut().poll(cx)
+        ready!(stopped.as_mut().poll(cx));
+        // A completed future must not be polled again.
+        *stop_future = None;
+        Poll::Ready(())
     }
 }
 
@@ -669,7 +672,8 @@ impl AsyncRead for StreamIo {
         let before = buffer.filled().len();
         let Poll::Ready(read) = this.input.poll_read(cx, buffer) else {
             this.window_share.on_caught_up();
-            return Poll::Pending;
+            // A client may cancel with STOP_SENDING alone, which does not end this direction.
+            return this.poll_peer_closed(cx).map(|()| Err(RequestError::Aborted.into()));
         };
         this.window_share.on_read(buffer.filled().len() - before);
         if read.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
