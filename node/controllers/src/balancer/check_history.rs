@@ -150,6 +150,7 @@ impl CheckHistory {
                 || self.spans.get(&None).is_some_and(|span| now < span.remembered_until),
             is_incomplete: now < self.complete_at,
             sources,
+            ..Checks::default()
         }
     }
 

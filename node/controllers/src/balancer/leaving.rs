@@ -103,6 +103,21 @@ impl LeavingNode<'_> {
         }
     }
 
+    /// Returns why the node should keep a surplus replica: another app keeps its port ready, and the balancers check
+    /// only that port, so they would go on sending the app's clients.
+    pub(crate) fn missing_backend(&self, app: &AppName) -> Option<String> {
+        let checks = self.observed.recent_report(self.node)?.rotation.checks.as_ref()?;
+        let spec = self.fleet.serving_spec(self.fleet.apps.get(app)?)?;
+        let port = fixed_ports(spec).find(|port| {
+            checks.current_ports.contains(port)
+                && self.fleet.ports.get(&(self.node, *port)).is_some_and(|owners| owners.apps.len() > 1)
+        })?;
+        let is_followed = checks.placed_apps.contains(app) || self.balancers_of(app).next().is_some();
+        (is_restricted(self.fleet, spec) && !is_followed).then(|| {
+            format!("no balancer checks `{app}` itself on port {port}: run `flotilla balancer export` again")
+        })
+    }
+
     /// Returns an app that only this node can answer for, after its drain has taken it out of the balancers.
     pub(crate) fn orphaned_app(&self) -> Option<&AppName> {
         let member = self.fleet.members.get(&self.node)?;

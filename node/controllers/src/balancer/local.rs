@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use super::{
     check_history::SharedChecks,
     pollers::{Check, Pollers},
-    readiness::{Health, NodeReadiness, NodeStatus, fixed_ports},
+    readiness::{Health, NodeReadiness, NodeStatus, fixed_ports, is_restricted},
 };
-use crate::cluster::observed::{Outranked, Rotation, RunningState};
+use crate::cluster::observed::{Checks, Outranked, Rotation, RunningState};
 
 /// How long a node that has started stays unready while it finds no leader, which would show what it has missed.
 const LEADER_WAIT: Duration = Duration::from_secs(5);
@@ -234,6 +234,9 @@ impl LocalReadiness {
         let (snapshot, now) = (self.snapshot_of(running.clone()), Instant::now());
         let is_present =
             snapshot.evaluate(&Subject::Node).health.is_some_and(|health| health < Health::Starting);
+        let (fleet, mut placed_apps) = (&snapshot.served.fleet, self.pollers.named_apps(now));
+        let spec_of = |app: &AppName| fleet.serving_spec(fleet.apps.get(app)?);
+        placed_apps.retain(|app| spec_of(app).is_some_and(|spec| is_restricted(fleet, spec)));
         let mut history = self.history();
         // The first apps of an upgrade load while the old process still serves.
         if is_present != history.is_present && running.applied > 0 {
@@ -252,7 +255,7 @@ impl LocalReadiness {
             is_polled: checked_since.is_some() && (is_present || is_recent(history.changed_at)),
             is_rising: !is_present || is_recent(history.changed_at) || is_recent(checked_since),
             wants_to_stop: self.wants_to_stop.is_cancelled(),
-            checks: Some(Arc::new(checks.checks(now))),
+            checks: Some(Arc::new(Checks { placed_apps, ..checks.checks(now) })),
         }
     }
 

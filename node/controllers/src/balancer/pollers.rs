@@ -1,6 +1,6 @@
 //! Records which load balancers check this node, and how often. Performs no I/O.
 //!
-//! This serves warnings, and lets the proxy recognize their addresses. `check_history` records what they check.
+//! This serves warnings, and lets the proxy recognize their addresses. `check_history` records which ports they check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::AppName;
 use tokio::{sync::Notify, time::Instant};
 
 use super::local::Subject;
@@ -107,6 +108,16 @@ impl Pollers {
         slow.into_iter().chain(unknown).collect()
     }
 
+    /// Returns the apps that one address has checked by name at least three times.
+    pub(super) fn named_apps(&self, now: Instant) -> BTreeSet<AppName> {
+        let pollers = self.current(now);
+        let named = pollers.iter().filter_map(|((_, subject), poller)| match subject {
+            Subject::App(app) | Subject::AppOnPort(app, _) => (!poller.intervals[1].is_zero()).then_some(app),
+            Subject::Node | Subject::Port(_) => None,
+        });
+        named.cloned().collect()
+    }
+
     pub(super) fn agent_check_sources(&self, now: Instant) -> BTreeSet<IpAddr> {
         let pollers = self.current(now);
         let agents = pollers.iter().filter(|(_, poller)| poller.check == Check::Agent);
@@ -154,6 +165,18 @@ mod tests {
                 slow.map(|secs| CheckFault::Slow { source: SOURCE, interval: Duration::from_secs(secs) });
             assert_eq!(pollers.faults(now).pop(), slow, "{seconds}");
         }
+    }
+
+    #[test]
+    fn only_repeated_checks_name_an_app() {
+        let (pollers, mut now) = (Pollers::new(Duration::from_secs(5)), Instant::now());
+        let web = AppName::parse("web").unwrap();
+        for expected in [false, false, true] {
+            now += Duration::from_secs(1);
+            pollers.record(SOURCE, Subject::App(web.clone()), Check::Tcp, now);
+            assert_eq!(pollers.named_apps(now).contains(&web), expected);
+        }
+        assert!(pollers.named_apps(now + SILENCE_MAX * 2).is_empty());
     }
 
     #[test]

@@ -177,6 +177,8 @@ pub struct Checks {
     /// The number of addresses with current checks, where it is above one. The key `None` is for checks without a port.
     /// The addresses themselves are not compared, because a cloud probes each node from other ones.
     pub sources: BTreeMap<Option<PortId>, u32>,
+    /// The placed apps that repeated checks name, which shows that they have backends of their own.
+    pub placed_apps: BTreeSet<AppName>,
 }
 
 impl Checks {

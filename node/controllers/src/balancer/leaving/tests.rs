@@ -3,7 +3,10 @@ use std::{sync::Arc, time::Duration};
 use flotilla_raft_store::{DrainPhase, PortId};
 
 use super::*;
-use crate::{balancer::testing::Scenario, cluster::observed::Checks};
+use crate::{
+    balancer::testing::{Scenario, shared},
+    cluster::observed::Checks,
+};
 
 const N1: NodeId = NodeId(1);
 const N2: NodeId = NodeId(2);
@@ -143,4 +146,21 @@ fn a_node_has_not_left_while_a_balancer_may_route_to_it_or_is_unknown() {
     manage(&mut scenario, None);
     Arc::make_mut(&mut scenario.observed.balancers)[0].apps.insert(crate::testing::app("mail"));
     assert!(leaving(&scenario).routing_blockers().is_empty(), "the balancer is for another app");
+}
+
+#[test]
+fn a_replica_leaves_a_shared_port_once_the_balancers_check_its_app() {
+    let (mut scenario, web) = (Scenario::default(), AppName::parse("web").unwrap());
+    let is_held = |scenario: &Scenario| leaving(scenario).missing_backend(&web).is_some();
+    for (name, is_shared) in [("web", false), ("blog", true)] {
+        let listen = shared(80, &format!("{name}.example"));
+        scenario.apply(name, &listen, r#","placement":{"replicas":2}"#, &[N1, N2]);
+        scenario.roll_out(name);
+        check(&mut scenario, N1, &[], &[]);
+        assert!(!is_held(&scenario));
+        check(&mut scenario, N1, &[80], &[80]);
+        assert_eq!(is_held(&scenario), is_shared);
+    }
+    Arc::make_mut(scenario.report(N1).rotation.checks.as_mut().unwrap()).placed_apps.insert(web.clone());
+    assert!(!is_held(&scenario));
 }

@@ -8,6 +8,7 @@ use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
 use crate::{
+    balancer::leaving::LeavingNode,
     cluster::observed::{GenerationReport, Readiness, TargetReport},
     coordinator::placement::{self, LivenessSets},
     withdrawal::{Coverage, served_coverage},
@@ -131,7 +132,10 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
         } else if wanted.is_empty() || !wanted.iter().all(|node| view.is_serving_healthy(*node)) {
             Some(WaitReason::AwaitingReplacement)
         } else {
-            view.handover_wait(entry.node, |node| wanted.contains(&node))
+            view.handover_wait(entry.node, |node| wanted.contains(&node)).or_else(|| {
+                let node = LeavingNode { fleet: view.fleet, observed: view.observed, node: entry.node };
+                node.missing_backend(view.name).map(|reason| WaitReason::Handover { reason })
+            })
         };
         match wait {
             Some(reason) => plan.waiting.push(view.wait_status(entry.generation, entry.node, reason)),

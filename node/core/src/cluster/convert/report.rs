@@ -218,9 +218,8 @@ fn rotation_to_pb(rotation: &Rotation) -> v1::Rotation {
     }
 }
 
-fn checks_to_pb(
-    &Checks { ref current_ports, ref recent_ports, has_recent, is_incomplete, ref sources }: &Checks,
-) -> v1::Checks {
+fn checks_to_pb(checks: &Checks) -> v1::Checks {
+    let Checks { ref current_ports, ref recent_ports, has_recent, is_incomplete, ref sources, .. } = *checks;
     let [current_tcp_ports, current_udp_ports] = ports_to_pb(current_ports);
     let [recent_tcp_ports, recent_udp_ports] = ports_to_pb(recent_ports);
     let sources = sources.iter().map(|(port, &count)| v1::CheckSources {
@@ -236,6 +235,7 @@ fn checks_to_pb(
         has_recent,
         is_incomplete,
         sources: sources.collect(),
+        placed_apps: checks.placed_apps.iter().map(AppName::to_string).collect(),
     }
 }
 
@@ -250,6 +250,7 @@ fn checks(checks: v1::Checks) -> Result<Checks, MalformedMessage> {
         recent_ports: ports(checks.recent_tcp_ports, checks.recent_udp_ports)?,
         has_recent: checks.has_recent,
         is_incomplete: checks.is_incomplete,
+        placed_apps: apps(&checks.placed_apps)?,
     })
 }
 
