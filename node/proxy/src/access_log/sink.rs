@@ -3,6 +3,7 @@
 use std::{
     fs::{File, OpenOptions},
     io::{self, Write as _},
+    net::SocketAddr,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     time::Duration,
@@ -11,7 +12,7 @@ use std::{
 use jiff::{Timestamp, tz::TimeZone};
 use tokio::{
     io::AsyncWriteExt as _,
-    net::{TcpStream, UdpSocket, UnixDatagram},
+    net::{TcpStream, UdpSocket, UnixDatagram, lookup_host},
     sync::mpsc,
     time::{Instant, timeout},
 };
@@ -107,7 +108,7 @@ fn is_syslog_hostname(text: &str) -> bool {
 
 /// Writes queued access log lines to their sink until the queue is closed.
 pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
-    let mut sink = None;
+    let (mut sink, mut peer) = (None, None);
     let mut failed_at: Option<Instant> = None;
     let concern = crate::Concern::default();
     while let Some(lines) = queue.recv().await {
@@ -118,7 +119,7 @@ pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
         let count = lines.len();
         // A UDP socket learns only from its next datagram that the first one was refused.
         let is_proof = sink.is_some() || !matches!(to, LogTo::SyslogUdp(_));
-        match timeout(WRITE_TIMEOUT, write(&to, sink.take(), lines))
+        match timeout(WRITE_TIMEOUT, write(&to, sink.take(), &mut peer, lines))
             .await
             .unwrap_or(Err(io::ErrorKind::TimedOut.into()))
         {
@@ -157,19 +158,21 @@ enum OpenSink {
     Unix(UnixDatagram),
 }
 
-async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<OpenSink> {
+async fn write(
+    to: &LogTo,
+    sink: Option<OpenSink>,
+    peer: &mut Option<SocketAddr>,
+    lines: Lines,
+) -> io::Result<OpenSink> {
     let mut sink = match sink {
-        Some(OpenSink::Tcp(stream)) if !is_open(&stream) => open(to).await?,
+        Some(OpenSink::Tcp(stream)) if !is_open(&stream) => open(to, peer).await?,
         Some(OpenSink::Udp(socket, since)) if since.elapsed() >= RESOLVE_INTERVAL => {
-            match timeout(RETRY_DELAY, open(to)).await {
-                Ok(Ok(OpenSink::Udp(new, at))) if new.peer_addr()? != socket.peer_addr()? => {
-                    OpenSink::Udp(new, at)
-                }
-                _ => OpenSink::Udp(socket, Instant::now()),
-            }
+            let found = timeout(RETRY_DELAY, lookup_host(destination(to))).await.ok().and_then(Result::ok);
+            let has_moved = found.is_some_and(|mut found| found.all(|address| Some(address) != *peer));
+            if has_moved { open(to, peer).await? } else { OpenSink::Udp(socket, Instant::now()) }
         }
         Some(sink) => sink,
-        None => open(to).await?,
+        None => open(to, peer).await?,
     };
     match &mut sink {
         // Disks, pipes and terminals may block.
@@ -193,7 +196,7 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
             for line in lines.iter(if *to == LogTo::Journal { 0 } else { 1 }) {
                 if let Err(error) = socket.send(line).await {
                     // A daemon that has restarted listens on a new socket, so this reconnects once, as syslog(3) does.
-                    let OpenSink::Unix(reconnected) = open(to).await? else { return Err(error) };
+                    let OpenSink::Unix(reconnected) = open(to, peer).await? else { return Err(error) };
                     *socket = reconnected;
                     socket.send(line).await?;
                 }
@@ -211,7 +214,8 @@ async fn write(to: &LogTo, sink: Option<OpenSink>, lines: Lines) -> io::Result<O
     Ok(sink)
 }
 
-async fn open(to: &LogTo) -> io::Result<OpenSink> {
+/// `peer` is the address of a UDP server that was tried last.
+async fn open(to: &LogTo, peer: &mut Option<SocketAddr>) -> io::Result<OpenSink> {
     Ok(match to {
         LogTo::Nowhere | LogTo::Stdout => OpenSink::Stdout,
         LogTo::File(path) => {
@@ -225,14 +229,20 @@ async fn open(to: &LogTo) -> io::Result<OpenSink> {
             OpenSink::Tcp(stream)
         }
         LogTo::SyslogUdp(address) => {
-            let address = tokio::net::lookup_host(address).await?.next();
-            let address = address.ok_or(io::ErrorKind::NotFound)?;
+            *peer = next_address(&Vec::from_iter(lookup_host(address).await?), *peer);
+            let address = peer.ok_or(io::ErrorKind::NotFound)?;
             let any = if address.is_ipv6() { "[::]:0" } else { "0.0.0.0:0" };
             let socket = UdpSocket::bind(any).await?;
             socket.connect(address).await?;
             OpenSink::Udp(socket, Instant::now())
         }
     })
+}
+
+/// A server may listen on only one of its addresses, so each failure moves on to the next.
+fn next_address(all: &[SocketAddr], failed: Option<SocketAddr>) -> Option<SocketAddr> {
+    let is_other = |address: &&SocketAddr| Some(**address) != failed;
+    all.iter().skip_while(is_other).find(is_other).or(all.first()).copied()
 }
 
 fn connect_unix_datagram(path: &Path) -> io::Result<UnixDatagram> {
@@ -336,11 +346,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_udp_sink_follows_its_server_to_another_address() {
-        let [old, new] =
-            ["127.0.0.1:514", "127.0.0.2:514"].map(|address| LogTo::SyslogUdp(address.to_owned()));
-        let Ok(OpenSink::Udp(socket, since)) = open(&old).await else { panic!("a UDP sink") };
-        let sink = write(&new, Some(OpenSink::Udp(socket, since - RESOLVE_INTERVAL)), Lines::default()).await;
+        let servers = [(); 2].map(|()| std::net::UdpSocket::bind("127.0.0.1:0").unwrap());
+        let addresses = servers.each_ref().map(|server| server.local_addr().unwrap());
+        let ([old, new], mut peer) = (addresses.map(|address| LogTo::SyslogUdp(address.to_string())), None);
+        let Ok(OpenSink::Udp(socket, since)) = open(&old, &mut peer).await else { panic!("a UDP sink") };
+        let due = OpenSink::Udp(socket, since - RESOLVE_INTERVAL);
+        let sink = write(&new, Some(due), &mut peer, Lines::default()).await;
         let Ok(OpenSink::Udp(socket, _)) = sink else { panic!("a UDP sink") };
-        assert_eq!(socket.peer_addr().unwrap().to_string(), "127.0.0.2:514");
+        assert_eq!(socket.peer_addr().unwrap(), addresses[1]);
+    }
+
+    #[test]
+    fn the_addresses_of_a_udp_server_are_tried_in_turn() {
+        let [first, second, gone] = [1, 2, 3].map(|last| SocketAddr::from(([192, 0, 2, last], 514)));
+        for (failed, expected) in
+            [(None, first), (Some(first), second), (Some(second), first), (Some(gone), first)]
+        {
+            assert_eq!(next_address(&[first, first, second], failed), Some(expected));
+        }
     }
 }
