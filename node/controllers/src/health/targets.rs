@@ -120,10 +120,12 @@ fn group_by_service<'a>(targets: BTreeMap<&'a str, Impact<'a>>) -> Vec<(&'a str,
     groups.into_values().collect()
 }
 
-/// Returns the part of an upstream target before the first colon: a service discovery source such as `k8s`, or a host
-/// name.
+/// Returns the service discovery source of a target, such as `k8s`, or its DNS name.
 fn source_of(target: &str) -> &str {
-    target.split_once(':').map_or(target, |(prefix, _)| prefix)
+    match target.split_once(':') {
+        Some(("srv", name)) if name.parse::<u16>().is_err() => name,
+        parts => parts.map_or(target, |(prefix, _)| prefix),
+    }
 }
 
 /// Returns a `k8s:` target without its port, a `consul:` target without its options, and any other target unchanged.
@@ -247,4 +249,15 @@ fn connectivity_problem(node: &str, targets: &[(&str, Impact<'_>)]) -> HealthPro
     let since_ms = targets.iter().filter_map(|(_, impact)| impact.since_ms).min();
     let impact = Impact { apps, nodes: [node].into(), since_ms, ..Impact::default() };
     impact.problem(ProblemKind::NodeConnectivity, Severity::Warning, node, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_dns_name_is_a_source_of_its_own() {
+        let targets = ["srv:_http._tcp.a", "srv:_http._tcp.b", "srv:80", "db:5432", "k8s:shop/web:80"];
+        assert_eq!(targets.map(source_of), ["_http._tcp.a", "_http._tcp.b", "srv", "db", "k8s"]);
+    }
 }
