@@ -3,6 +3,7 @@ use flotilla_raft_store::{Availability, Change, Transition};
 use super::*;
 use crate::{
     balancer::testing::{Scenario, shared},
+    cluster::observed::TargetReport,
     testing::app,
 };
 
@@ -96,5 +97,34 @@ fn a_port_waits_for_the_first_lookups_and_checks_but_not_for_an_app_that_has_fai
         awaited.track(&scenario.log.fleet, ME, &app("b"), true, now);
         [now, now + after].into_iter().for_each(|at| awaited.observe(&app("b"), is_serving, pending, at));
         assert_eq!(ports(&awaited, &scenario, now), (expected.clone(), expected));
+    }
+}
+
+#[test]
+fn a_healthy_target_does_not_end_the_wait_for_the_first_check_of_another() {
+    let scenario = on_other_nodes();
+    let record = &scenario.log.fleet.apps[&app("b")];
+    let report = |resolution, endpoints, available, detail: &str| TargetReport {
+        target: "target.example:80".to_owned(),
+        pool: "default".to_owned(),
+        resolution,
+        endpoints,
+        available,
+        ejected: 0,
+        failing: 0,
+        terminating: 0,
+        addresses: Vec::new(),
+        failing_since_ms: 0,
+        detail: detail.to_owned(),
+    };
+    for (other, expected) in [
+        (report(Resolution::Resolved, 1, 0, ""), Some(Pending::Check)),
+        (report(Resolution::Resolved, 1, 1, ""), None),
+        (report(Resolution::Resolved, 1, 0, "connection refused"), None),
+        (report(Resolution::Pending, 0, 0, ""), None),
+    ] {
+        let reports = [report(Resolution::Resolved, 1, 1, ""), other];
+        let targets = Targets { app: record, spec: &record.spec, reports: &reports };
+        assert_eq!(Pending::of(record.wanted, targets, false), expected, "{reports:?}");
     }
 }
