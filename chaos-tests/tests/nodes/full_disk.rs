@@ -60,8 +60,8 @@ async fn wait_for_origin(fleet: &TestFleet, node: usize, name: &str) {
 }
 
 /// Checks that a node's disk failure is reported by the cluster status, `flotilla check` and that node's admin
-/// endpoints. `readiness` is how the response to `/readyz` must begin.
-async fn assert_disk_failure_reported(fleet: &TestFleet, readiness: &str) {
+/// endpoints. The node must have missed a change.
+async fn assert_disk_failure_reported(fleet: &TestFleet) {
     eventually("the status reports the disk failure", SOON, async || {
         let status = fleet.cli_at(0, ["cluster", "status"]).await.stdout;
         (status.contains("node n3:") && status.contains("cannot apply changes")).then_some(()).ok_or(status)
@@ -71,7 +71,7 @@ async fn assert_disk_failure_reported(fleet: &TestFleet, readiness: &str) {
         // Only a node that the same balancer checks can take over.
         get(fleet.node(0).admin_address(), "/readyz").await?;
         let (_, text) = get(fleet.node(2).admin_address(), "/readyz?verbose").await?;
-        if text.starts_with(readiness) { Ok(text) } else { Err(text) }
+        if text.starts_with(BEHIND) { Ok(text) } else { Err(text) }
     })
     .await;
     assert!(text.contains("disk: "), "{text}");
@@ -100,7 +100,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
     fleet.apply(&spec::app("web", "9000", &[two.address()], "")).await.assert_exit(0);
     wait_for_origin(&fleet, 0, "two").await;
     wait_for_origin(&fleet, 2, "one").await;
-    assert_disk_failure_reported(&fleet, BEHIND).await;
+    assert_disk_failure_reported(&fleet).await;
     for is_graceful in [true, false] {
         match is_graceful {
             true => assert!(fleet.node_mut(2).stop().await.success()),
@@ -108,7 +108,7 @@ async fn a_node_on_a_full_disk_keeps_serving_across_restarts_and_catches_up_when
         }
         fleet.node_mut(2).start().await;
         wait_for_origin(&fleet, 2, "one").await;
-        assert_disk_failure_reported(&fleet, BEHIND).await;
+        assert_disk_failure_reported(&fleet).await;
     }
     fs::remove_file(format!("{DISK}/junk")).unwrap();
     wait_for_origin(&fleet, 2, "two").await;
@@ -141,7 +141,7 @@ async fn a_failed_store_is_reopened_and_no_acknowledged_write_is_lost() {
     }
     eventually("the store fails", SOON, async || failed().then_some(()).ok_or("no write has failed")).await;
     wait_for_origin(&fleet, 2, "one").await;
-    assert_disk_failure_reported(&fleet, BEHIND).await;
+    assert_disk_failure_reported(&fleet).await;
     let process = fleet.node(2).pid();
     fs::remove_file(format!("{DISK}/junk")).unwrap();
     let version = async |node: usize| {
@@ -178,7 +178,8 @@ async fn a_node_starts_on_a_read_only_disk_and_serves() {
     remount("ro");
     fleet.node_mut(2).start().await;
     wait_for_origin(&fleet, 2, "one").await;
-    assert_disk_failure_reported(&fleet, "ready").await;
+    fleet.cli_at(0, "cluster user add ann --role viewer".split(' ')).await.assert_exit(0);
+    assert_disk_failure_reported(&fleet).await;
     remount("rw");
     fleet.wait_until_settled().await;
     let two = origin::Echo::start("two");

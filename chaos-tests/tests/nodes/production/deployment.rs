@@ -185,6 +185,12 @@ impl Deployment {
         eventually(&format!("{} is ready", node.name), CONVERGE_TIMEOUT, async || {
             match node.get("/readyz").await? {
                 (status, _) if status == 200 => Ok(()),
+                // It has started, and is behind the log.
+                (_, reason)
+                    if state == State::BadDisk && reason.contains("changes that other nodes have") =>
+                {
+                    Ok(())
+                }
                 (_, reason) => Err(reason),
             }
         })

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_raft_store::{Desired, Fleet, NodeId, PortId};
+use flotilla_raft_store::{Fleet, NodeId, PortId};
 use flotilla_spec::AppName;
 
 use super::{
@@ -13,12 +13,12 @@ use super::{
         Health, NodeReadiness, NodeStatus, fixed_ports, has_risen, is_restricted, observed_status, ports_of,
     },
 };
-use crate::cluster::observed::{ImpairedApps, ObservedNode, ObservedState, Outranked, app_range};
+use crate::cluster::observed::{ImpairedApps, ObservedNode, ObservedState, Outranked};
 
 struct Candidate<'a> {
     report: &'a ObservedNode,
     readiness: NodeReadiness<'a>,
-    /// Apps with a change that the node cannot apply, and so does not know of.
+    /// All apps of a node that is stuck behind the log: any entry that it lacks may affect any of them.
     missed: BTreeSet<&'a AppName>,
 }
 
@@ -147,8 +147,8 @@ impl Ranking<'_> {
 impl<'a> Candidate<'a> {
     fn new(fleet: &'a Fleet, observed: &'a ObservedState, node: NodeId) -> Option<Self> {
         let report = observed.recent_report(node)?;
-        let missed =
-            if observed.live(node).is_some() { BTreeSet::new() } else { missed_apps(fleet, node, report) };
+        let is_behind = observed.live(node).is_none() && report.applied_index < fleet.index;
+        let missed = if is_behind { apps_of(fleet, report) } else { BTreeSet::new() };
         Some(Self {
             report,
             readiness: NodeReadiness { fleet, node, status: observed_status(fleet, observed, node) },
@@ -185,26 +185,11 @@ fn reaches_as_much(one: &ImpairedApps, other: &ImpairedApps, app: &AppName) -> b
     other.down.contains(app) || !one.down.contains(app) && one.down_pools.get(app).is_none_or(is_shared)
 }
 
-/// Returns the apps that a node serves although it should not, in that version or at all, and those that it lacks.
-fn missed_apps<'a>(fleet: &'a Fleet, node: NodeId, report: &'a ObservedNode) -> BTreeSet<&'a AppName> {
-    // A secret changes without a new generation, and only the audit log has the index of that.
-    let mut unapplied = fleet.audit.iter().rev().take_while(|entry| entry.index > report.applied_index);
-    let lacks_secret = unapplied.any(|entry| entry.refusal.is_empty() && entry.what.contains("put secret "));
-    let missed = fleet.apps.iter().filter(|(name, app)| {
-        match report.generations.range(app_range(name)).rfind(|(_, one)| one.percent > 0) {
-            Some(((_, id), _)) => {
-                let is_assigned =
-                    fleet.assignment(node, name, *id).is_some_and(|one| one.desired == Desired::Serve);
-                lacks_secret || !is_assigned || Some(*id) < app.serving
-            }
-            None => {
-                let is_expected =
-                    !app.deleted && fleet.serving_spec(app).is_some_and(|spec| !is_restricted(fleet, spec));
-                is_expected && !report.rotation.impaired.down.contains(*name)
-            }
-        }
+/// Returns the apps that a node serves, and those that every node should.
+fn apps_of<'a>(fleet: &'a Fleet, report: &'a ObservedNode) -> BTreeSet<&'a AppName> {
+    let served = report.generations.iter().filter(|(_, one)| one.percent > 0).map(|((app, _), _)| app);
+    let expected = fleet.apps.iter().filter(|(_, app)| {
+        !app.deleted && fleet.serving_spec(app).is_some_and(|spec| !is_restricted(fleet, spec))
     });
-    let forgotten =
-        report.generations.iter().filter(|((app, _), one)| one.percent > 0 && !fleet.apps.contains_key(app));
-    missed.map(|(name, _)| name).chain(forgotten.map(|((app, _), _)| app)).collect()
+    served.chain(expected.map(|(name, _)| name)).collect()
 }

@@ -36,7 +36,7 @@ pub(in crate::production) async fn converge(
     }
     let placement = wait_until("`app ports`, /readyz and the balancer agree", async || {
         let placement = app_ports(nodes).await?;
-        let behind = node_without_overlap(nodes).await;
+        let behind = node_behind_the_log(nodes).await;
         readyz(nodes, &placement, behind).await?;
         balancer_state(nodes, balancers, &placement, behind).await?;
         anyhow::Ok(placement)
@@ -68,10 +68,10 @@ fn has_missed_overlap(nodes: &[Machine], health: &Value) -> bool {
         && nodes.iter().any(|node| matches!(node.state, State::BadDisk) && health["reason"] == reason(node))
 }
 
-/// Returns the node that has left the port of `docs`, because it has missed that rollout.
-async fn node_without_overlap(nodes: &[Machine]) -> Option<IpAddr> {
+/// Returns the node that has left the balancers, because the log has grown since its disk failed.
+async fn node_behind_the_log(nodes: &[Machine]) -> Option<IpAddr> {
     let node = nodes.iter().find(|node| node.state == State::BadDisk)?;
-    let (_, reason) = node.get("/readyz?app=docs").await.ok()?;
+    let (_, reason) = node.get("/readyz?app=www").await.ok()?;
     reason.contains("changes that other nodes have").then_some(node.address.into())
 }
 
@@ -166,8 +166,7 @@ async fn readyz(nodes: &[Machine], placement: &Placement, behind: Option<IpAddr>
         for (path, is_assigned) in apps.chain([("/readyz".to_owned(), true)]) {
             let (status, reason) =
                 node.get(&path).await.map_err(|error| anyhow!("{}: {error}", node.name))?;
-            let is_behind = behind == Some(node.address.into())
-                && matches!(path.as_str(), "/readyz" | "/readyz?app=docs");
+            let is_behind = behind == Some(node.address.into());
             let wanted = if should_serve(node) && is_assigned && !is_behind { 200 } else { 503 };
             ensure!(status == wanted, "{}{path} is {status}: {reason}", node.name);
         }
@@ -182,18 +181,21 @@ async fn balancer_state(
     placement: &Placement,
     behind: Option<IpAddr>,
 ) -> Result<()> {
+    let ready_nodes = |app: &str| {
+        let mut ready = serving_nodes(nodes, placement, app);
+        ready.retain(|node| Some(*node) != behind);
+        ready
+    };
     for balancer in &balancers.machines {
         let backends = balancer.backends().await.map_err(anyhow::Error::msg)?;
         ensure!(backends.len() == 9, "the backends are {backends:?}");
         for (backend, found) in backends {
             // All other apps run on every node.
-            let mut wanted =
-                serving_nodes(nodes, placement, if backend == "tcp_8080" { "reports" } else { "www" });
-            wanted.retain(|node| backend != "tcp_443" || Some(*node) != behind);
+            let wanted = ready_nodes(if backend == "tcp_8080" { "reports" } else { "www" });
             ensure!(found == wanted, "backend {backend} uses {found:?}, expected {wanted:?}");
         }
         for (port, app) in [(53, "dns"), (443, "www")] {
-            let (found, wanted) = (balancer.udp_nodes(port).await, serving_nodes(nodes, placement, app));
+            let (found, wanted) = (balancer.udp_nodes(port).await, ready_nodes(app));
             ensure!(found == wanted, "UDP port {port} goes to {found:?}, expected {wanted:?}");
         }
     }

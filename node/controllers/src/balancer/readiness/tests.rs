@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use flotilla_raft_store::{Blob, Change, DrainPhase, Transition, TrustChange};
+use flotilla_raft_store::{Change, DrainPhase, TargetOverride, Transition};
 
 use super::{Health::*, *};
 use crate::{
@@ -178,28 +178,26 @@ fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leave
 
 #[test]
 fn a_node_that_cannot_apply_changes_leaves_once_it_has_missed_one() {
-    let put_secret = |it: &mut Scenario| {
-        let change = Box::new(Change::Trust(TrustChange::PutSecret {
-            name: "users".to_owned(),
-            sealed: Blob(vec![1]),
-        }));
-        drop(it.log.apply(Change::By { who: "ann".to_owned(), change }));
-        // This fleet has no keys to store a secret with.
-        Arc::make_mut(it.log.fleet.audit.back_mut().unwrap()).refusal.clear();
+    let drain_target = |it: &mut Scenario| {
+        let target = "10.0.0.1:80".to_owned();
+        drop(it.log.apply(Change::SetTarget { app: app("web"), target, order: TargetOverride::Drain }));
     };
     type Setup<'a> = &'a dyn Fn(&mut Scenario);
-    let cases: [(Setup<'_>, bool); 5] = [
+    let cases: [(Setup<'_>, bool); 6] = [
         (&|_| {}, false),
         (&|it| it.deploy("web", &shared(80, "web.example"), r#","description":"new""#), true),
         (&|it| it.deploy("new", &shared(80, "new.example"), ""), true),
         (&|it| drop(it.log.apply(Change::DeleteApp { app: app("web"), if_version: None })), true),
-        (&put_secret, true),
+        (&drain_target, true),
+        // Any other entry, such as a renewed certificate, which the audit log does not record.
+        (&|it| it.log.fleet.index += 1, true),
     ];
     for (number, (change, expected)) in cases.into_iter().enumerate() {
         let mut scenario = Scenario::default();
         scenario.deploy("web", &shared(80, "web.example"), "");
         scenario.deploy("blog", &shared(80, "blog.example"), "");
-        let stuck = ObservedNode { is_unreachable: true, ..scenario.report(ME).clone() };
+        let applied_index = scenario.log.fleet.index;
+        let stuck = ObservedNode { is_unreachable: true, applied_index, ..scenario.report(ME).clone() };
         change(&mut scenario);
         *scenario.report(ME) = stuck;
         assert_eq!(NODES.map(|node| is_out(&scenario, node)), [expected, false, false], "case {number}");
