@@ -67,6 +67,9 @@ pub struct PeerState {
     /// The state of the peer's Raft log; `None` if the peer has no Raft store, or runs a version that does not report
     /// it.
     pub log: Option<LogState>,
+    /// Whether one of the peer's voters has been removed or demoted in this node's history. The peer's voters then date
+    /// from before the cluster shrank, and their number proves nothing.
+    pub(crate) has_former_voter: bool,
     pub last_index: u64,
     pub leader: Option<NodeId>,
     pub is_leader: bool,
@@ -208,6 +211,12 @@ impl LogState {
     }
 }
 
+impl PeerState {
+    fn has_grown_from(&self, voters: &BTreeSet<NodeId>) -> bool {
+        !self.has_former_voter && self.log.as_ref().is_some_and(|log| log.voters.len() > voters.len())
+    }
+}
+
 impl ClusterRef {
     pub(super) fn from_identity(identity: &Identity) -> Self {
         Self { id: identity.cluster.clone(), name: identity.cluster_name.clone() }
@@ -251,7 +260,7 @@ impl ClusterView {
     }
 
     /// Whether the quorum of `leader` is authoritative for this node. If it has other voters and lacks this node's
-    /// history, it must be larger than this node's quorum, or include a majority of this node's voters.
+    /// history, it must have grown from this node's quorum, or include a majority of this node's voters.
     fn accepts_quorum_of(&self, leader: &PeerState) -> bool {
         let Some((ours, theirs)) = self.me.log.as_ref().zip(leader.log.as_ref()) else { return true };
         let continues_ours = leader.difference != Some(Difference::History) && theirs.last >= ours.last;
@@ -260,12 +269,13 @@ impl ClusterView {
         };
         continues_ours
             || theirs.voters == ours.voters
-            || theirs.voters.len() > ours.voters.len()
+            || leader.has_grown_from(&ours.voters)
             || (!ours.outvotes(theirs) && self.peers.iter().filter(follows).count() * 2 > ours.voters.len())
     }
 
     fn is_outvoted_by(&self, peer: &PeerState) -> bool {
-        self.me.log.as_ref().zip(peer.log.as_ref()).is_some_and(|(ours, theirs)| theirs.outvotes(ours))
+        !peer.has_former_voter
+            && self.me.log.as_ref().zip(peer.log.as_ref()).is_some_and(|(ours, theirs)| theirs.outvotes(ours))
     }
 
     /// Returns the peers whose records of this node's Raft log are used to detect that this node has lost entries. If
@@ -417,8 +427,7 @@ fn has_diverged(view: &ClusterView) -> bool {
         // A leader that has only just been elected may be the one that has diverged.
         let agrees_with_us =
             |peer: &&PeerState| peer.can_vote && peer.difference.is_none() && peer.leader != Some(leader.id);
-        let has_more_voters = leader.log.as_ref().is_some_and(|log| log.voters.len() > voters.len());
-        return has_more_voters
+        return leader.has_grown_from(voters)
             || !is_majority(
                 voting().filter(agrees_with_us).count() + usize::from(voters.contains(&view.me.id)),
             );

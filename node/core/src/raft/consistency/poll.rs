@@ -5,7 +5,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{
-    Availability, ClusterId, EventId, Fleet, KeyDigest, LogEnd, NodeId, Timestamp, types::LogId,
+    Availability, ClusterId, EventId, Fleet, KeyDigest, LogEnd, NodeId, Timestamp, VoterPreference,
+    types::LogId,
 };
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -255,12 +256,17 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
             replica.consistency.record_difference(id, Difference::History);
         }
     }
+    let has_former_voter = state.voters.iter().any(|voter| {
+        let voter = fleet.recovery.current_id(NodeId(*voter));
+        replica.has_left(voter) || fleet.ballots.get(&voter) == Some(&VoterPreference::Never)
+    });
     let voters = state.voters.iter().copied().map(NodeId).collect();
     let log = LogState { last: state.last_log_id.map(convert::log_id), term: state.term, voters };
     PeerState {
         id,
         name: state.name,
         log: state.history.is_some().then_some(log),
+        has_former_voter,
         is_leader: state.is_leader,
         can_vote: state.history.is_some() && !state.is_stale,
         is_stale: state.is_stale,

@@ -46,6 +46,7 @@ fn peer(words: &str) -> PeerState {
         recorded_id: Some(id),
         name: format!("n{id}"),
         log: log(if has("newest") { 30 } else { 20 }, words).filter(|_| !has("no-store") && !has("v0.2")),
+        has_former_voter: has("former-voter"),
         last_index: 20,
         leader: (has("leads") || has("follows")).then_some(NodeId(2)),
         is_leader: has("leads"),
@@ -176,6 +177,18 @@ fn a_minority_that_was_restored_with_earlier_voters_never_wins() {
     check("leads", &["2 leads forked voters=12345", "3"], "rejoin b diverged");
     // The peer has only missed the demotions.
     check("leads voters=1", &["2"], "");
+}
+
+#[test]
+fn a_cluster_that_has_shrunk_does_not_yield_to_its_former_voters() {
+    check("leads voters=1", &["2 forked former-voter"], "");
+    check("leads voters=1", &["2 leads forked former-voter", "3 follows forked former-voter"], "");
+    check("starts voters=1", &["2 leads forked former-voter"], "");
+    let restored = "2 leads forked former-voter voters=12345";
+    check("leads", &[restored, "3"], "");
+    check("starts", &[restored], "");
+    // A majority of the remaining voters was restored too.
+    check("starts", &[restored, "3 follows forked former-voter voters=12345"], "rejoin b diverged");
 }
 
 #[test]
