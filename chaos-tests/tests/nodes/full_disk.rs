@@ -210,4 +210,7 @@ async fn a_removed_user_changes_nothing_through_a_node_on_a_full_disk() {
     fleet.cli_at(0, "cluster user remove ann".split(' ')).await.assert_exit(0);
     ann.run("cluster user add bob --role admin".split(' ')).await.assert_contains("E0602");
     ann.run("ban add 192.0.2.1 --timeout 3s".split(' ')).await.assert_contains("E0406");
+    // Nor can the node take part in a failover.
+    let pause = fleet.cli_at(0, "app pause web --max 1m --wait 2s".split(' ')).await;
+    pause.assert_exit(1).assert_contains("E0335").assert_contains("n3 is in an unknown state");
 }

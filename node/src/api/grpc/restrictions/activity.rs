@@ -77,7 +77,24 @@ pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -
     }
     unavailable_pools.sort_unstable();
     unavailable_pools.dedup();
-    NodeActivity { paused, requests, sessions, held, unavailable_pools, ..NodeActivity::default() }
+    // A pause must not be confirmed for a failover that only the other nodes can apply.
+    let is_stuck = shared
+        .replica()
+        .is_ok_and(|replica| replica.disk().is_unwritable && replica.fleet().current_members().count() > 1);
+    let error = if paused && is_stuck {
+        "it cannot write to its disk, and would resume with its old targets"
+    } else {
+        ""
+    };
+    NodeActivity {
+        paused,
+        requests,
+        sessions,
+        held,
+        error: error.to_owned(),
+        unavailable_pools,
+        ..NodeActivity::default()
+    }
 }
 
 /// Returns the upstream pools in which all endpoints are down or ejected, considering only the config generations that
