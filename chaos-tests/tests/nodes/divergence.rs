@@ -396,6 +396,26 @@ async fn after_a_recovery_nodes_join_with_empty_and_older_disks_and_keep_their_s
     assert_eq!(tokens["items"], Value::Array(Vec::new()), "a join token is removed when its node rejoins");
 }
 
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn recovery_is_rejected_for_a_newer_survivor_that_joined_while_the_node_was_down() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    fleet.node_mut(2).kill();
+    let newer = fleet.add(NodeSettings::default()).await;
+    fleet.join(newer, 0).await;
+    let echo = origin::Echo::start("echo");
+    fleet.apply(&spec::app("web", "9000", &[echo.address()], "")).await.assert_exit(0);
+    wait_until_served(&fleet, 9000, "echo").await;
+    fleet.node_mut(0).kill();
+    fleet.node_mut(1).kill();
+    fleet.node_mut(2).start().await;
+    eventually("n3 names the survivor that its state lacks", SOON + Duration::from_secs(10), async || {
+        let output = fleet.cli_at(2, ["cluster", "recover", "--dry-run"]).await;
+        if output.stderr.contains("recover on n4") { Ok(()) } else { Err(output) }
+    })
+    .await;
+}
+
 async fn recover(fleet: &TestFleet, node: usize) {
     eventually("the node detects that it has no quorum", SOON + Duration::from_secs(10), async || {
         let output = fleet.cli_at(node, ["cluster", "recover", "--yes"]).await;
