@@ -16,7 +16,7 @@ use flotilla_proxy::{
     config::StickyKey,
     files::{self, MemoryDirectory},
 };
-use flotilla_raft_store::{Blob, Certificate, Fleet, Trust};
+use flotilla_raft_store::{Blob, Certificate, Fleet, Teams, Trust};
 use imbl::{OrdMap, ordmap::DiffItem};
 use tracing::info;
 
@@ -39,8 +39,9 @@ pub struct DecryptedSecrets {
 type Certificates = OrdMap<String, Arc<Certificate>>;
 
 struct DecryptedState {
-    /// The encrypted secrets and certificates that this node last tried to decrypt, whether or not it succeeded.
-    source: Option<(Arc<Trust>, Certificates)>,
+    /// The encrypted secrets and certificates that this node last tried to decrypt, whether or not it succeeded, and
+    /// their owners.
+    source: Option<(Arc<Trust>, Certificates, Teams)>,
     secrets: Directory,
     /// The certificates that are currently loaded in the data plane's certificate store.
     certificates: Certificates,
@@ -109,17 +110,19 @@ impl DecryptedSecrets {
             // An insecure cluster has no data key. Its id is random, and clients of the apps never see it.
             return self.sticky_key.derive_from(fleet.cluster.id.0.as_bytes());
         };
-        app_certificates::set_owners(&self.store, fleet.teams.clone());
         let mut state = self.lock();
-        let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates)| {
-            Arc::ptr_eq(last_trust, trust) && certificates.ptr_eq(&fleet.certificates)
+        let is_same = state.source.as_ref().is_some_and(|(last_trust, certificates, teams)| {
+            Arc::ptr_eq(last_trust, trust)
+                && certificates.ptr_eq(&fleet.certificates)
+                && *teams == fleet.teams
         });
         if is_same {
             return;
         }
         // While mTLS is being enabled, a node gets its certificate a moment later; the next call tries again.
         let Some(identity) = self.credentials.identity() else { return };
-        state.source = Some((trust.clone(), fleet.certificates.clone()));
+        state.source = Some((trust.clone(), fleet.certificates.clone(), fleet.teams.clone()));
+        app_certificates::set_owners(&self.store, fleet.teams.clone());
         let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
         if let Ok(key) = &key {
             self.sticky_key.derive_from(key.oldest());
