@@ -289,12 +289,17 @@ pub(crate) fn enable_gro(socket: BorrowedFd<'_>) {
 }
 
 /// Makes "host unreachable" an error of the socket, like "port unreachable" (`IP_RECVERR`). The errors also fill its
-/// receive buffer, so this is for short-lived sockets.
+/// receive buffer until [`discard_errors`] is called.
 pub(crate) fn report_all_errors(socket: BorrowedFd<'_>, peer: SocketAddr) -> io::Result<()> {
     match peer {
         SocketAddr::V4(_) => enable_option(socket, libc::IPPROTO_IP, libc::IP_RECVERR),
         SocketAddr::V6(_) => enable_option(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVERR),
     }
+}
+
+/// Empties the socket's error queue.
+pub(crate) fn discard_errors(socket: BorrowedFd<'_>) {
+    while socket2::SockRef::from(&socket).recv_with_flags(&mut [], libc::MSG_ERRQUEUE).is_ok() {}
 }
 
 fn enable_option(socket: BorrowedFd<'_>, level: libc::c_int, option: libc::c_int) -> io::Result<()> {

@@ -1,6 +1,6 @@
 //! One UDP session: its counters, its retry state, and how it ends.
 
-use std::{mem, net::SocketAddr, rc::Rc, time::Duration};
+use std::{io, mem, net::SocketAddr, rc::Rc, time::Duration};
 
 use crate::{
     access_log::{Reason, RecordBuilder},
@@ -178,8 +178,20 @@ impl SessionState {
 
     /// Returns the target's address if the session stays with it although it does not respond.
     pub(super) fn silent_target(&self, now: u64) -> Option<&Address> {
-        let is_silent = self.unanswered_since.is_some_and(|since| now >= since + SILENT_AFTER_MILLIS);
-        (is_silent && self.responses_per_request == 0).then(|| &self.picked.endpoint().address)
+        (self.is_silent(now) && self.responses_per_request == 0).then(|| &self.picked.endpoint().address)
+    }
+
+    fn is_silent(&self, now: u64) -> bool {
+        self.unanswered_since.is_some_and(|since| now >= since + SILENT_AFTER_MILLIS)
+    }
+
+    /// An unreachable host or network may be transient (RFC 1122 §3.2.2.1), so recent responses outweigh it.
+    pub(super) fn is_target_down(&self, error: &io::Error, now: u64) -> bool {
+        use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
+        match error.kind() {
+            HostUnreachable | NetworkUnreachable => !self.has_response || self.is_silent(now),
+            kind => kind == ConnectionRefused,
+        }
     }
 
     /// The only sign that a target accepts one-way traffic again is that it refuses none.
@@ -202,13 +214,20 @@ impl SessionState {
         self.responses_per_request > 0 && self.pending_responses == 0
     }
 
-    /// Ends a UDP session after an ICMP "port unreachable" from its target. Returns two values: the state for a retry
+    /// Ends a UDP session after an ICMP "unreachable" for its target. Returns two values: the state for a retry
     /// on another target, which is `Some` only if this target never responded, and the datagram that still awaits a
     /// response.
-    pub(super) fn on_port_unreachable(
+    pub(super) fn on_unreachable(
         mut self: Box<Self>,
         worker: &Worker,
+        error: &io::Error,
     ) -> (Option<RetrySession>, Vec<u8>) {
+        // Routers report a host only every few seconds, and the silence between counts as success.
+        if let Some(stats) =
+            self.picked.stats.as_ref().filter(|_| error.kind() != io::ErrorKind::ConnectionRefused)
+        {
+            stats.eject_at_next_failure();
+        }
         self.picked.report(worker, Outcome::Failed);
         self.metrics.connects_failed.inc();
         let retry_datagram = mem::take(&mut self.retry_datagram);

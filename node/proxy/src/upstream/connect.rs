@@ -213,7 +213,7 @@ fn wrapping_seconds(services: &Services) -> u16 {
 /// endpoint and holds its concurrency permit. The session's success or failure is reported through it.
 pub(crate) struct SessionEndpoint {
     in_flight: InFlight,
-    stats: Option<Arc<EndpointStats>>,
+    pub(crate) stats: Option<Arc<EndpointStats>>,
     /// `None` for an address from DNS, because many servers return another subset of the addresses each time.
     removal: Option<Arc<CancellationToken>>,
     pub(crate) is_half_open: bool,

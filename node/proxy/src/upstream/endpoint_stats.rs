@@ -119,6 +119,10 @@ impl EndpointStats {
         self.has_reached_failure_limit() && self.created_at.elapsed() < last_failure + FAILURE_VALIDITY
     }
 
+    pub(crate) fn eject_at_next_failure(&self) {
+        self.consecutive_failures.store(self.failures_max.saturating_sub(1), Relaxed);
+    }
+
     pub(super) fn reset_failures(&self) {
         self.consecutive_failures.store(0, Relaxed);
     }

@@ -193,6 +193,38 @@ async fn a_host_that_is_off_fails_its_udp_health_check() {
     }
 }
 
+#[tokio::test]
+async fn senders_leave_a_target_that_a_router_cannot_reach() {
+    if !namespace::is_inside("udp::senders_leave_a_target_that_a_router_cannot_reach", &["mount", "sysctl"]) {
+        return;
+    }
+    for command in [
+        "mount -t tmpfs none /run",
+        "ip netns add router",
+        "ip link set lo up",
+        "ip link add near up type veth peer name far netns router",
+        "ip address add 192.0.2.1/24 dev near",
+        "ip -n router link set far up",
+        "ip -n router address add 192.0.2.2/24 dev far",
+        "ip -n router route add unreachable 198.51.100.1",
+        "ip netns exec router sysctl -q net.ipv4.ip_forward=1",
+        "ip route add default via 192.0.2.2",
+    ] {
+        namespace::run(command);
+    }
+    // The router reports "host unreachable" for the first, and "network unreachable" for the second.
+    for gone in ["198.51.100.1:514", "198.51.100.2:514"] {
+        let (target, proxy) = (Target::new("here:").await, proxy_with(|config| config.workers = 1));
+        let (mut app, listen) = udp(&[gone.parse().unwrap(), target.address], 0);
+        app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+        serve(&proxy, &app).await;
+        for sender in [client(listen).await, client(listen).await] {
+            assert_eq!(round_trip(&sender, "1").await, "here:1", "{gone}");
+        }
+        eventually("the target is ejected", || proxy.status()[0].targets[0].endpoints[0].ejected).await;
+    }
+}
+
 async fn assert_check_fails(gone: SocketAddr) {
     let target = Target::new("here:").await;
     let (mut app, listen) = udp(&[gone, target.address], 1);
