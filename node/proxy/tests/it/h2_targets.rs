@@ -1156,3 +1156,23 @@ async fn a_request_with_a_large_head_shares_its_connection_with_no_other() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_grpc_health_check_over_tls_has_the_https_scheme() {
+    let authority = TestCa::new();
+    authority.issue("web", &["web.test"]);
+    let (_root, ca) = authority.root_file();
+    let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (_proxy, _) = start_proxy_with(target.local_addr().unwrap(), |app| {
+        let pool = app.pools.get_mut("default").unwrap();
+        pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+        pool.check.kind = flotilla_proxy::config::CheckKind::Grpc { service: String::new() };
+        pool.check.timeout = TIMEOUT;
+    })
+    .await;
+    let (stream, _) = timeout(TIMEOUT, target.accept()).await.unwrap().unwrap();
+    let stream = authority.acceptor_with("web", &["h2"]).accept(stream).await.unwrap();
+    let mut connection = h2::server::handshake(stream).await.unwrap();
+    let (request, _) = connection.accept().await.unwrap().unwrap();
+    assert_eq!(request.uri().scheme_str(), Some("https"));
+}
