@@ -6,14 +6,16 @@
 //! that its clients do not half-close.
 
 use std::{
+    future::poll_fn,
     io,
-    pin::Pin,
+    pin::{Pin, pin},
     task::{Context, Poll, ready},
 };
 
 use super::body::BodyReader;
 use crate::{
     net::body_io::{BodyIo, Disconnected},
+    rules::error::ProxyError,
     runtime::clock::Clock,
 };
 
@@ -124,4 +126,16 @@ impl<R: BodyIo> BodyReader<'_, R> {
             }
         }
     }
+}
+
+pub(super) async fn unless_disconnected<T>(
+    mut poll_disconnected: impl FnMut(&mut Context<'_>) -> Poll<()>,
+    work: impl Future<Output = T>,
+) -> Result<T, ProxyError> {
+    let mut work = pin!(work);
+    poll_fn(|cx| match work.as_mut().poll(cx) {
+        Poll::Ready(output) => Poll::Ready(Ok(output)),
+        Poll::Pending => poll_disconnected(cx).map(|()| Err(ProxyError::ClientDisconnected)),
+    })
+    .await
 }

@@ -9,7 +9,6 @@
 
 use std::{
     future::poll_fn,
-    pin::pin,
     rc::Rc,
     task::{Context, Poll},
     time::Duration,
@@ -23,6 +22,7 @@ use flotilla_http::{
 use super::{
     body::{BodySource, MessageWriter},
     deadline::{Deadline, TimeoutKind},
+    disconnect::unless_disconnected,
     hedge::TriedEndpoints,
     pending_queue,
 };
@@ -384,7 +384,7 @@ impl<'a> RetryState<'a> {
             Some(_) | None => None,
         };
         let connecting = self.attempts.connect(worker, &deadline.timer, &mut self.picked);
-        let error = match unless_disconnected(source, connecting).await? {
+        let error = match unless_disconnected(|cx| source.poll_disconnected(cx), connecting).await? {
             Ok(stream) => {
                 metrics.pool_new.inc();
                 if self.is_fallback() {
@@ -431,8 +431,11 @@ impl<'a> RetryState<'a> {
         deadline: &mut Deadline,
         source: &mut impl RequestSource,
     ) -> Result<(), ProxyError> {
-        unless_disconnected(source, self.retries.backoff(self.worker, deadline, self.attempt_number))
-            .await??;
+        unless_disconnected(
+            |cx| source.poll_disconnected(cx),
+            self.retries.backoff(self.worker, deadline, self.attempt_number),
+        )
+        .await??;
         (self.attempt_number, self.has_met_stale) = (self.attempt_number + 1, false);
         let until = self.start_connect_timeout(deadline);
         let picked = self.attempts.pick_for_retry(self.worker, &mut self.picked, until);
@@ -559,18 +562,6 @@ impl<'a> RetryState<'a> {
             _ => false,
         }
     }
-}
-
-async fn unless_disconnected<T>(
-    source: &mut impl RequestSource,
-    work: impl Future<Output = T>,
-) -> Result<T, ProxyError> {
-    let mut work = pin!(work);
-    poll_fn(|cx| match work.as_mut().poll(cx) {
-        Poll::Ready(output) => Poll::Ready(Ok(output)),
-        Poll::Pending => source.poll_disconnected(cx).map(|()| Err(ProxyError::ClientDisconnected)),
-    })
-    .await
 }
 
 /// Takes an upstream connection from the connection pool, or waits for an HTTP/2 connection that another request is

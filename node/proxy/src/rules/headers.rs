@@ -9,7 +9,10 @@
 
 use flotilla_http::{
     h1::Framing,
-    head::{FramingInfo, Head, HeaderField, KnownHeader, MalformedHead, header_kind, is_host, tokens},
+    head::{
+        FramingInfo, Head, HeaderField, KnownHeader, MalformedHead, header_kind, header_lines::parse_lines,
+        is_host, tokens,
+    },
 };
 use flotilla_oidc::is_own_cookie;
 use http::Method;
@@ -492,11 +495,7 @@ pub(crate) fn is_grpc(request: &Head) -> bool {
 
 /// Returns a call's `grpc-status`, from the trailers, or from the headers if the response has no body.
 pub(crate) fn grpc_status(response: &Head, trailers: &[u8]) -> Option<u32> {
-    let lines = trailers.split(|byte| *byte == b'\n').filter_map(|line| {
-        let at = line.iter().position(|byte| *byte == b':')?;
-        Some((&line[..at], line[at + 1..].trim_ascii()))
-    });
-    let mut headers = response.iter().map(|field| (field.name, field.value)).chain(lines);
+    let mut headers = response.iter().map(|field| (field.name, field.value)).chain(parse_lines(trailers));
     let status = headers.find(|(name, _)| name.eq_ignore_ascii_case(b"grpc-status"))?.1;
     std::str::from_utf8(status).ok()?.parse().ok()
 }

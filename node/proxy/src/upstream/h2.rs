@@ -112,8 +112,9 @@ impl ClientStreamIo {
 /// Whether a request may exceed the 8 KiB at which nginx and Tomcat close the connection, with all its streams.
 pub(crate) fn needs_own_connection(request: &Head) -> bool {
     const SHARED_BYTES_MAX: usize = 7 << 10;
-    let fields: usize = request.iter().map(|field| field.name.len() + field.value.len()).sum();
-    fields + request.path_and_query_bytes().len() > SHARED_BYTES_MAX
+    let fields = request.iter().map(|field| field.name.len() + field.value.len());
+    request.len() > SHARED_BYTES_MAX
+        && fields.sum::<usize>() + request.path_and_query_bytes().len() > SHARED_BYTES_MAX
 }
 
 impl Drop for ClientStreamIo {

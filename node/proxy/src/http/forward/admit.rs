@@ -21,6 +21,7 @@ use crate::{
         compress,
         connection::{Connection, Downstream},
         deadline::TimeoutKind,
+        disconnect::unless_disconnected,
         filter::FilterChain,
         upstream::{ConnectionOwner, REPLAY_BYTES_MAX},
     },
@@ -319,12 +320,9 @@ pub(super) async fn request_filters<C: Downstream>(
     };
     let received = &local.metrics.received_client;
     let mut client = BodyReader { io, read_buf, decoder: upload, buffers: &worker.buffers, received };
-    // A filter may pause the request for ever. The request ends with the arm that is dropped.
-    tokio::select! {
-        biased;
-        result = chain.on_request_headers(request, &mut routed.body, deadline) => result?,
-        () = std::future::poll_fn(|cx| client.poll_disconnected(cx)) => return Err(ProxyError::ClientDisconnected),
-    }
+    // A filter may pause the request for ever.
+    let filtered = chain.on_request_headers(request, &mut routed.body, deadline);
+    unless_disconnected(|cx| client.poll_disconnected(cx), filtered).await??;
     // A filter may have changed the method, and with it whether the request is idempotent.
     routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
     Ok(())

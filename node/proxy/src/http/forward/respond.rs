@@ -256,7 +256,8 @@ pub(super) fn stream_body<C: Downstream>(
             is_passthrough && io.is_plain_tcp() && upstream_response.conn.stream.is_plain_tcp(),
         );
         response_writer.is_last = exchange.close_requested;
-        if let (true, Some(stats)) = (upstream_response.conn.is_http2(), &worker_config.stats) {
+        let is_trailers_only = upstream_response.conn.is_http2() && !response.framing().has_framed_body;
+        if let (true, Some(stats)) = (is_trailers_only, &worker_config.stats) {
             stats.record_grpc_status(headers::grpc_status(response, &[]).filter(|_| exchange.status == 200));
         }
         let mut transfer = BodyCopy {
