@@ -16,6 +16,7 @@ use tokio_util::task::TaskTracker;
 
 mod cookie;
 pub mod jwt;
+pub mod key_refresh;
 mod login;
 mod logout;
 mod message;

@@ -21,6 +21,7 @@ use tracing::warn;
 
 use crate::{
     HttpClient, Settings,
+    key_refresh::{FetchOutcome, KeyRefresh},
     session::{Claims, Tokens},
 };
 
@@ -38,7 +39,7 @@ use metadata::Metadata;
 use token_endpoint::{ClientAuth, Grant, TokenError};
 use transport::Transport;
 
-/// How long the OpenID provider's discovery document and signing keys are cached before they are fetched again.
+/// How long the OpenID provider's discovery document and signing keys are fresh.
 const METADATA_MAX_AGE: Duration = Duration::from_secs(300);
 /// Minimum interval between two fetches of the OpenID provider's discovery document and signing keys. A token with an
 /// unknown signing key triggers such a fetch, so this bounds the load that such tokens can cause.
@@ -126,6 +127,20 @@ impl Provider {
             Some((metadata, _)) if self.last_discovery.try_lock().is_err() => Ok(metadata),
             Some(_) | None => self.discover().await,
         }
+    }
+
+    /// Fetches the discovery document and signing keys before they become stale, until the future is dropped.
+    pub(crate) async fn keep_metadata_fresh(self: Arc<Self>) {
+        let this = &*self;
+        let fetch = move || async move {
+            let has_keys = this.discover().await.is_ok();
+            match this.discovery_error.borrow().is_empty() {
+                true => FetchOutcome::Fetched { max_age: Some(METADATA_MAX_AGE) },
+                false => FetchOutcome::Failed { has_keys },
+            }
+        };
+        let schedule = KeyRefresh { interval: METADATA_MAX_AGE, floor: DISCOVERY_INTERVAL_MIN };
+        schedule.run(fetch, std::future::pending::<()>).await;
     }
 
     pub(crate) fn export_metadata(&self) -> Option<Value> {

@@ -4,6 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use serde_json::Value;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Digest, Environment, Event, Request, Response, Secrets, SessionStore, Settings,
@@ -16,7 +17,8 @@ use crate::{
 /// An OpenID Connect client that signs users in and keeps their sessions in cookies.
 pub struct RelyingParty {
     pub(crate) settings: Arc<Settings>,
-    pub(crate) provider: Provider,
+    pub(crate) provider: Arc<Provider>,
+    _key_refresh: AbortOnDropHandle<()>,
     pub(crate) store: Arc<SessionStore>,
     pub(crate) secrets: Box<dyn Fn() -> Secrets + Send + Sync>,
     pub(crate) on_event: Box<dyn Fn(Event) + Send + Sync>,
@@ -105,19 +107,26 @@ impl RenewedCookies {
 }
 
 impl RelyingParty {
-    /// Creates an OpenID Connect client (relying party), and starts to fetch the provider's discovery document in the
+    /// Creates an OpenID Connect client (relying party), and keeps the provider's discovery document fresh in the
     /// background, so that a wrong issuer URL is logged immediately. Existing user sessions work without that document.
     pub fn start(settings: Settings, environment: Environment) -> Arc<RelyingParty> {
         let Environment { secrets, http, store, tasks, runtime, on_event } = environment;
         let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 & 0xffff_ffff);
         store.record_lifetime(&settings.realm, settings.session_lifetime);
         let settings = Arc::new(settings);
-        let provider = Provider::new(Arc::clone(&settings), http);
-        let party =
-            Arc::new(Self { settings, provider, store, secrets, on_event, tasks, runtime, cookie_id });
-        let this = Arc::clone(&party);
-        party.tasks.spawn_on(async move { drop(this.provider.metadata().await) }, &party.runtime);
-        party
+        let provider = Arc::new(Provider::new(Arc::clone(&settings), http));
+        let _key_refresh = AbortOnDropHandle::new(runtime.spawn(Arc::clone(&provider).keep_metadata_fresh()));
+        Arc::new(Self {
+            settings,
+            provider,
+            _key_refresh,
+            store,
+            secrets,
+            on_event,
+            tasks,
+            runtime,
+            cookie_id,
+        })
     }
 
     /// Fetches the provider's discovery document, unless it is known. Nobody can log in without it.

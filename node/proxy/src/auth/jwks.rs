@@ -6,12 +6,15 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwapOption;
-use flotilla_oidc::jwt::KeySet;
+use flotilla_oidc::{
+    jwt::KeySet,
+    key_refresh::{FetchOutcome, KeyRefresh},
+};
 use http::{Request, Uri, header};
 use serde_json::Value;
 use tokio::{
     sync::{Notify, watch},
-    time::{Instant, sleep_until, timeout},
+    time::timeout,
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -31,10 +34,6 @@ use crate::{
 
 /// Total timeout of one JWKS fetch.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay after the first failed JWKS fetch. It doubles with each failure, up to the refresh interval.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum time between two JWKS fetches, regardless of the server's `Cache-Control`.
-const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 pub(crate) enum Jwks {
     File(Arc<Watched<KeySet>>),
@@ -91,7 +90,7 @@ impl Jwks {
                 refresh_requested: Notify::new(),
                 fetched: watch::Sender::default(),
             });
-            let run = Arc::clone(&remote).run(*refresh, *refresh_floor);
+            let run = Arc::clone(&remote).run(KeyRefresh { interval: *refresh, floor: *refresh_floor });
             Fetcher { remote, _task: AbortOnDropHandle::new(context.tasks.spawn_on(run, context.runtime)) }
         };
         let intervals = format!("{} {}", refresh.as_millis(), refresh_floor.as_millis());
@@ -138,38 +137,33 @@ impl Retained for Fetcher {
 }
 
 impl Remote {
-    async fn run(self: Arc<Self>, refresh: Duration, floor: Duration) {
-        let (mut backoff, concern) = (INITIAL_BACKOFF, crate::Concern::default());
-        loop {
-            let started = Instant::now();
-            let wait = match self.fetch().await {
-                Ok(age) => {
-                    concern.clear();
-                    backoff = INITIAL_BACKOFF;
-                    // Refresh before the key set becomes stale.
-                    age.map_or(refresh, |age| age.min(AGE_MAX).mul_f64(0.8)).min(AGE_MAX).max(floor)
-                }
-                Err(error) => {
-                    concern.raise(&format!("failed to fetch the JWKS of app {}: {error}", self.app));
-                    crate::metrics::jwks_fetch_failed(&self.app);
-                    let wait = backoff;
-                    backoff = (backoff * 2).min(refresh.max(INITIAL_BACKOFF));
-                    wait
-                }
-            };
-            self.fetched.send_replace(());
-            let floor = if self.latest.load().is_some() { floor } else { floor.min(INITIAL_BACKOFF) };
-            sleep_until(started + floor.min(wait)).await;
-            let new_roots = async {
-                self.roots.as_ref()?.reloaded.notified().await;
-                Some(())
-            };
-            // Cancel-safe: a `Notify` stores an early notification.
-            tokio::select! {
-                () = sleep_until(started + wait) => {}
-                () = self.refresh_requested.notified() => {}
-                Some(()) = new_roots => {}
+    async fn run(self: Arc<Self>, schedule: KeyRefresh) {
+        let concern = crate::Concern::default();
+        schedule.run(|| self.fetch_and_report(&concern), || self.wait_for_request()).await;
+    }
+
+    async fn fetch_and_report(&self, concern: &crate::Concern) -> FetchOutcome {
+        let outcome = match self.fetch().await {
+            Ok(max_age) => {
+                concern.clear();
+                FetchOutcome::Fetched { max_age }
             }
+            Err(error) => {
+                concern.raise(&format!("failed to fetch the JWKS of app {}: {error}", self.app));
+                crate::metrics::jwks_fetch_failed(&self.app);
+                FetchOutcome::Failed { has_keys: self.latest.load().is_some() }
+            }
+        };
+        self.fetched.send_replace(());
+        outcome
+    }
+
+    async fn wait_for_request(&self) {
+        let Some(roots) = &self.roots else { return self.refresh_requested.notified().await };
+        // Cancel-safe: a `Notify` stores an early notification.
+        tokio::select! {
+            () = self.refresh_requested.notified() => {}
+            () = roots.reloaded.notified() => {}
         }
     }
 

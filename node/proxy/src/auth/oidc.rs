@@ -278,3 +278,54 @@ fn provider_client(config: &OidcClientConfig, context: &AuthContext<'_>) -> Resu
         Box::pin(async move { task.await.map_err(|error| error.to_string())? })
     }))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_keys_of_an_idle_client_are_refreshed_before_they_expire_until_it_is_dropped() {
+        let (started, (fetches, mut fetched)) = (Instant::now(), tokio::sync::mpsc::channel(16));
+        let http: HttpClient = Box::new(move |request| {
+            let (second, is_for_keys) = (started.elapsed().as_secs(), request.uri().path() == "/keys");
+            if is_for_keys {
+                fetches.try_send(second).unwrap();
+            }
+            let status: u16 = if is_for_keys && (480..483).contains(&second) { 503 } else { 200 };
+            let body = json!({ "issuer": "https://id.example", "authorization_endpoint": "https://id.example/auth",
+                "token_endpoint": "https://id.example/token", "jwks_uri": "https://id.example/keys", "keys": [] });
+            let response = http::Response::builder().status(status).body(body.to_string().into_bytes());
+            Box::pin(std::future::ready(Ok(response.unwrap())))
+        });
+        let settings = Settings {
+            realm: "wiki".to_owned(),
+            issuer: "https://id.example".to_owned(),
+            client_id: "client".to_owned(),
+            scopes: Vec::new(),
+            params: BTreeMap::new(),
+            path: "/oauth2".to_owned(),
+            session_lifetime: Duration::from_secs(60),
+            logout_redirect: None,
+            uses_userinfo: false,
+            required_claims: BTreeSet::new(),
+            keeps_access_token: false,
+        };
+        let environment = Environment {
+            secrets: Box::new(|| Secrets { cluster_key: [1; 32], client_secret: "secret".to_owned() }),
+            http,
+            store: Arc::default(),
+            tasks: Default::default(),
+            runtime: tokio::runtime::Handle::current(),
+            on_event: Box::new(drop),
+        };
+        let client = RelyingParty::start(settings, environment);
+        for second in [0, 240, 480, 481, 483, 723] {
+            assert_eq!(timeout(Duration::from_secs(300), fetched.recv()).await, Ok(Some(second)));
+        }
+        drop(client);
+        assert_eq!(fetched.recv().await, None);
+    }
+}

@@ -1,0 +1,55 @@
+//! Fetches signing keys again before they become stale: a JWKS, or an OpenID provider's keys and discovery document.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// Delay after the first failed fetch. It doubles with each failure, up to the refresh interval.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum time between two fetches, regardless of the server's `Cache-Control`.
+const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The schedule on which keys are fetched.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyRefresh {
+    /// The time between two fetches of keys that have no maximum age.
+    pub interval: Duration,
+    /// The minimum time from a successful fetch to the next.
+    pub floor: Duration,
+}
+
+/// The result of one fetch.
+#[derive(Clone, Copy, Debug)]
+pub enum FetchOutcome {
+    Fetched { max_age: Option<Duration> },
+    Failed { has_keys: bool },
+}
+
+impl KeyRefresh {
+    /// Calls `fetch` now and on schedule, until the future is dropped. A fetch starts early when the future from
+    /// `requested` completes, which must be cancel-safe.
+    pub async fn run<F, R>(self, fetch: impl Fn() -> F, requested: impl Fn() -> R)
+    where
+        F: Future<Output = FetchOutcome>,
+        R: Future<Output = ()>,
+    {
+        let (Self { interval, floor }, mut backoff) = (self, INITIAL_BACKOFF);
+        loop {
+            let started = Instant::now();
+            let (floor, wait) = match fetch().await {
+                FetchOutcome::Fetched { max_age } => {
+                    backoff = INITIAL_BACKOFF;
+                    let wait = max_age.map_or(interval, |age| age.min(AGE_MAX).mul_f64(0.8));
+                    (floor, wait.min(AGE_MAX).max(floor))
+                }
+                FetchOutcome::Failed { has_keys } => {
+                    let wait = backoff;
+                    backoff = (backoff * 2).min(interval.max(INITIAL_BACKOFF));
+                    (if has_keys { floor } else { floor.min(INITIAL_BACKOFF) }, wait)
+                }
+            };
+            sleep_until(started + floor.min(wait)).await;
+            let _requested_or_due = timeout_at(started + wait, requested()).await;
+        }
+    }
+}
