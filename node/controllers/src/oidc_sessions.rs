@@ -126,9 +126,14 @@ impl OidcSessions {
                         let _cancelled = done.send(());
                     })
                 }
-                ClusterRequest::Revoke { revocation, done } => {
-                    tasks.spawn(revoke(self.restrictions.clone(), replica.borrow().clone(), revocation, done))
-                }
+                ClusterRequest::Revoke { revocation, done } => tasks.spawn(revoke(
+                    self.restrictions.clone(),
+                    replica.clone(),
+                    fleet.clone(),
+                    peers.clone(),
+                    revocation,
+                    done,
+                )),
             };
         }
     }
@@ -208,23 +213,33 @@ fn lease_nodes(fleet: &Fleet, key: Digest) -> Vec<NodeId> {
     nodes
 }
 
-/// Records an OpenID Connect logout and replicates it to the other nodes. Completion is signalled on `done`. If this
-/// process has no connection to the other nodes, `done` is dropped without a value.
+/// Records an OpenID Connect logout and replicates it to the other nodes. Completion is signalled on `done`.
 async fn revoke(
     restrictions: Arc<Restrictions>,
-    replica: Option<Arc<Replica>>,
+    replica: watch::Receiver<Option<Arc<Replica>>>,
+    fleet: Arc<Fleet>,
+    peers: Arc<Peers>,
     Revocation { key, issued_until, lifetime }: Revocation,
-    done: oneshot::Sender<()>,
+    mut done: oneshot::Sender<()>,
 ) {
     let details = Arc::new(RestrictionDetails { issued_until, ..RestrictionDetails::default() });
     restrictions
         .transact(move |transaction| transaction.write(Key::Logout(key), millis(lifetime), &details))
         .await;
-    if let Some(replica) = replica {
+    let current = replica.borrow().clone();
+    if let Some(replica) = current {
         // A node that does not confirm receives the logout when it is reachable again.
         restrictions.confirm(&replica).await;
-        let _cancelled = done.send(());
     }
+    // An upgrade may also have stopped the replication in the meantime.
+    if replica.borrow().is_none() {
+        // Cancel-safe: nothing is resumed.
+        tokio::select! {
+            () = Box::pin(restrictions.hand_over(&fleet, &peers)) => {}
+            () = done.closed() => {}
+        }
+    }
+    let _cancelled = done.send(());
 }
 
 fn key_from_pb(key: &[u8]) -> Result<Digest, Status> {

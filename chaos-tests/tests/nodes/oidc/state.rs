@@ -5,6 +5,11 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
 };
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::timeout,
+};
 
 use super::{
     FIELDS, Site, WIKI,
@@ -29,7 +34,7 @@ async fn a_client_secret_file_is_reloaded_and_the_providers_keys_outlive_a_rollo
          scopes = ['email', 'groups']\nroles = [{{ group = 'staff', role = 'viewer' }}]",
         provider.issuer
     );
-    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.add(NodeSettings { extra_config, drain: "30s".to_owned(), ..NodeSettings::default() }).await;
     fleet.init(0).await;
     fleet.wait_until_settled().await;
     let site = Site { fleet, provider, target: origin::Http::start("wiki") };
@@ -47,16 +52,25 @@ async fn a_client_secret_file_is_reloaded_and_the_providers_keys_outlive_a_rollo
     site.provider.set_mode(Mode::Failing).await;
     apply("[[app.route]]\nrequest_headers = { set = { x-version = '2' } }").await;
     let config = site.fleet.directory().join(site.fleet.node(0).name()).join("node.toml");
+    // This request stays with the old process, which gets its body after the upgrade.
+    let mut early = TcpStream::connect(site.fleet.node(0).port(8080)).await.unwrap();
+    let head = format!(
+        "POST /oauth2/backchannel-logout HTTP/1.1\r\nhost: wiki.example:8080\r\nconnection: close\r\n\
+         content-type: application/x-www-form-urlencoded\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
+        logout.len()
+    );
+    early.write_all(head.as_bytes()).await.unwrap();
+    timeout(SOON, early.peek(&mut [0])).await.unwrap().unwrap();
     site.fleet.cli(["node", "upgrade", "-f", config.to_str().unwrap()]).await.assert_exit(0);
+    early.write_all(logout.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    timeout(SOON, early.read_to_string(&mut response)).await.unwrap().unwrap();
+    assert!(response.contains("HTTP/1.1 200"), "{response}");
+    drop(early);
     site.fleet.wait_until_settled().await;
-    // The old process accepts connections for a moment longer, and refuses logouts.
-    let page = eventually("the new process responds", SOON, async || {
-        let page = site.visitor(0).post(&format!("{WIKI}/oauth2/backchannel-logout"), &logout).await;
-        if page.body.contains("shutting down") { Err(page.body) } else { Ok(page) }
-    })
-    .await;
-    assert_eq!(page.status, 200, "{page:?}");
     site.wait_for_status(0, &bob, 401).await;
+    let page = site.visitor(0).post(&format!("{WIKI}/oauth2/backchannel-logout"), &logout).await;
+    assert_eq!(page.status, 200, "{page:?}");
 
     for (secret, status) in [(CLIENT_SECRET, 200), ("another", 401)] {
         site.fleet.file("client-secret", &format!("{secret}\n"));

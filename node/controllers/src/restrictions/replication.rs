@@ -11,7 +11,7 @@ use flotilla_api::v1::{
     restrictions_peer_client::RestrictionsPeerClient,
 };
 use flotilla_raft_store::{Fleet, FormatLevel, LastKnownGood, Member, NodeId, TooNew};
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{
     sync::watch,
@@ -175,6 +175,21 @@ impl Restrictions {
         let all = self.peers.borrow();
         let unconfirmed = peers(&fleet, replica.me()).filter(|(node, _)| of(&all, *node).confirmed < written);
         unconfirmed.map(|(_, member)| member.name.clone()).collect()
+    }
+
+    /// Sends the writes of a process that has no store to all members, until one has confirmed them. That includes its
+    /// own node, where the new process of an upgrade receives them.
+    pub(crate) async fn hand_over(self: &Arc<Self>, fleet: &Fleet, channels: &Peers) {
+        let nodes: Vec<NodeId> = fleet.current_members().map(|(node, _)| node).collect();
+        let send_to = move |node: NodeId| async move {
+            let peer =
+                Peer { restrictions: Arc::clone(self), node, send: |runs| push_to(channels, node, runs) };
+            let Ok(mut known) = peer.push(Vec::new()).await else { return false };
+            peer.send_missing(&mut known, Some(self.origin)).await.is_ok()
+        };
+        while !join_all(nodes.iter().copied().map(send_to)).await.contains(&true) {
+            sleep(RETRY_DELAY).await;
+        }
     }
 
     fn record_progress(&self, node: NodeId, update: impl FnOnce(&mut PeerProgress)) {
