@@ -167,11 +167,9 @@ fn login_claims(config: &AppConfig, additions: &Additions) -> BTreeSet<(String, 
     let mut add = |access: &AccessConfig, edits: &super::EditConfig| {
         let Some(oidc) = &access.oidc else { return };
         let values = edits.set.iter().chain(&edits.add);
-        let rests =
-            values.flat_map(|(_, value)| value.split(flotilla_spec::CLAIM_PLACEHOLDER_PREFIX).skip(1));
-        claims.extend(
-            rests.filter_map(|rest| Some((oidc.client.path.clone(), rest.split_once('}')?.0.to_owned()))),
-        );
+        let placeholders = values.flat_map(|(_, value)| flotilla_spec::find_placeholders(value));
+        let names = placeholders.filter_map(|(_, written)| flotilla_spec::claim_name(written));
+        claims.extend(names.map(|name| (oidc.client.path.clone(), name.to_owned())));
     };
     add(&config.access, &additions.access.forward_headers);
     for route in &config.routes {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::Deserialize;
 
-use crate::{AppSpec, CLAIM_PLACEHOLDER_PREFIX, units};
+use crate::{AppSpec, claim_name, find_placeholders, units};
 
 /// Single sign-on with OpenID Connect, for an app or a route. A route's table without `issuer` uses the app's client,
 /// and sets only `require` and `headers`.
@@ -90,19 +90,15 @@ impl OidcHeaderPart {
     /// Returns the first unknown placeholder, with its braces.
     pub fn parse(mut value: &str) -> Result<Vec<OidcHeaderPart>, &str> {
         let mut parts = Vec::new();
-        while let Some(start) = value.find('{')
-            && let Some(length) = value[start..].find('}')
-        {
-            let placeholder = &value[start..=start + length];
-            let claim = placeholder[..length].strip_prefix(CLAIM_PLACEHOLDER_PREFIX);
+        while let Some((start, placeholder)) = find_placeholders(value).next() {
             parts.extend((start > 0).then(|| Self::Text(value[..start].to_owned())));
-            parts.push(match (placeholder, claim) {
+            parts.push(match (placeholder, claim_name(placeholder)) {
                 ("{access_token}", _) => Self::AccessToken,
                 ("{id_token}", _) => Self::IdToken,
                 (_, Some(name)) if !name.is_empty() => Self::Claim(name.to_owned()),
                 (_, _) => return Err(placeholder),
             });
-            value = &value[start + length + 1..];
+            value = &value[start + placeholder.len()..];
         }
         parts.extend((!value.is_empty()).then(|| Self::Text(value.to_owned())));
         Ok(parts)

@@ -300,6 +300,16 @@ impl Default for Redirect {
     }
 }
 
+/// Returns each possible placeholder in `text` with its byte offset: the text from a `{` through the next `}`.
+pub fn find_placeholders(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    text.match_indices('{').filter_map(move |(at, _)| Some((at, &text[at..=at + text[at..].find('}')?])))
+}
+
+/// Returns the name in a placeholder such as `{claim.sub}`.
+pub fn claim_name(placeholder: &str) -> Option<&str> {
+    placeholder.strip_prefix(CLAIM_PLACEHOLDER_PREFIX)?.strip_suffix('}')
+}
+
 /// Whether a request header value has a placeholder that says who the client is: a claim, or a part of its certificate.
 pub fn has_identity_placeholder(value: &str) -> bool {
     CLIENT_CERT_PLACEHOLDERS

@@ -133,9 +133,8 @@ fn check_request_header(path: &str, value: &str, has_claims: bool, findings: &mu
 }
 
 fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) {
-    let braced = text.match_indices('{').filter_map(|(at, _)| {
-        let (name, _) = text[at + 1..].split_once('}')?;
-        let written = &text[at..at + name.len() + 2];
+    let braced = crate::find_placeholders(text).filter_map(|(at, written)| {
+        let name = &written[1..written.len() - 1];
         let is_known = lookup_placeholder(name).is_some();
         let is_reported = match context {
             // `variables` finds these.

@@ -1,7 +1,7 @@
 //! Placeholders in request header values and redirect paths: `{client_ip}`, `{claim.sub}`, `$1`. Performs no I/O.
 
 use flotilla_http::head::Head;
-use flotilla_spec::{CLAIM_PLACEHOLDER_PREFIX, TextPart, split_at_groups};
+use flotilla_spec::{TextPart, claim_name, find_placeholders, split_at_groups};
 use regex::bytes::Regex;
 
 use crate::{
@@ -158,14 +158,12 @@ impl Eq for Template {}
 
 fn push_variables(mut text: &str, parts: &mut Vec<Part>) {
     let next = |text: &str| {
-        text.match_indices('{').find_map(|(start, _)| {
-            let end = start + text[start..].find('}')? + 1;
-            let written = &text[start..end];
-            let part = match written.strip_prefix(CLAIM_PLACEHOLDER_PREFIX) {
-                Some(name) => Part::Claim(name.trim_end_matches('}').into()),
+        find_placeholders(text).find_map(|(start, written)| {
+            let part = match claim_name(written) {
+                Some(name) => Part::Claim(name.into()),
                 None => Part::Variable(VARIABLES.iter().find(|(name, _)| *name == written)?.1),
             };
-            Some((start, end, part))
+            Some((start, start + written.len(), part))
         })
     };
     while let Some((start, end, part)) = next(text) {
