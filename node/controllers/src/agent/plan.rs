@@ -16,7 +16,7 @@ use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, Generatio
 use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
-use super::{GenerationKey, app_range};
+use super::{GenerationKey, app_range, translate::AUTH_POOL_PREFIX};
 use crate::{
     cluster::observed::{
         GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
@@ -397,7 +397,8 @@ fn describe_unhealthy_pools(
             false => missing,
         }
     };
-    let (old_pools, old_targets) = (replaced.spec.pools_with_traffic(), Vec::from_iter(replaced.targets));
+    let (old_pools, old_targets) =
+        (required_pools(replaced.spec, replaced.targets), Vec::from_iter(replaced.targets));
     let describe = |pool: &str| {
         let missing = evaluate(new, targets, pool);
         let is_unchanged = || {
@@ -407,7 +408,17 @@ fn describe_unhealthy_pools(
         };
         (!missing.is_empty() && !is_unchanged()).then(|| format!("pool `{pool}`: {missing}"))
     };
-    new.spec.pools_with_traffic().into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    let pools = required_pools(new.spec, targets.iter().copied());
+    pools.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+}
+
+/// Returns the pools without which requests fail: those that receive clients, and those of auth services.
+fn required_pools<'a>(
+    spec: &'a AppSpec,
+    targets: impl IntoIterator<Item = &'a TargetStatus>,
+) -> BTreeSet<&'a str> {
+    let pools = targets.into_iter().map(|target| target.pool.as_str());
+    pools.filter(|pool| pool.starts_with(AUTH_POOL_PREFIX)).chain(spec.pools_with_traffic()).collect()
 }
 
 fn describe_closing_ports(status: &GenerationStatus) -> String {
@@ -488,6 +499,27 @@ mod tests {
 
     fn key(app: &str, generation: u64) -> GenerationKey {
         (AppName::parse(app).unwrap(), GenerationId(generation))
+    }
+
+    #[test]
+    fn an_update_waits_for_an_auth_service_unless_that_was_down_before() {
+        let spec = crate::testing::spec("web", r#""http:80""#, "");
+        let mut log = crate::testing::TestLog::new();
+        let placed = vec![flotilla_raft_store::NodeId(1)];
+        let apps = vec![flotilla_raft_store::ApplyApp { spec: spec.clone(), if_version: None, placed }];
+        log.apply(flotilla_raft_store::Change::ApplyApps { apps }).unwrap();
+        let down = [TargetStatus {
+            pool: "access:forward".to_owned(),
+            target: "auth:80".into(),
+            resolution: flotilla_proxy::Resolution::Resolved,
+            endpoints: Vec::new(),
+        }];
+        let new = Targets { app: &log.fleet.apps[&key("web", 0).0], spec: &spec, reports: &[] };
+        for (targets, waits) in [(&down[..0], true), (&down[..], false)] {
+            let reason =
+                describe_unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
+            assert_eq!(reason.contains("pool `access:forward`: 0 of 1"), waits, "{reason}");
+        }
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
-use super::{NodeSettings, accepts_any, file, path, upstream_tls};
+use super::{AUTH_POOL_PREFIX, NodeSettings, accepts_any, file, path, upstream_tls};
 use crate::security::app_certificates::client_identity;
 
 const FORWARD: &str = "forward";
@@ -13,7 +13,10 @@ const EXT_AUTHZ: &str = "ext_authz";
 /// with a pool name in a spec. `route` is the label of the route that uses the service; `None` if the service is
 /// configured for the whole app.
 fn pool_name(service: &str, route: Option<&str>) -> String {
-    route.map_or_else(|| format!("access:{service}"), |route| format!("access:{service}:{route}"))
+    route.map_or_else(
+        || format!("{AUTH_POOL_PREFIX}{service}"),
+        |route| format!("{AUTH_POOL_PREFIX}{service}:{route}"),
+    )
 }
 
 /// Translates access control settings into the proxy's configuration. `route` is the label of the route that they
