@@ -84,6 +84,7 @@ pub struct SuspendedApp {
 pub struct Transaction<'a> {
     map: &'a mut Map,
     pub now: Now,
+    epoch: Instant,
     changed: Vec<Key>,
     written: Option<u64>,
 }
@@ -206,7 +207,8 @@ impl Restrictions {
     fn transact_blocking<T>(&self, work: impl FnOnce(&mut Transaction<'_>) -> T) -> T {
         let mut map = self.map.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Now { monotonic: millis(self.epoch.elapsed()), wall: (self.wall_clock)().0 };
-        let mut transaction = Transaction { map: &mut map, now, changed: Vec::new(), written: None };
+        let mut transaction =
+            Transaction { map: &mut map, now, epoch: self.epoch, changed: Vec::new(), written: None };
         let result = work(&mut transaction);
         let Transaction { mut changed, written, .. } = transaction;
         changed.extend(map.truncate(ENTRIES_MAX, now.monotonic));

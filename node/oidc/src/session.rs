@@ -102,7 +102,7 @@ pub(crate) enum Validity {
 
 impl Session {
     pub(crate) fn new(id: String, tokens: Tokens, settings: &Settings, now: u64) -> Session {
-        let lifetime = settings.session_lifetime.as_secs();
+        let lifetime = lifetime_seconds(settings);
         let mut session = Session { id, created_at: now, lifetime, ..Session::default() };
         session.store_tokens(tokens, settings, now);
         let claims = session.id_token_claims();
@@ -120,7 +120,8 @@ impl Session {
     }
 
     pub(crate) fn expires_at(&self, settings: &Settings) -> u64 {
-        self.created_at.saturating_add(self.lifetime.min(settings.session_lifetime.as_secs()))
+        // The login was up to a second after `created_at`.
+        self.created_at.saturating_add(self.lifetime.min(lifetime_seconds(settings))).saturating_add(1)
     }
 
     /// Returns when the OpenID Connect session's tokens are due to be refreshed; `None` if it has no refresh token.
@@ -298,6 +299,10 @@ pub(crate) fn seconds(claims: &Claims, name: &str) -> Option<u64> {
         Value::String(text) => text.parse::<jiff::Timestamp>().ok()?.as_second().try_into().ok(),
         number => Duration::try_from_secs_f64(number.as_f64()?).ok().map(|time| time.as_secs()),
     }
+}
+
+fn lifetime_seconds(settings: &Settings) -> u64 {
+    u64::try_from(settings.session_lifetime.as_millis().div_ceil(1000)).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

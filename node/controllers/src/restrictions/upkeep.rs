@@ -98,7 +98,9 @@ fn add_batch(transaction: &mut Transaction<'_>, batch: Vec<AutomaticBan>, fleet:
                 ..details
             })
         });
-        let (key, duration) = (Key::Ban(key), expires.saturating_duration_since(Instant::now()));
+        // The map counts whole milliseconds from the start of the transaction.
+        let start = transaction.epoch + Duration::from_millis(transaction.now.monotonic);
+        let (key, duration) = (Key::Ban(key), expires + Duration::from_nanos(999_999) - start);
         if count < AUTOMATIC_BANS_MAX && transaction.get(&key).is_none() {
             transaction.write(key, millis(duration.min(BAN_DURATION_MAX)), details);
             count += 1;
@@ -213,6 +215,21 @@ mod tests {
         restrictions::map::{Map, NEVER, Now},
         testing::{TestLog, app, spec},
     };
+
+    #[tokio::test(start_paused = true)]
+    async fn replication_does_not_shorten_an_automatic_ban() {
+        let (epoch, now) = (Instant::now(), Now { monotonic: 7, wall: 0 });
+        tokio::time::advance(Duration::from_micros(9_500)).await;
+        for (micros, end) in [(150_000, 150), (150_001, 151), (2_500_999, 2_501)] {
+            let key = flotilla_proxy::BanKey { app: None, network: "192.0.2.1/32".parse().unwrap() };
+            let ban = AutomaticBan { key: key.clone(), expires: epoch + Duration::from_micros(micros) };
+            let (key, mut map) = (Key::Ban(key), Map::new(1));
+            let mut transaction =
+                Transaction { map: &mut map, now, epoch, changed: Vec::new(), written: None };
+            add_batch(&mut transaction, vec![ban], &TestLog::new().fleet, "n1");
+            assert_eq!([end - 1, end].map(|at| map.get(&key, at).is_some()), [true, false], "{micros}");
+        }
+    }
 
     #[test]
     fn an_entry_ends_with_its_app_but_not_on_a_node_that_lags() {

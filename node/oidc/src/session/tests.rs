@@ -23,8 +23,8 @@ fn a_session_is_refreshed_before_its_tokens_expire_and_ends_with_its_lifetime() 
     for (refresh_token, keeps_access_token, now, expected) in [
         (Some("r"), false, 1_089, Valid),
         (Some("r"), false, 1_090, RefreshDue),
-        (Some("r"), false, 4_600, Expired),
-        (None, false, 4_599, Valid),
+        (Some("r"), false, 4_601, Expired),
+        (None, false, 4_600, Valid),
         (None, true, 1_089, Valid),
         (None, true, 1_090, Expired),
     ] {
@@ -38,7 +38,7 @@ fn a_session_is_refreshed_before_its_tokens_expire_and_ends_with_its_lifetime() 
 fn changed_settings_apply_to_existing_sessions_but_never_extend_them() {
     let session = Session::new(String::new(), tokens(Some("r")), &settings(), 1_000);
     let lasting = |seconds| Settings { session_lifetime: Duration::from_secs(seconds), ..settings() };
-    assert_eq!((session.expires_at(&lasting(60)), session.expires_at(&lasting(9_999))), (1_060, 4_600));
+    assert_eq!((session.expires_at(&lasting(60)), session.expires_at(&lasting(9_999))), (1_061, 4_601));
     let passing = Settings { keeps_access_token: true, ..settings() };
     assert_eq!(session.validity(&passing, 1_000), Validity::RefreshDue);
 }
@@ -215,5 +215,17 @@ fn the_claims_about_the_login_last_until_a_token_replaces_them() {
     for (claims, acr) in [(json!({}), 2), (json!({}), 2), (json!({ "acr": 1 }), 1), (json!({}), 1)] {
         session = session.refreshed(with(claims), &settings(), 0);
         assert_eq!(Value::Object(session.claims()), json!({ "acr": acr }));
+    }
+}
+
+#[test]
+fn a_session_never_ends_early_and_at_most_two_seconds_late() {
+    for setting in [60_000, 60_001, 90_500, 3_600_999].map(Duration::from_millis) {
+        let settings = Settings { session_lifetime: setting, keeps_access_token: false, ..settings() };
+        for login in [1_000_000, 1_000_001, 1_000_500, 1_000_999].map(Duration::from_millis) {
+            let session = Session::new(String::new(), tokens(None), &settings, login.as_secs());
+            let validity = [0, 2].map(|late| session.validity(&settings, (login + setting).as_secs() + late));
+            assert_eq!(validity, [Validity::Valid, Validity::Expired], "{setting:?} from {login:?}");
+        }
     }
 }

@@ -358,6 +358,10 @@ pub(crate) fn socket_keepalive(keepalive: &TcpKeepalive) -> Option<socket2::TcpK
     if idle.is_zero() {
         return None;
     }
+    // The kernel takes whole seconds, and `socket2` rounds down.
+    let [idle, interval] = [idle, interval]
+        .map(|time| time.saturating_add(Duration::from_millis(999)).as_secs())
+        .map(Duration::from_secs);
     let mut keepalive = socket2::TcpKeepalive::new().with_time(idle);
     if !interval.is_zero() {
         keepalive = keepalive.with_interval(interval);
@@ -486,5 +490,25 @@ mod tests {
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
         sockets.listen(16).unwrap();
         std::net::TcpStream::connect(("127.0.0.1", port)).unwrap();
+    }
+
+    #[test]
+    fn durations_for_the_kernel_are_rounded_up() {
+        let sockets = PortSockets::bind(local(0, TransportProtocol::Tcp), 1).unwrap();
+        sockets.listen(1).unwrap();
+        let listener = sockets.tcp_listener(0).unwrap();
+        let socket = socket2::SockRef::from(&listener);
+        for (millis, seconds) in [(1, 1), (999, 1), (1_000, 1), (1_001, 2), (2_500, 3), (600_000, 600)] {
+            let setting = std::time::Duration::from_millis(millis);
+            // Upstream connections share `socket_keepalive` with listeners.
+            let keepalive = Some(TcpKeepalive { idle: setting, interval: setting, count: 3 });
+            sockets
+                .set_options(&SocketOptions { keepalive, user_timeout: setting, ..SocketOptions::default() })
+                .unwrap();
+            assert_eq!(socket.tcp_keepalive_time().unwrap(), Duration::from_secs(seconds));
+            assert_eq!(socket.tcp_keepalive_interval().unwrap(), Duration::from_secs(seconds));
+            #[cfg(target_os = "linux")]
+            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(setting));
+        }
     }
 }

@@ -88,7 +88,7 @@ impl Cors {
         if !requested.is_empty() {
             add("Access-Control-Allow-Headers", &requested.join(&b", "[..]));
         }
-        add("Access-Control-Max-Age", max_age.as_secs().to_string().as_bytes());
+        add("Access-Control-Max-Age", max_age.as_millis().div_ceil(1000).to_string().as_bytes());
         LocalResponse { status: 204, header_lines, body: Bytes::new() }
     }
 
@@ -173,6 +173,20 @@ mod tests {
             ("null", false),
         ] {
             assert_eq!(matches_origin("https://*.shop.example", origin.as_bytes()), is_match, "{origin}");
+        }
+    }
+
+    #[test]
+    fn max_age_is_rounded_up() {
+        let (mut config, mut request) = (CorsConfig::default(), Head::default());
+        (config.origins, config.methods) = (vec!["*".to_owned()], vec!["GET".to_owned()]);
+        request.add("Origin", &[b"https://a.example"]);
+        for (millis, seconds) in [(1, 1), (999, 1), (1_000, 1), (1_001, 2), (2_500, 3), (600_000, 600)] {
+            let setting = std::time::Duration::from_millis(millis);
+            config.max_age = setting;
+            let response = Cors::compile(&config).unwrap().preflight(&request, &Method::GET);
+            let lines = String::from_utf8_lossy(&response.header_lines).to_lowercase();
+            assert!(lines.contains(&format!("max-age: {seconds}\r\n")), "{setting:?}: {lines}");
         }
     }
 }

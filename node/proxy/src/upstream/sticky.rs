@@ -90,7 +90,8 @@ impl StickySessions {
 /// Adds a `Set-Cookie` header with the proxy's sticky session cookie to a response.
 pub(crate) fn add_set_cookie(cookie: &StickyCookie, value: &str, is_secure: bool, response: &mut Head) {
     let StickyCookie { name, max_age, same_site } = cookie;
-    let max_age = if max_age.is_zero() { String::new() } else { format!("; Max-Age={}", max_age.as_secs()) };
+    let seconds = max_age.as_millis().div_ceil(1000);
+    let max_age = if seconds == 0 { String::new() } else { format!("; Max-Age={seconds}") };
     let same_site = match same_site {
         // Browsers reject `SameSite=None` without `Secure`.
         Some(SameSite::None) if !is_secure => "",
@@ -108,4 +109,22 @@ pub(crate) fn add_set_cookie(cookie: &StickyCookie, value: &str, is_secure: bool
 /// key, so a client cannot choose a request whose own hash key collides with the result.
 fn session_key(token: &Token) -> u64 {
     u64::from_le_bytes(*token.first_chunk().expect("a token has 16 bytes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn max_age_is_rounded_up() {
+        for (millis, seconds) in [(1, 1), (999, 1), (1_000, 1), (1_001, 2), (2_500, 3), (600_000, 600)] {
+            let setting = std::time::Duration::from_millis(millis);
+            let mut response = Head::default();
+            let mut cookie = StickyCookie::new("a");
+            cookie.max_age = setting;
+            add_set_cookie(&cookie, "b", false, &mut response);
+            let header = response.get_all_named(b"set-cookie").next().unwrap();
+            assert!(header.ends_with(format!("Max-Age={seconds}").as_bytes()), "{setting:?}");
+        }
+    }
 }

@@ -127,7 +127,10 @@ fn app_header_edits(header_map: &spec::ResponseHeaders) -> proxy::EditConfig {
     if !hsts.is_zero() {
         let subdomains = if *hsts_subdomains { "; includeSubDomains" } else { "" };
         let preload = if *hsts_preload { "; preload" } else { "" };
-        all.insert(HSTS.to_owned(), format!("max-age={}{subdomains}{preload}", hsts.as_secs()));
+        all.insert(
+            HSTS.to_owned(),
+            format!("max-age={}{subdomains}{preload}", hsts.as_millis().div_ceil(1000)),
+        );
     }
     if *security {
         all.extend(SECURITY_HEADERS.map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -246,4 +249,19 @@ fn edits(edits: &spec::HeaderEdits) -> proxy::EditConfig {
 
 fn pairs(header_map: &BTreeMap<String, String>) -> Vec<(String, String)> {
     header_map.iter().map(|(name, value)| (name.clone(), value.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hsts_is_rounded_up() {
+        let mut headers = spec::ResponseHeaders::default();
+        for (millis, seconds) in [(1, 1), (999, 1), (1_000, 1), (1_001, 2), (2_500, 3), (600_000, 600)] {
+            let setting = std::time::Duration::from_millis(millis);
+            headers.hsts = setting;
+            assert_eq!(app_header_edits(&headers).set, [(HSTS.to_owned(), format!("max-age={seconds}"))]);
+        }
+    }
 }
