@@ -322,15 +322,16 @@ impl Schedule {
         match answer {
             Ok(DnsAnswer { addresses, ttl, is_partial, problem }) => {
                 let ttl = ttl.min(query.max_ttl).max(query.min_ttl).max(TTL_FLOOR);
-                // The last tenth of the TTL is reserved for the refresh.
-                let mut wait = ttl * 9 / 10;
+                // A tenth of the TTL is reserved for the refresh.
+                let mut wait = (ttl * 9 / 10).max(query.min_ttl);
+                let keep_for = Some(wait + ttl / 10 + query.stale);
                 if is_partial {
                     wait = wait.min(self.back_off(BACKOFF_MAX));
                 } else {
                     self.failures = 0;
                 }
                 let answer = Answer { addresses: addresses.into(), ..Answer::default() };
-                (Report::Found { answer, problem, keep_for: Some(ttl + query.stale) }, wait)
+                (Report::Found { answer, problem, keep_for }, wait)
             }
             Err(error) => {
                 let is_no_response = matches!(error, LookupError::NoResponse(_));

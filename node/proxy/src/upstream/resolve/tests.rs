@@ -98,9 +98,26 @@ mod cache_entry {
     }
 
     #[test]
+    fn an_answer_is_cached_for_as_long_as_configured() {
+        for setting in [150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let (now, max_ttl) = (Instant::now(), setting * 2);
+            let query = Query { min_ttl: setting, max_ttl, stale: setting, ..query() };
+            let mut cache = CacheEntry::default();
+            let waits = [Duration::ZERO, setting, setting * 9]
+                .map(|ttl| cache.update(Ok(complete_answer("192.0.2.1", ttl)), now, &query).1);
+            assert_eq!(waits, [setting, setting, max_ttl * 9 / 10]);
+            let kept = [setting - Duration::from_nanos(1), setting].map(|stale| {
+                let failure = Err(LookupError::Failed(String::new()));
+                cache.update(failure, now + max_ttl + stale, &query).0.answer.addresses.len()
+            });
+            assert_eq!(kept, [1, 0], "{setting:?}");
+        }
+    }
+
+    #[test]
     fn ttls_are_clamped() {
         let mut fixture = Fixture::new();
-        fixture.check(Ok(("1.1.1.1", 0)), "1.1.1.1", 900);
+        fixture.check(Ok(("1.1.1.1", 0)), "1.1.1.1", 1_000);
         fixture.check(Ok(("1.1.1.1", 86_400)), "1.1.1.1", 54_000);
     }
 
