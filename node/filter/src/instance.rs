@@ -483,3 +483,18 @@ fn describe_crash<S>(store: &Store<HostState<S>>, error: &wasmtime::Error) -> Cr
         Some(_) | None => format!("{error:#}"),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_is_never_early_and_at_most_two_ticks_late() {
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            for phase in [Duration::ZERO, TICK / 2, TICK - Duration::from_nanos(1)] {
+                let allowed = TICK * u32::try_from(ticks(setting)).unwrap() - phase;
+                assert!((setting..setting + TICK * 2).contains(&allowed), "{setting:?}: {allowed:?}");
+            }
+        }
+    }
+}

@@ -456,4 +456,19 @@ mod tests {
         assert!(local.contains(client("10.1.0.0", "web")) && !local.contains(client("10.2.0.0", "web")));
         assert_eq!(subscriber.try_recv().unwrap().key, key(Some("web"), "10.1.0.0/32"));
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_automatic_ban_ends_on_time() {
+        let ((bans, local), web) = (bans(), Arc::from("web"));
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            tokio::time::advance(setting / 7).await;
+            assert!(bans.ban_client(ip("192.0.2.1"), &web, setting));
+            let moment = Duration::from_nanos(1);
+            for (step, is_banned) in [(setting - moment, true), (moment, false)] {
+                tokio::time::advance(step).await;
+                bans.add_recent(&bans.index.load_full().recent);
+                assert_eq!(local.contains(client("192.0.2.1", "web")), is_banned, "{setting:?}");
+            }
+        }
+    }
 }

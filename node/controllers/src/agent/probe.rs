@@ -194,7 +194,7 @@ async fn probe_loop(
         metrics::record_probe(key.0.as_str(), &probe.name, result.is_ok());
         history.record(result);
         publish(report(probe, &history));
-        tokio::time::sleep(jittered(probe.interval)).await;
+        tokio::time::sleep(jittered(probe.interval, rand::random())).await;
     }
 }
 
@@ -225,8 +225,8 @@ fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {
 }
 
 /// Varies an interval by ±10 %, so that a thousand nodes do not probe at the same moment.
-fn jittered(interval: Duration) -> Duration {
-    interval.mul_f64(0.9 + 0.2 * rand::random::<f64>())
+fn jittered(interval: Duration, random: f64) -> Duration {
+    interval.mul_f64(0.9 + 0.2 * random)
 }
 
 #[cfg(test)]
@@ -254,5 +254,13 @@ mod tests {
             );
         }
         assert_eq!(states, "???++++++--++");
+    }
+
+    #[test]
+    fn jitter_is_centered_on_the_interval() {
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let delays = [0.0, 0.5, 1.0].map(|random| jittered(setting, random));
+            assert_eq!(delays, [setting * 9 / 10, setting, setting * 11 / 10]);
+        }
     }
 }

@@ -356,4 +356,30 @@ mod tests {
         assert_eq!(windows("s-maxage=5, stale-while-revalidate=7, stale-if-error=9"), [7, 9, 9]);
         assert_eq!(windows("max-age=5, stale-while-revalidate=7, proxy-revalidate"), [0, 0, 0]);
     }
+
+    #[test]
+    fn configured_lifetimes_keep_their_milliseconds() {
+        let text = format!(
+            "HTTP/1.1 200 OK\r\ndate: {DATE}\r\nlast-modified: Sat, 06 Nov 1993 08:39:37 GMT\r\n\r\n"
+        );
+        let (mut head, date) = (Head::default(), parse_date(DATE.as_bytes()).unwrap());
+        head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            // A response may arrive in a later second than that of its `Date`.
+            for (unix_seconds, delay) in [(date, 0), (date, 999), (date + 1, 1)] {
+                let arrival = Arrival { unix_seconds, delay };
+                let with = |config: CacheConfig| {
+                    evaluate(&config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival).unwrap()
+                };
+                let fixed = with(CacheConfig {
+                    default_ttl: setting,
+                    stale_if_unreachable: setting,
+                    ..CacheConfig::default()
+                });
+                let derived = with(CacheConfig { heuristic_max: setting, ..CacheConfig::default() });
+                let times = [fixed.lifetime - fixed.initial_age, fixed.if_unreachable, derived.lifetime];
+                assert_eq!(times.map(Duration::from_millis), [setting; 3]);
+            }
+        }
+    }
 }

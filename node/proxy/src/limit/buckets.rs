@@ -312,4 +312,19 @@ mod tests {
         assert_eq!((table.sets.len() * WAYS, evicted), (1024, 100_000 - 1024));
         assert!(!table.bucket(7, SECOND).1, "a fully replenished bucket is replaced without losing state");
     }
+
+    #[test]
+    fn a_request_is_replenished_on_time_to_the_nanosecond() {
+        for setting in [1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            for (requests, start) in [(1, 0), (1, 999_999_999), (3, 1), (1_000, 1_234_567)] {
+                let quota = Quota::new(requests, setting, 1);
+                let (full_at, due) = (quota.check(0, start).unwrap(), start + nanos(setting / requests));
+                assert_eq!(
+                    [due - 1, due].map(|now| quota.check(full_at, now).is_ok()),
+                    [false, true],
+                    "{setting:?}"
+                );
+            }
+        }
+    }
 }

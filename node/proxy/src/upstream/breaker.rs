@@ -248,4 +248,38 @@ mod tests {
         }
         fixture.check(0, 0, Transition::HalfOpened);
     }
+
+    #[test]
+    fn the_circuit_half_opens_on_time() {
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let config =
+                BreakerConfig { error_percent: 50, window: setting, min_requests: 2, open_for: setting };
+            let (mut circuit, start) = (Circuit::default(), Instant::now());
+            circuit.open(&config, start);
+            assert_eq!(circuit.next_update_at(), Some(start + setting));
+            let transitions = [setting - Duration::from_nanos(1), setting]
+                .map(|age| circuit.update((0, 0), &config, start + age));
+            assert_eq!(transitions, [Transition::None, Transition::HalfOpened], "{setting:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_expires_in_the_last_tenth_of_the_window() {
+        for setting in [1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let config =
+                BreakerConfig { error_percent: 50, window: setting, min_requests: 2, open_for: setting };
+            for phase in [0, 1, 50, 99] {
+                let (mut circuit, start) = (Circuit::default(), Instant::now());
+                circuit.update((0, 0), &config, start);
+                let failed_at = start + setting * phase / 1000;
+                circuit.update((1, 1), &config, failed_at);
+                let age = (0..2 * BUCKETS).find_map(|_| {
+                    let now = circuit.next_update_at().unwrap();
+                    circuit.update((1, 1), &config, now);
+                    (circuit.window_counts((1, 1)) == (0, 0)).then_some(now - failed_at)
+                });
+                assert!((setting * 9 / 10..=setting).contains(&age.unwrap()), "{setting:?}: {age:?}");
+            }
+        }
+    }
 }

@@ -191,4 +191,12 @@ mod tests {
         assert_eq!(next_check_delay(interval, true, 0), Duration::from_millis(500));
         assert_eq!(next_check_delay(interval, true, u64::MAX), Duration::from_secs(5));
     }
+
+    #[test]
+    fn jitter_is_centered_on_the_interval() {
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let delays = [0, 1 << 63, u64::MAX].map(|random| next_check_delay(setting, false, random));
+            assert_eq!(delays, [setting * 9 / 10, setting, setting * 11 / 10]);
+        }
+    }
 }

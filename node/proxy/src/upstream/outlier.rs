@@ -103,4 +103,15 @@ mod tests {
             assert_eq!(out, expected, "{max_ejected} % of {all}");
         }
     }
+
+    #[test]
+    fn an_ejection_ends_on_time() {
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let (mut ejection, start) = (Ejection::default(), Instant::now());
+            ejection.eject(&OutlierConfig { ejection: setting, ..OutlierConfig::default() }, start);
+            let restored = [setting - Duration::from_nanos(1), setting]
+                .map(|age| ejection.restore_if_expired(start + age));
+            assert_eq!(restored, [false, true], "{setting:?}");
+        }
+    }
 }

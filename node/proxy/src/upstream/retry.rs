@@ -210,4 +210,15 @@ mod tests {
         // A fifth of the requests may be retried, and a few more in each window.
         assert!((20_000..=20_000 + 10 * 10).contains(&retries), "{retries}");
     }
+
+    #[test]
+    fn a_backoff_reaches_its_bound_and_never_exceeds_it() {
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let config = RetryConfig { backoff: (setting, setting * 3), ..RetryConfig::default() };
+            for (attempts, bound) in [(1, setting), (3, setting * 3), (60, setting * 3)] {
+                let delays = [0, 1 << 40, 1 << 63, u64::MAX].map(|random| backoff(&config, attempts, random));
+                assert_eq!(delays.into_iter().max(), Some(bound));
+            }
+        }
+    }
 }

@@ -67,25 +67,91 @@ async fn check(name: &str, request: &str, change: impl FnOnce(&mut AppConfig)) {
     join_all((0..5).map(attempt)).await;
 }
 
+/// Durations of the spec, with the file under `node` and the test that checks them. A route's `timeouts` replace those
+/// of the app.
+const TESTS: &[(&str, &str, &str)] = &[
+    (
+        "timeouts.connect timeouts.tls_handshake timeouts.request_header timeouts.request_body \
+         timeouts.response_header timeouts.request timeouts.idle timeouts.stream_idle timeouts.tcp_idle \
+         timeouts.tunnel route.timeout retry.per_try_timeout limits.pending_timeout forward.timeout \
+         ext_authz.timeout jwt.timeout basic.timeout",
+        "proxy/tests/it/timeouts.rs",
+        "no_timeout_of_a_connection_is_early",
+    ),
+    (
+        "hedge.after cache.lock_timeout",
+        "proxy/tests/it/timeouts.rs",
+        "no_second_request_to_a_silent_target_is_early",
+    ),
+    ("check.timeout", "proxy/tests/it/timeouts.rs", "the_timeout_of_a_health_check_is_not_early"),
+    ("timeouts.udp_idle", "proxy/tests/it/timeouts.rs", "the_idle_timeout_of_a_udp_session_is_not_early"),
+    (
+        "upstream.idle_timeout",
+        "proxy/src/upstream/conn_pool.rs",
+        "preconnects_account_for_idle_pending_and_expiring_connections",
+    ),
+    ("abort_on.p99", "proxy/src/generation/stats.rs", "any_latency_limit_is_exact"),
+    (
+        "socket.user_timeout keepalive.idle keepalive.interval tcp_keepalive.idle tcp_keepalive.interval",
+        "proxy/src/net/socket.rs",
+        "durations_for_the_kernel_are_rounded_up",
+    ),
+    ("sticky_cookie.max_age", "proxy/src/upstream/sticky.rs", "max_age_is_rounded_up"),
+    ("cors.max_age", "proxy/src/rules/cors.rs", "max_age_is_rounded_up"),
+    ("response_headers.hsts", "controllers/src/agent/translate/route.rs", "hsts_is_rounded_up"),
+    (
+        "backoff.base backoff.max",
+        "proxy/src/upstream/retry.rs",
+        "a_backoff_reaches_its_bound_and_never_exceeds_it",
+    ),
+    ("check.interval", "proxy/src/upstream/health.rs", "jitter_is_centered_on_the_interval"),
+    ("probe.interval", "controllers/src/agent/probe.rs", "jitter_is_centered_on_the_interval"),
+    ("probe.timeout", "controllers/src/agent/probe/run/tests.rs", "a_probe_times_out_on_time"),
+    ("breaker.open_for", "proxy/src/upstream/breaker.rs", "the_circuit_half_opens_on_time"),
+    ("breaker.window", "proxy/src/upstream/breaker.rs", "an_error_expires_in_the_last_tenth_of_the_window"),
+    ("outlier.ejection", "proxy/src/upstream/outlier.rs", "an_ejection_ends_on_time"),
+    ("rate.per", "proxy/src/limit/buckets.rs", "a_request_is_replenished_on_time_to_the_nanosecond"),
+    ("rate.ban_for", "proxy/src/bans.rs", "an_automatic_ban_ends_on_time"),
+    ("balance.slow_start", "proxy/src/upstream/pool_task/publish.rs", "slow_start_ends_on_time"),
+    (
+        "resolve.min_ttl resolve.max_ttl resolve.stale",
+        "proxy/src/upstream/resolve/tests.rs",
+        "an_answer_is_cached_for_as_long_as_configured",
+    ),
+    (
+        "jwt.refresh jwt.refresh_floor",
+        "proxy/src/auth/jwt/tests.rs",
+        "keys_are_refreshed_on_time_and_never_before_the_floor",
+    ),
+    ("jwt.leeway", "proxy/src/auth/jwt/tests.rs", "the_leeway_is_exact_at_both_ends"),
+    (
+        "oidc.session_lifetime",
+        "oidc/src/session/tests.rs",
+        "a_session_never_ends_early_and_at_most_two_seconds_late",
+    ),
+    (
+        "cache.default_ttl cache.heuristic_max cache.stale_if_unreachable",
+        "proxy/src/cache/freshness.rs",
+        "configured_lifetimes_keep_their_milliseconds",
+    ),
+    ("filter.timeout", "filter/src/instance.rs", "a_timeout_is_never_early_and_at_most_two_ticks_late"),
+    ("autoscale.cooldown", "controllers/src/coordinator/autoscale/tests.rs", "the_cooldown_ends_on_time"),
+    (
+        "rollout.min_healthy rollout.healthy_deadline rollout.progress_deadline rollout.drain",
+        "controllers/src/coordinator/plan/transcript.rs",
+        "every_period_of_a_rollout_ends_on_time",
+    ),
+];
+
 #[test]
-fn every_duration_of_the_spec_is_checked_or_has_no_timer_on_a_worker() {
-    // A route's `timeouts` replace those of the app. `upstream.idle_timeout` is tested with the pool.
-    let checked = "timeouts.connect timeouts.tls_handshake timeouts.request_header timeouts.request_body timeouts.response_header \
-        timeouts.request timeouts.idle timeouts.stream_idle timeouts.tcp_idle timeouts.udp_idle timeouts.tunnel route.timeout \
-        retry.per_try_timeout hedge.after limits.pending_timeout forward.timeout ext_authz.timeout jwt.timeout basic.timeout \
-        cache.lock_timeout check.timeout upstream.idle_timeout";
-    let of_kernel_or_browser = "socket.user_timeout keepalive.idle keepalive.interval tcp_keepalive.idle tcp_keepalive.interval \
-        sticky_cookie.max_age response_headers.hsts cors.max_age";
-    let upper_bounds_and_rates = "backoff.base backoff.max check.interval probe.interval breaker.window rate.per abort_on.p99 \
-        balance.slow_start resolve.max_ttl jwt.refresh cache.heuristic_max";
-    let on_another_clock = "resolve.min_ttl resolve.stale probe.timeout outlier.ejection breaker.open_for rate.ban_for jwt.leeway \
-        jwt.refresh_floor oidc.session_lifetime cache.default_ttl cache.stale_if_unreachable filter.timeout autoscale.cooldown \
-        rollout.min_healthy rollout.healthy_deadline rollout.progress_deadline rollout.drain";
-    let mut known = Vec::from_iter(
-        [checked, of_kernel_or_browser, upper_bounds_and_rates, on_another_clock]
-            .into_iter()
-            .flat_map(str::split_whitespace),
-    );
+fn every_duration_of_the_spec_has_a_test() {
+    for (_, file, name) in TESTS {
+        let source =
+            std::fs::read_to_string(format!("{}/../{file}", env!("CARGO_MANIFEST_DIR"))).expect(file);
+        let test = regex::Regex::new(&format!(r"#\[(tokio::)?test.*\]\s+(async )?fn {name}\(")).unwrap();
+        assert!(test.is_match(&source), "{file} has no test `{name}`");
+    }
+    let mut known = Vec::from_iter(TESTS.iter().flat_map(|(durations, ..)| durations.split_whitespace()));
     known.sort_unstable();
     let line = regex::Regex::new(r#"(?m)^#?(?:\[\S*?(\w+)\]|(\w+) = "\d+(?:ms|s|m|h|d)")"#).unwrap();
     let (mut table, mut durations) = ("", std::collections::BTreeSet::new());

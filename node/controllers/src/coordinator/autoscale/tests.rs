@@ -165,3 +165,16 @@ fn a_cooldown_of_hours_is_covered_by_a_bounded_history() {
     assert_eq!(peak_after(10_000..11_000), Some(900));
     assert_eq!(peak_after(11_000..11_500), Some(5));
 }
+
+#[test]
+fn the_cooldown_ends_on_time() {
+    for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+        let rules = Autoscale { cooldown: setting, ..rules(2, 8) };
+        for demand in [0, 750].map(connections) {
+            let summary = DemandSummary { now: demand, peak: Some(demand) };
+            let scales = [setting - Duration::from_nanos(1), setting]
+                .map(|since| decide(&rules, 4, summary, Some(since)).is_some());
+            assert_eq!(scales, [false, true], "{setting:?}");
+        }
+    }
+}

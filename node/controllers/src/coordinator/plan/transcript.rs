@@ -594,3 +594,23 @@ fn assert_same_text(text: &str, actual: &str, path: &std::path::Path) {
         panic!("{}:{}: expected `{}`, got `{}`", path.display(), at + 1, line(text), line(actual));
     }
 }
+
+#[test]
+fn every_period_of_a_rollout_ends_on_time() {
+    const SHIFT: &str = "obey\ntick\nobey\ntick";
+    for (millis, phase) in [(150, 0), (999, 1), (1_000, 999), (1_001, 500), (2_500, 0), (60_001, 750)] {
+        let first = format!("nodes n1\napply web listen=80 drain={millis}ms\n{SHIFT}\ntick 1s{phase}ms");
+        let drain = format!("{SHIFT}\nobey\nreport n1 web/old draining pins=1");
+        for (setting, steps, outcome) in [
+            ("min_healthy", SHIFT, "n1 done"),
+            ("healthy_deadline", "obey\nreport n1 web/new preparing", "not ready after"),
+            ("progress_deadline", "obey\nreport n1 web/new ready digest=other", "no progress for"),
+            ("min_healthy=0s drain", drain.as_str(), " remove"),
+        ] {
+            let change = format!("apply web listen=81 {setting}={millis}ms\n{steps}");
+            let text = replay(&format!("{first}\n\n{change}\ntick {}ms\n\ntick 1ms", millis - 1));
+            let has_ended = Vec::from_iter(text.split("\n\n").skip(1).map(|block| block.contains(outcome)));
+            assert_eq!(has_ended, [false, true], "{text}");
+        }
+    }
+}

@@ -304,3 +304,43 @@ fn an_algorithm_is_accepted_if_either_list_has_it() {
         }
     }
 }
+
+#[test]
+fn the_leeway_is_exact_at_both_ends() {
+    let (keys, token) = (keys(&[secret("a", b"s")]), token_with_claims(&valid_claims()));
+    for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+        let (config, limit) = (JwtConfig { leeway: setting, ..config() }, 60.0 + setting.as_secs_f64());
+        for (offset, is_valid) in [(limit - 1e-4, true), (limit + 1e-4, false)] {
+            let verdicts = [NOW - offset, NOW + offset]
+                .map(|now| verify_token(&token, &keys, &config, &[], now).is_ok());
+            assert_eq!(verdicts, [is_valid; 2], "{setting:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_are_refreshed_on_time_and_never_before_the_floor() {
+    use flotilla_oidc::key_refresh::{FetchOutcome, KeyRefresh};
+    use tokio::time::{Instant, advance, sleep, timeout};
+    for floor in [1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+        let (interval, never) = (floor * 3, floor * 99);
+        for (max_age, requested_after, expected) in
+            [(None, never, interval), (Some(Duration::ZERO), never, floor), (None, Duration::ZERO, floor)]
+        {
+            advance(floor / 7).await;
+            let times = std::cell::RefCell::new(Vec::new());
+            let fetch = || {
+                times.borrow_mut().push(Instant::now());
+                std::future::ready(FetchOutcome::Fetched { max_age })
+            };
+            let run = KeyRefresh { interval, floor }.run(fetch, || sleep(requested_after));
+            timeout(interval * 2, run).await.unwrap_err();
+            let times = times.take();
+            let delay = times[1] - times[0];
+            assert!(
+                (expected..=expected + Duration::from_millis(3)).contains(&delay),
+                "{expected:?}: {delay:?}"
+            );
+        }
+    }
+}

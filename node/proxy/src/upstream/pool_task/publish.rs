@@ -3,6 +3,7 @@
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
+    time::Duration,
 };
 
 use tokio::time::Instant;
@@ -93,7 +94,11 @@ impl PoolTask {
                     is_passing: endpoint_state.health.available().or(stands_in.then_some(true)),
                     is_ejected: endpoint_state.ejection.is_ejected(),
                     is_circuit_open: endpoint_state.circuit.state.is_open(),
-                    slow_start_tenths: self.slow_start_tenths(endpoint_state, now),
+                    slow_start_tenths: slow_start_tenths(
+                        self.config.balance.slow_start,
+                        endpoint_state.slow_start_since,
+                        now,
+                    ),
                 });
                 endpoints.push(Endpoint {
                     stats: endpoint_state.stats.clone(),
@@ -186,21 +191,6 @@ impl PoolTask {
         !is_drained && endpoint_state.is_usable() && !endpoint_state.circuit.state.is_open()
     }
 
-    /// Returns how many tenths of its weight an endpoint gets during slow start.
-    fn slow_start_tenths(&self, endpoint_state: &EndpointState, now: Instant) -> u32 {
-        let slow_start = self.config.balance.slow_start;
-        match endpoint_state.slow_start_since {
-            Some(since) if now < since + slow_start => {
-                let tenths = (now - since).as_millis() * u128::from(select::FULL_WEIGHT_TENTHS)
-                    / slow_start.as_millis();
-                u32::try_from(tenths)
-                    .unwrap_or(select::FULL_WEIGHT_TENTHS)
-                    .clamp(1, select::FULL_WEIGHT_TENTHS)
-            }
-            Some(_) | None => select::FULL_WEIGHT_TENTHS,
-        }
-    }
-
     fn status(&self) -> Vec<TargetStatus> {
         let endpoint = |target: &Target, target_address: &TargetAddress, is_target_usable: bool| {
             let (address, is_terminating) = (&target_address.address, target.is_terminating(target_address));
@@ -228,5 +218,27 @@ impl PoolTask {
             }
         });
         targets.collect()
+    }
+}
+
+/// Returns how many tenths of its weight an endpoint gets during slow start.
+fn slow_start_tenths(slow_start: Duration, since: Option<Instant>, now: Instant) -> u32 {
+    let full = select::FULL_WEIGHT_TENTHS;
+    let tenths = since.and_then(|since| ((now - since) * full).as_nanos().checked_div(slow_start.as_nanos()));
+    tenths.and_then(|tenths| u32::try_from(tenths).ok()).unwrap_or(full).clamp(1, full)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_start_ends_on_time() {
+        let start = Instant::now();
+        for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+            let ages = [Duration::ZERO, setting / 2, setting - Duration::from_nanos(1), setting, setting * 2];
+            let tenths = ages.map(|age| slow_start_tenths(setting, Some(start), start + age));
+            assert_eq!(tenths, [1, 5, 9, 10, 10], "{setting:?}");
+        }
     }
 }

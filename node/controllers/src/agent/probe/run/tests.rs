@@ -169,3 +169,15 @@ async fn a_command_probe_runs_a_program_from_the_directory_within_its_limits() {
     }
     panic!("the command's child process is still running");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_probe_times_out_on_time() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
+        tokio::time::advance(setting / 7).await;
+        let (probe, start) = (Probe { timeout: setting, ..http_probe(&[], "") }, Instant::now());
+        let result = run_probe(&probe, silent.local_addr().unwrap(), &key(), &ProbeSettings::default()).await;
+        assert!(result.unwrap_err().starts_with("no response within"));
+        assert!((setting..=setting + Duration::from_millis(2)).contains(&start.elapsed()), "{setting:?}");
+    }
+}
