@@ -80,7 +80,7 @@ pub(crate) fn run(command: AppCommand, globals: &GlobalArgs) -> Result<Exit, Fai
 }
 
 /// Fetches the full description of one app. If the app does not exist, the error suggests another name.
-async fn describe(client: &Client, app: &str) -> Result<AppDescription, Failure> {
+pub(crate) async fn describe(client: &Client, app: &str) -> Result<AppDescription, Failure> {
     let request = DescribeAppRequest { app: app.to_owned() };
     let result = client.read(async |channel| fleet(channel).describe_app(request.clone()).await).await;
     match result {

@@ -2,12 +2,14 @@
 //! ConfigMap.
 //!
 //! The directory is applied atomically, at startup and after every change. Manual changes in between are not reverted:
-//! a rollback stays in effect until the directory changes again. Running several syncs of identical directories is
+//! a rollback stays in effect until the app's spec changes. Running several syncs of identical directories is
 //! harmless, because applying an unchanged spec does nothing.
 
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
-use flotilla_api::v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome};
+use flotilla_api::v1::{
+    App, AppChange, AppChanged, HistoryEntry, ListAppsRequest, TellEventRequest, app_changed::Outcome,
+};
 use flotilla_spec::{AppSpec, Specs};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -18,7 +20,7 @@ use crate::{
     app::{
         OWNER_LABEL,
         apply::{self, Wait},
-        failed_apply, modules, plan, prune,
+        describe, failed_apply, modules, plan, prune,
     },
     cert,
     client::{Client, fleet},
@@ -83,13 +85,14 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::usage(format!("invalid sync name `{name}`"))
             .help("use up to 63 letters, digits, `-`, `_` and `.`"));
     }
-    if args.prune {
-        prune::check_directories(&args.folders)?;
-    }
     let syncer = Syncer { args, globals };
     if syncer.args.once || syncer.args.dry_run {
         let snapshot = scan::take_snapshot(&syncer.args.folders);
         return syncer.sync_once(&mut globals.client(), &snapshot).await;
+    }
+    // A running sync would only report this and retry.
+    if syncer.args.prune {
+        prune::check_directories(&syncer.args.folders)?;
     }
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     // All are cancel-safe: a change in flight is either committed or not, and the next run starts from the fleet's state.
@@ -204,7 +207,22 @@ impl Syncer<'_> {
             }
         }
         modules::upload(self.globals, client, &modules).await?;
-        let apps = apply::send(self.globals, client, apply::app_changes(&specs, None)?).await?.apps;
+        let mut changes = apply::app_changes(&specs, None)?;
+        // A rollback is at least the third version of an app.
+        let may_keep =
+            |app: &&App| !*once && app.version > 2 && !app.is_out_of_scope && app.state != "deleting";
+        let candidates: BTreeSet<&str> =
+            listed.apps.iter().filter(may_keep).map(|app| app.name.as_str()).collect();
+        for (spec, change) in specs.iter().zip(&mut changes) {
+            let app = spec.name.as_str();
+            if candidates.contains(app)
+                && let Some(kept) = keep_rollback(change, &describe(client, app).await?.history)
+            {
+                self.globals.output.note(format!("! {app} stays rolled back until its spec changes"));
+                *change = kept;
+            }
+        }
+        let apps = apply::send(self.globals, client, changes).await?.apps;
         if *once || !prunable.is_empty() {
             let exit = apply::wait_and_report(self.globals, client, &apps, Wait::Serving).await?;
             if prunable.is_empty() {
@@ -247,6 +265,15 @@ impl Syncer<'_> {
             tracing::debug!(%failure, "failed to record the event");
         }
     }
+}
+
+/// Returns the change that leaves an app as it is, if `change` would repeat the apply that a user has rolled back.
+fn keep_rollback(change: &AppChange, history: &[HistoryEntry]) -> Option<AppChange> {
+    let newest = history.iter().max_by_key(|entry| entry.version)?;
+    let applied =
+        history.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version)?;
+    (applied.spec == change.spec && newest.spec != change.spec)
+        .then(|| AppChange { spec: newest.spec.clone(), if_version: Some(newest.version) })
 }
 
 fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
@@ -344,6 +371,30 @@ mod tests {
         assert_eq!(prune_with(&["web", "old"]), (vec![], true));
         assert_eq!(prune_with(&["web", "new"]), (vec!["old".to_owned()], true));
         assert_eq!(prune_with(&["other"]), (vec!["web".to_owned(), "old".to_owned()], false));
+    }
+
+    #[test]
+    fn a_rollback_stays_until_the_spec_changes() {
+        let json = |name: &str| specs(&[name])[0].to_json();
+        let history = [
+            (1, "applied", "good"),
+            (2, "applied", "bad"),
+            (3, "rolled back to 1", "good"),
+            (4, "applied", "new"),
+        ]
+        .map(|(version, cause, name)| HistoryEntry {
+            version,
+            cause: cause.to_owned(),
+            spec: json(name),
+            ..HistoryEntry::default()
+        });
+        for (versions, file, is_kept) in
+            [(2, "bad", false), (3, "bad", true), (3, "good", false), (3, "new", false), (4, "bad", false)]
+        {
+            let kept = keep_rollback(&AppChange { spec: json(file), if_version: None }, &history[..versions]);
+            let expected = is_kept.then(|| AppChange { spec: json("good"), if_version: Some(3) });
+            assert_eq!(kept, expected, "{file} after {versions} versions");
+        }
     }
 
     #[test]
