@@ -10,7 +10,7 @@ use std::{
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, HTTP3_TAKES_UDP, Listen, Protocol};
 use imbl::OrdMap;
 
-use super::{Desired, Fleet, GenerationId, NodeId, RolloutState};
+use super::{Desired, Fleet, GenerationId, Grant, NodeId, RolloutState};
 use crate::{FormatLevel, Rejection};
 
 type PortKey = (NodeId, PortId);
@@ -551,18 +551,17 @@ impl Fleet {
             }
             let sticky = preferred.into_iter().flatten().find(|port| usable(claims, *port) && is_own(*port));
             let chosen = sticky.or_else(|| {
+                let is_set_aside = self.ports_set_aside(member.port_pool);
                 let pool_key = (node, [id(0).is_udp, listen.has_http3()]);
                 let lowest = claims.lowest_free.get(&pool_key).copied().unwrap_or(from);
                 let mut held = self.held_ports_between(node, id(lowest), to).peekable();
                 let free = (lowest..=to).find(|port| {
-                    held.next_if_eq(port).is_none()
-                        && !self.port_reservations.contains(*port)
-                        && usable(claims, *port)
+                    held.next_if_eq(port).is_none() && !is_set_aside(*port) && usable(claims, *port)
                 });
                 claims.lowest_free.insert(pool_key, free.unwrap_or(to));
                 // A reserved port is the last resort.
                 free.or_else(|| {
-                    let mut reserved = (from..=to).filter(|port| self.port_reservations.contains(*port));
+                    let mut reserved = (from..=to).filter(|port| is_set_aside(*port));
                     reserved
                         .find(|port| !self.ports.contains_key(&(node, id(*port))) && usable(claims, *port))
                 })
@@ -576,8 +575,7 @@ impl Fleet {
     }
 
     /// Returns the lowest port in the node's range of allocatable ports that is unused, usable for the listener
-    /// `listen`, and accepted by the predicate `fits`. A port reserved for an app restored from a backup is the last
-    /// resort.
+    /// `listen`, and accepted by the predicate `fits`.
     pub(super) fn find_free_port(
         &self,
         node: NodeId,
@@ -596,13 +594,26 @@ impl Fleet {
                 && self.udp_conflicts(&claims, node, listen, *port).next().is_none()
                 && fits(*port)
         });
-        let lowest = free.next();
-        let unreserved = lowest.into_iter().chain(free).find(|port| !self.port_reservations.contains(*port));
+        let (lowest, is_set_aside) = (free.next(), self.ports_set_aside(member.port_pool));
+        let unreserved = lowest.into_iter().chain(free).find(|port| !is_set_aside(*port));
         unreserved.or(lowest).ok_or_else(|| Rejection::PortPoolExhausted {
             node: member.name.clone(),
             from,
             to,
         })
+    }
+
+    /// Returns a predicate for the ports of a pool that are allocated last: those that are reserved for restored apps,
+    /// or granted to a team. A grant of the whole pool sets nothing aside.
+    fn ports_set_aside(&self, (from, to): (u16, u16)) -> impl Fn(u16) -> bool {
+        // Below this level, a node may return to version 0.4, which must replay the log to the same ports.
+        let has_grants = self.cluster.schema_version >= u32::from(FormatLevel::V0_5);
+        let grants = self.teams.iter().filter(|_| has_grants).flat_map(|(_, team)| &team.grants);
+        let granted = Vec::from_iter(grants.filter_map(|grant| {
+            let Grant::Ports { first, last } = *grant else { return None };
+            (from < first || last < to).then_some(first..=last)
+        }));
+        move |port| self.port_reservations.contains(port) || granted.iter().any(|range| range.contains(&port))
     }
 
     /// Returns the port numbers that apps use on a node, in the inclusive range `from` to `to`, in ascending order.
