@@ -48,6 +48,12 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             );
             findings.add("balance", CONTRADICTION, message).help("remove `target_soft` and `target_hard`");
         }
+        let targets = pool.targets.len();
+        if (1..targets).contains(&(spec.limits.max_connections_per_ip as usize)) {
+            let message =
+                format!("with `per_datagram`, one client needs a session with each of {targets} targets");
+            findings.add("limits.max_connections_per_ip", CONTRADICTION, message).help("raise the limit");
+        }
     }
     let has_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
     if !spec.route.is_empty() && !has_http {
@@ -100,5 +106,21 @@ fn validate_listener(path: &str, listen: &Listen, findings: &mut Findings) {
     if *answers > MAX_ANSWERS {
         let message = format!("`responses` is {answers}; the limit is {MAX_ANSWERS}");
         findings.add(&format!("{path}.answers"), TOO_LARGE, message);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Format, parse};
+
+    #[test]
+    fn per_datagram_needs_a_session_with_every_target() {
+        for (limit, is_valid) in [(0, true), (2, false), (3, true)] {
+            let text = format!(
+                "[[app]]\nname = 'log'\nlisten = ['udp:514']\ntargets = ['a:1', 'b:1', 'c:1']\n\
+                 balance = {{ policy = 'random', per_datagram = true }}\nlimits.max_connections_per_ip = {limit}"
+            );
+            assert_eq!(parse(&text, Format::Toml).is_ok(), is_valid, "{limit}");
+        }
     }
 }
