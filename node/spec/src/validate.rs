@@ -26,7 +26,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use self::findings::Findings;
 pub use self::placeholder::unknown_placeholders;
-pub(crate) use self::{address::is_host, route::compile_pattern};
+pub(crate) use self::{address::is_host, listen::missing_client_ca, route::compile_pattern};
 use crate::{
     AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, PoolLimits, PoolSettings, Protocol,
     RateKey, RedirectHttps, Replicas, Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,

@@ -4,8 +4,9 @@
 use crate::{
     AppSpec, Protocol, RedirectHttps, Tls, Violation,
     decode::decode,
-    diagnostic::{CONTRADICTION, MISSING},
+    diagnostic::CONTRADICTION,
     document::{Node, Value},
+    validate::missing_client_ca,
 };
 
 /// Restores the written values that equal a default, after the app's defaults were applied to its listeners.
@@ -27,21 +28,19 @@ pub(super) fn keep_written_values(spec: &mut AppSpec, app: &Node) {
 pub(super) fn violations(spec: &AppSpec, app: &Node) -> Vec<Violation> {
     let has = |table, key| written(table, "tls").and_then(|tls| written(tls, key)).is_some();
     let mut found = Vec::new();
-    let mut add = |path: String, code, message: &str, help: &str| {
-        found.push(Violation { path, code, message: message.to_owned(), help: Some(help.to_owned()) });
-    };
     let has_ca = spec.listen.iter().flat_map(|listen| &listen.tls).any(|tls| tls.client_ca.is_some());
     if has(app, "client_ca") && !has_ca {
-        let message = "`client_ca` has no effect, because each listener's own `tls` replaces the app's";
-        add("tls.client_ca".to_owned(), CONTRADICTION, message, "write all TLS settings in one of the two");
+        let message =
+            "`client_ca` has no effect, because each listener's own `tls` replaces the app's".to_owned();
+        let help = Some("write all TLS settings in one of the two".to_owned());
+        found.push(Violation { path: "tls.client_ca".to_owned(), code: CONTRADICTION, message, help });
     }
     let own = spec.listen.iter().zip(listeners(app)).enumerate().map(|(index, (listen, source))| {
         (format!("listen[{index}]."), source, listen.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()))
     });
     for (path, table, has_ca) in own.chain([(String::new(), app, has(app, "client_ca"))]) {
         if has(table, "client_auth") && !has_ca {
-            let help = "set the CA for client certificates: `client_ca = \"secret:staff-ca\"`";
-            add(path + "tls.client_auth", MISSING, "`client_auth` has no effect without `client_ca`", help);
+            found.push(missing_client_ca(&format!("{path}tls"), "client_auth"));
         }
     }
     found

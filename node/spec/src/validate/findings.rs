@@ -21,6 +21,10 @@ impl ViolationBuilder<'_> {
 }
 
 impl Findings {
+    pub(super) fn push(&mut self, violation: Violation) {
+        self.0.push(violation);
+    }
+
     pub(super) fn add(
         &mut self,
         path: &str,

@@ -3,7 +3,7 @@
 use std::{collections::HashSet, time::Duration};
 
 use super::{
-    Findings,
+    Findings, Violation,
     address::{host_hint, is_host_pattern},
     validate_keepalive,
 };
@@ -59,6 +59,11 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
         if hosts.len() > MAX_HOSTS {
             let message = format!("too many hosts: {}; the limit is {MAX_HOSTS} per port", hosts.len());
             findings.add(&format!("{path}.hosts"), TOO_LARGE, message);
+        }
+        if address.to_canonical() != *address {
+            let message =
+                format!("an IPv4-mapped address cannot be bound: write `{}`", address.to_canonical());
+            findings.add(&format!("{path}.address"), WRONG_VALUE, message);
         }
         // Each listener with port 0 is assigned a different port.
         if *port != 0 && !seen.insert((address, port, *protocol == Protocol::Udp)) {
@@ -149,6 +154,12 @@ fn validate_socket(path: &str, socket: &SocketOptions, findings: &mut Findings) 
     }
 }
 
+pub(crate) fn missing_client_ca(table: &str, field: &str) -> Violation {
+    let message = format!("`{field}` has no effect without `client_ca`");
+    let help = "set the CA for client certificates: `client_ca = \"secret:staff-ca\"`".to_owned();
+    Violation { path: format!("{table}.{field}"), code: MISSING, message, help: Some(help) }
+}
+
 fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findings) {
     let Tls { certificate, min_version: _, alpn, client_ca, client_auth, client_crl, http3, acme, internal } =
         tls;
@@ -192,9 +203,7 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
     let needs_ca =
         [("client_auth", *client_auth != ClientAuth::Require), ("client_crl", client_crl.is_some())];
     for (field, _) in needs_ca.into_iter().filter(|(_, is_set)| *is_set && client_ca.is_none()) {
-        findings
-            .add(&format!("{path}.{field}"), MISSING, format!("`{field}` has no effect without `client_ca`"))
-            .help("set the CA for client certificates: `client_ca = \"secret:staff-ca\"`");
+        findings.push(missing_client_ca(path, field));
     }
     for name in alpn {
         if !ALPN_BYTES.contains(&name.len()) {
@@ -217,4 +226,19 @@ fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findin
 fn is_file_name(name: &str) -> bool {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-_.*".contains(&b);
     (1..=200).contains(&name.len()) && !name.starts_with('.') && name.bytes().all(is_allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Format, parse};
+
+    #[test]
+    fn an_ipv4_mapped_address_is_rejected() {
+        for (address, is_valid) in [("10.0.0.1", true), ("::1", true), ("::ffff:10.0.0.1", false)] {
+            let text = format!(
+                "[[app]]\nname = 'a'\nlisten = [{{ port = 80, address = '{address}' }}]\ntargets = ['a:1']"
+            );
+            assert_eq!(parse(&text, Format::Toml).is_ok(), is_valid, "{address}");
+        }
+    }
 }

@@ -80,7 +80,8 @@ fn socket() -> impl Strategy<Value = SocketOptions> {
 }
 
 fn listen() -> impl Strategy<Value = Vec<Listen>> {
-    let address = prop_oneof![Just(Listen::default().address), any::<IpAddr>()];
+    let address =
+        prop_oneof![Just(Listen::default().address), any::<IpAddr>().prop_map(|ip| ip.to_canonical())];
     let mode = prop_oneof![Just(ProxyMode::Off), Just(ProxyMode::Accept), Just(ProxyMode::Require)];
     let redirect = prop_oneof![
         Just(RedirectHttps::Off),
