@@ -169,9 +169,9 @@ pub(super) fn decrypt(backup: &Backup, path: &Path) -> Result<BackupKey, Failure
     File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
         .map_err(|error| fail(format!("failed to read the recovery key {name}: {error}")))?;
-    let text = String::from_utf8_lossy(&bytes);
-    let lines = text.trim_start_matches('\u{feff}').lines();
-    let identities: Vec<Identity> = lines.filter_map(|line| line.trim().parse().ok()).collect();
+    let text =
+        flotilla_spec::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    let identities: Vec<Identity> = text.lines().filter_map(|line| line.trim().parse().ok()).collect();
     if identities.is_empty() {
         return Err(fail(format!("{name} contains no age identity (a line AGE-SECRET-KEY-1…)"))
             .help("a key file with a passphrase must be decrypted first: --recovery-key <(age -d FILE)"));
@@ -232,6 +232,8 @@ mod tests {
         for (backup, text, expected) in [
             (&good, format!("# old\r\n{wrong_text}\r\n\r\n{right_text}\r\n"), None),
             (&good, format!("\u{feff}{right_text}"), None),
+            // UTF-16, as PowerShell writes it.
+            (&good, right_text.chars().flat_map(|char| [char, '\0']).collect(), None),
             (&good, wrong_text.clone(), Some("wrong recovery key")),
             (&good, right.to_public().to_string(), Some("contains no age identity")),
             (&good, right_text[..60].to_owned(), Some("contains no age identity")),
