@@ -297,3 +297,39 @@ pub(crate) async fn exit_with_supervisor(supervisor: Pid) -> anyhow::Result<()> 
     set_pdeathsig(Signal::SIGKILL).context("failed to set the parent-death signal")?;
     std::future::pending().await
 }
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::GenerationId;
+
+    use super::*;
+    use crate::{cluster::observed::Resolution, testing};
+
+    #[test]
+    fn a_reload_does_not_wait_for_targets_that_all_refuse_connections() {
+        let target = |detail: &&str| TargetReport {
+            target: "a:1".to_owned(),
+            pool: "default".to_owned(),
+            resolution: Resolution::Resolved,
+            endpoints: 1,
+            available: 0,
+            ejected: 0,
+            failing: 0,
+            terminating: 0,
+            addresses: Vec::new(),
+            failing_since_ms: 0,
+            detail: (*detail).to_owned(),
+        };
+        let (key, refused) = ((AppName::parse("web").unwrap(), GenerationId(1)), "connection refused");
+        for (details, expected) in
+            [(vec![refused], 0), (vec![refused, ""], 1), (vec!["timed out"], 1), (vec![], 1)]
+        {
+            let mut report = testing::report(&Fleet::default(), &key, Readiness::Preparing);
+            report.targets = details.iter().map(target).collect();
+            let mut running = RunningState::default();
+            running.generations.insert(key.clone(), Arc::new(report));
+            let waiting = pending_generations(&running, &BTreeSet::from(["web/1"])).unwrap();
+            assert_eq!(waiting.len(), expected, "{details:?}");
+        }
+    }
+}
