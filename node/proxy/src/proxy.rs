@@ -703,7 +703,11 @@ impl Proxy {
         generation: u64,
         latency_limit: Duration,
     ) -> Option<GenerationStats> {
-        Some(self.0.state().stats(app, generation)?.sum_with_limit(latency_limit))
+        self.0
+            .state()
+            .stats(app, generation)
+            .inspect(|stats| stats.set_limit(latency_limit))
+            .map(|stats| stats.sum_with_limit())
     }
 
     /// Returns how many open requests have had no response head for [`GenerationStats::UNANSWERED_AFTER`].

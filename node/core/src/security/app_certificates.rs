@@ -76,8 +76,7 @@ pub fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)
         .listen
         .iter()
         .filter_map(|listen| origin_of(listen).map(|origin| (hosts_of(listen).collect(), origin)));
-    let access = spec.route.iter().map(|route| &route.access).chain([&spec.access]);
-    let services = access.flat_map(|access| {
+    let services = spec.access_tables().flat_map(|(_, access)| {
         let forward = access.forward.iter().map(|service| &service.tls);
         forward.chain(access.ext_authz.iter().map(|service| &service.tls))
     });

@@ -117,9 +117,11 @@ impl Filters {
         workers: usize,
     ) -> Result<Arc<Filter>, String> {
         let pools: Vec<String> = app.pools.keys().cloned().collect();
-        let running: Vec<Arc<Filter>> = self.running().iter().filter_map(Weak::upgrade).collect();
-        let same_code =
-            running.iter().find(|running| running.config.module.digest() == config.module.digest());
+        let same_code = self
+            .running()
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(|running| running.config.module.digest() == config.module.digest());
         let program = match same_code {
             Some(running) => running.program.clone(),
             None => Program::compile(config.module.bytes()).map_err(|error| error.to_string())?,

@@ -102,9 +102,13 @@ impl SharedStats {
         }
     }
 
-    /// Sets the latency limit for later requests, and returns the stats with one bucket bound moved to the limit.
-    pub(crate) fn sum_with_limit(&self, limit: Duration) -> GenerationStats {
+    /// Sets the latency limit for later requests.
+    pub(crate) fn set_limit(&self, limit: Duration) {
         self.limit_micros.store(u64::try_from(limit.as_micros()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// Returns the stats with one bucket bound moved to the latency limit.
+    pub(crate) fn sum_with_limit(&self) -> GenerationStats {
         let mut sum = self.sum();
         for (bucket, count) in self.across_limit.iter().enumerate() {
             let count = count.load(Relaxed).min(sum.latency[bucket]);
@@ -261,9 +265,9 @@ mod tests {
             .map(Duration::from_millis);
         for (index, limit) in times.into_iter().enumerate() {
             let stats = stats();
-            stats.shared.sum_with_limit(limit);
+            stats.shared.set_limit(limit);
             times.iter().for_each(|time| stats.record_request(200, *time, None));
-            let latency = stats.shared.sum_with_limit(limit).latency;
+            let latency = stats.shared.sum_with_limit().latency;
             let fast: u64 = latency[..GenerationStats::first_bucket_above(limit)].iter().sum();
             assert_eq!((fast, latency.iter().sum::<u64>()), (index as u64 + 1, 13), "{limit:?}");
         }
