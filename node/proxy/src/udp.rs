@@ -255,10 +255,12 @@ impl Relay {
         // A port listens only once a generation serves it, and closes before that generation is removed.
         let Some(binding) = self.port.first() else { return };
         let config = binding.choose(&worker, connection_info::peer_split_key(&worker, flow.client));
-        // A closing port serves only the sessions that it has. With `per_datagram`, the choice of a target finds them.
+        // A closing or paused port serves only its open sessions. With `per_datagram`, the choice of a target finds them.
         let may_start = !self.is_closing || retry.is_some();
         let is_one_way = config.shared.balances_datagrams && config.shared.udp_responses == 0;
-        if !(may_start || is_one_way) || retry.is_none() && self.hold(&config, flow, bytes, segment) {
+        let is_first_try = retry.is_none();
+        let hold = |relay: &mut Self| is_first_try && relay.hold(&config, flow, bytes, segment);
+        if !is_one_way && (!may_start || hold(self)) {
             return;
         }
         let (local, client) = (&config.local, flow.client.ip());
@@ -276,6 +278,7 @@ impl Relay {
                 attempts.as_ref().map_or(Err(PickError::NoEndpoint), |attempts| attempts.pick(&worker));
             let picked = match (chosen, &attempts) {
                 (Ok(chosen), Some(attempts)) => attempts.session_endpoint(chosen),
+                (Err(_), _) if hold(self) => return,
                 (Err(PickError::NoEndpoint), _) => {
                     return self.reject(&binding, &config, flow, retry, CloseReason::NoTarget);
                 }
@@ -297,7 +300,7 @@ impl Relay {
             if let Some(id) = existing.filter(|id| self.sessions[*id].state.is_some()) {
                 return self.send_to_target(id, bytes, segment);
             }
-            if !may_start {
+            if !may_start || is_one_way && hold(self) {
                 return;
             }
             if retry.admitted.is_none() {
@@ -388,6 +391,7 @@ impl Relay {
         self.worker.descriptors.check(&socket)?;
         socket.connect(&address.into())?;
         reject_self_connect(&socket, address)?;
+        datagrams::report_all_errors(socket.as_fd(), address)?;
         if flow.route.is_none() {
             datagrams::enable_gro(socket.as_fd());
         }
@@ -427,16 +431,14 @@ impl Relay {
         state.on_request(bytes, segment, session.last_active);
         let send = || datagrams::send(session.socket.as_fd(), bytes, segment);
         // An ICMP error for an earlier datagram fails the next send, once.
-        let sent = send().or_else(|error| match error.kind() {
-            io::ErrorKind::WouldBlock | io::ErrorKind::ConnectionRefused => Err(error),
-            _ => send(),
+        let is_down = |error: &io::Error| state.is_target_down(error, session.last_active);
+        let sent = send().or_else(|error| {
+            if error.kind() == io::ErrorKind::WouldBlock || is_down(&error) { Err(error) } else { send() }
         });
         match sent {
             Ok(()) => state.metrics.sent_upstream.add(bytes.len() as u64),
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                self.handle_port_unreachable(id, bytes, segment)
-            }
-            // Only "port unreachable" means that the target is down. Any other error loses one datagram (RFC 8085 §5.2).
+            Err(error) if is_down(&error) => self.handle_unreachable(id, &error, bytes, segment),
+            // Any other error loses one datagram (RFC 8085 §5.2).
             Err(_) => state.udp.send_failures.inc(),
         }
     }
@@ -456,7 +458,14 @@ impl Relay {
             if count < EVENTS_PER_POLL {
                 ready.clear_ready();
             }
-            events.iter().for_each(|event| self.receive_responses(event.token().0, batch, &mut replies));
+            for event in events.iter() {
+                let id = event.token().0;
+                if let Some(error) = self.receive_responses(id, batch, &mut replies) {
+                    self.handle_unreachable(id, &error, &[], 0);
+                } else if let Some(session) = self.sessions.get(id).filter(|_| event.is_error()) {
+                    datagrams::discard_errors(session.socket.as_fd());
+                }
+            }
             if count == EVENTS_PER_POLL {
                 break true;
             }
@@ -466,31 +475,37 @@ impl Relay {
         has_more
     }
 
-    /// Receives all pending response datagrams from the upstream target of a UDP session.
-    fn receive_responses(&mut self, id: usize, batch: &mut Batch, replies: &mut Replies) {
-        let mut errors = 0;
+    /// Receives all pending response datagrams of a session. Returns the error if its target is down.
+    fn receive_responses(
+        &mut self,
+        id: usize,
+        batch: &mut Batch,
+        replies: &mut Replies,
+    ) -> Option<io::Error> {
+        let (mut errors, now) = (0, self.worker.clock.now());
         loop {
             if replies.next_slot == BATCH {
                 self.send_replies(batch, replies);
             }
-            let Some(session) = self.sessions.get_mut(id) else { return };
+            let session = self.sessions.get_mut(id)?;
             let wanted = RESPONSES_PER_READ.min(BATCH - replies.next_slot);
             let count = match batch.receive(session.socket.as_fd(), replies.next_slot, wanted) {
                 Ok(count) => count,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    return self.handle_port_unreachable(id, &[], 0);
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
+                Err(error)
+                    if session.state.as_ref().is_none_or(|state| state.is_target_down(&error, now)) =>
+                {
+                    return Some(error);
                 }
                 // Another ICMP error, such as "fragmentation needed". Reading has cleared it, and datagrams may follow.
                 Err(_) if errors < ICMP_ERRORS_MAX => {
                     errors += 1;
                     continue;
                 }
-                Err(_) => return,
+                Err(_) => return None,
             };
             let slots = replies.next_slot..replies.next_slot + count;
             replies.next_slot = slots.end;
-            let now = self.worker.clock.now();
             for slot in slots {
                 let (Some(received), Some(state)) = (batch.received(slot), &mut session.state) else {
                     continue;
@@ -505,7 +520,7 @@ impl Relay {
                 self.close_session(id, CloseReason::Done);
             }
             if count < wanted {
-                return;
+                return None;
             }
         }
     }
@@ -523,12 +538,12 @@ impl Relay {
         replies.next_slot = 0;
     }
 
-    /// Handles an ICMP "port unreachable" from the target of a session. `bytes` is the datagram whose send failed, or
+    /// Handles an ICMP "unreachable" for the target of a session. `bytes` is the datagram whose send failed, or
     /// empty if a read reported the error. A client datagram that has had no response is retried on another target.
-    fn handle_port_unreachable(&mut self, id: usize, bytes: &[u8], segment: usize) {
+    fn handle_unreachable(&mut self, id: usize, error: &io::Error, bytes: &[u8], segment: usize) {
         let session = self.remove(id);
         let Some(state) = session.state else { return };
-        let (retry, unanswered) = state.on_port_unreachable(&self.worker);
+        let (retry, unanswered) = state.on_unreachable(&self.worker, error);
         let flow = FlowKey { route: None, ..session.flow };
         let (bytes, segment) = match bytes.is_empty() {
             true => (&unanswered[..], unanswered.len()),

@@ -157,13 +157,18 @@ async fn a_held_tcp_session_keeps_its_data_and_connects_to_the_new_target() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn datagrams_that_would_start_a_session_are_held_in_order() {
+    check_held_datagrams("balance = { policy = 'round_robin' }").await;
+    check_held_datagrams("balance = { policy = 'round_robin', per_datagram = true }").await;
+}
+
+async fn check_held_datagrams(spec: &str) {
     use tokio::net::UdpSocket;
 
     use crate::bans::{receive_datagram, udp_echo};
 
     let (mut tasks, proxy) = (tokio::task::JoinSet::new(), proxy_with(|config| config.workers = 1));
     let (app, listen) = app(Protocol::Udp, &[udp_echo(&mut tasks).await]);
-    serve(&proxy, &app).await;
+    serve_with_spec(&proxy, &app, spec).await;
     let [open, held] =
         [UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap()];
     open.send_to(b"before", listen).await.unwrap();
