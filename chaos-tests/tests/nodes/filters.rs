@@ -92,6 +92,8 @@ async fn a_filter_sets_content_length_and_reads_a_missing_response() {
 #[ignore = "long scenario"]
 async fn a_filter_makes_grpc_calls_and_rejects_them() {
     check_scenario("grpc", &[("grpc", "")], async |harness| {
+        // One of the two responses has a length.
+        harness.record_request(get("/").with_headers(&[("x-pool", "calls")])).await;
         harness.record_request(get("/").with_headers(&[("x-pool", "calls")])).await;
         harness.record_request(get("/").with_headers(&[("x-pool", "gone")])).await;
         harness.record_request(get("/").with_headers(&[("x-pool", "unknown")])).await;

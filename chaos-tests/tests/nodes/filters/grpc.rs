@@ -1,6 +1,9 @@
 //! A gRPC client and server for calls through a proxy, with trailers in both directions.
 
-use std::net::SocketAddr;
+use std::{
+    net::SocketAddr,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use h2::RecvStream;
@@ -11,6 +14,9 @@ use super::targets::{RequestLog, format_headers};
 
 /// A length-prefixed gRPC message with a five-byte payload.
 const MESSAGE: &[u8] = b"\0\0\0\0\x05hello";
+
+/// Whether the next response to a filter's call has a `content-length`. Every second one does.
+static HAS_LENGTH: AtomicBool = AtomicBool::new(false);
 
 async fn read_body(mut body: RecvStream) -> Result<(usize, HeaderMap), h2::Error> {
     let mut size = 0;
@@ -46,7 +52,11 @@ pub(crate) async fn serve_connection(stream: TcpStream, request_log: RequestLog)
                 head.uri.path(),
                 format_headers(&trailing)
             ));
-            let response = Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+            let mut response =
+                Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+            if head.headers.contains_key("x-text") && HAS_LENGTH.fetch_xor(true, Relaxed) {
+                response.headers_mut().insert("content-length", MESSAGE.len().into());
+            }
             let mut send = respond.send_response(response, false).unwrap();
             send.send_data(Bytes::from_static(MESSAGE), false).unwrap();
             send.send_trailers(trailers([("grpc-status", "0"), ("grpc-message", "fine")])).unwrap();
