@@ -326,6 +326,10 @@ impl Rule {
                 .parse()
                 .map_err(|_| CompileError::Method { route: route.name.clone(), method: method.clone() })
         });
+        // Servers run the handler of GET for HEAD.
+        let guards_get =
+            matches!(role, Role::Guard | Role::Both) && route.methods.iter().any(|method| method == "GET");
+        let methods = methods.chain(guards_get.then_some(Ok(Method::HEAD)));
         let pool = |name: &str| {
             let unknown = || CompileError::UnknownPool { route: route.name.clone(), pool: name.to_owned() };
             pool(name).ok_or_else(unknown)

@@ -562,3 +562,16 @@ fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
         }
     }
 }
+
+#[test]
+fn a_guard_for_get_also_matches_head() {
+    for (status, matches_head) in [(403, true), (200, false)] {
+        let to =
+            RouteTo::Respond(crate::config::RespondConfig { status, headers: Vec::new(), body: "".into() });
+        let route =
+            RouteConfig { methods: vec!["GET".to_owned()], to, ..RouteConfig::hosts("r", ["a"], "p") };
+        let router = Router::compile(&[route], &[], PathForm::Normalized).unwrap();
+        let request = RouteRequest { method: &Method::HEAD, ..RouteRequest::from_server_name("a") };
+        assert_eq!(router.route(&request).is_some(), matches_head, "{status}");
+    }
+}
