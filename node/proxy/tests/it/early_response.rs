@@ -1,4 +1,4 @@
-//! Tests responses that reach an HTTP/2 client while it is still uploading the request body.
+//! Tests responses that reach a client while it is still uploading the request body.
 
 use std::{sync::Arc, time::Duration};
 
@@ -228,4 +228,36 @@ async fn an_upload_arrives_intact_if_its_client_closes_right_after_an_early_succ
         );
     })
     .await;
+}
+
+#[tokio::test]
+async fn an_early_response_announces_a_close_or_keeps_the_http1_connection() {
+    for code in [200, 302, 401, 413, 503] {
+        for (framing, rest) in [
+            ("content-length: 2\r\n\r\na", "b"),
+            ("transfer-encoding: chunked\r\n\r\n1\r\na\r\n", "0\r\n\r\n"),
+        ] {
+            let response = format!("HTTP/1.1 {code} Early\r\ncontent-length: 0\r\n\r\n");
+            let origin = Origin::new(move |mut stream| {
+                let response = response.clone();
+                Box::pin(async move {
+                    while let Ok(head) = read_head(&mut stream).await {
+                        if head.contains("HTTP/1.1") {
+                            send(&mut stream, &response).await;
+                        }
+                    }
+                })
+            })
+            .await;
+            let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+            let mut client = connect(listen).await;
+            send(&mut client, format!("POST / HTTP/1.1\r\nhost: a\r\n{framing}")).await;
+            let closes = header_value(&read_head(&mut client).await.unwrap(), "connection") == Some("close");
+            assert_eq!(closes, code >= 400, "{code} {framing}");
+            if !closes {
+                send(&mut client, rest).await;
+                assert_eq!(get(&mut client, "/").await.0, code, "{framing}");
+            }
+        }
+    }
 }

@@ -132,8 +132,16 @@ fn write_head<C: Downstream>(
     routed: &RoutedRequest,
     upstream_response: Option<&UpstreamResponse>,
 ) -> Result<ResponsePlan, ProxyError> {
-    let RequestBuffers { request, response, download, response_writer, auth_headers, policy_state, .. } =
-        bufs;
+    let RequestBuffers {
+        request,
+        response,
+        upload,
+        download,
+        response_writer,
+        auth_headers,
+        policy_state,
+        ..
+    } = bufs;
     let bodiless = exchange.is_head || matches!(response.status(), 204 | 304);
     let framing = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
     let is_http10 = request.is_http10();
@@ -159,13 +167,16 @@ fn write_head<C: Downstream>(
     };
     let has_length =
         matches!(framing, Framing::Length(_)) && content_coding.is_none() && !exchange.length_may_change;
-    // Decided only now, because it may have changed while waiting for the endpoint. If the client never received `100
-    // Continue`, it is unknown where its next request starts.
+    // Decided only now, because it may have changed while waiting for the endpoint. After an upload that is not
+    // read to its end, it is unknown where the next request starts.
     let closes = C::IS_FRAMED
         || exchange.max_requests_reached
         || exchange.close_requested
         || connection.should_close()
-        || upstream_response.is_some_and(|upstream| upstream.upload == UploadState::AwaitingContinue)
+        || upstream_response.is_some_and(|upstream| {
+            upstream.upload == UploadState::AwaitingContinue
+                || upstream.upload != UploadState::Done && !upstream.finishes_upload && !upload.is_done()
+        })
         || exchange.is_connect && !connection.read_buf.is_empty()
         || is_http10 && !has_length;
     let chunked = !has_length && !is_http10 && !C::IS_FRAMED;
