@@ -93,7 +93,10 @@ impl Circuit {
                     self.start_bucket(totals, config, now);
                     Transition::Closed
                 }
-                (_, 0) if since + config.open_for <= now => self.half_open(totals, config, now),
+                // The successes so far still count, or the circuit of a quiet endpoint would never close.
+                (_, 0) if since + config.open_for <= now => {
+                    self.half_open(self.bucket_totals[0], config, now)
+                }
                 (_, 0) => {
                     self.next_bucket_at = Some(since + config.open_for);
                     Transition::None
@@ -247,6 +250,23 @@ mod tests {
             fixture.check(0, 0, Transition::None);
         }
         fixture.check(0, 0, Transition::HalfOpened);
+    }
+
+    #[test]
+    fn successes_close_the_circuit_however_rare_they_are() {
+        for seconds in [5, 6, 60, 3_600] {
+            let mut fixture = Fixture::new();
+            fixture.check(0, 20, Transition::Opened);
+            for (good, expected) in [
+                (0, Transition::HalfOpened),
+                (1, Transition::HalfOpened),
+                (1, Transition::HalfOpened),
+                (1, Transition::Closed),
+            ] {
+                fixture.now += Duration::from_secs(seconds);
+                fixture.check(good, 0, expected);
+            }
+        }
     }
 
     #[test]
