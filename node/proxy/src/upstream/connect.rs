@@ -15,6 +15,7 @@
 //! TLS handshake if the pool uses TLS: a path that only carries small packets is unusable.
 
 use std::{
+    cell::Cell,
     pin::pin,
     rc::Rc,
     sync::Arc,
@@ -33,7 +34,7 @@ use crate::{
     metrics::{AppMetrics, Outcome},
     net::{address::Address, stream::Stream},
     runtime::{
-        clock::{Expiry, Timer},
+        clock::{Expiry, Timer, millis},
         descriptors::Ceiling,
     },
     upstream::{
@@ -168,8 +169,44 @@ pub(crate) struct PickedEndpoint {
     pub(crate) in_flight: InFlight,
     view: Rc<EndpointView>,
     index: u32,
-    /// When the load balancer picked the endpoint; `None` unless response times are measured.
-    picked_at: Option<Instant>,
+    /// `None` unless response times are measured.
+    timer: Option<Box<ResponseTimer>>,
+}
+
+/// Measures a response time. An attempt that is abandoned shows its lower bound, without which a hung endpoint has no
+/// samples, and comes to look fastest.
+struct ResponseTimer {
+    /// `None` once the attempt has an outcome.
+    endpoint: Cell<Option<Rc<LocalEndpoint>>>,
+    started_at: Instant,
+    started_millis: u64,
+}
+
+impl ResponseTimer {
+    fn start(endpoint: &Rc<LocalEndpoint>, now: u64) -> Self {
+        Self {
+            endpoint: Cell::new(Some(Rc::clone(endpoint))),
+            started_at: Instant::now(),
+            started_millis: now,
+        }
+    }
+
+    /// Returns when the attempt started.
+    fn stop(&self) -> Instant {
+        self.endpoint.take();
+        self.started_at
+    }
+}
+
+impl Drop for ResponseTimer {
+    fn drop(&mut self) {
+        let Some(endpoint) = self.endpoint.take() else { return };
+        let elapsed = self.started_at.elapsed();
+        let now = self.started_millis + millis(elapsed);
+        if endpoint.latency(now) < Some(elapsed.as_secs_f64() * 1e6) {
+            endpoint.observe(now, elapsed, false);
+        }
+    }
 }
 
 impl PickedEndpoint {
@@ -353,20 +390,17 @@ impl<'a> Attempts<'a> {
         if self.view.set.has_half_open {
             picked = self.pick_with_trial_permit(services, picked)?;
         }
-        Ok(self.start_attempt(picked))
+        Ok(self.start_attempt(services, picked))
     }
 
-    fn start_attempt(&self, (index, permit): IndexAndPermit) -> PickedEndpoint {
+    fn start_attempt(&self, services: &Services, (index, permit): IndexAndPermit) -> PickedEndpoint {
         let in_flight = InFlight::new(&self.view.endpoints[index as usize], permit);
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_attempt(&in_flight.0.address);
         }
-        PickedEndpoint {
-            in_flight,
-            view: Rc::clone(&self.view),
-            index,
-            picked_at: (self.pool.tracks_latency || self.pool.has_target_metrics).then(Instant::now),
-        }
+        let is_timed = self.pool.tracks_latency || self.pool.has_target_metrics;
+        let timer = is_timed.then(|| Box::new(ResponseTimer::start(&in_flight.0, services.clock.now())));
+        PickedEndpoint { in_flight, view: Rc::clone(&self.view), index, timer }
     }
 
     /// Returns the picked endpoint if its circuit breaker is closed, or is half-open and admits this request as a
@@ -493,8 +527,8 @@ impl<'a> Attempts<'a> {
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_outcome(&picked.in_flight.0.address, outcome);
         }
-        if let Some(at) = picked.picked_at {
-            let (endpoint, elapsed) = (&picked.in_flight.0, at.elapsed());
+        if let Some(timer) = &picked.timer {
+            let (endpoint, elapsed) = (&picked.in_flight.0, timer.stop().elapsed());
             endpoint.observe(services.clock.now(), elapsed, outcome != Outcome::Success);
             if self.pool.has_target_metrics {
                 endpoint.request_metrics(services, &self.pool.app).record(outcome, elapsed);
@@ -519,7 +553,7 @@ impl<'a> Attempts<'a> {
             in_flight: picked.in_flight,
             stats: stats.clone(),
             is_half_open: *is_half_open,
-            picked_at: picked.picked_at,
+            picked_at: picked.timer.map(|timer| timer.stop()),
             metrics_app: self.pool.has_target_metrics.then(|| Arc::clone(&self.pool.app)),
         }
     }
@@ -584,7 +618,7 @@ impl<'a> Attempts<'a> {
             }
             self.mark_tried(services, picked);
             if is_dual_stack && let Some(fallback) = self.pick_other_family(services, picked.endpoint()) {
-                *picked = self.start_attempt(fallback);
+                *picked = self.start_attempt(services, fallback);
                 continue;
             }
             let next = match self.pick_replacement(services, picked) {
@@ -643,7 +677,7 @@ impl<'a> Attempts<'a> {
         let Some(fallback) = self.pick_other_family(services, picked.endpoint()) else {
             return primary.await;
         };
-        let fallback = self.start_attempt(fallback);
+        let fallback = self.start_attempt(services, fallback);
         let (second, removal) = (Rc::clone(&fallback.in_flight.0), fallback.endpoint().removal.clone());
         let secondary =
             pin!(connect(clock, timer, until, (&second, removal.as_deref()), options, required_protocol));

@@ -267,3 +267,21 @@ async fn requests_to_an_only_target_count_once_another_is_added() {
         }
     }
 }
+
+#[tokio::test]
+async fn peak_ewma_avoids_a_target_whose_clients_give_up() {
+    let (hung, good) = (Origin::new(|stream| Box::pin(hold(stream))).await, Origin::http("good").await);
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (mut config, listen) = app(Http, &[hung.address, good.address]);
+    strategy("peak_ewma")(&mut config);
+    serve(&proxy, &config).await;
+    for _ in 0..10 {
+        let mut client = connect(listen).await;
+        send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let _response =
+            tokio::time::timeout(std::time::Duration::from_secs(2), read_response(&mut client)).await;
+        reset(client);
+        eventually("the request ends", || proxy.connections() == 0).await;
+    }
+    assert!((1..=2).contains(&hung.accepted()), "{}", hung.accepted());
+}
