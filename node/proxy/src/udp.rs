@@ -298,7 +298,14 @@ impl Relay {
                 self.sessions[*id].state.as_ref().is_none_or(|state| !state.is_overdue(worker.clock.now()))
             });
             if let Some(id) = existing.filter(|id| self.sessions[*id].state.is_some()) {
-                return self.send_to_target(id, bytes, segment);
+                // A request counts for the rate also if it shares the socket of an earlier one.
+                let is_request = config.shared.udp_responses > 0 && retry.admitted.is_none();
+                return match is_request.then(|| config.limit_session_rate(&worker, client).now_or_never()) {
+                    Some(Some(Err(refused))) => {
+                        admit::record_rejection(&worker, &config, flow.client, refused)
+                    }
+                    _ => self.send_to_target(id, bytes, segment),
+                };
             }
             if !may_start || is_one_way && hold(self) {
                 return;

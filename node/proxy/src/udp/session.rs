@@ -62,7 +62,7 @@ pub(super) struct SessionState {
     responses_per_request: u32,
     pending_responses: u64,
     has_response: bool,
-    /// When the client sent the first datagram since the last response.
+    /// Since when a response has been outstanding.
     unanswered_since: Option<u64>,
     /// When the client sent the first datagram that has not yet counted as accepted.
     unconfirmed_since: Option<u64>,
@@ -154,7 +154,6 @@ impl SessionState {
         self.metrics.sent_client.add(length as u64);
         self.udp.received_upstream.add(datagrams);
         self.sent += length as u64;
-        self.unanswered_since = None;
         self.pending_responses = self.pending_responses.saturating_sub(datagrams);
         if !self.has_response {
             self.has_response = true;
@@ -163,6 +162,7 @@ impl SessionState {
             self.admitted.record_connected();
         }
         if self.pending_responses == 0 {
+            self.unanswered_since = None;
             self.retry_datagram.clear();
         }
     }

@@ -615,3 +615,36 @@ async fn accepted_one_way_traffic_ends_a_series_of_failures() {
         tokio::time::sleep(Duration::from_secs(3)).await;
     }
 }
+
+#[tokio::test]
+async fn the_rate_limit_counts_each_request_whatever_the_target_responds() {
+    use flotilla_proxy::config::{RateConfig, RateKey};
+    for responses in 0..=2 {
+        let (target, proxy) = (Target::with_responses("", responses).await, proxy());
+        let (mut app, listen) = udp(&[target.address], 2);
+        app.limits.rate = Some(RateConfig {
+            key: RateKey::ClientIp,
+            per_second: 1,
+            per: HOUR,
+            burst: 2,
+            ..RateConfig::default()
+        });
+        serve(&proxy, &app).await;
+        let client = client(listen).await;
+        for _ in 0..5 {
+            client.send(b"query").await.unwrap();
+        }
+        eventually("three are rejected", || proxy.status()[0].tally.rejected == 3).await;
+        eventually("two arrive", || target.received.load(SeqCst) == 2).await;
+    }
+}
+
+#[tokio::test]
+async fn later_responses_do_not_keep_the_session_of_a_lost_one() {
+    let (target, proxy) = (Target::new("").await, proxy());
+    let (mut app, listen) = udp(&[target.address], 2);
+    app.timeouts.udp_idle = Duration::from_millis(500);
+    serve(&proxy, &app).await;
+    let client = client(listen).await;
+    eventually("another session begins", || client.try_send(b"query").is_ok() && target.clients() > 1).await;
+}
