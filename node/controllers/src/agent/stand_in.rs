@@ -2,7 +2,8 @@
 //!
 //! The leader withdraws an app from a node without knowing whether clients still arrive there. So:
 //! - a node that the leader has given up keeps its apps, and starts those that run on all nodes;
-//! - a node that drains keeps its apps until the last one is withdrawn, so that its ports close for all at once;
+//! - a node that drains keeps its apps until the last one is withdrawn, so that its ports close for all at once, and
+//!   until then starts those that run on all nodes and share one of its ports;
 //! - a node that an app has left switches to the current generation while the ports close.
 
 use std::{
@@ -13,11 +14,11 @@ use std::{
 
 use flotilla_proxy::{GenerationStatus, Phase};
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId};
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::{AppName, AppSpec, Replicas};
 use tokio::time::Instant;
 
 use super::{app_range, awaited::required_ports, plan::Assignments};
-use crate::balancer::readiness::is_given_up;
+use crate::balancer::readiness::{fixed_ports, is_given_up};
 
 /// How long a node that an app has left tries to make the current generation ready. Its ports stay open meanwhile, and
 /// the node may be unable to reach the new targets.
@@ -125,7 +126,18 @@ fn kept(
     loaded: &Loaded,
 ) -> Option<(GenerationId, Vec<u16>)> {
     let spec = &fleet.generation(app, current).ok()?.spec;
-    if is_given_up(fleet, me) && required_ports(fleet, me, app).is_some() {
+    let gets_clients = match is_given_up(fleet, me) {
+        true => required_ports(fleet, me, app).is_some(),
+        false => {
+            let runs_everywhere =
+                fleet.replicas(spec) == Replicas::All && fleet.members.get(&me)?.matches(&spec.placement);
+            fixed_ports(spec).any(|port| {
+                loaded.ports.contains(&port.number)
+                    || runs_everywhere && fleet.ports.contains_key(&(me, port))
+            })
+        }
+    };
+    if gets_clients {
         let fixed = spec.listen.iter().map(|listen| Some(listen.port).filter(|port| *port != 0));
         if let Some(ports) = fixed.collect() {
             return Some((current, ports));
@@ -149,4 +161,36 @@ fn open_ports(spec: &AppSpec, loaded: &Loaded) -> Option<Vec<u16>> {
         port => loaded.ports.contains(&port).then_some(port),
     };
     spec.listen.iter().map(port).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::DrainPhase;
+
+    use super::*;
+    use crate::{
+        balancer::testing::{Scenario, shared},
+        testing::app,
+    };
+
+    #[test]
+    fn a_draining_node_serves_the_current_version_of_each_app_whose_clients_it_gets() {
+        let with_second_port = format!("{},{}", shared(80, "old.example"), shared(81, "old.example"));
+        for (name, listen, expected) in [
+            ("new", shared(80, "new.example"), Some(vec![80])),
+            ("new", shared(81, "new.example"), None),
+            ("old", with_second_port, Some(vec![80, 81])),
+        ] {
+            let (mut scenario, me) = (Scenario::default(), NodeId(3));
+            scenario.deploy("other", &shared(80, "other.example"), "");
+            scenario.deploy("old", &shared(80, "old.example"), "");
+            scenario.drain(me, DrainPhase::LameDuck);
+            let current = scenario.apply(name, &listen, "", &[NodeId(1), NodeId(2)]);
+            scenario.roll_out(name);
+            let ports = Vec::from_iter((name == "old").then_some(80));
+            let loaded = Loaded { phases: BTreeMap::new(), ports, is_paused: false };
+            let chosen = kept(&scenario.log.fleet, me, &app(name), current, &loaded);
+            assert_eq!(chosen, expected.map(|ports| (current, ports)), "{name} {listen}");
+        }
+    }
 }
