@@ -348,7 +348,7 @@ impl Node {
         tokio::select! {
             biased;
             ((), ()) = drained => {}
-            never = self.update_paused_apps() => match never {},
+            never = self.update_apps_while_stopping() => match never {},
         }
         self.stop.cancel();
         let ended = async {
@@ -368,19 +368,20 @@ impl Node {
         info!("stopped");
     }
 
-    /// While the node drains its connections before shutdown, keeps switching each paused app to its most recently
-    /// rolled out configuration. The requests that are queued during the pause then go to the new upstream targets when
-    /// the app resumes.
-    async fn update_paused_apps(&self) -> Infallible {
+    /// Keeps the apps of a stopping node current, for held requests and the next request on an idle connection.
+    async fn update_apps_while_stopping(&self) -> Infallible {
         let Some(mut served) = self.serving.borrow().as_ref().map(|serving| serving.desired.subscribe())
         else {
             return std::future::pending().await;
         };
         let (mut updater, mut suspended) =
             (self.paused_app_updater(), self.shared.restrictions.suspended.subscribe());
+        let mut before = Arc::clone(&served.borrow().fleet);
         loop {
             let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
+            updater.follow(&before, &fleet, identity.node).await;
             updater.update(&fleet, identity.node, &self.shared.restrictions.paused_apps()).await;
+            before = fleet;
             // Cancel-safe: watch channels lose nothing. Their senders are owned by `self`.
             tokio::select! {
                 _ = served.changed() => {}
