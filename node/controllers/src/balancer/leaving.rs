@@ -10,6 +10,7 @@ use flotilla_spec::AppName;
 
 use super::{
     names,
+    ranking::reaches_as_much,
     readiness::{Health, NodeReadiness, fixed_ports, has_risen, is_restricted, ports_of},
 };
 use crate::{
@@ -24,6 +25,12 @@ pub(crate) struct LeavingNode<'a> {
     pub fleet: &'a Fleet,
     pub observed: &'a ObservedState,
     pub node: NodeId,
+}
+
+/// Whether `other` reaches every pool of an app that `one` does, and more.
+pub(crate) fn lacks_pool(one: &ObservedNode, other: &ObservedNode, app: &AppName) -> bool {
+    let (one, other) = (&one.rotation.impaired, &other.rotation.impaired);
+    reaches_as_much(other, one, app) && !reaches_as_much(one, other, app)
 }
 
 impl LeavingNode<'_> {
@@ -73,6 +80,7 @@ impl LeavingNode<'_> {
             others
                 .map(|(_, other)| other)
                 .filter(|other| served_coverage(self.fleet, &other.generations, app) >= to_match)
+                .filter(|other| !is_restricted(self.fleet, spec) || !lacks_pool(other, own, app))
         };
         // An app that runs on all nodes does not move, so only checks that have been seen ask for proof.
         let may_move = is_restricted(self.fleet, spec);

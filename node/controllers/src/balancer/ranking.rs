@@ -179,7 +179,7 @@ impl<'a> Candidate<'a> {
     }
 }
 
-fn reaches_as_much(one: &ImpairedApps, other: &ImpairedApps, app: &AppName) -> bool {
+pub(super) fn reaches_as_much(one: &ImpairedApps, other: &ImpairedApps, app: &AppName) -> bool {
     let is_shared =
         |pools: &BTreeSet<String>| other.down_pools.get(app).is_some_and(|theirs| pools.is_subset(theirs));
     other.down.contains(app) || !one.down.contains(app) && one.down_pools.get(app).is_none_or(is_shared)

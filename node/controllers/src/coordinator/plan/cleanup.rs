@@ -8,7 +8,7 @@ use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
 use crate::{
-    balancer::leaving::LeavingNode,
+    balancer::leaving::{LeavingNode, lacks_pool},
     cluster::observed::{GenerationReport, Readiness, TargetReport},
     coordinator::placement::{self, LivenessSets},
     withdrawal::{Coverage, served_coverage},
@@ -182,7 +182,13 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     };
     let best = current.iter().filter_map(coverage).max();
     let is_worse = |node: &NodeId| match coverage(node) {
-        Some(own) => Some(own) < best,
+        Some(own) => {
+            Some(own) < best
+                || current.iter().filter(|other| coverage(other) == best).any(|other| {
+                    let reports = view.observed.recent_report(*node).zip(view.observed.recent_report(*other));
+                    reports.is_some_and(|(one, other)| lacks_pool(one, other, view.name))
+                })
+        }
         None => best > Some(Coverage::Nothing) && view.report(*node, generation).is_some_and(has_failed),
     };
     let live = inputs.live.iter().filter(|node| !is_worse(node)).copied().collect();
@@ -333,12 +339,16 @@ mod tests {
         let tables = r#","placement":{"replicas":2},"pool":{"static":{"targets":["10.0.0.2:80"]}},
             "route":[{"match":{"path_prefix":"/static"},"pool":"static"}]"#;
         let nodes = [NodeId(1), NodeId(2)];
-        for worse in nodes {
+        for (worse, pool) in nodes.into_iter().flat_map(|node| [(node, "default"), (node, "static")]) {
             let mut scenario = Scenario::default();
             let generation = scenario.apply("web", r#""http:80""#, tables, &nodes);
             scenario.roll_out("web");
             Arc::make_mut(&mut scenario.report(worse).generations[&(app("web"), generation)]).targets =
-                targets("default:down static:up");
+                targets(&"default:up static:up".replace(&format!("{pool}:up"), &format!("{pool}:down")));
+            scenario.report(worse).rotation.impaired.down_pools.insert(app("web"), [pool.to_owned()].into());
+            let (fleet, observed) = (&scenario.log.fleet, &scenario.observed);
+            let better = LeavingNode { fleet, observed, node: NodeId(3 - worse.0) };
+            assert!(better.missing_successor(&app("web"), |_| true).is_some());
             let replicas = Some(Replicas::Count(1));
             scenario.log.apply(Change::ScaleApp { app: app("web"), replicas, if_version: None }).unwrap();
             let drain =
