@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
@@ -88,7 +88,7 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
             .map_err(|err| describe_io_error(&err));
     }
     let stream = match &probe.address {
-        Address::Inet(address) => TcpStream::connect(address)
+        Address::Inet(address) => connect(*address, probe)
             .await
             .inspect(|stream| crate::net::socket::mark::Mark::Proxied.set(stream))
             .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
@@ -138,6 +138,17 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
             }
         }
     }
+}
+
+/// A TCP check delays the last ACK of its handshake, as HAProxy does, so that the server accepts nothing before the
+/// reset. MySQL blocks a host after 100 connections without a login.
+async fn connect(address: SocketAddr, probe: &Probe) -> io::Result<TcpStream> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if probe.kind == CheckKind::Tcp {
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(&socket).set_tcp_quickack(false)?;
+    }
+    socket.connect(address).await
 }
 
 /// Runs a UDP health check: sends a datagram and waits for a response that contains `expect`. If `expect` is empty, the
@@ -322,12 +333,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_tcp_check_ends_with_a_reset_and_so_without_time_wait() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        run(&probe(listener.local_addr().unwrap(), CheckKind::Tcp)).await.unwrap();
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let err = stream.read(&mut [0]).await.unwrap_err();
-        assert_eq!(err.kind(), io::ErrorKind::ConnectionReset);
+    async fn the_server_accepts_nothing_of_a_tcp_check() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        for _ in 0..20 {
+            run(&probe(listener.local_addr().unwrap(), CheckKind::Tcp)).await.unwrap();
+        }
+        // The kernel sends the ACK if this thread is held up for 200 ms.
+        assert!(listener.incoming().map_while(Result::ok).count() < 5);
     }
 
     #[tokio::test]

@@ -113,7 +113,14 @@ async fn fifty_apps_share_one_check_of_each_kind() {
             }
         });
         for number in 0..50 {
-            start(&proxy, &format!("app{number}"), checked(target, kind.clone(), INTERVAL)).await;
+            // The origin does not see a TCP check that sends nothing.
+            let send_proxy = (kind == CheckKind::Tcp).then_some(flotilla_proxy::config::ProxyVersion::V1);
+            start(
+                &proxy,
+                &format!("app{number}"),
+                PoolConfig { send_proxy, ..checked(target, kind.clone(), INTERVAL) },
+            )
+            .await;
         }
         for number in 0..50 {
             let is_available = first_result(&proxy, &format!("app{number}")).await;
