@@ -72,14 +72,19 @@ impl<'a> Wait<'a> {
         let request = ListTargetsRequest { app: self.app.clone(), troubled: false };
         let listed = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await?;
         let in_use = listed.targets.iter().filter(|one| one.weight > 0);
-        let (own, others): (Vec<_>, Vec<_>) = in_use.partition(|one| one.target == self.target);
-        'pools: for pool in own.iter().flat_map(|own| &own.pools) {
+        let host = self.target.strip_suffix('*');
+        let (own, others): (Vec<_>, Vec<_>) = in_use.partition(|one| {
+            one.target == self.target || host.is_some_and(|host| one.target.starts_with(host))
+        });
+        'pools: for (own, pool) in own.iter().flat_map(|own| own.pools.iter().map(move |pool| (own, pool))) {
             for other in others.iter().filter(|other| other.pools.contains(pool)) {
                 if self.passes_check(client, &other.target).await? {
                     continue 'pools;
                 }
             }
-            return self.passes_check(client, &self.target).await;
+            if self.passes_check(client, &own.target).await? {
+                return Ok(true);
+            }
         }
         Ok(false)
     }

@@ -1,8 +1,11 @@
 //! The part of [`Proxy`] that tells deploy scripts when a backend may be stopped, and when it is back.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use futures_util::future::select_ok;
+use futures_util::future::{select_ok, try_join_all};
 
 use super::Proxy;
 use crate::{
@@ -46,7 +49,7 @@ impl Proxy {
         }
     }
 
-    /// Health-checks the endpoints of an app's targets now, and succeeds if any of them is healthy. The regular checks
+    /// Health-checks the endpoints of an app's targets now, and succeeds if each target has a healthy one. The regular checks
     /// may not have noticed that a backend has been restarted.
     pub async fn check_targets(&self, app: &str, targets: &BTreeSet<String>) -> Result<(), String> {
         let check = |ServedEndpoint { endpoint, checker }| {
@@ -57,10 +60,15 @@ impl Proxy {
                 }
             })
         };
-        match self.served_endpoints(app, targets).filter(|served| !served.is_empty()) {
-            Some(served) => select_ok(served.into_iter().map(check)).await.map(drop),
-            None => Err("the serving version has no such endpoint".to_owned()),
+        let mut by_target = BTreeMap::<_, Vec<_>>::new();
+        for served in self.served_endpoints(app, targets).into_iter().flatten() {
+            by_target.entry(served.endpoint.target.clone()).or_default().push(check(served));
         }
+        if by_target.is_empty() {
+            return Err("the serving version has no such endpoint".to_owned());
+        }
+        let checks = Vec::from_iter(by_target.into_values().map(select_ok));
+        try_join_all(checks).await.map(drop)
     }
 
     /// Returns `None` if no generation of the app serves.

@@ -348,3 +348,14 @@ async fn remove(proxy: &Proxy, app: &str) {
     proxy.remove(app, generation, None).unwrap();
     eventually("the app is gone", || proxy.status().iter().all(|status| &*status.app != app)).await;
 }
+
+#[tokio::test]
+async fn a_check_on_demand_needs_each_of_its_targets() {
+    let (origin, closed, proxy) = (Origin::echo().await, free_addr(), proxy());
+    let targets = pool(&[origin.address, closed]).targets;
+    start(&proxy, "mail", PoolConfig { targets, ..checked(closed, CheckKind::Tcp, NEVER) }).await;
+    assert!(first_result(&proxy, "mail").await);
+    assert_eq!(proxy.check_targets("mail", &[origin.address.to_string()].into()).await, Ok(()));
+    let both = [origin.address.to_string(), closed.to_string()].into();
+    assert!(proxy.check_targets("mail", &both).await.is_err());
+}
