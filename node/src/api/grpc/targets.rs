@@ -49,11 +49,16 @@ impl Targets for Service {
         let adding = caller.named(format!("add target {} to {app}", request.target));
         let edit = |app: &App| edit::add(&app.spec, &request);
         let (before, changed) = self.apply(&adding, &app, request.wait_ms, edit).await?;
-        // A drain outlasts the removal of its target, and is not meant for a new server at the same address.
+        // An override outlasts the removal of its target, and is not meant for a new server at the same address.
         let is_new = targets_of(&before.spec).all(|(_, target)| target.address != request.target);
-        if is_new && before.is_drained(&request.target) {
-            let undrain = Change::SetTarget { app, target: request.target, order: TargetOverride::Undrain };
-            caller.propose(None, undrain).await?.map_err(|rejection| rejected(&rejection))?;
+        let old = before.targets.get(&request.target).copied().filter(|_| is_new).unwrap_or_default();
+        let resets = [
+            old.weight.and(Some(TargetOverride::Weigh(None))),
+            old.drained.and(Some(TargetOverride::Undrain)),
+        ];
+        for order in resets.into_iter().flatten() {
+            let reset = Change::SetTarget { app: app.clone(), target: request.target.clone(), order };
+            caller.propose(None, reset).await?.map_err(|rejection| rejected(&rejection))?;
         }
         Ok(Response::new(changed))
     }
