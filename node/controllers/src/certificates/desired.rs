@@ -2,6 +2,7 @@
 //! Performs no I/O.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
 };
@@ -12,12 +13,12 @@ use flotilla_proxy::certificate::{
     store::wildcard_of,
 };
 use flotilla_raft_store::{App, Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
-use flotilla_spec::{AppName, AppSpec, Resource};
+use flotilla_spec::{AppName, AppSpec, Listen, Resource};
 use imbl::ordmap::DiffItem;
 
 use crate::security::app_certificates::{
-    ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, is_foreign, kind_of,
-    required_hosts, targets_need_identity,
+    ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, hosts_of, is_foreign, kind_of,
+    origin_of, required_hosts, served_hosts, targets_need_identity,
 };
 
 /// The TLS certificates that apps need: lower-case host names, each with the kind of certificate requested for it.
@@ -47,22 +48,50 @@ pub(super) fn for_fleet(fleet: &Fleet) -> DesiredCertificates {
     for_apps(fleet, fleet.apps.values())
 }
 
-/// Whether any app needs other certificates than in the cluster state `before`. The cost depends only on the number of
-/// changed apps.
-pub(super) fn may_differ(fleet: &Fleet, before: &Fleet) -> bool {
-    before.apps.diff(&fleet.apps).any(|change| match change {
-        DiffItem::Add(_, app) => !for_apps(fleet, [app]).is_empty(),
-        DiffItem::Remove(_, app) => !for_apps(before, [app]).is_empty(),
-        DiffItem::Update { old: (_, old), new: (_, new) } => {
-            for_apps(before, [old]) != for_apps(fleet, [new])
-        }
-    })
+/// Whether any app may need other certificates than `desired`, those of the cluster state `before`. Only changed apps and
+/// certificates are visited.
+pub(super) fn may_differ(fleet: &Fleet, before: &Fleet, desired: &DesiredCertificates) -> bool {
+    let (old, new): (Vec<_>, Vec<_>) = before
+        .apps
+        .diff(&fleet.apps)
+        .map(|change| match change {
+            DiffItem::Add(_, new) => (None, Some(new)),
+            DiffItem::Remove(_, old) => (Some(old), None),
+            DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
+        })
+        .unzip();
+    for_apps(before, old.into_iter().flatten()) != for_apps(fleet, new.into_iter().flatten())
+        || before.teams != fleet.teams
+        || before.certificates.diff(&fleet.certificates).any(|change| match change {
+            DiffItem::Add(name, new) | DiffItem::Update { new: (name, new), .. } => {
+                !desired.contains_key(&(host_of_name(name).to_owned(), new.origin))
+            }
+            DiffItem::Remove(..) => true,
+        })
 }
 
 fn for_apps<'a>(fleet: &'a Fleet, apps: impl IntoIterator<Item = &'a Arc<App>>) -> DesiredCertificates {
     let mut desired = DesiredCertificates::new();
+    let imports = LazyCell::new(|| {
+        let imports = fleet.certificates.iter().filter(|(_, it)| it.origin == Origin::Imported);
+        Vec::from_iter(imports.filter_map(|(name, it)| Some((name, CertificateInfo::of(&it.chain)?))))
+    });
     for spec in apps.into_iter().filter(|app| !app.deleted).flat_map(|app| fleet.specs_in_use(app)) {
-        for key in required_hosts(spec) {
+        let selected = hosts_with_any_certificate(fleet, spec).into_iter().filter_map(|host| {
+            let managed =
+                stored_certificates(fleet, &host).filter(|(_, it, _)| it.origin != Origin::Imported);
+            let (name, best, _) =
+                managed.min_by_key(|(_, it, is_wildcard)| (kind_of(it.origin), *is_wildcard))?;
+            // An import is preferred, but only while it is valid.
+            let is_replaced = imports.iter().any(|(import, info)| {
+                info.covers(&host)
+                    && may_serve(fleet, &spec.name, import)
+                    && CertificateInfo::of(&best.chain)
+                        .is_some_and(|own| (info.not_before..=info.not_after).contains(&own.not_after))
+            });
+            (!is_replaced).then(|| (host_of_name(name).to_owned(), best.origin))
+        });
+        for key in required_hosts(spec).chain(selected) {
             desired.entry(key).or_default().apps.insert(spec.name.clone());
         }
         for reference in flotilla_spec::resources(spec) {
@@ -74,6 +103,33 @@ fn for_apps<'a>(fleet: &'a Fleet, apps: impl IntoIterator<Item = &'a Arc<App>>) 
         }
     }
     desired
+}
+
+/// Returns the hosts that an app names, also in routes, and serves with `tls = {}`. The other hosts of a catch-all app
+/// are left out, or no certificate of the fleet would ever be given up.
+fn hosts_with_any_certificate(fleet: &Fleet, spec: &AppSpec) -> Vec<String> {
+    let mut all = Vec::new();
+    for listen in spec.listen.iter().filter(|listen| accepts_any_certificate(listen)) {
+        let routed =
+            spec.route.iter().flat_map(|route| &route.matches.host).filter(|_| listen.hosts.is_empty());
+        let hosts = listen.hosts.iter().chain(routed).cloned().collect();
+        for host in hosts_of(&Listen { hosts, ..Listen::default() }) {
+            match host.strip_prefix('*').filter(|domain| !domain.is_empty()) {
+                // A wildcard without a certificate depends on those of the hosts below it.
+                Some(domain) if stored_certificates(fleet, &host).next().is_none() => {
+                    let stored = fleet.certificates.keys().map(|name| host_of_name(name));
+                    all.extend(stored.filter(|name| name.ends_with(domain)).map(str::to_owned));
+                }
+                Some(_) | None => all.push(host),
+            }
+        }
+    }
+    all
+}
+
+/// Whether a listener has `tls = {}`.
+pub(super) fn accepts_any_certificate(listen: &Listen) -> bool {
+    origin_of(listen).is_none() && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
 }
 
 /// Returns the name under which the certificate from ACME for a host is stored, if there is one.
@@ -175,15 +231,32 @@ pub(crate) fn without_certificate<'a>(
 ///
 /// A host without a certificate blocks the rollout until one is issued. The exception is a host whose issuance has
 /// failed while another host of the same listener has a certificate, so that one failing host does not block the
-/// others.
+/// others, unless it would lose the certificate that it has now.
 pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
     host_groups(spec).find_map(|(hosts, origin)| {
         let has_certificate = |host: &&String| certificate(fleet, &spec.name, host, origin).is_some();
         let has_any = hosts.iter().any(|host| has_certificate(&host));
-        let can_skip = |host: &str| has_any && failed_at(fleet, host, origin).is_some();
+        let can_skip = |host: &str| {
+            has_any
+                && failed_at(fleet, host, origin).is_some()
+                && !is_served_without_acme(fleet, &spec.name, host)
+        };
         let first = hosts.iter().find(|host| !has_certificate(host) && !can_skip(host))?;
         Some((first.clone(), origin))
     })
+}
+
+/// Whether the serving version of an app terminates TLS for `host`, and orders no certificate for it.
+fn is_served_without_acme(fleet: &Fleet, app: &AppName, host: &str) -> bool {
+    let Some(spec) = fleet.apps.get(app).and_then(|app| fleet.serving_spec(app)) else { return false };
+    let wildcard = wildcard_of(host);
+    let serves = |listen: &&Listen| {
+        let hosts = served_hosts(spec, listen);
+        listen.tls.is_some()
+            && (hosts.is_empty() || hosts.iter().any(|own| own == host || Some(own) == wildcard.as_ref()))
+    };
+    let origins: Vec<_> = spec.listen.iter().filter(serves).map(origin_of).collect();
+    !origins.is_empty() && !origins.contains(&Some(Origin::Ordered))
 }
 
 /// Returns the host name whose missing TLS certificate keeps `node` from loading a version (generation) of an app's
@@ -243,7 +316,7 @@ pub(crate) fn missing_reason(fleet: &Fleet, host: &str, origin: Origin) -> Strin
 
 #[cfg(test)]
 pub(super) mod tests {
-    use flotilla_raft_store::{App, Blob, Order};
+    use flotilla_raft_store::{App, Blob, Generation, GenerationState, Order};
     use flotilla_spec::{Format, parse};
 
     use super::*;
@@ -350,5 +423,31 @@ pub(super) mod tests {
         assert!(for_fleet(&fleet).into_keys().eq([("2001:db8::1".to_owned(), Origin::Ordered)]));
         add_certificate(&mut fleet, "2001:db8::1", Origin::Ordered);
         assert_eq!(first_missing(&fleet, &fleet.apps.values().next().unwrap().spec), None);
+    }
+
+    #[test]
+    fn a_failed_order_blocks_a_rollout_that_would_take_the_certificate_from_a_host() {
+        for (serving, is_blocked) in [
+            ("hosts = ['b.test']\ntls.certificate = 'bought'", true),
+            ("hosts = ['*.test']\ntls.internal = true", true),
+            ("", true),
+            ("hosts = ['a.test']\ntls.certificate = 'bought'", false),
+            ("hosts = ['a.test', 'b.test']\ntls.acme = true", false),
+        ] {
+            let mut fleet = fleet(&["a.test", "b.test"]);
+            add_certificate(&mut fleet, "a.test", Origin::Ordered);
+            let failed = Order { first_failed_at: Some(Timestamp(9)), ..Order::default() };
+            fleet.orders.insert("b.test".to_owned(), Arc::new(failed));
+            let text = format!("[[app]]\nname = 'web'\nlisten = ['https:443']\ntargets = ['a:1']\n{serving}");
+            let spec = Arc::new(parse(&text, Format::Toml).unwrap().remove(0));
+            let generation = Generation { spec, digest: [0; 32], state: GenerationState::Serving };
+            fleet.generations.insert((app("web"), GenerationId(0)), Arc::new(generation));
+            Arc::make_mut(fleet.apps.get_mut(&app("web")).unwrap()).serving = Some(GenerationId(0));
+            assert_eq!(
+                first_missing(&fleet, &fleet.apps[&app("web")].spec).is_some(),
+                is_blocked,
+                "{serving}"
+            );
+        }
     }
 }

@@ -197,7 +197,7 @@ impl Manager {
             return;
         }
         let before = std::mem::replace(&mut self.fleet, Arc::clone(fleet));
-        if desired::may_differ(fleet, &before) {
+        if desired::may_differ(fleet, &before, &self.desired) {
             self.desired = desired::for_fleet(fleet);
         }
         self.refresh_validities(fleet);
