@@ -20,9 +20,10 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     certificate::{
         provider,
+        select::Strictness,
         store::{Entry, Store},
     },
-    config::{TlsConfig, TlsVersion},
+    config::{ClientAuth, TlsConfig, TlsVersion},
     filesystem::watch::FileStamp,
     metrics,
     secret::Secret,
@@ -111,6 +112,15 @@ impl Tls {
     /// Returns the port's current TLS settings, to be used for a new handshake.
     pub(crate) fn current(&self) -> Arc<Settings> {
         self.current.load_full()
+    }
+
+    pub(crate) fn strictness(&self) -> Strictness {
+        let TlsConfig { client_ca, client_auth, min_version, alpn, .. } = &self.config;
+        Strictness::new(client_ca.is_some() && *client_auth == ClientAuth::Required, *min_version, alpn)
+    }
+
+    pub(crate) fn has_certificate_for(&self, host: &str) -> bool {
+        self.current.load().resolver.covers(host)
     }
 
     pub(crate) fn policy_id(&self) -> u64 {

@@ -9,8 +9,7 @@ use flotilla_proxy::certificate::{
     store::{Entry, Ranked, Store},
 };
 use flotilla_raft_store::{Fleet, Origin};
-use flotilla_spec::{AppSpec, Certificate, Listen};
-use serde_json::Value;
+use flotilla_spec::{AppSpec, Certificate, Resource};
 
 use super::{desired, handshake::Handshakes};
 use crate::security::{PREFIX, app_certificates};
@@ -79,12 +78,13 @@ impl<'a> Catalog<'a> {
             }
         }
         for spec in self.specs() {
-            for name in serde_json::from_slice(&spec.to_json()).iter().flat_map(certificate_names) {
-                add(&name, spec.name.as_str());
-            }
-            if spec.listen.iter().any(|listen| accepts_any_certificate(spec, listen)) {
-                for name in self.fleet.certificates.keys() {
+            for reference in flotilla_spec::resources(spec) {
+                if let Resource::Certificate(name, _) = reference.resource {
                     add(name, spec.name.as_str());
+                } else if reference.resource == Resource::AnyCertificate {
+                    for name in self.fleet.certificates.keys() {
+                        add(name, spec.name.as_str());
+                    }
                 }
             }
         }
@@ -95,14 +95,21 @@ impl<'a> Catalog<'a> {
     /// apps can share a host under different path prefixes. The certificate is then that of the one app that handles
     /// the host's TLS handshakes.
     pub(super) fn served(&self, hosts: &[HostSelection<'a>]) -> Vec<v1::HostCertificate> {
-        let handshakes = Handshakes::new(self.specs());
+        let handshakes = Handshakes::new(self.specs(), &self.fleet.teams);
+        let find = |app: &str, name: &str| {
+            let at = hosts.binary_search_by(|other| (other.app, other.host.as_str()).cmp(&(app, name)));
+            at.ok().map(|at| &hosts[at])
+        };
         let describe = |own: &HostSelection<'a>| {
-            let (served, reason) = match handshakes.other_app(own.app, &own.host) {
+            let covers = |app: &str, name: &str| {
+                find(app, name).is_some_and(|it| {
+                    it.has_files || it.ranked.iter().any(|(_, entry)| entry.facts.covers(&own.host))
+                })
+            };
+            let (served, reason) = match handshakes.other_app(own.app, &own.host, covers) {
                 None => (Some(own), self.reason(own)),
                 Some((app, name)) => {
-                    let at =
-                        hosts.binary_search_by_key(&(app, name.as_str()), |other| (other.app, &other.host));
-                    let served = at.ok().map(|at| &hosts[at]);
+                    let served = find(app, &name);
                     let why = served.map(|served| format!(": {}", self.reason(served))).unwrap_or_default();
                     (served, format!("that of app `{app}`, which does the TLS handshake{why}"))
                 }
@@ -163,7 +170,7 @@ impl<'a> Catalog<'a> {
         parts.join(", ")
     }
 
-    fn specs(&self) -> impl Iterator<Item = &'a AppSpec> + use<'a> {
+    pub(super) fn specs(&self) -> impl Iterator<Item = &'a AppSpec> + use<'a> {
         let fleet = self.fleet;
         fleet
             .apps
@@ -233,30 +240,6 @@ impl HostSelection<'_> {
     /// cluster can be checked, not certificate files on the nodes.
     pub(super) fn has_problem(&self) -> bool {
         self.usable().is_none() && !(self.has_files && self.ranked.is_empty())
-    }
-}
-
-/// Whether a TLS listener has neither hosts nor certificates, and so may serve any available one.
-fn accepts_any_certificate(spec: &AppSpec, listen: &Listen) -> bool {
-    app_certificates::origin_of(listen).is_none()
-        && listen.tls.as_ref().is_some_and(|tls| tls.certificate.is_empty())
-        && app_certificates::served_hosts(spec, listen).is_empty()
-}
-
-/// Returns the names of all certificates that an app spec, given as JSON, refers to.
-fn certificate_names(value: &Value) -> Vec<String> {
-    match value {
-        Value::Array(items) => items.iter().flat_map(certificate_names).collect(),
-        Value::Object(fields) => {
-            let text = |value: &Value| value.as_str().map(str::to_owned);
-            let names_in_field = |(field, value): (&String, &Value)| match (field.as_str(), value) {
-                ("certificate", Value::String(name)) => vec![name.clone()],
-                ("certificate", Value::Array(items)) => items.iter().filter_map(text).collect(),
-                (_, value) => certificate_names(value),
-            };
-            fields.iter().flat_map(names_in_field).collect()
-        }
-        Value::String(_) | Value::Null | Value::Bool(_) | Value::Number(_) => Vec::new(),
     }
 }
 
@@ -352,6 +335,51 @@ pub(super) mod tests {
             ("*.corp.example", &["all", "previews"]),
         ] {
             assert_eq!(users[name].iter().copied().collect::<Vec<_>>(), apps, "{name}");
+        }
+    }
+
+    #[test]
+    fn with_any_set_of_certificates_the_one_that_is_served_is_renewed_and_no_other() {
+        let stored = [
+            ("a.test", "a.test", 2025, Origin::Ordered),
+            ("*.test~acme", "*.test", 2025, Origin::Ordered),
+            ("a.test~internal", "a.test", 2025, Origin::Internal),
+            ("*.test", "*.test", 2025, Origin::Internal),
+            ("b.test", "b.test", 2025, Origin::Ordered),
+            ("bought", "a.test", 2025, Origin::Imported),
+            ("expired", "a.test", 2024, Origin::Imported),
+        ]
+        .map(|(name, host, year, origin)| {
+            let (chain, key, since) = (chain(host, year), Blob::default(), Timestamp(0));
+            (name.to_owned(), Arc::new(flotilla_raft_store::Certificate { chain, key, origin, since }))
+        });
+        for more in ["['a.test']", "['A.test/x']", "['*.test']", "['a.test']\ntls.certificate = 'a.test'"] {
+            let mut empty = Fleet::default();
+            add_app(
+                &mut empty,
+                &format!("[[app]]\nname = 'web'\nlisten = ['https:443']\ntargets = ['a:1']\nhosts = {more}"),
+            );
+            for subset in 1..1_u32 << stored.len() {
+                let mut fleet = empty.clone();
+                for (_, (name, it)) in stored.iter().enumerate().filter(|(bit, _)| subset & (1 << bit) != 0) {
+                    fleet.certificates.insert(name.clone(), Arc::clone(it));
+                }
+                let hosts = Catalog::new(&fleet, NOW).hosts();
+                let served = hosts[0].usable().filter(|entry| entry.kind != Kind::Imported);
+                let served =
+                    served.map(|it| (it.facts.hosts[0].clone(), fleet.certificates[&it.name].origin));
+                let renewed = desired::for_fleet(&fleet);
+                if more == "['*.test']" && served.is_none() {
+                    assert_eq!(
+                        renewed.keys().any(|(host, _)| host == "b.test"),
+                        fleet.certificates.contains_key("b.test")
+                    );
+                } else {
+                    assert!(renewed.keys().eq(&served), "{more} {subset:b}: {renewed:?}");
+                }
+                assert!(desired::may_differ(&empty, &fleet, &renewed));
+                assert!(desired::may_differ(&fleet, &empty, &BTreeMap::new()));
+            }
         }
     }
 }

@@ -1,5 +1,7 @@
 //! Ranks the certificates that cover a host. Performs no I/O. `docs/https.md` shows the rules as a table.
 
+use flotilla_spec::TlsVersion;
+
 /// The origin of a certificate: imported, ACME or the internal CA, in order of preference for certificate selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
@@ -61,6 +63,27 @@ pub struct Rank {
     pub validity: Validity,
     pub kind: Kind,
     pub is_wildcard: bool,
+}
+
+/// Orders TLS settings by the clients that they reject. Where one app presents its certificate for several, the lowest does.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Strictness {
+    requires_certificate: bool,
+    is_http2_only: bool,
+    min_version: TlsVersion,
+    lacks_http2: bool,
+}
+
+impl Strictness {
+    pub fn new(requires_certificate: bool, min_version: TlsVersion, alpn: &[String]) -> Self {
+        let [http1, http2] = ["http/1.1", "h2"].map(|name| alpn.iter().any(|own| own == name));
+        Self {
+            requires_certificate,
+            is_http2_only: http2 && !http1,
+            min_version,
+            lacks_http2: http1 && !http2,
+        }
+    }
 }
 
 impl Rank {

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::Effect;
 use crate::{
+    certificate::select::Strictness,
     config::{PortConfig, SocketOptions},
     generation::state::{ActiveConfig, Generation},
     metrics,
@@ -22,6 +23,7 @@ use crate::{
         ownership::{Claimant, Claims},
     },
     rules::virtual_hosts::{HostClaim, HostClaims, SharedSettings},
+    tls::Tls,
 };
 
 pub(super) struct Port {
@@ -79,9 +81,8 @@ pub(super) struct PortOwner {
     /// The host names for which a listening port currently routes traffic to this app.
     routed: HashSet<HostClaim>,
     takes_all_alone: bool,
-    /// Whether the app rejects some clients by address or certificate before their first request; see
-    /// [`ActiveConfig::is_restricted`].
-    is_restricted: bool,
+    /// Which clients the app rejects before their first request: [`ActiveConfig::is_restricted`], and its TLS settings.
+    restrictions: (bool, Strictness),
 }
 
 /// The host names for which an app receives traffic on a port, according to its serving config generations.
@@ -143,7 +144,7 @@ impl PortOwner {
             claims: HashMap::new(),
             routed: HashSet::new(),
             takes_all_alone: false,
-            is_restricted: false,
+            restrictions: Default::default(),
         }
     }
 
@@ -365,10 +366,11 @@ impl Port {
         let names = self.acquire_hosts(&app, &claims.names, is_releasing);
         let Some(port_owner) = self.owners.get_mut(&app) else { return evicted };
         let binding = Arc::clone(&port_owner.binding);
-        let was_restricted = std::mem::replace(&mut port_owner.is_restricted, active.is_restricted());
+        let restrictions = (active.is_restricted(), active.tls().map(Tls::strictness).unwrap_or_default());
+        let old_restrictions = std::mem::replace(&mut port_owner.restrictions, restrictions);
         binding.active.store(Some(Arc::new(active)));
         let is_listed = port_owner.stage.is_routed()
-            && port_owner.is_restricted == was_restricted
+            && restrictions == old_restrictions
             && port_owner.routed == names
             && port_owner.takes_all_alone == claims.takes_all_alone;
         self.closing_count -= usize::from(matches!(port_owner.stage, OwnerStage::Closing { .. }));
@@ -562,7 +564,9 @@ impl Port {
             } else {
                 // Each HTTP request selects its app by host, so any app can do the handshake. A TCP session would reach the
                 // wrong app.
-                let open = [first].into_iter().chain(routed).find(|port_owner| !port_owner.is_restricted);
+                let all = [first].into_iter().chain(routed);
+                let open = all.clone().find(|it| it.restrictions == (false, Strictness::default()));
+                let open = open.or_else(|| all.min_by_key(|it| it.restrictions));
                 PortBindings {
                     exclusive: None,
                     no_sni_default: (is_http || is_alone).then(|| Arc::clone(&open.unwrap_or(first).binding)),

@@ -9,11 +9,14 @@ use super::{
     host_table::{HostTable, Key},
     ownership::Ownership,
 };
-use crate::rules::{
-    headers::without_port,
-    path,
-    route::{HOST_BYTES_MAX, normalize_host},
-    virtual_hosts::{HostClaim, PathError},
+use crate::{
+    rules::{
+        headers::without_port,
+        path,
+        route::{HOST_BYTES_MAX, normalize_host},
+        virtual_hosts::{HostClaim, PathError},
+    },
+    tls::Tls,
 };
 
 type Found<'a> = Result<Option<&'a Arc<PortBinding>>, PathError>;
@@ -40,22 +43,28 @@ impl HostRouter {
     }
 
     /// Finds the app whose TLS settings are used for a handshake with the server name `host`. That is the app that
-    /// serves the whole host, or else the first app that serves a path prefix of the host. In the second case, apps
-    /// that verify client certificates are chosen last, because their settings would reject the clients of the other
-    /// apps.
+    /// serves the whole host, or else the least strict app that serves a path prefix of it. A wildcard counts as the
+    /// whole host, unless it has no certificate for it, or would impose stricter settings on another group.
     pub(crate) fn find_for_handshake(&self, host: &str) -> Found<'_> {
         let mut lower = [0; HOST_BYTES_MAX];
         let Some(host) = normalize_host(without_port(host), &mut lower) else {
             return Ok(self.catch_all.as_ref());
         };
-        let verifies_clients = |binding: &&Arc<PortBinding>| {
-            binding.active.load().as_ref().is_some_and(|active| active.verifies_clients())
-        };
-        let with_prefix = || self.apps.path_prefixes(host)?.values().min_by_key(verifies_clients);
-        match self.find(&self.ownership.load(), host, None) {
-            Ok(Some(app)) if self.catch_all.as_ref().is_none_or(|other| other.id != app.id) => Ok(Some(app)),
-            other => with_prefix().map_or(other, |app| Ok(Some(app))),
-        }
+        let ownership = self.ownership.load();
+        let whole = self.find(&ownership, host, None);
+        let prefixes = self.apps.path_prefixes(host).filter(|_| self.apps.get(Key::Exact(host)).is_none());
+        let order =
+            |app: &&Arc<PortBinding>| with_tls(app, |tls| (tls.config.client_ca.is_some(), tls.strictness()));
+        let Some(prefix) = prefixes.and_then(|apps| apps.values().min_by_key(order)) else { return whole };
+        let covers = |app: &PortBinding| with_tls(app, |tls| tls.has_certificate_for(host));
+        let wildcard = whole.ok().flatten().filter(|wide| {
+            let imposes = ownership.is_foreign_to(&wide.app, &prefix.app)
+                && with_tls(wide, Tls::strictness) > with_tls(prefix, Tls::strictness);
+            let is_unsuitable = imposes || !covers(wide);
+            self.catch_all.as_ref().is_none_or(|other| other.id != wide.id)
+                && !(is_unsuitable && covers(prefix))
+        });
+        Ok(wildcard.or(Some(prefix)))
     }
 
     /// `path` is as the client sent it.
@@ -106,6 +115,10 @@ impl HostRouter {
             .as_ref()
             .filter(|app| owners.is_none_or(|owners| ownership.admits(owners, &app.app))))
     }
+}
+
+fn with_tls<T: Default>(app: &PortBinding, read: impl FnOnce(&Tls) -> T) -> T {
+    app.active.load().as_ref().and_then(|active| active.tls()).map(read).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -68,6 +68,11 @@ impl Ownership {
         self.groups.contains_key(app)
     }
 
+    /// Whether `app` is in a group that `other` is not in.
+    pub(super) fn is_foreign_to(&self, app: &str, other: &str) -> bool {
+        self.groups.get(app).is_some_and(|group| Some(group) != self.groups.get(other))
+    }
+
     pub(super) fn holders(&self, key: Key<'_>) -> Option<&[Holder]> {
         self.holders.get(key).map(Vec::as_slice)
     }

@@ -8,7 +8,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
-    AppConfig,
+    AppConfig, GroupConfig,
     config::{ClientAuth, EditConfig, PortConfig, Protocol, RouteConfig, TlsConfig, TlsVersion},
 };
 use flotilla_test_tls::Params;
@@ -389,8 +389,13 @@ async fn a_client_without_sni_gets_the_app_of_its_address_or_one_without_client_
     let address = listen.ip().to_string();
     let alpn = vec!["http/1.1".to_owned()];
     serve(&proxy, &site("admin", listen, &origin, pki.requires_staff("admin"))).await;
-    serve(&proxy, &site("open", listen, &origin, TlsConfig { alpn, ..pki.servers.tls(&["open"]) })).await;
-    serve(&proxy, &site("web", listen, &origin, pki.servers.tls(&["web"]))).await;
+    for name in ["open", "web"] {
+        serve(
+            &proxy,
+            &site(name, listen, &origin, TlsConfig { alpn: alpn.clone(), ..pki.servers.tls(&[name]) }),
+        )
+        .await;
+    }
     let mut config = pki.servers.client().alpn(&["http/1.0"]).config();
     config.enable_sni = false;
     let without_sni = TlsConnector::from(std::sync::Arc::new(config));
@@ -447,5 +452,50 @@ async fn a_plain_port_passes_client_cert_on_only_from_a_trusted_proxy_to_an_app_
             (200, is_passed_on),
             "{name}: {forwarded}"
         );
+    }
+}
+
+#[tokio::test]
+async fn no_tls_setting_of_one_group_rejects_the_clients_of_another() {
+    const V12: &[&rustls::SupportedProtocolVersion] = &[&rustls::version::TLS12];
+    let (pki, origin) = (Pki::new(), head_echo_origin().await);
+    pki.servers.issue("pay", &["a.corp.test", "a.eu.corp.test"]);
+    let wildcard = pki.servers.issue("wide", &["*.corp.test"]);
+    let plain = pki.servers.tls(&["wide"]);
+    let settings = [
+        plain.clone(),
+        pki.requires_staff("wide"),
+        TlsConfig { min_version: TlsVersion::V13, ..plain.clone() },
+        TlsConfig { alpn: vec!["h2".to_owned()], ..plain },
+    ];
+    for claim in ["*.corp.test", "a.corp.test/a", "b.corp.test"] {
+        for (number, settings) in settings.iter().enumerate() {
+            let (proxy, listen) = (proxy(), free_addr());
+            let mut group = GroupConfig::default();
+            group.apps.insert("other".into());
+            group.networks.0.push("127.0.0.0/8".parse().unwrap());
+            proxy.set_groups([("web".to_owned(), group)].into());
+            let mut pay = site("pay", listen, &origin, pki.servers.tls(&["pay"]));
+            pay.ports[0].hosts = vec!["a.corp.test/pay".to_owned(), "a.eu.corp.test/pay".to_owned()];
+            let mut other = site("other", listen, &origin, settings.clone());
+            other.ports[0].hosts = vec![claim.to_owned()];
+            serve(&proxy, &pay).await;
+            serve(&proxy, &other).await;
+            for (host, has_sni) in [("a.corp.test", true), ("a.eu.corp.test", true), ("a.corp.test", false)] {
+                let case = format!("{claim} with settings {number}, {host}, SNI: {has_sni}");
+                let mut config = pki.servers.client().with_versions(V12).alpn(&["http/1.1"]).config();
+                config.enable_sni = has_sni;
+                let connector = TlsConnector::from(std::sync::Arc::new(config));
+                let mut stream = tls(&connector, listen, host).await.expect(&case);
+                if (claim, number, host) == ("*.corp.test", 0, "a.corp.test") {
+                    assert_eq!(certificate(&stream), &wildcard, "{case}");
+                }
+                let request = format!("GET /pay HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+                stream.write_all(request.as_bytes()).await.unwrap();
+                let mut response = String::new();
+                stream.read_to_string(&mut response).await.unwrap();
+                assert_eq!(status(&response), 200, "{case}");
+            }
+        }
     }
 }
