@@ -32,11 +32,17 @@ const OWNED: [(&str, &str, bool); 4] = [
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Apply { hosts: &'static str, ports: &'static str, feature: &'static str },
+    Apply {
+        hosts: &'static str,
+        ports: &'static str,
+        feature: &'static str,
+    },
     Delete,
     HoldConnections,
     SendOversizedHeads,
     RestartNode,
+    /// An admin names a host within the wildcard, on another port.
+    NameHost,
 }
 
 fn step(random: &Random) -> Step {
@@ -105,7 +111,7 @@ async fn no_step_of_one_team_is_seen_by_another() {
     let (random, mut held) = (Random::new(env_number("SEED").unwrap_or(1)), Vec::new());
     let ports = [8080, 8081].map(|port| fleet.node(0).port(port));
     let first = Step::Apply { hosts: "'*.example.test'", ports: "'http:8080', 'http:8081'", feature: MIRROR };
-    let steps = [first, Step::HoldConnections, Step::SendOversizedHeads, Step::RestartNode];
+    let steps = [first, Step::NameHost, Step::HoldConnections, Step::SendOversizedHeads, Step::RestartNode];
     for (number, step) in steps.into_iter().chain((0..16).map(|_| step(&random))).enumerate() {
         eprintln!("step {number}: {step:?}");
         held.clear();
@@ -114,6 +120,21 @@ async fn no_step_of_one_team_is_seen_by_another() {
                 let targets = [blog_target.address(), hung_shadow.local_addr().unwrap()];
                 let file = fleet.file("blog.toml", &app("blog", ports, hosts, targets, feature));
                 blog.run(&format!("app apply -f {file}")).await.assert_exit(0);
+            }
+            Step::NameHost => {
+                let is_served = async || {
+                    get_with_host(ports[0], "git.example.test", "/")
+                        .await
+                        .is_ok_and(|(_, body)| body.trim() == "blog")
+                };
+                assert!(is_served().await);
+                let output = fleet.apply(&app("git", "'http:8082'", "'git.example.test'", targets, "")).await;
+                output.assert_exit(0).assert_contains("team grant blog --host 'git.example.test'");
+                fleet.cli("team grant blog --host git.example.test".split(' ')).await.assert_exit(0);
+                eventually("the team has the host again", SOON, async || {
+                    is_served().await.then_some(()).ok_or("not served")
+                })
+                .await;
             }
             Step::Delete => drop(blog.run("app delete blog --yes").await),
             Step::HoldConnections => {

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 
 use flotilla_api::v1;
-use flotilla_raft_store::{ApplyApp, Change, Command, Fleet, FormatLevel, NodeId, Outcome, Rejection, Reply};
+use flotilla_raft_store::{
+    ApplyApp, Change, Command, Fleet, FormatLevel, NodeId, Outcome, Rejection, Reply, ScaledBy,
+};
 use flotilla_spec::{AppName, AppSpec};
 use tonic::Status;
 
@@ -24,11 +26,13 @@ use crate::{
     },
     error::{ApiError, rejected},
     raft::replica::Replica,
-    security::teams::Scope,
+    security::teams::{Scope, lost_traffic},
 };
 
 /// One new export settles all of them.
 const BALANCER_WARNINGS_MAX: usize = 3;
+/// They must fit into the response headers. The rest is only counted.
+const TRAFFIC_WARNINGS_MAX: usize = 8;
 
 /// Applies app specs for the caller, and returns once the change is committed.
 pub(super) async fn commit(
@@ -97,7 +101,7 @@ pub(super) fn plan(
                 &fleet,
                 &after,
                 &apps,
-                balancer_warnings(&caller.control, &fleet, &after, &names),
+                change_warnings(&caller.control, &fleet, &after, &names),
             ))
         }
         Ok(Reply::Done | Reply::Member { .. }) => {
@@ -115,23 +119,32 @@ pub(super) fn with_warnings<T>(
     reply: T,
 ) -> tonic::Response<T> {
     let (warnings, mut response) =
-        (balancer_warnings(&caller.control, before, &caller.fleet(), apps), tonic::Response::new(reply));
+        (change_warnings(&caller.control, before, &caller.fleet(), apps), tonic::Response::new(reply));
     for warning in warnings.iter().filter_map(|warning| warning.parse().ok()) {
         response.metadata_mut().append(flotilla_api::WARNING_KEY, warning);
     }
     response
 }
 
-/// Says what a change of `apps` requires of the external load balancers.
-fn balancer_warnings(
-    control: &ControlPlane,
-    before: &Fleet,
-    after: &Fleet,
-    apps: &[&AppName],
-) -> Vec<String> {
+/// Says what a change of `apps` takes from other apps, and requires of the external load balancers.
+fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: &[&AppName]) -> Vec<String> {
     let has_balancer = !before.balancers.is_empty() || !balanced_nodes(control).checked.is_empty();
-    let mut warnings = export_warnings(before, after, apps, has_balancer);
-    warnings.truncate(BALANCER_WARNINGS_MAX);
+    let mut warnings = lost_traffic(before, after);
+    if let Some(more @ 1..) = warnings.len().checked_sub(TRAFFIC_WARNINGS_MAX) {
+        warnings.truncate(TRAFFIC_WARNINGS_MAX);
+        warnings.push(format!("apps of teams lose {more} more hosts in this way"));
+    }
+    warnings
+        .extend(export_warnings(before, after, apps, has_balancer).into_iter().take(BALANCER_WARNINGS_MAX));
+    let overridden = apps.iter().filter(|app| {
+        before.apps.get(**app).zip(after.apps.get(**app)).is_some_and(|(old, new)| {
+            new.scale.is_some_and(|scale| scale.by == ScaledBy::User)
+                && old.spec.placement.replicas != new.spec.placement.replicas
+        })
+    });
+    warnings.extend(overridden.take(TRAFFIC_WARNINGS_MAX).map(|app| {
+        format!("a manual count overrides `replicas`; to remove it, run: flotilla app scale {app} --auto")
+    }));
     warnings
 }
 

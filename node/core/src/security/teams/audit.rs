@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Object};
-use flotilla_spec::{ANY_HOST, AppName, AppSpec, claims};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Protocol, claims};
 
 use super::{
     Denial, check_grants,
@@ -53,43 +53,61 @@ pub fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
 
 /// Describes the traffic that apps lose, because a part of their hosts has had other owners or they another team since `before`.
 pub fn lost_traffic(before: &Fleet, fleet: &Fleet) -> Vec<String> {
-    let mut served = Vec::new();
-    for spec in fleet.apps.values().filter(|app| !app.deleted).map(|app| &app.spec) {
-        for listen in &spec.listen {
-            served.extend(claims(spec, listen).into_iter().map(|host| Served {
-                app: &spec.name,
-                port: listen.port,
-                host,
-            }));
-        }
+    if fleet.teams.is_empty() {
+        return Vec::new();
     }
-    let (old, new) = (Owners::of(before, &served), Owners::of(fleet, &served));
-    let has_moved = |one: &&Served<'_>| before.teams.team_of_app(one.app) != fleet.teams.team_of_app(one.app);
-    let (all, moved) = (Vec::from_iter(&served), Vec::from_iter(served.iter().filter(has_moved)));
+    let (earlier, served) = (all_served(before), all_served(fleet));
+    let (old, new) = (Owners::of(before, &earlier), Owners::of(fleet, &served));
+    let kept = served.intersection(&earlier).filter_map(|one| Some((one, fleet.teams.team_of_app(one.app)?)));
+    let all = Vec::from_iter(kept);
+    let moved = Vec::from_iter(
+        all.iter().copied().filter(|(one, team)| before.teams.team_of_app(one.app) != Some(*team)),
+    );
     let mut warnings = BTreeSet::new();
     for host in BTreeSet::from_iter(old.by_host.keys().chain(new.by_host.keys())) {
         let affected = if old.by_host.get(host) == new.by_host.get(host) { &moved } else { &all };
-        for Served { app, port, host: claim } in affected.iter().filter(|one| is_narrower(host, &one.host)) {
+        for (Served { app, port, host: claim }, team) in
+            affected.iter().filter(|(one, _)| is_narrower(host, &one.host))
+        {
             let is_between = |other: &Served<'_>| {
                 other.port == *port && covers(&other.host, host) && is_narrower(&other.host, claim)
             };
-            let Some(team) = fleet.teams.team_of_app(app) else { continue };
-            if old.admit(host, app) && !new.admit(host, app) && !served.iter().any(is_between) {
-                warnings.insert(format!(
+            if !new.admit(host, app) && old.admit(host, app) && !served.iter().chain(&earlier).any(is_between)
+            {
+                let remedy = match new.by_host.get(host).is_some_and(BTreeSet::is_empty) {
+                    true => format!("run: flotilla team grant {team} --host '{host}'"),
+                    false => "add it to the app's `hosts`".to_owned(),
+                };
+                let warning = format!(
                     "app {app} of team {team} no longer gets the requests for {host} on port {port}, because it has another owner; \
-                     to keep them, add it to the app's `hosts`"
-                ));
+                     to keep them, {remedy}"
+                );
+                // A catch-all app is the least likely to have had such requests.
+                warnings.insert((claim == ANY_HOST, warning));
             }
         }
     }
-    warnings.into_iter().collect()
+    warnings.into_iter().map(|(_, warning)| warning).collect()
 }
 
 /// A host, a wildcard or a path prefix of an app.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Served<'a> {
     app: &'a AppName,
     port: u16,
     host: String,
+}
+
+fn all_served(fleet: &Fleet) -> BTreeSet<Served<'_>> {
+    let mut served = BTreeSet::new();
+    for spec in fleet.apps.values().filter(|app| !app.deleted).map(|app| &app.spec) {
+        for listen in &spec.listen {
+            let hosts = claims(spec, listen).into_iter();
+            let hosts = hosts.filter(|host| host != ANY_HOST || listen.protocol == Protocol::Http);
+            served.extend(hosts.map(|host| Served { app: &spec.name, port: listen.port, host }));
+        }
+    }
+    served
 }
 
 /// The teams that own each host: those whose apps name it, or else those that are granted it. A host that only apps
@@ -100,7 +118,7 @@ struct Owners<'a> {
 }
 
 impl<'a> Owners<'a> {
-    fn of(fleet: &'a Fleet, served: &'a [Served<'a>]) -> Self {
+    fn of(fleet: &'a Fleet, served: &'a BTreeSet<Served<'a>>) -> Self {
         let (mut by_host, mut by_apps) =
             (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::<_, BTreeSet<_>>::new());
         for (name, team) in fleet.teams.iter() {
@@ -122,11 +140,9 @@ impl<'a> Owners<'a> {
     /// Whether the app may get the requests for `host` through a wider claim.
     fn admit(&self, host: &str, app: &AppName) -> bool {
         let wider = self.by_host.iter().filter(|(claim, _)| covers(claim, host));
-        let narrowest = wider.reduce(|one, other| if is_narrower(other.0, one.0) { other } else { one });
-        self.fleet
-            .teams
-            .team_of_app(app)
-            .zip(narrowest)
-            .is_none_or(|(team, (_, owners))| owners.contains(team))
+        let narrowest = self.by_host.get(host).or_else(|| {
+            Some(wider.reduce(|one, other| if is_narrower(other.0, one.0) { other } else { one })?.1)
+        });
+        self.fleet.teams.team_of_app(app).zip(narrowest).is_none_or(|(team, owners)| owners.contains(team))
     }
 }
