@@ -72,7 +72,7 @@ pub(crate) enum CertCommand {
   flotilla cert import shop.example --cert shop.pem --key shop.key
   flotilla cert import shop.example --cert both.pem")]
 pub(crate) struct ImportArgs {
-    /// Name of the certificate; specs may use it as `certificate = "NAME"`
+    /// Name of the certificate; specs may use it as `certificate = "NAME"`. TEAM/NAME replaces one that belongs to a team
     name: String,
     /// File with the certificate and its chain, or - for stdin
     #[arg(long, value_name = "FILE")]

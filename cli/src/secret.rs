@@ -20,7 +20,7 @@ pub(crate) enum SecretCommand {
   flotilla secret put shop -f shop.pem
   htpasswd -nB ann | flotilla secret put users")]
     Put {
-        /// Name of the secret; specs use it as secret:NAME
+        /// Name of the secret; specs use it as secret:NAME. TEAM/NAME replaces one that belongs to a team
         name: String,
         /// File that contains the secret (not the secret itself), or - for stdin
         #[arg(short, long, default_value = "-")]
@@ -48,6 +48,7 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
                 PutSecretRequest { request: Some(client.request_id()), name: name.clone(), content };
             let call = async |channel| cluster(channel).put_secret(request.clone()).await;
             let team = client.write(globals.request_timeout(), call).await?.team;
+            let name = name.rsplit('/').next().unwrap_or_default();
             if !team.is_empty() {
                 globals.output.note(format!("secret {name} belongs to team {team}, whose apps can use it"));
             }

@@ -108,6 +108,11 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
     let file = fleet.file("secret", "content");
     admin(&fleet, &format!("secret put bank -f {file}")).await.assert_exit(0);
     ann.run(&format!("secret put own -f {file}")).await.assert_exit(0);
+    admin(&fleet, &format!("secret put own -f {file}")).await.assert_exit(1).assert_contains("shop/own");
+    admin(&fleet, &format!("secret put shop/own -f {file}"))
+        .await
+        .assert_exit(0)
+        .assert_contains("secret:own");
     assert_eq!(ann.run("secret list").await.assert_exit(0).stdout.trim(), "own");
     for command in [
         "secret remove bank",

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::Ipv6Addr, sync::Arc};
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
 use flotilla_raft_store::{
-    Certificate, CertificateChange, Change, Fleet, FormatLevel, Object, OrderChange, Origin, Timestamp,
+    Certificate, CertificateChange, Change, Fleet, FormatLevel, OrderChange, Origin, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, AppSpec};
 use tonic::{Code, Status};
@@ -29,6 +29,7 @@ mod usage;
 
 pub(crate) use desired::{blocking_host, first_missing, last_progress_at, missing_reason, request_of};
 pub use expiry::{Expiry, expiry};
+pub use import::check_replacement;
 pub use manager::run;
 use usage::Catalog;
 
@@ -73,7 +74,8 @@ pub fn import<T>(
     authorize: impl FnOnce(&str, &[String]) -> Result<T, Status>,
 ) -> Result<(Import, T), Status> {
     let v1::ImportCertificateRequest { name, chain, key, .. } = request;
-    let name = canonical_name(&name);
+    let (owner, name) = security::teams::split_owner(&name);
+    let name = canonical_name(name);
     check_name(&name)?;
     if chain.len().max(key.len()) > PEM_BYTES_MAX {
         return Err(invalid_argument(&format!(
@@ -86,14 +88,17 @@ pub fn import<T>(
         .map_err(|reason| invalid_argument(&reason))?;
     let entry = Entry::new(&name, Kind::Imported, &checked.chain, &[]);
     let entry = entry.ok_or_else(|| invalid_argument("failed to parse the certificate"))?;
-    let authorized = authorize(&name, &entry.facts.hosts)?;
+    let authorized =
+        authorize(&owner.map_or_else(|| name.clone(), |team| format!("{team}/{name}")), &entry.facts.hosts)?;
     let mut warnings =
         import::check(fleet, entry, clock::unix_seconds()).map_err(|reason| invalid_argument(&reason))?;
-    let owner = fleet.teams.team_of(&Object::Certificate(name.clone()));
-    warnings.extend(
-        owner.map(|team| format!("certificate {name} belongs to team {team}, whose members can replace it")),
-    );
     let stored = fleet.certificates.get(&name);
+    let has_issuer = |chain: &str| chain.matches("BEGIN CERTIFICATE").count() > 1;
+    if stored.is_some_and(|stored| has_issuer(&stored.chain)) && !has_issuer(&checked.chain) {
+        warnings.push(
+            "unlike the previous one, it has no intermediate certificate: is it the full chain?".to_owned(),
+        );
+    }
     if stored.is_some_and(|stored| stored.origin == Origin::Imported && stored.chain == checked.chain) {
         return Ok((Import { name, change: None, warnings }, authorized));
     }

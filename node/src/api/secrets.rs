@@ -8,9 +8,9 @@ use std::{
 };
 
 use flotilla_api::v1;
-use flotilla_proxy::files;
+use flotilla_proxy::{certificate, files};
 use flotilla_raft_store::{Change, Fleet, GenerationId, TrustChange};
-use flotilla_spec::{AppSpec, secrets};
+use flotilla_spec::{AppSpec, Certificate, secrets};
 use tonic::Status;
 
 use crate::{
@@ -20,9 +20,10 @@ use crate::{
     },
     certificates,
     error::{internal_error, status},
+    host::clock,
     raft::replica::Replica,
     security::{
-        Credentials, DataKey, app_certificates::acme_secrets, data_key, secret_files::StagingDir,
+        Credentials, DataKey, PREFIX, app_certificates::acme_secrets, data_key, secret_files::StagingDir,
         tokens::require_mtls,
     },
 };
@@ -86,11 +87,13 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
             .map_err(|reason| format!("`[acme]` cannot use the new content of secret `{name}` {reason}"))?;
     }
     let specs: Vec<_> = specs_using(fleet, name).collect();
+    let stored = |name: &str| key.open(fleet.trust.as_ref()?.secrets.get(name)?).ok();
+    let updated = |other: &str| if other == name { Some(content.to_vec()) } else { stored(other) };
+    let versions = |it: &Certificate| Some([certificate_info(it, stored)?, certificate_info(it, updated)?]);
     let staging = StagingDir::create();
     // A certificate and its key may be separate secrets.
     for other in specs.iter().flat_map(|spec| secrets(spec)).collect::<BTreeSet<_>>() {
-        let sealed = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(&other));
-        if let Some(content) = sealed.and_then(|sealed| key.open(sealed).ok()) {
+        if let Some(content) = stored(&other) {
             staging.write(&other, content);
         }
     }
@@ -107,8 +110,22 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
                 staging.describe(&reason)
             )
         })?;
+        certificates::check_replacement(spec, &[], versions, clock::unix_seconds())?;
     }
     Ok(())
+}
+
+/// Returns `None` unless the chain and the key are in secrets, whose content `read` returns.
+fn certificate_info(
+    source: &Certificate,
+    read: impl Fn(&str) -> Option<Vec<u8>>,
+) -> Option<certificate::CertificateInfo> {
+    let [chain, key] = match source {
+        Certificate::Named(name) => [name, name],
+        Certificate::Files(files) => [&files.cert, &files.key],
+    }
+    .map(|name| read(name.strip_prefix(PREFIX)?));
+    Some(certificate::check(chain?, key?).ok()?.facts)
 }
 
 /// Returns the app specs that refer to the named secret, among the config generations that are serving or being rolled
@@ -124,22 +141,17 @@ pub(crate) fn remove_secret(replica: &Replica, name: String) -> Result<Change, S
     let fleet = replica.fleet();
     require_mtls(fleet.trust.as_deref())?;
     let current = fleet.apps.values().flat_map(|app| fleet.specs_in_use(app)).map(|spec| &**spec);
+    let in_use = |user: &str, help: &str| {
+        Err(status(tonic::Code::FailedPrecondition, &format!("{user} uses secret `{name}`"), "E0612", help))
+    };
     if let Some(spec) = current.chain(specs_using(&fleet, &name)).find(|spec| secrets(spec).contains(&name)) {
-        return Err(status(
-            tonic::Code::FailedPrecondition,
-            &format!("app {} uses secret `{name}`", spec.name),
-            "E0612",
+        return in_use(
+            &format!("app {}", spec.name),
             "apply the app without it first, and wait for the rollout",
-        ));
+        );
     }
     if acme_secrets(&fleet).any(|used| used == name) {
-        let message = format!("`[acme]` uses secret `{name}`");
-        return Err(status(
-            tonic::Code::FailedPrecondition,
-            &message,
-            "E0612",
-            "apply `[acme]` without it first",
-        ));
+        return in_use("`[acme]`", "apply `[acme]` without it first");
     }
     Ok(Change::Trust(TrustChange::RemoveSecret { name }))
 }

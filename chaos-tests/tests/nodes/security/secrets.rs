@@ -109,4 +109,10 @@ async fn a_secret_with_a_chain_and_its_key_is_the_certificate_of_a_port() {
         })
         .await;
     }
+    let wrong = fleet.file("wrong.pem", &Cert::self_signed(&["other.test"]).pem_with_key());
+    fleet
+        .cli(["secret", "put", "shop", "-f", &wrong])
+        .await
+        .assert_exit(2)
+        .assert_contains("is for other.test");
 }

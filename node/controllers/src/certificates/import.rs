@@ -3,12 +3,15 @@
 use std::net::IpAddr;
 
 use flotilla_proxy::certificate::{
+    CertificateInfo,
     select::{Kind, Validity},
     store::{Entry, wildcard_of},
 };
 use flotilla_raft_store::Fleet;
+use flotilla_spec::{AppSpec, Certificate};
 
 use super::{desired, usage::Catalog};
+use crate::security::app_certificates::served_hosts;
 
 /// Maximum number of host names listed in a warning or error about a certificate import.
 const HOSTS_LISTED_MAX: usize = 3;
@@ -39,6 +42,7 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
         return Err(mismatch.clone());
     }
 
+    let old = catalog.store.get(&name);
     catalog.store.insert(entry);
     let after = catalog.hosts();
     let broken = before
@@ -46,19 +50,16 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
         .zip(&after)
         .find(|(before, after)| before.usable().is_some() && after.usable().is_none());
     if let Some((selection, _)) = broken {
-        let reason = match validity {
-            _ if !info.covers(&selection.host) => format!("is for {}", format_hosts(&info.hosts)),
-            Validity::NotYetValid => "is not valid yet".to_owned(),
-            Validity::Valid | Validity::Expired => {
-                "is not a server certificate (extended key usage)".to_owned()
-            }
-        };
-        return Err(format!(
-            "app {} would have no usable certificate for {}, because this one {reason}: import it under another name, or \
-             change the app first",
-            selection.app, selection.host
-        ));
+        return Err(lost_host(selection.app, &selection.host, &info, now));
     }
+    let versions = |certificate: &Certificate| {
+        let Certificate::Named(other) = certificate else { return None };
+        let new = catalog.store.get(other)?;
+        let old = if *other == name { old.as_ref()? } else { &new };
+        Some([old.facts.clone(), new.facts.clone()])
+    };
+    let stored = [Certificate::Named(name.clone())];
+    catalog.specs().try_for_each(|spec| check_replacement(spec, &stored, versions, now))?;
 
     let managed = desired::for_fleet(fleet);
     let is_named = |host: &str| host == name || wildcard_of(host).is_some_and(|wildcard| wildcard == name);
@@ -75,6 +76,56 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
         (validity == Validity::NotYetValid).then(|| "the certificate is not valid yet".to_owned());
     let mismatch = mismatch.filter(|_| is_host || looks_like_host(&name));
     Ok(warning.into_iter().chain(not_yet_valid).chain(mismatch).collect())
+}
+
+/// Fails if new versions of an app's certificates leave one of its hosts without a usable one. The hosts of a listener
+/// without `hosts` are unknown, so there each certificate must keep one of its names.
+///
+/// `versions` returns a certificate before and after the change, if it is known. `stored` has those that `tls = {}` finds.
+pub fn check_replacement(
+    spec: &AppSpec,
+    stored: &[Certificate],
+    versions: impl Fn(&Certificate) -> Option<[CertificateInfo; 2]>,
+    now: i64,
+) -> Result<(), String> {
+    for listen in &spec.listen {
+        let (Some(tls), hosts) = (&listen.tls, served_hosts(spec, listen)) else { continue };
+        let takes_all = hosts.is_empty() && desired::accepts_any_certificate(listen);
+        let certificates = if takes_all { stored } else { &tls.certificate[..] };
+        let all: Vec<_> = certificates.iter().filter_map(&versions).collect();
+        for [old, new] in &all {
+            let is_lost = |host: &String| {
+                defect(old, host, now).is_none()
+                    && all.iter().all(|[_, new]| defect(new, host, now).is_some())
+            };
+            let lost = match hosts.is_empty() {
+                true => old.hosts.first().filter(|_| old.hosts.iter().all(is_lost)),
+                false => hosts.iter().find(|host| is_lost(host)),
+            };
+            lost.map_or(Ok(()), |host| Err(lost_host(spec.name.as_str(), host, new, now)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns why the clients of `host` would reject a certificate.
+fn defect(info: &CertificateInfo, host: &str, now: i64) -> Option<String> {
+    match Validity::at(now, info.not_before, info.not_after) {
+        _ if !info.covers(host) => Some(format!("is for {}", format_hosts(&info.hosts))),
+        Validity::NotYetValid => Some("is not valid yet".to_owned()),
+        Validity::Expired => Some("has expired".to_owned()),
+        Validity::Valid => {
+            info.is_not_for_servers.then(|| "is not a server certificate (extended key usage)".to_owned())
+        }
+    }
+}
+
+fn lost_host(app: &str, host: &str, new: &CertificateInfo, now: i64) -> String {
+    format!(
+        "app {app} would have no usable certificate for {host}, because this one {}: store it under another name, or \
+         change the app first",
+        defect(new, host, now).unwrap_or_else(|| "is not of the kind that the app requests".to_owned())
+    )
 }
 
 /// Whether a name looks like a host name, because it ends in something like a top-level domain. `shop` and `shop.2025`
@@ -137,6 +188,8 @@ mod tests {
             ),
             ("*.other.example", "other.example", 2025, "error: the certificate is for other.example"),
             ("new", "blog.example", 2025, "error: app any would have no usable certificate for shop.example"),
+            ("bought", "blog.example", 2025, "error: app all would have no usable certificate for a.corp"),
+            ("expired", "blog.example", 2025, "ok"),
             ("new", "shop.example", 2026, "because this one is not valid yet"),
         ] {
             let entry = Entry::new(name, Kind::Imported, &chain(host, year), &[]).unwrap();

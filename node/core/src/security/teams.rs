@@ -26,6 +26,7 @@ mod visibility;
 pub use audit::{lost_traffic, violations};
 pub use denial::Denial;
 use grants::check_grants;
+pub use keys::split_owner;
 pub use scope::Scope;
 pub use visibility::Visibility;
 

@@ -412,6 +412,8 @@ impl Cluster for Service {
         let (caller, mut request) = on_leader!(self, request, ClusterClient::new, put_secret);
         let id = request_id(request.request.take());
         let (context, name) = (caller.clone(), request.name.clone());
+        request.name = security::teams::split_owner(&name).1.to_owned();
+        let _claims = caller.lock_claims().await;
         let check = move || {
             context
                 .authorize(&format!("put secret {name}"), |scope, fleet| scope.check_put_secret(fleet, &name))

@@ -1,15 +1,22 @@
 //! Decides which secrets and certificates the members of a team may change. Callers that belong to no team may change
-//! all of them.
+//! all of them, but replace those of a team only as `TEAM/NAME`.
 
 use std::collections::BTreeSet;
 
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Fleet, Grant, Object, Origin};
+use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin};
+use flotilla_spec::{Resource, resources};
 
-use super::{Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, pattern::covers};
+use super::{
+    Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, grants::missing_grants,
+    pattern::covers,
+};
 use crate::security::app_certificates;
 
-const NAME_TAKEN_HINT: &str = "names are unique in the fleet: choose another one";
+/// Splits `TEAM/NAME` or `NAME`, as the caller writes a secret or certificate that is to be stored.
+pub fn split_owner(name: &str) -> (Option<&str>, &str) {
+    name.split_once('/').map_or((None, name), |(team, name)| (Some(team), name))
+}
 
 impl Scope {
     /// Checks that the caller's team owns an app, secret or certificate.
@@ -39,8 +46,55 @@ impl Scope {
         }
     }
 
-    pub fn check_put_secret(&self, fleet: &Fleet, name: &str) -> Result<(), Denial> {
+    /// Checks that new content reaches no team by accident: neither an owner that the caller has not named, nor a team
+    /// that has lost its grant.
+    fn check_readers(
+        &self,
+        fleet: &Fleet,
+        object: &Object,
+        kind: GrantKind,
+        written: &str,
+    ) -> Result<(), Denial> {
+        let ((named, name), owner, own) =
+            (split_owner(written), fleet.teams.team_of(object), self.team_for_keys()?);
+        let mut assumed = own.filter(|_| owner.is_some()).into_iter().chain(named);
+        if let Some(team) = assumed.find(|team| owner != Some(*team)) {
+            return Err(name_taken(object, team));
+        }
+        if let (Some(team), None) = (owner, named.or(own)) {
+            let help = format!("choose another name, or write {team}/{name} to replace it for that team");
+            return Err(Denial::not_owner(format!("{object} belongs to team {team}"), &help));
+        }
+        // A version that is draining still sends requests and health checks.
+        let assigned: BTreeSet<_> = fleet.assignments.values().flatten().map(|(key, _)| key).collect();
+        let assigned = assigned.into_iter().filter_map(|key| Some(&fleet.generations.get(key)?.spec));
+        let grant = Some(Grant::Named(kind, name.to_owned()));
+        let has_name = |it: &Resource<'_>| {
+            let (Resource::Secret(used, _) | Resource::Certificate(used, _)) = it else { return false };
+            *used == name
+        };
+        for spec in assigned.chain(fleet.apps.values().filter(|app| !app.deleted).map(|app| &app.spec)) {
+            if let Some(team) = fleet.teams.team_of_app(&spec.name).filter(|team| Some(*team) != own)
+                && resources(spec).iter().any(|it| has_name(&it.resource))
+                && missing_grants(fleet, team, spec).iter().any(|missing| missing.grant == grant)
+            {
+                return Err(Denial::conflict(
+                    format!(
+                        "app {} of team {team} uses {object} without a grant, and would get its new content",
+                        spec.name
+                    ),
+                    "delete that app or apply it without this use, and wait until it has drained; or use a new name",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// `written` is `NAME` or `TEAM/NAME`.
+    pub fn check_put_secret(&self, fleet: &Fleet, written: &str) -> Result<(), Denial> {
+        let name = split_owner(written).1;
         let object = Object::Secret(name.to_owned());
+        self.check_readers(fleet, &object, GrantKind::Secret, written)?;
         let Some(team) = self.team_for_keys()?.filter(|team| fleet.teams.team_of(&object) != Some(team))
         else {
             return Ok(());
@@ -48,25 +102,23 @@ impl Scope {
         let exists = fleet.trust.as_ref().is_some_and(|trust| trust.secrets.contains_key(name));
         // After a partial restore, an app may name a secret that does not exist yet.
         match exists || Conflicts::of_team(fleet, team).others_use_secret(name) {
-            true => {
-                Err(Denial::not_owner(format!("{object} does not belong to team {team}"), NAME_TAKEN_HINT))
-            }
+            true => Err(name_taken(&object, team)),
             false => Ok(()),
         }
     }
 
-    /// Checks that the caller's team may import a certificate called `name` for `hosts`. Apps select certificates by
+    /// Checks that the caller's team may import a certificate called `written` for `hosts`. Apps select certificates by
     /// host and by name, so neither the hosts nor the name may be in use by apps outside the team.
-    pub fn check_import(&self, fleet: &Fleet, name: &str, hosts: &[String]) -> Result<(), Denial> {
+    pub fn check_import(&self, fleet: &Fleet, written: &str, hosts: &[String]) -> Result<(), Denial> {
+        let name = split_owner(written).1;
+        let object = Object::Certificate(name.to_owned());
+        self.check_readers(fleet, &object, GrantKind::Certificate, written)?;
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
-        let (object, conflicts) = (Object::Certificate(name.to_owned()), Conflicts::of_team(fleet, team));
+        let conflicts = Conflicts::of_team(fleet, team);
         let existing = fleet.certificates.get(name).filter(|known| known.origin == Origin::Imported);
         let is_own = fleet.teams.team_of(&object) == Some(team);
         if !is_own && (existing.is_some() || conflicts.others_use_certificate(name)) {
-            return Err(Denial::not_owner(
-                format!("{object} does not belong to team {team}"),
-                NAME_TAKEN_HINT,
-            ));
+            return Err(name_taken(&object, team));
         }
         // Managed certificates are stored under their host names, so a name of that form counts as a host.
         let as_host =
@@ -120,6 +172,11 @@ impl Scope {
             false => self.check_owned(fleet, &Object::Certificate(name.to_owned())),
         }
     }
+}
+
+fn name_taken(object: &Object, team: &str) -> Denial {
+    let help = "names are unique in the fleet: choose another one";
+    Denial::not_owner(format!("{object} does not belong to team {team}"), help)
 }
 
 /// Checks that a team has permission to use every host name that a certificate covers.

@@ -422,3 +422,60 @@ fn port_0_avoids_granted_ports_once_no_member_can_return_to_0_4() {
         assert_eq!(fixture.0.fleet.assignments_of(node, &app("web")).next().unwrap().1.ports, [expected]);
     }
 }
+
+#[test]
+fn an_apply_reports_the_traffic_that_it_ends_on_another_port() {
+    for (team, port, count) in [(None, 80, 2), (None, 443, 1), (Some("shop"), 80, 0)] {
+        let mut fixture = TestFleet::with_teams();
+        fixture.deploy(Some("shop"), spec("web", http_listener(443, &["*.shop.test"])));
+        fixture.deploy(Some("shop"), spec("all", http_listener(8001, &[])));
+        fixture.deploy(Some("shop"), spec("tcp", json!({ "listen": [8002] })));
+        let before = Fleet::clone(&fixture.0.fleet);
+        fixture.deploy(team, spec("git", http_listener(port, &["git.shop.test"])));
+        assert_eq!(lost_traffic(&before, &fixture.0.fleet).len(), count, "{team:?} {port}");
+        fixture.grant("shop", "host=git.shop.test");
+        assert_eq!(lost_traffic(&before, &fixture.0.fleet), [""; 0]);
+    }
+}
+
+#[test]
+fn no_use_of_a_secret_or_certificate_gets_new_content_without_a_grant() {
+    let mut checked = 0;
+    for (kind, fields) in USES {
+        let (mut fixture, spec) = (TestFleet::with_teams(), spec("web", fields("bank")));
+        let mut missing =
+            missing_grants(&fixture.0.fleet, "shop", &spec).into_iter().filter_map(|it| it.grant);
+        let Some(grant) = missing.find(|it| ["--secret bank", "--cert bank"].contains(&&*it.to_string()))
+        else {
+            continue;
+        };
+        let write = |fleet: &Fleet, scope: &Scope| {
+            scope.check_put_secret(fleet, "bank/bank").and(scope.check_import(fleet, "bank/bank", &[]))
+        };
+        eprintln!("{kind}");
+        fixture.deploy(Some("shop"), spec);
+        for scope in [Scope::default(), team("bank")] {
+            check(write(&fixture.0.fleet, &scope), "app web of team shop uses");
+        }
+        fixture.update("shop", [grant].into(), BTreeMap::new());
+        check(write(&fixture.0.fleet, &team("bank")), "");
+        checked += 1;
+    }
+    assert!(checked >= 10, "{checked}");
+}
+
+#[test]
+fn a_caller_outside_a_team_must_name_it_to_replace_what_it_owns() {
+    let fixture = TestFleet::with_teams();
+    for (scope, name, expected) in [
+        (Scope::default(), "shop", "write shop/shop"),
+        (Scope::default(), "shop/shop", ""),
+        (Scope::default(), "nobody", ""),
+        (Scope::default(), "bank/shop", "does not belong to team bank"),
+        (Scope::default(), "shop/new", "does not belong to team shop"),
+        (team("bank"), "shop/shop", "does not belong to team bank"),
+    ] {
+        check(scope.check_put_secret(&fixture.0.fleet, name), expected);
+        check(scope.check_import(&fixture.0.fleet, name, &[]), expected);
+    }
+}
