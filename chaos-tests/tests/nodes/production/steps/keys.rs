@@ -43,13 +43,13 @@ pub(super) async fn expect_reissued_certificates(deployment: &mut Deployment) {
 pub(super) async fn change_secrets(deployment: &mut Deployment) {
     deployment.expected.users += 1;
     pki::write_users(deployment.expected.users);
-    flotilla("secret put office/users -f secrets/users").await;
+    flotilla("secret put users -f secrets/users").await;
     deployment.pki.write_staff_crl(deployment.expected.users);
     flotilla("secret put staff-crl -f secrets/staff-crl.pem").await;
     deployment.expected.certificates.insert("chat", deployment.pki.renew_chat());
-    flotilla("secret put office/chat -f secrets/chat.pem").await;
+    flotilla("secret put chat -f secrets/chat.pem").await;
 
-    let refused = try_flotilla("secret put office/chat -f secrets/users").await;
+    let refused = try_flotilla("secret put chat -f secrets/users").await;
     assert_ne!(refused.code, Some(0), "content that the app cannot use must be refused: {refused}");
     wait_for_reload(deployment).await;
 }

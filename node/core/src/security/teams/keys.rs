@@ -1,5 +1,5 @@
 //! Decides which secrets and certificates the members of a team may change. Callers that belong to no team may change
-//! all of them, but replace those of a team only as `TEAM/NAME`.
+//! all of them, but write `TEAM/NAME` to replace one that only its team has written.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +61,9 @@ impl Scope {
         if let Some(team) = assumed.find(|team| owner != Some(*team)) {
             return Err(name_taken(object, team));
         }
-        if let (Some(team), None) = (owner, named.or(own)) {
+        if let (Some(team), None) = (owner, named.or(own))
+            && is_written_only_by_owner(fleet, object)
+        {
             let help = format!("choose another name, or write {team}/{name} to replace it for that team");
             return Err(Denial::not_owner(format!("{object} belongs to team {team}"), &help));
         }
@@ -172,6 +174,15 @@ impl Scope {
             false => self.check_owned(fleet, &Object::Certificate(name.to_owned())),
         }
     }
+}
+
+/// Whether the audit log shows that a team has created `object`, and nobody else has replaced it. Scripts of version 0.4
+/// rotate the other ones by their plain names.
+fn is_written_only_by_owner(fleet: &Fleet, object: &Object) -> bool {
+    let Some(owner) = fleet.teams.owner(object) else { return false };
+    let mut entries = fleet.audit.iter().skip_while(|entry| entry.index != owner.since);
+    let write = entries.next().and_then(|first| first.what.strip_suffix(&format!(" in team {}", owner.team)));
+    write.is_some_and(|write| !entries.any(|entry| entry.what == write && entry.refusal.is_empty()))
 }
 
 fn name_taken(object: &Object, team: &str) -> Denial {

@@ -465,11 +465,18 @@ fn no_use_of_a_secret_or_certificate_gets_new_content_without_a_grant() {
 }
 
 #[test]
-fn a_caller_outside_a_team_must_name_it_to_replace_what_it_owns() {
-    let fixture = TestFleet::with_teams();
+fn a_caller_outside_a_team_must_name_it_to_replace_what_only_it_has_written() {
+    let mut fixture = TestFleet::with_teams();
+    for (team, name) in [(Some("shop"), "own"), (Some("shop"), "rotated"), (None, "rotated")] {
+        for change in [put_secret(name), put_certificate(name, "a.shop.test", Origin::Imported)] {
+            let change = Box::new(change.in_team(team, fixture.0.fleet.index));
+            fixture.0.apply(Change::By { who: "user".to_owned(), change }).unwrap();
+        }
+    }
     for (scope, name, expected) in [
-        (Scope::default(), "shop", "write shop/shop"),
-        (Scope::default(), "shop/shop", ""),
+        (Scope::default(), "own", "write shop/own"),
+        (Scope::default(), "shop/own", ""),
+        (Scope::default(), "rotated", ""),
         (Scope::default(), "nobody", ""),
         (Scope::default(), "bank/shop", "does not belong to team bank"),
         (Scope::default(), "shop/new", "does not belong to team shop"),
