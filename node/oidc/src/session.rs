@@ -190,10 +190,15 @@ impl Session {
 
     fn store_tokens(&mut self, tokens: Tokens, settings: &Settings, now: u64) {
         let Tokens { id_token, access_token, refresh_token, expires_in, userinfo } = tokens;
-        let is_renewed = id_token.is_some();
+        let mut earlier: Option<Claims> = None;
         if let Some(token) = id_token {
             let mut kept = self.claims();
             self.id_token = token.split('.').map(|part| decode_lenient(part).unwrap_or_default()).collect();
+            earlier = serde_json::from_slice(&self.userinfo).ok();
+            // What UserInfo has only repeated was stored in the old token alone.
+            if let Some(earlier) = earlier.as_mut().filter(|_| settings.uses_userinfo) {
+                earlier.extend(self.confirmed_claims.iter().filter_map(|name| kept.remove_entry(name)));
+            }
             self.confirmed_claims.clear();
             let newer = self.id_token_claims();
             kept.retain(|name, _| {
@@ -204,12 +209,10 @@ impl Session {
         let claims = self.id_token_claims();
         self.provider_session = self.provider_session.take().or(text(&claims, "sid").map(str::to_owned));
         // Earlier UserInfo claims are kept, but must not override those of a newer ID token.
-        let earlier = || {
-            let mut earlier: Claims = serde_json::from_slice(&self.userinfo).ok().filter(|_| is_renewed)?;
+        if let Some(earlier) = &mut earlier {
             earlier.retain(|name, value| claims.get(name).is_none_or(|newer| newer == value));
-            Some(earlier)
-        };
-        if let Some(mut userinfo) = userinfo.or_else(earlier) {
+        }
+        if let Some(mut userinfo) = userinfo.or(earlier) {
             userinfo.retain(|name, value| !value.is_null() && !PROTOCOL_CLAIMS.contains(&&**name));
             bind_email_verification(&mut userinfo, &claims);
             let is_new = |name: &&String| claims.contains_key(*name) && !self.confirmed_claims.contains(name);

@@ -229,3 +229,21 @@ fn a_session_never_ends_early_and_at_most_two_seconds_late() {
         }
     }
 }
+
+#[test]
+fn what_userinfo_has_reported_outlasts_its_failures_whichever_id_tokens_repeat_it() {
+    let (settings, staff) = (Settings { uses_userinfo: true, ..settings() }, json!({ "groups": ["staff"] }));
+    let id_tokens = [Some(id_token(&staff)), Some(id_token(&json!({}))), None];
+    let with =
+        |kind: usize, userinfo| Tokens { id_token: id_tokens[kind % 3].clone(), userinfo, ..tokens(None) };
+    for case in 0..18 {
+        let mut session =
+            Session::new(String::new(), with(case / 9, staff.as_object().cloned()), &settings, 0);
+        for kind in [case / 3, case] {
+            session = session.refreshed(with(kind, None), &settings, 0);
+            assert_eq!(Value::Object(session.claims()), staff, "{case}");
+        }
+        let removed = session.refreshed(with(2, Some(Claims::new())), &settings, 0);
+        assert!(removed.claims().get("groups").is_none_or(Value::is_null), "{case}");
+    }
+}
