@@ -81,7 +81,9 @@ impl<'a> Request<'a> {
     }
 
     pub(crate) fn is_prefetch(&self) -> bool {
-        self.header("sec-purpose").is_some_and(|purpose| purpose.starts_with("prefetch"))
+        // Scripts such as Turbo cannot set the standard header, and older browsers do not.
+        let names = ["sec-purpose", "x-sec-purpose", "purpose", "x-moz"];
+        names.into_iter().filter_map(|name| self.header(name)).any(|purpose| purpose.starts_with("prefetch"))
     }
 
     /// Returns the path and query to which the browser is redirected after the OpenID Connect login that this request
@@ -184,6 +186,7 @@ pub(crate) mod tests {
             (&[html, ("Sec-Fetch-Mode", "cors")], false),
             (&[("Sec-Fetch-Mode", "navigate"), ("Sec-Purpose", "prefetch;prerender")], false),
             (&[html, ("X-Requested-With", "XMLHttpRequest")], false),
+            (&[html, ("X-Sec-Purpose", "prefetch")], false),
             (&[html, ("Upgrade", "websocket")], false),
             (&[("Accept", "*/*")], false),
             (&[], false),
