@@ -67,6 +67,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
     for (table, access) in spec.access_tables() {
         let Some(forward) = &access.forward else { continue };
+        check(&format!("{table}.forward.path"), &forward.path, TextContext::Path, findings);
         let has_claims = provides_claims(access) || access.inherit && provides_claims(&spec.access);
         for (path, value) in values(&format!("{table}.forward.request_headers"), &forward.request_headers) {
             check_request_header(&path, value, has_claims, findings);
@@ -329,6 +330,7 @@ mod tests {
         check(json!({"redirect": {"path": "/new{path}"}}), elsewhere);
         check(json!({"redirect": {"path": "/new/$1"}}), "those of `rewrite.regex` in `rewrite.replace`");
         check(json!({"rewrite": {"add_prefix": "/{tenant}"}}), elsewhere);
+        check(json!({"access": {"forward": {"targets": ["a:1"], "path": "/?rd=$request_uri"}}}), elsewhere);
     }
 
     #[test]
