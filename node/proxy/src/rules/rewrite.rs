@@ -178,6 +178,17 @@ impl HeaderEdits {
             && self.to_add.iter().any(|(added, _)| matches_pattern(added.as_bytes(), name))
     }
 
+    /// Whether a header has the same value in all requests.
+    pub(crate) fn sets_constant(&self, name: &[u8]) -> bool {
+        let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
+        self.to_remove.iter().any(|removed| is(removed.as_str()))
+            && self
+                .to_add
+                .iter()
+                .zip(&self.templates)
+                .all(|((added, _), template)| template.is_none() || !is(added))
+    }
+
     /// Whether this set of header changes includes every change in `other`.
     pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
         other.to_remove.iter().all(|name| self.to_remove.contains(name))
@@ -195,7 +206,7 @@ impl HeaderEdits {
     }
 
     /// Applies a route's header changes to a request. As in nginx, a header that is empty after placeholder expansion
-    /// is not sent.
+    /// is not sent. Nor is one that lacks a part of an identity, because different users would get the same value.
     pub(crate) fn apply_to_request(&self, request: &mut Head, input: TemplateInput<'_>) {
         self.apply_to_subrequest(request, None, input);
     }
@@ -224,8 +235,9 @@ impl HeaderEdits {
             }
             value.clear();
             let claims = input.claims.map(|claims| claims.for_header(name));
-            template.expand(original.unwrap_or(request), TemplateInput { claims, ..input }, &mut value);
-            if let value @ [_, ..] = value.trim_ascii() {
+            let is_complete =
+                template.expand(original.unwrap_or(request), TemplateInput { claims, ..input }, &mut value);
+            if is_complete && let value @ [_, ..] = value.trim_ascii() {
                 request.add(name, &[value]);
             }
         }

@@ -128,9 +128,12 @@ impl Template {
     }
 
     /// Appends the template to `out` with its placeholders expanded. A placeholder without a value expands to nothing.
-    pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>, out: &mut Vec<u8>) {
+    /// Stops and returns false if that was a claim or a part of the client certificate.
+    pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>, out: &mut Vec<u8>) -> bool {
+        use Variable::{ClientCertFingerprint, ClientCertSan, ClientCertSubject};
         let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(request.path_bytes()));
-        for part in &self.parts {
+        self.parts.iter().all(|part| {
+            let start = out.len();
             match part {
                 Part::Text(text) => out.extend_from_slice(text.as_bytes()),
                 Part::Variable(variable) => out.extend_from_slice(variable.value(request, input)),
@@ -141,7 +144,13 @@ impl Template {
                     out.extend_from_slice(group.map_or(&[], |group| group.as_bytes()));
                 }
             }
-        }
+            out.len() > start
+                || !matches!(
+                    part,
+                    Part::Claim(_)
+                        | Part::Variable(ClientCertSubject | ClientCertSan | ClientCertFingerprint)
+                )
+        })
     }
 }
 

@@ -91,6 +91,22 @@ fn a_regex_rewrites_the_path_and_preserves_the_query() {
 }
 
 #[test]
+fn a_header_that_lacks_a_part_of_an_identity_is_left_out() {
+    let client_info = ClientInfo::new("192.0.2.7:1234".parse().unwrap(), 80, false);
+    let claims = crate::auth::Claims::of_login(serde_json::json!({ "sub": "ann" }));
+    let input = TemplateInput { claims: Some(&claims), ..TemplateInput::new(&client_info) };
+    let present = ["sso", "{claim.sub}", "{tls_sni}"];
+    let parts = || present.into_iter().chain(["{claim.org}"]).chain(flotilla_spec::CLIENT_CERT_PLACEHOLDERS);
+    for pair in parts().flat_map(|first| parts().map(move |second| [first, second])) {
+        let config = EditConfig { set: vec![("x-user".to_owned(), pair.join("/"))], ..EditConfig::default() };
+        let mut head = request("/", "x-user: root\r\n");
+        HeaderEdits::compile_for_requests(&config, None).unwrap().apply_to_request(&mut head, input);
+        let is_sent = pair.iter().all(|part| present.contains(part));
+        assert_eq!(head.get_all_named(b"x-user").count(), usize::from(is_sent), "{pair:?}");
+    }
+}
+
+#[test]
 fn variables_in_header_values_are_expanded() {
     let set = [
         ("X-Client", "{client_ip}"),
