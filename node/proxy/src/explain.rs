@@ -294,6 +294,7 @@ impl Simulation<'_> {
             && !is_grpc(head);
         let options =
             RequestOptions { upgrade: headers::is_upgrade(head), body: parsed.body, default_host: "" };
+        phases::restrict_to_routed_host(rules.config, client_info, head);
         phases::add_hop(head, parsed.is_from_proxy, options)?;
         if is_buffered {
             phases::remove_streaming_headers(head);

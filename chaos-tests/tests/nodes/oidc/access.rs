@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 
 use flotilla_chaos_tests::{client::get, poll::eventually, process::SOON, spec};
 use flotilla_test_tls::roots;
+use jsonwebtoken::{EncodingKey, Header, encode};
+use serde_json::json;
 
 use super::{
     FIELDS, HOST, LONG_LIFETIME, SHORT_LIFETIME, Site, WIKI, issue_certificate, outlive_short_tokens,
@@ -54,6 +56,27 @@ async fn a_login_admits_only_the_users_that_its_rules_allow() {
     check_path_prefix(&site).await;
     check_forwarded_port(&site).await;
     check_provider_settings(&site).await;
+    check_login_beside_jwt(&site).await;
+}
+
+/// The headers of an app and of its route each get the claims of their own check.
+async fn check_login_beside_jwt(site: &Site) {
+    let keys = json!({ "keys": [{ "kty": "oct", "k": "YWFh".repeat(11) }] });
+    let tables = format!(
+        "access.jwt = {{ jwks = '{}', algorithms = ['hs256'], header = 'x-token' }}
+        request_headers.set.x-caller = '{{claim.sub}}'
+        [[app.route]]
+        request_headers.set.x-user = '{{claim.sub}}'
+        [app.route.access.oidc]
+        {}",
+        site.fleet.file("keys.json", &keys.to_string()),
+        site.client_settings("wiki")
+    );
+    site.fleet.apply(&site.app("wiki", 8080, &tables)).await.assert_exit(0);
+    let claims = json!({ "sub": "gateway", "exp": u32::MAX });
+    let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(&[b'a'; 33])).unwrap();
+    let page = site.log_in(0, "ann").await.get(FIELDS, &[("x-token", &token)]).await;
+    assert_eq!([received(&page, "x-caller"), received(&page, "x-user")], [["gateway"], ["ann"]]);
 }
 
 async fn check_requests_without_a_session(site: &Site) {
@@ -322,6 +345,11 @@ async fn check_provider_settings(site: &Site) {
     assert!(!log.contains("another-secret"), "{log}");
 
     wait_for_fault(&site.fleet, Some("nobody can log in to app missing-ca")).await;
+    eventually("the app lacks its provider", SOON, async || {
+        let status = site.fleet.cli(["status", "-o", "json"]).await.stdout;
+        if status.contains("no healthy target in pool access:oidc") { Ok(()) } else { Err(status) }
+    })
+    .await;
     for app in ["missing-ca", "wrong-issuer"] {
         site.fleet.cli(["app", "delete", app, "--yes", "--wait=closed"]).await.assert_exit(0);
     }

@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::Value;
 
 /// The claims of a request's verified JWT; none by default. The payload is parsed only if a claim is looked up.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Claims {
     token: String,
     payload: OnceCell<Value>,

@@ -82,8 +82,7 @@ impl Auth {
         }
         if let Some(jwt_auth) = &self.jwt {
             let claims = jwt_auth.authenticate(connection, &mut bufs.request, options, metrics).await?;
-            let state = bufs.policy_state.get_or_insert_default();
-            state.claims = Some(claims.after(state.claims.take(), &options.app_headers));
+            bufs.add_claims(claims, options);
         }
         if let (Some(forward), Some(pool)) = (&self.forward, options.pools.forward) {
             let previous = tighten_deadline(connection, forward.timeout);
@@ -123,6 +122,13 @@ impl Auth {
             }
         }
         Ok(())
+    }
+}
+
+impl RequestBuffers {
+    pub(super) fn add_claims(&mut self, claims: Claims, options: &AuthOptions) {
+        let state = self.policy_state.get_or_insert_default();
+        state.claims = Some(claims.after(state.claims.take(), &options.app_headers));
     }
 }
 
@@ -247,7 +253,7 @@ fn fail_closed(
             denied.inc();
             error
         }
-        ProxyError::ClientDisconnected | ProxyError::Aborted => error,
+        ProxyError::ClientDisconnected | ProxyError::Aborted | ProxyError::LoopDetected => error,
         _ => {
             failed.inc();
             ProxyError::AuthUnavailable

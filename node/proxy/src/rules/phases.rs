@@ -142,11 +142,6 @@ pub(crate) fn replace_untrusted_headers(
     if rules.policies.gets_foreign_logins {
         headers::remove_login_cookies(request);
     }
-    // Most balancers pass a client's value on. The router, the service and the target must agree on one host.
-    if client_info.is_peer_trusted() && rules.config.has_auth_service {
-        request.remove_named(b"x-forwarded-host");
-        request.remove_named(b"forwarded");
-    }
     headers::set_forwarding_headers(request, client_info);
     if request.has(KnownHeader::ClientCert)
         && (!client_info.is_peer_trusted() || rules.verifies_client_certificates)
@@ -230,6 +225,17 @@ pub(crate) fn route<'a>(
         check_body_size(parsed.body, policy.max_body_bytes)?;
     }
     Ok(action)
+}
+
+/// Hides the host that a trusted proxy has reported from the targets of an app with an authorization service. Most
+/// balancers pass a client's value on, and the target must serve the host that the service has authorized.
+#[inline(always)]
+pub(crate) fn restrict_to_routed_host(config: &AppSettings, client_info: &ClientInfo, request: &mut Head) {
+    if client_info.is_peer_trusted() && config.has_auth_service {
+        request.remove_named(b"x-forwarded-host");
+        request.remove_named(b"forwarded");
+        request.add_copy("X-Forwarded-Host", KnownHeader::Host);
+    }
 }
 
 /// Prepares a request's headers for the upstream hop: decrements `Max-Forwards`, adds this proxy to `CDN-Loop`, and

@@ -228,10 +228,15 @@ pub(super) async fn authorize<C: Downstream>(
         Box::pin(login::serve_endpoint(connection, exchange, bufs, logins)).await?;
     }
     let checks = async {
-        if let Some(logins) = &policies.logins {
-            Box::pin(login::require_session(connection, exchange, bufs, logins)).await?;
-        }
+        let mut sessions = match &policies.logins {
+            Some(logins) => Box::pin(login::require_session(connection, exchange, bufs, logins)).await?,
+            None => Vec::new(),
+        };
         for (auth, options) in &policies.of(exchange.route).auth {
+            // All logins run first, but the claims of a route's must replace those of the app's JWT.
+            if auth.login_rule().is_some() {
+                bufs.add_claims(sessions.remove(0), options);
+            }
             if options.forward_headers.uses_request_id || options.pools.grpc.is_some() {
                 access_log::fix_request_id(
                     exchange.log_record.as_deref_mut(),
@@ -260,6 +265,7 @@ pub(super) fn proxy_headers<C: Downstream>(
 ) -> Result<(), ProxyError> {
     let local = &exchange.worker_config.local;
     let upgrade = exchange.is_upgrade;
+    phases::restrict_to_routed_host(&local.generation.config, &connection.client_info, request);
     if let Destination::Upstream(RoutedRequest { pool, body, is_from_proxy, .. }) = *destination {
         let default_host = if request.has(KnownHeader::Host) { "" } else { local.pools[pool].default_host() };
         match phases::add_hop(request, is_from_proxy, RequestOptions { upgrade, body, default_host }) {

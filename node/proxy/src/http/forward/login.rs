@@ -68,41 +68,38 @@ pub(super) fn is_logout(exchange: &Exchange, request: &Head) -> bool {
 
 /// Checks that a request has OpenID Connect sessions that satisfy the login rules of its app and route, and sets the
 /// headers that identify the user to the upstream target. The proxy's OpenID Connect cookies are removed from the
-/// request, even on routes that require no login.
+/// request, even on routes that require no login. Returns the claims for each rule.
 pub(super) async fn require_session<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
-    RequestBuffers { request: head, policy_state, auth_headers, .. }: &mut RequestBuffers,
+    RequestBuffers { request: head, auth_headers, .. }: &mut RequestBuffers,
     logins: &Logins,
-) -> Result<(), ProxyError> {
+) -> Result<Vec<Claims>, ProxyError> {
     // The app and its route often share a client, whose session is then read once.
-    let mut current: Option<(usize, User, Claims)> = None;
-    for (auth, options) in &exchange.policy().auth {
-        let Some(rule) = auth.login_rule() else { continue };
+    let mut sessions: Vec<Claims> = Vec::new();
+    let mut previous: Option<(usize, User)> = None;
+    for rule in exchange.policy().auth.iter().filter_map(|(auth, _)| auth.login_rule()) {
         let index = logins.index_of(rule);
-        let (_, user, claims) = match current.take() {
-            Some(same) if same.0 == index => current.insert(same),
-            earlier => {
+        let (claims, user) = match previous.take().zip(sessions.last()) {
+            Some(((client, user), claims)) if client == index => (claims.clone(), user),
+            Some(_) | None => {
                 let mut user =
                     authenticate(connection, exchange, head, logins, &logins.clients[index]).await?;
                 auth_headers.sessions.extend(user.renewed_cookies.take());
-                let claims = Claims::of_login(user.claims.take())
-                    .after(earlier.map(|(.., claims)| claims), &options.app_headers);
-                current.insert((index, user, claims))
+                (Claims::of_login(user.claims.take()), user)
             }
         };
         // The access log also shows who was rejected.
-        rule.set_headers(user, claims, head);
-        if !rule.allows(claims) {
+        rule.set_headers(&user, &claims, head);
+        if !rule.allows(&claims) {
             count_denial(exchange);
             return Err(deny(connection, exchange, head, logins, &logins.clients[index]));
         }
-    }
-    if let Some((_, _, claims)) = current {
-        policy_state.get_or_insert_default().claims = Some(claims);
+        sessions.push(claims);
+        previous = Some((index, user));
     }
     headers::remove_login_cookies(head);
-    Ok(())
+    Ok(sessions)
 }
 
 /// Returns the signed-in user from a request's OpenID Connect session. If there is no session, a browser is redirected
