@@ -3,7 +3,7 @@
 //! The settings are merged for each route when the app's configuration is compiled. A request only looks up the result
 //! by route index.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
 use crate::{
@@ -18,6 +18,7 @@ use crate::{
         shared::SharedLimits,
     },
     net::ip_rules::IpAccessList,
+    upstream::TargetStatus,
 };
 
 /// The settings that apply to a request once its route is known.
@@ -70,6 +71,8 @@ pub(crate) struct AuthOptions {
 /// its routes.
 pub(crate) struct Policies {
     pub(crate) app: Policy,
+    /// For the requests to authorization services, which have their own timeouts.
+    pub(crate) auth_service: Option<Box<Policy>>,
     /// The request policy (such as access rules, rate limits and auth) of each route, by route index, with `None` where
     /// the app's policy applies. Empty if no route has its own.
     routes: Vec<Option<Box<Policy>>>,
@@ -166,10 +169,10 @@ impl Policies {
         }
         let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
         let gets_foreign_logins = logins.is_none() && has_path_prefix(config);
-        Ok((
-            Policies { app, routes, logins, gets_foreign_logins, has_cors, app_cache: builder.app_cache },
-            builder.state,
-        ))
+        let timeouts = Timeouts { response_header: Duration::ZERO, ..app.timeouts.clone() };
+        let auth_service = config.has_auth_service.then(|| Box::new(Policy { timeouts, ..app.clone() }));
+        let Builder { app_cache, state, .. } = builder;
+        Ok((Policies { app, auth_service, routes, logins, gets_foreign_logins, has_cors, app_cache }, state))
     }
 
     /// Returns the request policy of the route at the given index, or the app's policy if the index is `None`.
@@ -189,6 +192,19 @@ impl Policies {
     #[inline]
     pub(crate) fn max_body_bytes_before_routing(&self) -> u64 {
         if self.apply_after_routing() { 0 } else { self.app.max_body_bytes }
+    }
+
+    /// Returns the JWKS servers and OpenID providers whose keys the proxy does not have.
+    pub(crate) fn missing_keys(&self) -> Vec<TargetStatus> {
+        let of = |(auth, _): &AuthCheck| auth.jwt.as_ref()?.keys.missing();
+        let mut missing = Vec::from_iter(self.app.auth.iter().filter_map(of));
+        for server in self.routes.iter().flatten().flat_map(|policy| &policy.auth).filter_map(of) {
+            if missing.iter().all(|other| other.target != server.target) {
+                missing.push(TargetStatus { pool: format!("{}:{}", server.pool, server.target), ..server });
+            }
+        }
+        missing.extend(self.logins.iter().flat_map(Logins::missing));
+        missing
     }
 
     /// Returns the rate limiters of the app and its routes, without repeating those that routes inherit from the app.

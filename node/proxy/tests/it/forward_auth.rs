@@ -1,6 +1,6 @@
 //! Tests the request that a forward auth service gets, and what the client gets of its response.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
     AppConfig,
@@ -157,4 +157,35 @@ async fn a_second_check_gets_the_cookies_and_the_identity_from_the_first() {
         let request = service.requests.recv().await.unwrap();
         assert_eq!(["cookie", "x-forwarded-user"].map(|name| header_value(&request, name)), expected);
     }
+}
+
+#[tokio::test]
+async fn a_service_that_leads_back_to_its_app_ends_in_a_508() {
+    let (origin, proxy) = (head_echo_origin().await, proxy());
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    let _service = Service::guard(&mut app).await;
+    serve(&proxy, &app).await;
+    app.generation += 1;
+    app.pools.insert("auth".to_owned(), pool(&[listen]));
+    serve(&proxy, &app).await;
+    assert_eq!(status(&exchange(listen, "").await.0), 508);
+}
+
+#[tokio::test]
+async fn the_service_may_take_longer_than_the_targets() {
+    let slow = Origin::new(|mut stream| {
+        Box::pin(async move {
+            while read_head(&mut stream).await.is_ok() {
+                tokio::time::sleep(Duration::from_millis(600)).await;
+                send(&mut stream, "HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n").await;
+            }
+        })
+    })
+    .await;
+    let ((mut app, listen), proxy) = (app(Protocol::Http, &[slow.address]), proxy());
+    let (pool, path) = ("default".to_owned(), "/".to_owned());
+    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+    app.timeouts.response_header = Duration::from_millis(100);
+    serve(&proxy, &app).await;
+    assert_eq!(status(&exchange(listen, "").await.0), 403);
 }

@@ -206,7 +206,7 @@ pub(super) async fn authorize<C: Downstream>(
         head.add(name, &[value.as_bytes()]);
     }
     head.set_content_length(message.len() as u64);
-    let auth_request = AuthRequest { pool, head: &head, body: &message, is_idempotent: true };
+    let auth_request = AuthRequest { pool, head: &mut head, body: &message, is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
     let RequestBuffers { request, response, auth_headers, .. } = bufs;
     if response.status() != 200 || headers::grpc_status(response, &auth_response.trailers) != Some(0) {
@@ -354,7 +354,13 @@ fn decode_message(bytes: &[u8]) -> Option<CheckResponse> {
     let (prefix, message) = bytes.split_at_checked(PREFIX_BYTES)?;
     let length = u32::from_be_bytes(prefix[1..].try_into().expect("the length has four bytes"));
     let is_complete = prefix[0] == 0 && usize::try_from(length) == Ok(message.len());
-    if is_complete { CheckResponse::decode(message).ok() } else { None }
+    let verdict = CheckResponse::decode(message).ok().filter(|_| is_complete)?;
+    // Skipping an invalid value would pass on the client's own header of that name.
+    let headers = verdict.ok.iter().flat_map(|ok| &ok.headers).filter_map(|option| option.header.as_ref());
+    let is_valid = headers
+        .flat_map(|header| [header.value.as_bytes(), header.raw_value.as_slice()])
+        .all(|value| http::HeaderValue::from_bytes(value).is_ok());
+    is_valid.then_some(verdict)
 }
 
 #[cfg(test)]
@@ -501,5 +507,15 @@ mod tests {
             assert_eq!(decode_message(bytes), None, "{bytes:?}");
         }
         assert_eq!(decode_message(b"\0\0\0\0\0"), Some(CheckResponse::default()));
+    }
+
+    #[test]
+    fn a_response_with_an_invalid_request_header_is_malformed() {
+        for (value, is_valid) in [("ann", true), ("ann\n", false)] {
+            let ok =
+                Some(OkHttpResponse { headers: vec![header("x-user", value, false)], ..Default::default() });
+            let message = CheckResponse { ok, ..Default::default() }.encode_length_delimited_to_vec();
+            assert_eq!(decode_message(&[vec![0; 4], message].concat()).is_some(), is_valid);
+        }
     }
 }

@@ -50,7 +50,7 @@ pub(super) async fn authorize<C: Downstream>(
         template_input(connection, worker_config, bufs.policy_state.as_deref(), request_id.as_deref());
     edits.apply_to_subrequest(&mut head, Some(request), TemplateInput { host: Some(&host), ..input });
     phases::address_to_pool(&worker_config.local.pools[pool].config, None, &mut head);
-    let auth_request = AuthRequest { pool, head: &head, body: &[], is_idempotent: true };
+    let auth_request = AuthRequest { pool, head: &mut head, body: &[], is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
     let RequestBuffers { request, response, auth_headers, .. } = bufs;
     if !(200..300).contains(&response.status()) {

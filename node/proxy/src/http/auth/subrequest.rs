@@ -20,7 +20,7 @@ use crate::{
     config::AppSettings,
     rules::{
         error::ProxyError,
-        headers::{self, ClientInfo},
+        headers::{self, ClientInfo, loop_detection},
         route::RouteFilters,
     },
     runtime::clock::Expiry,
@@ -47,7 +47,7 @@ const ORIGINAL_REQUEST_HEADERS: [&[u8]; 10] = [
 /// A request to an authorization service.
 pub(super) struct AuthRequest<'a> {
     pub(super) pool: usize,
-    pub(super) head: &'a Head,
+    pub(super) head: &'a mut Head,
     pub(super) body: &'a [u8],
     /// Whether the subrequest to the authorization service is idempotent, so that it is safe to send twice.
     pub(super) is_idempotent: bool,
@@ -110,8 +110,15 @@ pub(super) async fn send_auth_request<C: Downstream>(
     auth_request: AuthRequest<'_>,
 ) -> Result<AuthResponse, ProxyError> {
     let Connection { io, read_buf, worker, deadline, client_info, private_conns, .. } = connection;
-    let RequestBuffers { response, upload, download, request_writer, .. } = bufs;
-    let metrics = &worker_config.local.metrics;
+    let RequestBuffers { request, response, upload, download, request_writer, .. } = bufs;
+    let (metrics, generation) = (&worker_config.local.metrics, &worker_config.local.generation);
+    // The service's address may lead back to this app.
+    auth_request.head.remove_named(b"cdn-loop");
+    request.get_all_named(b"cdn-loop").for_each(|hops| auth_request.head.add("CDN-Loop", &[hops]));
+    if loop_detection::is_loop(auth_request.head) {
+        worker.warn_of_loop(&generation.config.app);
+        return Err(ProxyError::LoopDetected);
+    }
     request_writer.start_request(auth_request.head, BodyEncoding::Plain);
     let mut client = BodyReader {
         io,
@@ -123,7 +130,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
     let mut source = SubrequestBody::new(auth_request.body, |cx| client.poll_disconnected(cx));
     let req = UpstreamRequest {
         pool: auth_request.pool,
-        policy: &worker_config.local.generation.policies.app,
+        policy: generation.policies.auth_service.as_deref().unwrap_or(&generation.policies.app),
         hash_key: None,
         request: auth_request.head,
         request_writer,
