@@ -391,7 +391,9 @@ fn respond(request: &Received, (upload_bytes, upload_crc): (usize, u32)) -> (Res
 
 /// Turns a 200 into a 304 or a 206 if the request asks for that, and returns whether it did.
 fn apply_conditions(request: &Received, response: &mut Response<()>, pieces: &mut Vec<Bytes>) -> bool {
-    if request.header("if-none-match").is_some_and(|tag| tag.ends_with(ETAG)) {
+    // Scripts send validators with their personal pages, but do not evaluate conditions.
+    let is_script = response.headers().get("cache-control").is_some_and(|value| value == "private");
+    if !is_script && request.header("if-none-match").is_some_and(|tag| tag.ends_with(ETAG)) {
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response.headers_mut().remove("content-type");
         return true;

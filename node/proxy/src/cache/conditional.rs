@@ -72,14 +72,6 @@ impl Conditions {
         range.zip(length).and_then(|(range, length)| select_range(range, length)).unwrap_or(Selection::Whole)
     }
 
-    /// Whether the upstream server would have sent 304 Not Modified instead of `response`, if the proxy had forwarded
-    /// the client's conditional headers. `If-Modified-Since` is compared only with `Last-Modified`; the fallback to
-    /// `Date` that applies to cached responses is not used.
-    pub(crate) fn matches_validators(&self, response: &Head) -> bool {
-        let can_compare = self.if_none_match.is_some() || first_date(response, b"last-modified").is_some();
-        matches!(response.status(), 200..300) && can_compare && self.is_not_modified(response)
-    }
-
     /// Weakens the entity tag of a 304 if the client's copy has the weak form of that tag, as it does when the proxy
     /// has compressed it. A 304 must have the `ETag` of the corresponding 200 (RFC 9110 §15.4.5).
     pub(crate) fn keep_weak_etag(&self, response: &mut Head) {

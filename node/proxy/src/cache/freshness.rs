@@ -6,7 +6,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use flotilla_http::head::Head;
+use flotilla_http::head::{Head, protected::matches_pattern};
 
 use super::{
     directives::{self, Directives},
@@ -194,7 +194,8 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         || matches!(status, ..200 | 206 | 304 | 412 | 416)
         // These reject one client, and RFC 6585 forbids storing the last four.
         || matches!(status, 401 | 407 | 428 | 429 | 431 | 511)
-        || directives::list(response, b"vary").any(|name| name == b"*")
+        // Long polls carry their position in the conditions, which the cache evaluates and replaces.
+        || directives::list(response, b"vary").any(|name| name == b"*" || matches_pattern(b"if-*", name))
 }
 
 /// Returns the freshness lifetime that a response specifies with `s-maxage`, `max-age` or `Expires`, in seconds (RFC

@@ -15,8 +15,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
     AppConfig, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
     config::{
-        ApiKeyConfig, BasicConfig, CacheConfig, CompressionConfig, EditConfig, Protocol, RewriteConfig,
-        RouteConfig, StickyCookieConfig, StickyKey,
+        ApiKeyConfig, BasicConfig, CacheConfig, CompressionConfig, EditConfig, ForwardAuthConfig, Protocol,
+        RewriteConfig, RouteConfig, StickyCookieConfig, StickyKey,
     },
 };
 use tokio::{
@@ -34,6 +34,7 @@ use crate::{
 
 mod refresh;
 mod sharing;
+mod transparency;
 
 const CHUNKED_HEAD: &str = "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n";
 const FRESH: &str = "x-respond: cache-control: max-age=600\r\n";
@@ -851,20 +852,6 @@ async fn restricted_responses_and_rejections_are_not_stored_despite_a_default_li
 }
 
 #[tokio::test]
-async fn a_conditional_request_gets_a_304_even_if_the_response_cannot_be_stored() {
-    let site = Cached::new(|_| ()).await;
-    let private =
-        "x-respond: cache-control: private\r\nx-respond: etag: \"a\"\r\nx-respond: set-cookie: id=ann\r\n";
-    let mut client = site.begin("GET /a", &format!("{private}if-none-match: \"a\"\r\n")).await;
-    let head = read_head(&mut client).await.unwrap();
-    assert_eq!((status(&head), header_value(&head, "set-cookie")), (304, Some("id=ann")), "{head}");
-    send(&mut client, format!("GET /b HTTP/1.1\r\nhost: web.test\r\n{private}if-none-match: \"b\"\r\n\r\n"))
-        .await;
-    let (head, body) = read_response(&mut client).await;
-    assert!(head.starts_with("HTTP/1.1 200") && body == "2", "{head}");
-}
-
-#[tokio::test]
 async fn a_response_with_another_vary_header_replaces_the_stale_one() {
     let site = Cached::new(|_| ()).await;
     site.store_stale("stale-if-error=600").await;
@@ -970,7 +957,15 @@ async fn an_unsafe_request_invalidates_its_location_as_the_client_resolves_it() 
 
 #[tokio::test]
 async fn a_purge_matches_the_forwarded_host_and_an_encoded_query() {
-    let site = Cached::new(trust_loopback).await;
+    let site = Cached::new(|app| {
+        trust_loopback(app);
+        // With a service, targets do not get the forwarded host.
+        let (pool, path, mut admin) = ("default".to_owned(), "/".to_owned(), route("admin", "/admin"));
+        admin.policy.get_or_insert_default().access.forward =
+            Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+        app.routes = vec![admin, route("rest", "/")];
+    })
+    .await;
     let (path, headers) =
         ("/s?q=%c3%A9", format!("{FRESH}x-forwarded-host: public.test\r\nhost: web.test\r\n"));
     site.get(path, &headers).await;

@@ -5,7 +5,7 @@ use std::{future::poll_fn, pin::pin, rc::Rc, sync::Arc, task::Poll};
 
 use flotilla_http::{
     h1::Framing,
-    head::{Head, KnownHeader, protected::is_same_variable},
+    head::{Head, HeaderField, KnownHeader, protected::is_same_variable},
 };
 use tokio::{sync::watch, time::Instant};
 
@@ -18,7 +18,7 @@ use super::{Exchange, RequestBuffers, admit::RoutedRequest};
 use crate::{
     cache::{
         CachePolicy, CacheResult,
-        conditional::{Conditions, Selection},
+        conditional::Conditions,
         fetch::{Collapse, Lookup, Outcome, Start},
         fill::BodyCursor,
         freshness::{Credentials, Freshness},
@@ -166,8 +166,19 @@ pub(super) fn look_up<C: Downstream>(
     let is_authenticated = exchange.checks_credentials() || request.has(KnownHeader::ClientCert);
     let (route, start, is_head) = (exchange.route, exchange.start, exchange.is_head);
     let Some(cache) = exchange.cache.as_deref_mut() else { return Next::Forward };
+    // These identify no user, whatever their names suggest.
+    let is_from_proxy = |header: &HeaderField<'_>| {
+        let filters = route.and_then(|route| generation.router.route_filters(route));
+        let sticky = worker_config.local.pools[routed.pool].config.sticky_cookie.as_ref();
+        filters.is_some_and(|filters| filters.request.sets_constant(header.name))
+            || sticky.is_some_and(|sticky| is_only_cookie(header, &sticky.cookie.name))
+    };
     let is_get = matches!(request.method(), b"GET" | b"HEAD") && !cache.is_unsafe;
-    if !is_get || is_excluded || routed.body != Framing::Length(0) || !cache.read_headers(request) {
+    if !is_get
+        || is_excluded
+        || routed.body != Framing::Length(0)
+        || !cache.read_headers(request, is_from_proxy)
+    {
         cache.forward(if is_get { ForwardReason::Bypass } else { ForwardReason::Method });
         return Next::Forward;
     }
@@ -318,8 +329,15 @@ pub(super) fn handle_response<C: Downstream>(
     };
     cache.endpoint = Some(upstream.in_flight.0.address.clone());
     let status = bufs.response.status();
-    let has_replaced_conditions = cache.fetch.as_ref().is_some_and(|fetch| fetch.has_replaced_conditions);
     let fetched = match cache.fetch.take() {
+        Some(fetch) if !upstream.is_private() && fetch.lacks_only_body(&bufs.response, now) => {
+            RepeatedRequest::new(&bufs.request, connection.client_info, cache.destination).fill(
+                context(),
+                policy,
+                fetch,
+            );
+            Fetched::Unstored(upstream)
+        }
         Some(fetch) => fetch.complete(
             context(),
             (&bufs.request, &mut bufs.response),
@@ -342,20 +360,6 @@ pub(super) fn handle_response<C: Downstream>(
         {
             return Ok(None);
         }
-        // The target could not respond with 304, because the cache has removed the client's conditions.
-        Fetched::Unstored(upstream)
-            if has_replaced_conditions && cache.conditions.matches_validators(&bufs.response) =>
-        {
-            let RequestBuffers { request, response, download, .. } = bufs;
-            let (mut head, metrics) = (response.clone(), &worker_config.local.metrics);
-            context().prepare(request, &mut head, &upstream);
-            super::respond::discard_body(upstream, response, download, false, &connection.worker, metrics);
-            response.copy_from(&head);
-            Selection::NotModified.apply(response);
-            cache.conditions.keep_weak_etag(response);
-            status::add_forwarded(cache.reason, status, response);
-            return Ok(None);
-        }
         Fetched::Unstored(upstream) => {
             status::add_forwarded(cache.reason, status, &mut bufs.response);
             return Ok(Some(upstream));
@@ -372,16 +376,18 @@ pub(super) fn handle_response<C: Downstream>(
 impl CacheExchange {
     /// Records the request's credentials, preconditions and byte range for the cache lookup. Returns false if the
     /// request must bypass the cache because it has a header that only the upstream server can evaluate.
-    fn read_headers(&mut self, request: &Head) -> bool {
+    fn read_headers(&mut self, request: &Head, is_from_proxy: impl Fn(&HeaderField<'_>) -> bool) -> bool {
         let mut has_conditions = false;
         for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
             let is = |name: &[u8]| header.name.eq_ignore_ascii_case(name);
-            if BYPASS_HEADERS.iter().any(|name| is_same_variable(header.name, name)) {
+            let has_other_unit = is(b"range")
+                && !header.value.get(..6).is_some_and(|unit| unit.eq_ignore_ascii_case(b"bytes="));
+            if has_other_unit || BYPASS_HEADERS.iter().any(|name| is_same_variable(header.name, name)) {
                 return false;
             }
             if is(b"authorization") {
                 self.credentials = Credentials::Authenticated;
-            } else if Credentials::may_be_in(header.name) {
+            } else if Credentials::may_be_in(header.name) && !is_from_proxy(&header) {
                 self.credentials = self.credentials.max(Credentials::Cookie);
             }
             has_conditions |= is(b"if-none-match") || is(b"if-modified-since") || is(b"range");
@@ -445,9 +451,12 @@ impl CacheExchange {
             Start::Fetch(fetch) => {
                 let traits = self.lookup(policy, &bufs.request, now).traits();
                 let mut fetch = OwnFetch::new(fetch, traits, self.stale.clone());
-                // A 304 for the client's own copy could not be stored.
-                if expects_storable || self.stale.is_some() {
+                // Until a response has been stored, only the target knows what the client's conditions mean.
+                if self.stale.is_some() {
                     fetch.replace_conditions(&mut bufs.request);
+                } else {
+                    fetch.wants_body =
+                        expects_storable && bufs.request.get_all_named(b"range").next().is_none();
                 }
                 self.fetch = Some(fetch);
                 Next::Forward
@@ -539,4 +548,11 @@ impl CacheExchange {
         (self.body, self.result) = (body, Some(result));
         Next::Respond
     }
+}
+
+/// Whether a header has the cookie `name`, and nothing that a lenient parser could read as another.
+fn is_only_cookie(header: &HeaderField<'_>, name: &str) -> bool {
+    let value = header.value.strip_prefix(name.as_bytes()).and_then(|rest| rest.strip_prefix(b"="));
+    header.name.eq_ignore_ascii_case(b"cookie")
+        && value.is_some_and(|value| !value.iter().any(|byte| b"=;".contains(byte)))
 }

@@ -1,5 +1,6 @@
 //! The requests that the cache repeats in the background: to refresh a stale response while it is still served
-//! (`stale-while-revalidate`, RFC 5861 §3), and for a client that was detached from a response that it shared.
+//! (`stale-while-revalidate`, RFC 5861 §3), to store a response that a client has only validated, and for a client that
+//! was detached from a response that it shared.
 
 use std::{rc::Rc, sync::Arc, task::Poll};
 
@@ -70,7 +71,12 @@ impl RepeatedRequest {
         context.refreshed.clone_from(&stored);
         let mut fetch = OwnFetch::new(fetch, lookup.traits(), stored);
         fetch.replace_conditions(&mut self.request);
-        let (policy, guard) = (Arc::clone(lookup.policy), context.worker_config.local.users.acquire());
+        self.fill(context, lookup.policy, fetch);
+    }
+
+    /// Starts fetching a response for the cache, and for the requests that wait for `fetch`.
+    pub(super) fn fill(mut self, context: FetchContext, policy: &Arc<CachePolicy>, fetch: OwnFetch) {
+        let (policy, guard) = (Arc::clone(policy), context.worker_config.local.users.acquire());
         spawn_detached(async move {
             let (_guard, mut response) = (guard, Head::default());
             match self.send(&context, &mut response).await {

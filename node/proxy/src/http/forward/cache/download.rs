@@ -22,6 +22,7 @@ use crate::{
         deadline::TimeoutKind,
         upstream::UpstreamResponse,
     },
+    runtime::clock::NEVER,
 };
 
 pub(super) struct Download {
@@ -65,17 +66,18 @@ impl Download {
         let has_ended = poll_fn(|cx| {
             loop {
                 let demand = self.writer.demand(cx);
-                let timeout = match demand {
+                // Each client has its own deadline, which may be later than that of the first.
+                let (timeout, hard_deadline) = match demand {
                     Demand::None => return Poll::Ready(false),
-                    Demand::Readers => policy.timeouts.stream_idle,
-                    Demand::OnlyCache => lock_timeout,
-                    // The clients have their own timeouts.
+                    Demand::Readers => (policy.timeouts.stream_idle, NEVER),
+                    Demand::OnlyCache => (lock_timeout, context.hard_deadline),
                     Demand::Blocked => {
                         last_demand = demand;
                         return Poll::Pending;
                     }
                 };
                 if std::mem::replace(&mut last_demand, demand) != demand {
+                    deadline.set_hard_deadline(hard_deadline);
                     deadline.start(&worker.clock, TimeoutKind::Body, timeout);
                 }
                 if let Poll::Ready(result) = reader.poll_bytes(cx) {

@@ -34,7 +34,7 @@ pub(super) struct FetchContext {
     pub(super) route: Option<usize>,
     is_secure: bool,
     /// The absolute deadline of the request, in milliseconds of the worker's clock.
-    hard_deadline: u64,
+    pub(super) hard_deadline: u64,
     /// The stale response that this fetch refreshes in the background; `None` if the fetch has a client.
     pub(super) refreshed: Option<Arc<CachedResponse>>,
 }
@@ -48,8 +48,9 @@ pub(super) struct OwnFetch {
     /// Whether the upstream request is a conditional request that carries the validators (`ETag`, `Last-Modified`) of
     /// the stale cached response.
     is_validating: bool,
-    /// Whether the client's `If-None-Match` and `If-Modified-Since` were removed from the upstream request.
-    pub(super) has_replaced_conditions: bool,
+    /// Whether a 304 to the client's own conditions is followed by a request for the body. Clients that have a copy
+    /// would otherwise never fill the cache.
+    pub(super) wants_body: bool,
 }
 
 /// How the cache handled an upstream response: stored it, used it to revalidate a stale response, or did not store it.
@@ -134,16 +135,24 @@ impl FetchContext {
 
 impl OwnFetch {
     pub(super) fn new(fetch: Fetch, traits: RequestTraits, stale: Option<Arc<CachedResponse>>) -> OwnFetch {
-        OwnFetch { fetch, traits, stale, is_validating: false, has_replaced_conditions: false }
+        OwnFetch { fetch, traits, stale, is_validating: false, wants_body: false }
     }
 
     /// Replaces the client's preconditions with the validators of the stale response, if the request may validate one.
     pub(super) fn replace_conditions(&mut self, request: &mut Head) {
         request.remove_named(b"if-none-match");
         request.remove_named(b"if-modified-since");
-        self.has_replaced_conditions = true;
         let stale = self.stale.as_ref().filter(|stale| self.traits.may_validate(stale.metadata.credentials));
         self.is_validating = stale.is_some_and(|stale| stale.add_validators(request));
+    }
+
+    /// Whether `response` is a 304 whose 200 could be served from the cache.
+    pub(super) fn lacks_only_body(&self, response: &Head, now: u64) -> bool {
+        self.wants_body && response.status() == 304 && {
+            let mut whole = response.clone();
+            whole.set_status(200);
+            self.freshness(&whole, now).is_some_and(|freshness| freshness.lifetime > 0)
+        }
     }
 
     /// Ends an upstream fetch for the cache that failed with `error` before a response arrived. If no target was
@@ -191,8 +200,13 @@ impl OwnFetch {
             return Fetched::Revalidated(self.refresh(&stale, request, response, now));
         }
         let mut head = response.clone();
+        let has = |head: &Head, name: &[u8]| head.get_all_named(name).next().is_some();
+        // Some servers send a part with status 200.
+        if status == 200 && has(request, b"range") && has(&head, b"content-range") {
+            head.set_status(206);
+        }
         // The response to `If-Range` may omit the headers that describe the body (RFC 9110 §15.3.7).
-        if status == 206 && is_whole_range(&head) && request.get_all_named(b"if-range").next().is_none() {
+        if head.status() == 206 && is_whole_range(&head) && !has(request, b"if-range") {
             head.set_status(200);
             head.remove_named(b"content-range");
         }
@@ -293,6 +307,7 @@ impl OwnFetch {
         match status {
             _ if is_server_error(status) && self.stale.is_some() => self.fetch.publish(Outcome::ServerError),
             _ if self.traits.forbids_storing => self.fetch.publish(Outcome::Private),
+            304 if self.wants_body => self.fetch.mark_uncacheable(None, now),
             // These depend on the request, and say nothing about the responses that others get.
             206 | 304 | 400 | 406 | 408 | 412 | 416 | 431 => self.fetch.publish(Outcome::Private),
             // One client's rejection does not supersede the response that is stored for all.

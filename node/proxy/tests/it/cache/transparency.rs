@@ -1,0 +1,109 @@
+//! Tests that a client gets what it would get without the cache, also from a target that has its own idea of conditions
+//! and ranges.
+
+use super::*;
+
+const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
+
+fn default_ttl(app: &mut AppConfig) {
+    app.cache.as_mut().unwrap().default_ttl = HOUR;
+}
+
+#[tokio::test]
+async fn an_exchange_that_cannot_be_stored_is_not_changed() {
+    let (site, mut path) = (Cached::new(default_ttl).await, 0);
+    for restriction in
+        ["cache-control: private", "cache-control: no-store", "vary: If-None-Match, If-Modified-Since"]
+    {
+        for (name, value) in [("if-none-match", "\"a\""), ("if-modified-since", DATE), ("range", "bytes=0-0")]
+        {
+            for user in ["", "cookie: id=ann\r\n", "authorization: Bearer ann\r\n"] {
+                for statuses in [[200, 304, 200], [304, 200, 304]] {
+                    path += 1;
+                    for sent in statuses {
+                        let headers = format!("{MANUAL}{user}{name}: {value}\r\n");
+                        let mut client = site.begin(&format!("GET /{path}"), &headers).await;
+                        let head =
+                            format!("{sent} X\r\netag: \"a\"\r\nlast-modified: {DATE}\r\n{restriction}");
+                        let request = site.target.respond(&head, "").await;
+                        let received = status(&read_head(&mut client).await.unwrap());
+                        assert_eq!(
+                            (header_value(&request, name), received),
+                            (Some(value), sent),
+                            "{headers}{head}"
+                        );
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn clients_that_only_validate_their_copies_fill_the_cache_with_one_fetch() {
+    let site = Cached::new(|app| app.cache.as_mut().unwrap().lock_timeout = HOUR).await;
+    let (condition, fresh) = ("if-none-match: \"a\"\r\n", "etag: \"a\"\r\ncache-control: max-age=600");
+    let mut first = site.begin("GET /", &[MANUAL, condition].concat()).await;
+    site.target.respond(&format!("304 Not Modified\r\n{fresh}"), "").await;
+    assert_eq!(status(&read_head(&mut first).await.unwrap()), 304);
+    let mut second = site.begin("GET /", condition).await;
+    let request = site.target.respond(&format!("200 OK\r\n{fresh}"), "page").await;
+    assert_eq!(header_value(&request, "if-none-match"), None);
+    assert_eq!(status(&read_head(&mut second).await.unwrap()), 304);
+    assert_eq!(site.get("/", "").await, "page");
+}
+
+#[tokio::test]
+async fn a_part_with_status_200_is_not_taken_for_the_whole() {
+    let site = Cached::new(default_ttl).await;
+    for (headers, body) in [
+        ("range: 0-1\r\n", "1"),
+        ("range: bytes=0-0\r\nx-respond: content-range: bytes 0-0/9\r\n", "2"),
+        ("", "3"),
+        ("range: items=2-3\r\n", "4"),
+        ("", "3"),
+    ] {
+        assert_eq!(site.get("/", headers).await, body, "{headers}");
+    }
+}
+
+#[tokio::test]
+async fn a_joined_client_outlasts_the_timeout_of_the_first() {
+    let site = Cached::new(|app| {
+        app.cache.as_mut().unwrap().lock_timeout = HOUR;
+        app.routes = vec![RouteConfig { timeout: Some(Duration::from_secs(5)), ..route("all", "/") }];
+    })
+    .await;
+    let mut first = site.begin("GET /", MANUAL).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    send(&mut upstream, "HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\ncontent-length: 2\r\n\r\na").await;
+    tokio::time::sleep(Duration::from_millis(2500)).await;
+    let mut second = site.begin("GET /", "").await;
+    assert_reset(&mut first).await;
+    send(&mut upstream, "b").await;
+    assert_eq!(read_response(&mut second).await.1, "ab");
+}
+
+#[tokio::test]
+async fn what_the_proxy_itself_has_set_is_no_credential() {
+    for (value, cookies, is_shared) in
+        [("constant", "srv=1", true), ("{client_ip}", "srv=1", false), ("constant", "srv=1; id=ann", false)]
+    {
+        let site = Cached::new(|app| {
+            default_ttl(app);
+            let cookie = flotilla_spec::StickyCookie {
+                name: "srv".to_owned(),
+                max_age: Duration::ZERO,
+                same_site: None,
+            };
+            app.pools.get_mut("default").unwrap().sticky_cookie =
+                Some(StickyCookieConfig { cookie, key: StickyKey::default() });
+            app.routes = vec![route("all", "/")];
+            app.routes[0].request_headers.set = vec![("X-Secret".to_owned(), value.to_owned())];
+        })
+        .await;
+        let headers = format!("cookie: {cookies}\r\n");
+        site.get("/", &headers).await;
+        assert_eq!(site.is_hit("/", &headers).await, is_shared, "{value} {cookies}");
+    }
+}
