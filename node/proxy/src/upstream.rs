@@ -86,6 +86,8 @@ pub struct EndpointSet {
     /// Indexes of usable endpoints that get no normal traffic: backups, and endpoints in other zones. A retry uses them
     /// once it has tried every endpoint that does get normal traffic.
     pub reserve: Vec<u32>,
+    /// Indexes of ejected endpoints that pass their checks, for when no other endpoint accepts a connection.
+    ejected: Vec<u32>,
     /// The cumulative effective weights of the available endpoints, for weighted picks.
     weighted_index: weighted_index::WeightedIndex,
     layout: Option<Arc<dyn Any + Send + Sync>>,
@@ -171,7 +173,7 @@ impl EndpointSet {
 
     fn from_selection(endpoints: Vec<Endpoint>, selection: Selection) -> Self {
         static LAST_VERSION: AtomicU64 = AtomicU64::new(0);
-        let Selection { chosen, reserve, is_panic: _ } = selection;
+        let Selection { chosen, reserve, ejected, is_panic: _ } = selection;
         let weighted_index = weighted_index::WeightedIndex::new(chosen.iter().map(|&(_, weight)| weight));
         let available = chosen.into_iter().map(|(endpoint, _)| endpoint).collect();
         let version = LAST_VERSION.fetch_add(1, Relaxed) + 1;
@@ -181,6 +183,7 @@ impl EndpointSet {
             endpoints,
             available,
             reserve,
+            ejected,
             weighted_index,
             layout: None,
             version,

@@ -621,7 +621,7 @@ impl<'a> Attempts<'a> {
                 *picked = self.start_attempt(services, fallback);
                 continue;
             }
-            let next = match self.pick_replacement(services, picked) {
+            let next = match self.pick_for_failover(services, picked) {
                 Err(PickError::NoEndpoint)
                     if !had_other_failure && self.back_off(services, timer).await.is_some() =>
                 {
@@ -736,6 +736,22 @@ impl<'a> Attempts<'a> {
         self.exclude(std::slice::from_ref(&failed.endpoint().address));
     }
 
+    /// Picks the endpoint to connect to after a failed connect. The last resort is an ejected one, which may have recovered.
+    fn pick_for_failover(
+        &self,
+        services: &Services,
+        failed: &mut PickedEndpoint,
+    ) -> Result<PickedEndpoint, PickError> {
+        self.pick_replacement(services, failed).or_else(|error| {
+            let set = &self.view.set;
+            let ejected = set.ejected.iter().copied().filter(|_| error == PickError::NoEndpoint);
+            let mut untried =
+                ejected.filter(|one| !self.tried.contains(one) && !set.endpoints[*one as usize].is_half_open);
+            let picked = untried.find_map(|one| Some((one, self.pool.acquire_permit(&self.view, one).ok()?)));
+            Ok(self.start_attempt(services, picked.ok_or(error)?))
+        })
+    }
+
     fn pick_replacement(
         &self,
         services: &Services,
@@ -751,7 +767,7 @@ impl<'a> Attempts<'a> {
     /// Returns the deadline of the next upstream connection attempt. While untried endpoints remain, the attempt gets
     /// only half of the remaining time, so that one unresponsive endpoint cannot use up the whole timeout.
     fn attempt_deadline(&self, now: u64, concurrent: usize) -> u64 {
-        let all = self.view.set.available.len() + self.view.set.reserve.len();
+        let all = self.view.set.available.len() + self.view.set.reserve.len() + self.view.set.ejected.len();
         let others = all.saturating_sub(self.tried.len() + concurrent);
         if others == 0 || self.deadline == crate::runtime::clock::NEVER {
             return self.deadline;

@@ -33,6 +33,8 @@ pub(super) struct Selection {
     pub(super) chosen: Vec<(u32, u32)>,
     /// Indexes of fallback endpoints, which retries use once all regular endpoints have been tried.
     pub(super) reserve: Vec<u32>,
+    /// See [`super::EndpointSet::ejected`]. Primaries come first.
+    pub(super) ejected: Vec<u32>,
     /// Whether the pool is in panic mode: too few endpoints are healthy, so all are chosen regardless of health.
     pub(super) is_panic: bool,
 }
@@ -58,39 +60,40 @@ pub(super) fn select(all: &[Candidate], panic_threshold: u32) -> Selection {
     );
     let is_below_threshold = unhealthy_weight > 0
         && (checked_weight - unhealthy_weight) * 100 < checked_weight * u64::from(panic_threshold);
-    if !is_below_threshold && !available.is_empty() {
-        let reserve = available_backups.iter().map(|&(index, _)| index).collect();
-        return select_by_zone(&available, primaries(), reserve);
-    }
-    if !available_backups.is_empty() {
-        let mut chosen: Vec<_> = available.into_iter().chain(available_backups).collect();
-        chosen.sort_unstable_by_key(|&(index, _)| index);
-        return Selection { chosen: effective_weights(&chosen), ..Selection::default() };
-    }
-    if !is_below_threshold {
-        // Ejection shifts traffic to better endpoints. Where there are none, it must not cause an outage.
-        let ejected =
-            members().filter(|(_, endpoint)| endpoint.is_passing == Some(true) && !endpoint.is_circuit_open);
-        let (backups, primaries): (Vec<_>, Vec<_>) = ejected.partition(|(_, endpoint)| endpoint.is_backup);
-        let chosen = if primaries.is_empty() { backups } else { primaries };
-        return Selection { chosen: effective_weights(&chosen), ..Selection::default() };
-    }
-    let all_primaries: Vec<_> = primaries()
-        .filter(|(_, endpoint)| endpoint.is_passing.is_some() && !endpoint.is_circuit_open)
+    // Ejection shifts traffic to better endpoints. Where there are none, it must not cause an outage.
+    let mut ejected: Vec<_> = members()
+        .filter(|(_, one)| one.is_ejected && one.is_passing == Some(true) && !one.is_circuit_open)
         .collect();
-    Selection { chosen: effective_weights(&all_primaries), reserve: Vec::new(), is_panic: true }
+    ejected.sort_by_key(|(_, endpoint)| endpoint.is_backup);
+    let indexes = |of: &[(u32, &Candidate)]| Vec::from_iter(of.iter().map(|&(index, _)| index));
+    let mut selection = Selection { ejected: indexes(&ejected), ..Selection::default() };
+    selection.chosen = if !is_below_threshold && !available.is_empty() {
+        selection.reserve = indexes(&available_backups);
+        select_by_zone(&available, primaries(), &mut selection.reserve)
+    } else if !available_backups.is_empty() {
+        effective_weights(&Vec::from_iter(members().filter(|(_, endpoint)| endpoint.is_available())))
+    } else if is_below_threshold {
+        selection.is_panic = true;
+        let checked = primaries().filter(|(_, one)| one.is_passing.is_some() && !one.is_circuit_open);
+        effective_weights(&Vec::from_iter(checked))
+    } else {
+        let mut ranks = ejected.chunk_by(|one, other| one.1.is_backup == other.1.is_backup);
+        effective_weights(ranks.next().unwrap_or_default())
+    };
+    selection.ejected.retain(|index| selection.chosen.binary_search_by_key(index, |one| one.0).is_err());
+    selection
 }
 
 /// Prefers the endpoints in the zone of the proxy. Traffic beyond their capacity spills over to other zones.
 fn select_by_zone<'a>(
     available: &[(u32, &Candidate)],
     primaries: impl Iterator<Item = (u32, &'a Candidate)>,
-    mut reserve: Vec<u32>,
-) -> Selection {
+    reserve: &mut Vec<u32>,
+) -> Vec<(u32, u32)> {
     let (local, remote): (Vec<_>, Vec<_>) =
         available.iter().copied().partition(|(_, candidate)| candidate.is_local_zone);
     if local.is_empty() || remote.is_empty() {
-        return Selection { chosen: effective_weights(available), reserve, is_panic: false };
+        return effective_weights(available);
     }
     let (local_available, remote_available) =
         (total_weight(local.iter().copied()), total_weight(remote.iter().copied()));
@@ -101,7 +104,7 @@ fn select_by_zone<'a>(
         .min(ZONE_WEIGHT_TOTAL);
     if local_share == ZONE_WEIGHT_TOTAL {
         reserve.splice(0..0, remote.iter().map(|&(index, _)| index));
-        return Selection { chosen: effective_weights(&local), reserve, is_panic: false };
+        return effective_weights(&local);
     }
     let scale_weight = |(index, candidate): (u32, &Candidate)| {
         let (parts, all) = if candidate.is_local_zone {
@@ -114,7 +117,7 @@ fn select_by_zone<'a>(
             / u64::from(FULL_WEIGHT_TENTHS);
         (index, u32::try_from(weight).unwrap_or(u32::MAX).max(1))
     };
-    Selection { chosen: available.iter().copied().map(scale_weight).collect(), reserve, is_panic: false }
+    available.iter().copied().map(scale_weight).collect()
 }
 
 /// Returns the effective load balancing weights: the configured ones, reduced for endpoints in slow start.
@@ -174,7 +177,7 @@ mod tests {
     /// panic mode.
     #[track_caller]
     fn check(text: &str, expected: &str) {
-        let Selection { chosen, reserve, is_panic } = select(&candidates(text), 30);
+        let Selection { chosen, reserve, is_panic, .. } = select(&candidates(text), 30);
         let chosen: Vec<String> = chosen.iter().map(|(index, weight)| format!("{index}:{weight}")).collect();
         let reserve: Vec<String> = reserve.iter().map(u32::to_string).collect();
         let panic = if is_panic { "!" } else { "" };
@@ -276,5 +279,23 @@ mod tests {
         check("+ +/1", "0:1000 1:100|");
         check("+7 +3/5", "0:70 1:15|");
         check("+/10 +/10", "0:100 1:100|");
+    }
+
+    #[test]
+    fn a_connect_can_reach_every_passing_endpoint_exactly_once() {
+        let states = ["+", "-", "?", "e", "o", "+b", "eb", "+f", "ef", "-e"];
+        for (number, threshold) in (0..1_000).flat_map(|number| [(number, 0), (number, 50)]) {
+            let text = [1, 10, 100].map(|digit| states[number / digit % 10]).join(" ");
+            let Selection { chosen, reserve, ejected, is_panic } = select(&candidates(&text), threshold);
+            let all = Vec::from_iter(chosen.iter().map(|one| one.0).chain(reserve).chain(ejected));
+            for (index, one) in (0..).zip(candidates(&text)) {
+                let passes = one.is_passing == Some(true) && !one.is_circuit_open;
+                let count = all.iter().filter(|other| **other == index).count();
+                assert!(
+                    count == usize::from(passes) || is_panic && count == 1,
+                    "{text}, {threshold}: {all:?}"
+                );
+            }
+        }
     }
 }

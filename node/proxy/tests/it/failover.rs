@@ -57,3 +57,27 @@ async fn least_conn_counts_the_sessions_of_all_workers_and_generations() {
         assert_eq!(Vec::from_iter(origins.iter().map(Origin::accepted)), [round; 4]);
     }
 }
+
+#[tokio::test]
+async fn a_rolling_restart_fails_no_request_although_it_ejects_a_target() {
+    for protocol in [Protocol::Tcp, Protocol::Http] {
+        let (targets, proxy) = ([free_addr(), free_addr()], proxy());
+        let (mut app, listen) = app(protocol, &targets);
+        let pool = app.pools.get_mut("default").unwrap();
+        (pool.outlier.consecutive_failures, pool.outlier.ejection) = (1, HOUR);
+        pool.balance.strategy = "round_robin".to_owned();
+        serve(&proxy, &app).await;
+        for running in targets {
+            let server = TcpListener::bind(running).await.unwrap();
+            for _ in 0..20 {
+                let mut client = connect(listen).await;
+                send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+                let (mut upstream, _) = timeout(TIMEOUT, server.accept()).await.unwrap().unwrap();
+                read_head(&mut upstream).await.unwrap();
+                send(&mut upstream, "HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await;
+                assert_eq!(status(&read_head(&mut client).await.unwrap()), 204);
+            }
+            eventually("the target is ejected", || proxy.status()[0].targets[1].endpoints[0].ejected).await;
+        }
+    }
+}
