@@ -37,6 +37,10 @@ impl Ejection {
         self.until = Some(now + config.ejection.saturating_mul(self.count).min(longest));
     }
 
+    pub(super) fn expire(&mut self, now: Instant) {
+        self.until = self.until.and(Some(now));
+    }
+
     /// Ends the endpoint's ejection by outlier detection if it has expired. Returns whether this call restored the
     /// endpoint.
     pub(super) fn restore_if_expired(&mut self, now: Instant) -> bool {

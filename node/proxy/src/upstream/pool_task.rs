@@ -49,6 +49,8 @@ use crate::{
 mod extra_checks;
 mod publish;
 mod target;
+#[cfg(test)]
+mod tests;
 
 /// Maximum number of concurrent health checks per pool. Further checks start when a running one finishes.
 const CHECKS_PER_UPSTREAM_MAX: usize = 64;
@@ -80,7 +82,9 @@ pub(super) struct PoolTask {
     /// When the slow start of each usable endpoint began in the pool that this one replaces.
     inherited: BTreeMap<Address, Option<Instant>>,
     /// The endpoints that have left since the last publication.
-    removed: Vec<EndpointState>,
+    removed: Vec<(Address, EndpointState)>,
+    /// The health checks of removed endpoints that still have sessions.
+    session_checks: FuturesUnordered<BoxFuture<'static, ()>>,
     targets: Vec<Target>,
     /// The pool's upstream endpoints, by address. If several targets resolve to one address, it is health-checked and
     /// load-balanced as a single endpoint.
@@ -173,6 +177,7 @@ impl PoolTask {
             has_ejected: false,
             inherited: usable.map(|one| (one.address.clone(), one.slow_start_since)).collect(),
             removed: Vec::new(),
+            session_checks: FuturesUnordered::new(),
             targets: config.targets.iter().map(|target| Target::new(target, zone, &mut watch)).collect(),
             endpoints: BTreeMap::new(),
             due: BTreeSet::new(),
@@ -195,7 +200,7 @@ impl PoolTask {
             outlier.consecutive_failures > 0 && outlier::may_eject(0, self.endpoints.len(), outlier);
         self.due.is_empty()
             && !may_eject
-            && !self.is_in_slow_start()
+            && self.config.balance.slow_start.is_zero()
             // Checks begin when a denied endpoint is allowed.
             && !self.endpoints.values().any(|endpoint_state| endpoint_state.is_denied)
             && self.config.breaker.is_none()
@@ -274,6 +279,7 @@ impl PoolTask {
                     }
                     false
                 }
+                Some(()) = self.session_checks.next() => false,
                 () = outcome_notify.notified() => self.evaluate_outcomes(),
                 () = upstream.weights_changed.notified() => {
                     self.apply_weights();
@@ -304,6 +310,12 @@ impl PoolTask {
     /// weights.
     fn apply_weights(&mut self) {
         self.weights = self.upstream.weights.load_full();
+        // This may end a drain, during which the server was probably restarted.
+        for drained in self.upstream.set.load().endpoints.iter().filter(|endpoint| endpoint.weight == 0) {
+            if let Some(state) = self.endpoints.get_mut(&drained.address) {
+                state.slow_start_since = Some(Instant::now());
+            }
+        }
         for (target, config) in self.targets.iter_mut().zip(&self.config.targets) {
             target.weight = self.weights.get(&config.address).copied().unwrap_or(config.weight);
             match &target.source {
@@ -380,7 +392,7 @@ impl PoolTask {
                 });
             }
         }
-        self.removed.extend(before.into_values());
+        self.removed.extend(before);
         let is_stale =
             is_checked && self.targets.iter().any(|target| target.is_discovered && target.is_stale);
         self.rounds.set_stale(is_stale, Instant::now());
@@ -392,12 +404,39 @@ impl PoolTask {
         });
     }
 
+    /// Cancels the connects to a removed endpoint. If service discovery has removed it, also ends its UDP sessions, and
+    /// with `close_sessions` its TCP sessions. Many DNS servers return a different subset of the addresses each time, so
+    /// an address that leaves a DNS answer keeps its sessions, and is checked for as long as it has any.
+    fn remove(&self, address: Address, mut state: EndpointState) {
+        state.removal.iter().for_each(|token| token.cancel());
+        let Some(sessions) = state.session_token.take() else { return };
+        if discovery::parse_target(&state.target).is_some() {
+            sessions.cancel();
+        } else if self.has_health_checks() && !state.is_loop {
+            let (probe, upstream) = (self.probe(&address, &state), Arc::clone(&self.upstream));
+            let check = upstream.services.checks.get_or_create(&probe, self.check.interval);
+            let CheckConfig { rise, fall, .. } = self.check;
+            let (mut health, mut due_at) = (state.health, Instant::now());
+            self.session_checks.push(Box::pin(async move {
+                while Arc::strong_count(&sessions) > 1 && !upstream.is_denied(&address) {
+                    let CheckOutcome { result, next_at, .. } = check.outcome(&probe, due_at).await;
+                    health.record(result, rise, fall);
+                    if health.available() == Some(false) {
+                        return sessions.cancel();
+                    }
+                    due_at = next_at;
+                    tokio::time::sleep_until(due_at).await;
+                }
+            }));
+        }
+    }
+
     /// Returns the next health check that is due now, if any.
     fn next_check(&mut self) -> Option<impl Future<Output = (Address, CheckOutcome)> + use<>> {
         self.due.first().filter(|(at, _)| *at <= Instant::now())?;
         let (due_at, address) = self.due.pop_first()?;
         self.checking.insert(address.clone());
-        let probe = self.probe(&address);
+        let probe = self.probe(&address, &self.endpoints[&address]);
         // Looked up for every check, because reloaded TLS files make it a different check.
         let shared_check = self.upstream.services.checks.get_or_create(&probe, self.check.interval);
         let may_subscribe = !self.may_delay_checks();
@@ -431,12 +470,12 @@ impl PoolTask {
 
     /// Returns a future that health-checks an endpoint outside its schedule.
     fn recheck(&self, address: &Address) -> impl Future<Output = Result<(), String>> + use<> {
-        let (probe, now) = (self.probe(address), Instant::now());
+        let (probe, now) = (self.probe(address, &self.endpoints[address]), Instant::now());
         let shared_check = self.upstream.services.checks.get_or_create(&probe, self.check.interval);
         async move { shared_check.outcome(&probe, now).await.result }
     }
 
-    fn probe(&self, address: &Address) -> Probe {
+    fn probe(&self, address: &Address, state: &EndpointState) -> Probe {
         let CheckConfig { kind, port, timeout, .. } = &self.check;
         let probed = match address {
             Address::Inet(of) => SocketAddr::new(of.ip(), port.unwrap_or(of.port())).into(),
@@ -447,7 +486,7 @@ impl PoolTask {
             headers: self.check.headers.clone(),
             body: self.check.body.clone(),
             address: probed,
-            host: self.endpoints[address].host.clone(),
+            host: state.host.clone(),
             timeout: *timeout,
             send_proxy: self.send_proxy,
             transport: self.transport.clone(),
@@ -592,11 +631,15 @@ impl PoolTask {
     }
 
     fn record_health(&mut self, address: &Address, result: Result<(), String>, rise: u32) -> bool {
-        let Some(EndpointState { health, slow_start_since, session_token, stats, .. }) =
+        let Some(EndpointState { health, slow_start_since, session_token, stats, ejection, .. }) =
             self.endpoints.get_mut(address)
         else {
             return false;
         };
+        if result.is_ok() && health.last_error().is_some_and(health::is_refusal) {
+            // The server has been restarted.
+            ejection.expire(Instant::now());
+        }
         let before = health.available();
         let has_changed = health.record(result, rise, self.check.fall);
         if let (Some(false), Some(true), Some(stats)) = (before, health.available(), stats) {
@@ -675,17 +718,6 @@ impl EndpointState {
     fn is_starting(&self) -> bool {
         let is_new = self.starting_since.is_some_and(|since| since.elapsed() < health::STARTUP_GRACE);
         is_new && self.is_down()
-    }
-
-    /// Cancels the connects to a removed endpoint. If service discovery has removed it, also ends its sessions: always its UDP sessions, and also its TCP
-    /// sessions if the pool sets `close_sessions`. A removed endpoint is no longer health-checked, so no failed check
-    /// would end them.
-    ///
-    /// Sessions are not ended when an address merely disappears from a DNS answer, because many DNS servers return a
-    /// different subset of the addresses each time.
-    fn remove(self) {
-        let sessions = self.session_token.filter(|_| discovery::parse_target(&self.target).is_some());
-        self.removal.into_iter().chain(sessions).for_each(|token| token.cancel());
     }
 }
 

@@ -496,3 +496,21 @@ async fn weight_overrides_apply_to_a_pool_with_health_checks() {
     fixture.upstream.set_weights(&Arc::default(), &pool, POOL_CONTEXT, None);
     fixture.wait_until("back", |upstream| available(upstream).len() == 2).await;
 }
+
+#[tokio::test]
+async fn an_address_that_has_left_dns_keeps_its_sessions_until_it_fails_its_check() {
+    let (server, (old, address)) = (NameServer::start().await, origin().await);
+    server.set("db.test", "127.0.0.1");
+    let pool = PoolConfig {
+        closes_sessions: true,
+        ..pool(&[format!("db.test:{}", address.port())], CheckKind::Tcp)
+    };
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+    fixture.wait_until("up", |upstream| available(upstream) == [address]).await;
+    let session = fixture.upstream.set().load().endpoints[0].down_token.clone().unwrap();
+    server.set("db.test", "127.0.0.9");
+    fixture.wait_until("moved", |upstream| available(upstream).is_empty()).await;
+    assert!(!session.is_cancelled());
+    drop(old);
+    tokio::time::timeout(Duration::from_secs(10), session.cancelled()).await.unwrap();
+}

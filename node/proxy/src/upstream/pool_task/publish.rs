@@ -44,7 +44,9 @@ impl PoolTask {
             self.published = Some(selection);
         }
         // Only now, so that whoever is interrupted picks from the new set.
-        std::mem::take(&mut self.removed).into_iter().for_each(EndpointState::remove);
+        std::mem::take(&mut self.removed)
+            .into_iter()
+            .for_each(|(address, state)| self.remove(address, state));
         let status = self.status();
         let is_same_status = **old_status.load() == status;
         if !is_same_status {
@@ -68,6 +70,8 @@ impl PoolTask {
         let has_ready_backup = self.has_ready_endpoint(|target| target.is_backup);
         for target in &self.targets {
             let lowest = self.lowest_priority(target);
+            let has_other_primary = target.replaced_priority.is_some()
+                && self.has_ready_endpoint(|other| !other.is_backup && !std::ptr::eq(other, target));
             let on_preferred_family = self.hosts_on_preferred_family(target);
             for target_address in &target.addresses {
                 let &TargetAddress { ref address, host, priority, family, .. } = target_address;
@@ -81,8 +85,8 @@ impl PoolTask {
                 // A terminating endpoint ranks below the ready ones of all targets, including the backups.
                 let is_terminating = target.is_terminating(target_address);
                 let is_outranked = priority > lowest || is_terminating && has_ready_primary;
-                let stands_in = target.is_replaced && endpoint_state.health.available().is_none();
-                let is_backup = target.is_backup || is_outranked || stands_in && has_ready_primary;
+                let stands_in = self.stands_in(target, target_address);
+                let is_backup = target.is_backup || is_outranked || stands_in && has_other_primary;
                 let is_unused = weight == 0 || is_terminating && !has_ready_primary && has_ready_backup;
                 // While both families work, the second is only another way to connect, and has no share of its own.
                 let is_spare = is_fallback && !is_unused && self.is_available(target_address);
@@ -154,15 +158,13 @@ impl PoolTask {
 
     /// Returns the lowest SRV priority that has an available endpoint. Endpoints with higher priority values are backups.
     fn lowest_priority(&self, target: &Target) -> u32 {
-        let lowest_available = target
-            .addresses
-            .iter()
-            .filter(|target_address| self.is_available(target_address))
-            .map(|target_address| target_address.priority)
-            .min();
-        lowest_available
-            .or_else(|| target.addresses.iter().map(|target_address| target_address.priority).min())
-            .unwrap_or(0)
+        let serves = |one: &TargetAddress| self.is_available(one) || self.stands_in(target, one);
+        target.addresses.iter().map(|one| (!serves(one), one.priority)).min().unwrap_or_default().1
+    }
+
+    /// Whether an address gets traffic before its first check.
+    fn stands_in(&self, target: &Target, one: &TargetAddress) -> bool {
+        target.replaced_priority.is_some() && self.endpoints[&one.address].health.available().is_none()
     }
 
     /// For an upstream target, returns the hosts that have both IPv4 and IPv6 addresses and for which the preferred

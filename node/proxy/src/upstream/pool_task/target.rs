@@ -37,9 +37,9 @@ pub(super) struct Target {
     pub(super) is_stale: bool,
     /// Whether the addresses come from a service discovery source other than DNS.
     pub(super) is_discovered: bool,
-    /// Whether new addresses have replaced all usable ones. The old ones may belong to other servers by now, so the new ones
-    /// get traffic before their first check.
-    pub(super) is_replaced: bool,
+    /// The priority whose usable addresses have all been replaced. The new ones get traffic before their first check:
+    /// the old ones may belong to other servers by now, and only a failure may move clients to a lower rank.
+    pub(super) replaced_priority: Option<u32>,
 }
 
 /// One address of a target, with its SRV priority, family preference and weight.
@@ -94,7 +94,7 @@ impl Target {
             addresses: Vec::new(),
             zones: Arc::default(),
             is_stale: false,
-            is_replaced: false,
+            replaced_priority: None,
             is_discovered: discovery::parse_target(&config.address).is_some(),
         };
         if target.is_discovered {
@@ -150,18 +150,28 @@ impl Target {
         let current: Vec<IpAddr> =
             self.addresses.iter().filter_map(|one| Some(one.address.inet()?.ip())).collect();
         let chosen = resolve::select_addresses(mode, &listed, &current);
-        self.is_replaced |= self.addresses.iter().any(|old| endpoints[&old.address].is_usable());
+        self.replaced_priority =
+            self.replaced_priority.or(self.best_priority(endpoints, EndpointState::is_usable));
         self.addresses = target_addresses(&chosen, self.port, self.weight);
         (self.resolution, self.zones, self.is_stale) =
             (resolution, answer.zones, chosen.iter().any(|one| one.is_stale));
     }
 
-    /// Ends a replacement once an endpoint is usable or all have been checked.
+    /// Ends a replacement once its priority has a usable endpoint, or no unchecked one ranks above the usable ones.
     pub(super) fn settle(&mut self, endpoints: &BTreeMap<Address, EndpointState>) {
-        let listed = || self.addresses.iter().map(|one| &endpoints[&one.address]);
-        self.is_replaced = self.is_replaced
-            && !listed().any(EndpointState::is_usable)
-            && listed().any(|one| one.health.available().is_none());
+        let Some(replaced) = self.replaced_priority else { return };
+        let usable = self.best_priority(endpoints, EndpointState::is_usable).unwrap_or(u32::MAX);
+        let unchecked = self.best_priority(endpoints, |state| state.health.available().is_none());
+        self.replaced_priority
+            .take_if(|_| unchecked.is_none_or(|unchecked| usable <= unchecked.max(replaced)));
+    }
+
+    fn best_priority(
+        &self,
+        endpoints: &BTreeMap<Address, EndpointState>,
+        is_wanted: fn(&EndpointState) -> bool,
+    ) -> Option<u32> {
+        self.addresses.iter().filter(|one| is_wanted(&endpoints[&one.address])).map(|one| one.priority).min()
     }
 }
 

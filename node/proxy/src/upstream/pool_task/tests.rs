@@ -1,0 +1,98 @@
+//! Drives a pool's state without its task. The tests never yield, so no lookup or check runs.
+
+use std::net::IpAddr;
+
+use tokio_util::task::TaskTracker;
+
+use super::*;
+use crate::upstream::{
+    life_cycle::{Answer, Report},
+    resolve::{ResolvedAddress, SrvData},
+};
+
+const BACKUP: u16 = 9;
+
+fn address(port: u16) -> Address {
+    SocketAddr::from(([127, 0, 0, 1], port)).into()
+}
+
+fn with_backup(target: &str) -> PoolTask {
+    let mut config = PoolConfig::new([target.to_owned(), address(BACKUP).to_string()]);
+    (config.targets[1].backup, config.check.kind) = (true, CheckKind::Tcp);
+    let context = PoolContext { app: "app", pool: "default", zone: None, workers: 1 };
+    let upstream = Upstream::start(
+        &config,
+        context,
+        None,
+        &TaskTracker::new(),
+        CancellationToken::new(),
+        Arc::new(|| ()),
+    );
+    let mut task = PoolTask::new(upstream, context, &config, None, None);
+    task.record_health(&address(BACKUP), Ok(()), 1);
+    task
+}
+
+/// Lists ports with their priorities, passes the checks of some, and returns those that get traffic.
+fn step(task: &mut PoolTask, listed: &[(u16, u16)], passing: &[u16]) -> Vec<u16> {
+    let resolved = |&(port, priority): &(u16, u16)| ResolvedAddress {
+        host: port,
+        service: Some(SrvData { priority, weight: 1, port }),
+        ..IpAddr::from([127, 0, 0, 1]).into()
+    };
+    let answer = Answer { addresses: listed.iter().map(resolved).collect(), ..Answer::default() };
+    task.targets[0].source.as_ref().unwrap().0.report(Report::Found {
+        answer,
+        problem: None,
+        keep_for: None,
+    });
+    task.apply_weights();
+    for port in passing {
+        task.record_health(&address(*port), Ok(()), 1);
+    }
+    task.settle_targets();
+    task.publish();
+    let set = task.upstream.set.load();
+    set.available.iter().map(|index| set.endpoints[*index as usize].address.inet().unwrap().port()).collect()
+}
+
+#[tokio::test]
+async fn no_order_of_changes_and_passed_checks_moves_clients_to_a_lower_rank() {
+    let listing = |number: u16| {
+        let priorities = [1, 3, 9].map(|digit| number / digit % 3);
+        Vec::from_iter((1..).zip(priorities).filter(|(_, priority)| *priority < 2))
+    };
+    let listings: Vec<Vec<(u16, u16)>> =
+        (0..27).map(listing).filter(|all| all.iter().any(|one| one.1 == 0)).collect();
+    for target in ["custom:test:web", "srv:_http._tcp.test"] {
+        let task = &mut with_backup(target);
+        for (first, second) in listings.iter().flat_map(|one| listings.iter().map(move |other| (one, other)))
+        {
+            for passing in [&[][..], &[2], &[3], &[2, 3]] {
+                step(task, &[(1, 0)], &[1]);
+                for (listed, passing) in [(first, passing), (second, &[][..])] {
+                    let chosen = step(task, listed, passing);
+                    let is_best =
+                        !chosen.is_empty() && chosen.iter().all(|port| listed.contains(&(*port, 0)));
+                    assert!(is_best, "{target}: {first:?} {passing:?} {second:?}: {chosen:?}");
+                }
+            }
+        }
+        step(task, &[(1, 0)], &[1]);
+        step(task, &[(1, 1)], &[]);
+        assert!(!step(task, &[(1, 1), (2, 0)], &[]).contains(&2), "it replaces nothing");
+    }
+}
+
+#[tokio::test]
+async fn a_passed_check_ends_an_ejection_only_after_a_restart() {
+    for (error, is_ejected) in [("connection refused", false), ("status 500", true)] {
+        let task = &mut with_backup("127.0.0.1:1");
+        task.record_health(&address(1), Ok(()), 1);
+        assert!(task.eject(&[address(1)], Instant::now()));
+        task.record_health(&address(1), Err(error.to_owned()), 1);
+        task.record_health(&address(1), Ok(()), 1);
+        task.evaluate_outcomes();
+        assert_eq!(task.has_ejected, is_ejected, "{error}");
+    }
+}
