@@ -61,7 +61,7 @@ pub(super) struct Entry {
     stored: Vec<Row>,
 }
 
-/// Version 0.3 reads these files too, and ignores the last two fields.
+/// Version 0.3 reads these files too, and ignores the last three fields.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Row {
     /// The port is 0 for an A or AAAA record.
@@ -75,6 +75,8 @@ struct Row {
     /// Set if the address is valid only until the machine reboots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     boot: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    full_name: Option<String>,
 }
 
 impl Store {
@@ -144,6 +146,10 @@ impl Store {
 }
 
 impl Entry {
+    pub(super) fn full_name(&self) -> Option<String> {
+        self.stored.first()?.full_name.clone()
+    }
+
     pub(super) fn answer(&self) -> Answer {
         let mut hosts = BTreeMap::new();
         let addresses = (0..=u16::MAX).zip(&self.stored).map(|(index, row)| {
@@ -169,7 +175,7 @@ impl Entry {
         let concern = Concern::default();
         loop {
             let state = publisher.sender.borrow().clone();
-            let rows = self.rows(&state);
+            let rows = self.rows(&state, lock(&publisher.full_name).as_deref());
             if state.resolution == Resolution::Pending || rows == self.stored {
                 concern.clear();
                 publisher.changed.notified().await;
@@ -189,7 +195,7 @@ impl Entry {
         }
     }
 
-    fn rows(&self, NameState { answer, withdrawn, .. }: &NameState) -> Vec<Row> {
+    fn rows(&self, NameState { answer, withdrawn, .. }: &NameState, full_name: Option<&str>) -> Vec<Row> {
         let row = |one: &ResolvedAddress| {
             let SrvData { priority, weight, port } = one.service.unwrap_or_default();
             let address = SocketAddr::new(one.ip, port);
@@ -201,6 +207,7 @@ impl Entry {
                 host: Some(one.host.to_string()),
                 priority: (priority > 1).then_some(priority),
                 boot: self.boot.clone(),
+                full_name: full_name.map(str::to_owned),
             }
         };
         let in_use = answer.addresses.iter().filter(|one| !withdrawn.iter().any(|at| one.is_at(*at)));
@@ -278,10 +285,10 @@ mod tests {
         let answer =
             Answer { addresses: [std::net::IpAddr::from([10, 0, 0, 1]).into()].into(), ..Answer::default() };
         let state = NameState { resolution: Resolution::Resolved, answer, withdrawn: [].into() };
-        entry.write(&entry.rows(&state)).await.unwrap();
+        entry.write(&entry.rows(&state, None)).await.unwrap();
         assert_eq!(store.open(&query, false).await.answer(), state.answer);
         entry.boot = Some("an earlier boot".to_owned());
-        entry.write(&entry.rows(&state)).await.unwrap();
+        entry.write(&entry.rows(&state, None)).await.unwrap();
         assert_eq!(store.open(&query, false).await.answer(), Answer::default());
     }
 }

@@ -148,13 +148,21 @@ pub(super) struct Publisher {
     pub(super) changed: Notify,
     /// Notified while clients are refused for lack of an address.
     pub(super) wanted: Notify,
+    /// The name from the DNS search list that resolved last.
+    pub(super) full_name: Mutex<Option<String>>,
 }
 
 impl Publisher {
     pub(super) fn new(family: Family) -> Self {
         let cycle = LifeCycle::new(family);
         let sender = watch::Sender::new(cycle.state());
-        Self { cycle: Mutex::new(cycle), sender, changed: Notify::new(), wanted: Notify::new() }
+        Self {
+            cycle: Mutex::new(cycle),
+            sender,
+            changed: Notify::new(),
+            wanted: Notify::new(),
+            full_name: Mutex::default(),
+        }
     }
 
     pub(super) fn report(&self, report: Report) {

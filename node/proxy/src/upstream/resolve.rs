@@ -175,6 +175,17 @@ struct ResolverState {
 }
 
 impl ResolverState {
+    async fn look_up(
+        &self,
+        config: &SystemConfig,
+        query: &Query,
+        cache: &mut FamilyCache,
+    ) -> Result<DnsAnswer, LookupError> {
+        let answer = tokio::time::timeout(LOOKUP_TIMEOUT, look_up(config, &self.sockets, query, cache)).await;
+        metrics::dns_lookup_finished(matches!(answer, Ok(Ok(_))));
+        answer.unwrap_or_else(|_| Err(LookupError::NoResponse(format!("timed out after {LOOKUP_TIMEOUT:?}"))))
+    }
+
     /// Removes a query from the resolver if nothing subscribes to its results. Returns whether it was removed.
     fn remove_if_unused(&self, query: &Query, publisher: &Publisher) -> bool {
         let mut names = lock(&self.names);
@@ -216,12 +227,12 @@ impl Resolver {
         Arc::new(Self { shared, tasks: Mutex::new(tasks) })
     }
 
-    /// Subscribes to the addresses that an upstream target's name resolves to. Must be called inside a tokio runtime.
+    #[cfg(test)]
     pub(super) fn watch(&self, query: Query) -> watch::Receiver<NameState> {
         self.subscribe(query).1
     }
 
-    /// Like [`Resolver::watch`], for a subscriber that also reports what it learns about the addresses.
+    /// Subscribes to the addresses of a target, with a handle for reporting on them. Must be called inside a tokio runtime.
     pub(super) fn subscribe(&self, query: Query) -> (Arc<Publisher>, watch::Receiver<NameState>) {
         let mut names = lock(&self.shared.names);
         let publisher = names.entry(query).or_insert_with_key(|query| {
@@ -246,6 +257,7 @@ async fn follow(shared: Arc<ResolverState>, query: Query, publisher: Arc<Publish
         };
         let Some(store) = &shared.sources.store else { return source.await };
         let entry = store.open(&query, shared.sources.outlives_reboot(&query)).await;
+        *lock(&publisher.full_name) = entry.full_name();
         publisher.report(Report::Stored { answer: entry.answer(), keep_for: is_dns.then_some(query.stale) });
         // Storing runs concurrently, so that a slow disk does not delay updates.
         tokio::join!(source, entry.follow(&publisher)).0
@@ -261,20 +273,17 @@ async fn follow(shared: Arc<ResolverState>, query: Query, publisher: Arc<Publish
 
 async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -> Infallible {
     let (mut schedule, mut family_cache) = (Schedule::default(), FamilyCache::default());
+    family_cache.candidate.clone_from(&lock(&publisher.full_name));
     let random = RandomState::new();
     let mut system = shared.system.subscribe();
     loop {
         let config = Arc::clone(&system.borrow_and_update());
-        let lookup =
-            tokio::time::timeout(LOOKUP_TIMEOUT, look_up(&config, &shared.sockets, query, &mut family_cache));
         // Abandon the lookup if the resolver configuration changes.
         let answer = tokio::select! {
-            answer = lookup => answer,
+            answer = shared.look_up(&config, query, &mut family_cache) => answer,
             Ok(()) = system.changed() => continue,
         };
-        let answer = answer
-            .unwrap_or_else(|_| Err(LookupError::NoResponse(format!("timed out after {LOOKUP_TIMEOUT:?}"))));
-        metrics::dns_lookup_finished(answer.is_ok());
+        lock(&publisher.full_name).clone_from(&family_cache.candidate);
         let (report, wait) = schedule.update(answer, query);
         let before = publisher.sender.borrow().resolution.clone();
         publisher.report(report);

@@ -15,8 +15,8 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Query, QueryKind, Resolver};
-use crate::{app_group::Membership, config::ResolveConfig, limit::lock, upstream::Resolution};
+use super::{FamilyCache, Query, QueryKind, Resolver};
+use crate::{app_group::Membership, config::ResolveConfig, limit::lock};
 
 /// How long to wait for a connection to one address before also trying the next one (RFC 8305 §5, Connection Attempt
 /// Delay).
@@ -26,7 +26,10 @@ const ANSWER_WAIT: Duration = Duration::from_millis(500);
 
 /// The last answer for each host, and until when it may be used. A silent first name server delays every lookup by 5 s,
 /// which is longer than most callers wait.
-static LAST_ANSWERS: Mutex<BTreeMap<String, (Vec<IpAddr>, Instant)>> = Mutex::new(BTreeMap::new());
+static LAST_ANSWERS: Mutex<BTreeMap<String, (HostAnswer, Instant)>> = Mutex::new(BTreeMap::new());
+
+/// The addresses of a host, and the name from the search list that has them.
+type HostAnswer = (Vec<IpAddr>, Option<String>);
 
 /// Connects to a host, given as a name or an IP address. Names are resolved like those of targets, with `/etc/hosts`
 /// and `/etc/resolv.conf`, and an unresponsive address family delays the other only briefly. Must be called inside a
@@ -39,14 +42,15 @@ pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
 /// the destination. The choice matters on a machine with several addresses, because the remote host may identify this
 /// machine by the source address.
 pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::Result<TcpStream> {
-    connect_any(source, resolve_host(host).await?, port).await
+    connect_any(source, or_last_answer(host, resolve_host(host).await)?, port).await
 }
 
 /// Opens a TCP connection to a host like [`connect`], but only to addresses in the networks that the app may reach,
 /// which are configured per group of apps.
 pub(crate) async fn connect_within(membership: &Membership, host: &str, port: u16) -> io::Result<TcpStream> {
-    let (allowed, denied): (Vec<_>, Vec<_>) =
-        resolve_host(host).await?.into_iter().partition(|ip| membership.may_connect_to(*ip));
+    let (allowed, denied): (Vec<_>, Vec<_>) = or_last_answer(host, resolve_host(host).await)?
+        .into_iter()
+        .partition(|ip| membership.may_connect_to(*ip));
     if let ([], [ip, ..]) = (&allowed[..], &denied[..]) {
         let message = format!("{ip} is outside the target networks that are granted to the app");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
@@ -86,7 +90,7 @@ fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
 }
 
 /// Returns the addresses of a host, given as a name or an IP address, as [`connect`] resolves it. The caller must apply
-/// a timeout.
+/// a timeout. The error is [`io::ErrorKind::NotFound`] if DNS says that the name has no addresses.
 pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
@@ -94,9 +98,17 @@ pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     with_last_answer(host, look_up(host.to_owned())).await
 }
 
+fn last_answer(host: &str) -> Option<HostAnswer> {
+    Some(lock(&LAST_ANSWERS).get(host).filter(|(_, until)| Instant::now() < *until)?.0.clone())
+}
+
+fn or_last_answer(host: &str, result: io::Result<Vec<IpAddr>>) -> io::Result<Vec<IpAddr>> {
+    result.or_else(|error| Ok(last_answer(host).ok_or(error)?.0))
+}
+
 async fn with_last_answer(
     host: &str,
-    lookup: impl Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
+    lookup: impl Future<Output = io::Result<HostAnswer>> + Send + 'static,
 ) -> io::Result<Vec<IpAddr>> {
     let name = host.to_owned();
     #[expect(
@@ -106,38 +118,33 @@ async fn with_last_answer(
     let mut task = tokio::spawn(async move {
         let result = lookup.await;
         let (mut all, now) = (lock(&LAST_ANSWERS), Instant::now());
-        all.retain(|other, (_, until)| *other != name && now < *until);
-        if let Ok(addresses) = &result {
-            all.insert(name, (addresses.clone(), now + ResolveConfig::default().stale));
-        }
-        result
+        let is_absent = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        all.retain(|other, (_, until)| now < *until && !(is_absent && *other == name));
+        let answer = result?;
+        all.insert(name, (answer.clone(), now + ResolveConfig::default().stale));
+        io::Result::Ok(answer.0)
     });
     loop {
         if let Ok(result) = timeout(ANSWER_WAIT, &mut task).await {
             return result?;
         }
-        if let Some((addresses, _)) =
-            lock(&LAST_ANSWERS).get(host).filter(|(_, until)| Instant::now() < *until)
-        {
-            return Ok(addresses.clone());
+        if let Some((addresses, _)) = last_answer(host) {
+            return Ok(addresses);
         }
     }
 }
 
-async fn look_up(host: String) -> io::Result<Vec<IpAddr>> {
+async fn look_up(host: String) -> io::Result<HostAnswer> {
     // This reads files, and the caller may be a worker.
     let resolver = tokio::task::spawn_blocking(Resolver::system).await?;
-    let mut name = resolver.watch(Query::new(&host, QueryKind::Host, &ResolveConfig::default()));
-    let state = name.wait_for(|state| state.resolution != Resolution::Pending).await;
-    let state = state.expect("the resolver is held here and keeps the sender while there are receivers");
-    match &state.resolution {
-        Resolution::Failed(reason) => {
-            Err(io::Error::new(io::ErrorKind::NotFound, format!("{host}: {reason}")))
-        }
-        Resolution::Pending | Resolution::Resolved => {
-            Ok(state.answer.addresses.iter().map(|resolved| resolved.ip).collect())
-        }
-    }
+    let query = Query::new(&host, QueryKind::Host, &ResolveConfig::default());
+    let (config, mut cache) = (resolver.shared.system.borrow().clone(), FamilyCache::default());
+    cache.candidate = last_answer(&host).and_then(|(_, full_name)| full_name);
+    let answer = resolver.shared.look_up(&config, &query, &mut cache).await.map_err(|error| {
+        let kind = if error.is_answer() { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+        io::Error::new(kind, format!("{host}: {error}"))
+    })?;
+    Ok((answer.addresses.iter().map(|resolved| resolved.ip).collect(), cache.candidate))
 }
 
 /// Interleaves the addresses of the two families, starting with IPv6 (RFC 8305 §4).
@@ -187,7 +194,7 @@ mod tests {
         let resolve = async |seconds, last: u8| {
             let lookup = async move {
                 sleep(Duration::from_secs(seconds)).await;
-                Ok(vec![IpAddr::from([10, 0, 0, last])])
+                Ok((vec![IpAddr::from([10, 0, 0, last])], None))
             };
             let result = timeout(Duration::from_secs(3), with_last_answer("slow.test", lookup)).await;
             result.map(|found| found.unwrap()[0].to_string()).unwrap_or_default()
@@ -196,5 +203,16 @@ mod tests {
             [resolve(5, 1).await, resolve(5, 1).await, resolve(0, 2).await],
             ["", "10.0.0.1", "10.0.0.2"]
         );
+    }
+
+    #[tokio::test]
+    async fn the_last_answer_outlasts_a_failure_of_dns_but_not_its_name() {
+        for (result, is_usable) in
+            [(Ok(()), true), (Err(io::ErrorKind::Other), true), (Err(io::ErrorKind::NotFound), false)]
+        {
+            let lookup = std::future::ready(result.map(|()| HostAnswer::default()).map_err(io::Error::from));
+            let found = or_last_answer("failing.test", with_last_answer("failing.test", lookup).await);
+            assert_eq!(found.is_ok(), is_usable, "{result:?}");
+        }
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct DnsAnswer {
 pub(super) struct FamilyCache {
     answers: HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>,
     /// The name from the search list that resolved last.
-    candidate: Option<String>,
+    pub(super) candidate: Option<String>,
 }
 
 /// The result of the DNS address lookup (A and AAAA) for one host name.
