@@ -14,7 +14,7 @@ const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 pub struct KeyRefresh {
     /// The time between two fetches of keys that have no maximum age.
     pub interval: Duration,
-    /// The minimum time from a successful fetch to the next.
+    /// The minimum time from a successful fetch to the next scheduled one, and between two requested ones.
     pub floor: Duration,
 }
 
@@ -34,6 +34,7 @@ impl KeyRefresh {
         R: Future<Output = ()>,
     {
         let (Self { interval, floor }, mut backoff) = (self, INITIAL_BACKOFF);
+        let mut requested_at = Instant::now();
         loop {
             let started = Instant::now();
             let (floor, wait) = match fetch().await {
@@ -48,8 +49,13 @@ impl KeyRefresh {
                     (if has_keys { floor } else { floor.min(INITIAL_BACKOFF) }, wait)
                 }
             };
-            sleep_until(started + floor.min(wait)).await;
-            let _requested_or_due = timeout_at(started + wait, requested()).await;
+            let request = async {
+                sleep_until(requested_at + floor).await;
+                requested().await;
+            };
+            if timeout_at(started + wait, request).await.is_ok() {
+                requested_at = Instant::now();
+            }
         }
     }
 }

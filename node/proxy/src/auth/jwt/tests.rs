@@ -344,3 +344,19 @@ async fn keys_are_refreshed_on_time_and_never_before_the_floor() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn scheduled_fetches_do_not_delay_a_requested_one() {
+    use flotilla_oidc::key_refresh::{FetchOutcome, KeyRefresh};
+    use tokio::time::{Instant, sleep_until, timeout};
+    let (start, second, times) =
+        (Instant::now(), Duration::from_secs(1), std::cell::RefCell::new(Vec::new()));
+    let fetch = || {
+        times.borrow_mut().push(start.elapsed().as_secs());
+        std::future::ready(FetchOutcome::Fetched { max_age: Some(Duration::ZERO) })
+    };
+    let run = KeyRefresh { interval: second * 99, floor: second * 10 }
+        .run(fetch, || sleep_until(start + second * 12));
+    timeout(second * 35, run).await.unwrap_err();
+    assert_eq!(times.take(), [0, 10, 12, 22, 32]);
+}
