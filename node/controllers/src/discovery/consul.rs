@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    env, fs,
+    env, fs, io,
     net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use flotilla_proxy::{config::Family, upstream::resolve_host};
 use flotilla_spec::ConsulService;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{
     task::spawn_blocking,
@@ -81,6 +81,9 @@ pub(super) struct ConsulWatcher {
     skipped: Vec<String>,
     /// The last resolved IP addresses of the Consul service instances that are registered with a host name.
     host_names: HostNames,
+    resolve: fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>,
+    /// Whether all addresses in use are those of host names that DNS fails to confirm.
+    is_dns_down: bool,
     rate_limit: RateLimit,
 }
 
@@ -124,6 +127,8 @@ impl Watcher for ConsulWatcher {
             uses_fallback: false,
             skipped: Vec::new(),
             host_names: HostNames::new(),
+            resolve: |name| Box::pin(async move { timeout(LOOKUP_TIMEOUT, resolve_host(&name)).await? }),
+            is_dns_down: false,
             rate_limit: RateLimit::default(),
         })
     }
@@ -139,11 +144,14 @@ impl Watcher for ConsulWatcher {
             .inspect_err(|_| self.recent.record_outage(Instant::now()))
             .with_context(|| format!("failed to query Consul at {client}"))?;
         drop(permit);
-        self.resolve_host_names(&instances).await;
+        let failed = self.resolve_host_names(&instances).await;
+        // An empty list is a deregistration, unless there is a sign that Consul has restarted.
+        let is_gone = instances.is_empty() && !self.is_cut_off && !self.recent.follows_outage(Instant::now());
         let is_unknown = instances.iter().all(|instance| {
             instance.is_health_unknown() || instance.is_skipped(&self.service, &self.host_names)
         });
-        self.grace_until.take_if(|until| !is_unknown || *until <= Instant::now());
+        self.grace_until
+            .take_if(|until| is_gone || !is_unknown || failed.is_empty() && *until <= Instant::now());
         let fallback = self.recent.fallback(&self.service, &self.host_names);
         self.log_fallback(fallback.len());
         if !fallback.is_empty() {
@@ -152,6 +160,10 @@ impl Watcher for ConsulWatcher {
         let is_stable = !instances.is_empty() && self.host_names.is_empty() && self.stale_reason().is_none();
         self.wait = if is_stable { WAIT } else { SHORT_WAIT };
         let (snapshot, skipped) = instances::endpoints(&instances, &self.service, &self.host_names);
+        let is_confirmed =
+            |one: &Instance| one.is_usable(&self.service, &self.host_names) && !failed.contains(one.host());
+        let has_addresses = snapshot.is_ok() || self.grace_until.is_some();
+        self.is_dns_down = has_addresses && !failed.is_empty() && !instances.iter().any(is_confirmed);
         for reason in skipped.iter().filter(|reason| !self.skipped.contains(reason)) {
             warn!(%reason, "skipping a Consul instance");
         }
@@ -164,6 +176,9 @@ impl Watcher for ConsulWatcher {
             return Some("the Consul server that responds has no contact with a leader".to_owned());
         }
         let (name, seconds) = (&self.service.name, GRACE_PERIOD.as_secs());
+        if self.is_dns_down {
+            return Some(format!("failed to resolve the host names of the Consul service `{name}`"));
+        }
         (self.uses_fallback || self.grace_until.is_some()).then(|| {
             format!("Consul has no healthy instance of the service `{name}`; its endpoints are removed within {seconds} s")
         })
@@ -234,7 +249,8 @@ impl ConsulWatcher {
     }
 
     /// Resolves the host names of the healthy instances in a response, and of those that may be used as a fallback.
-    async fn resolve_host_names(&mut self, instances: &[Instance]) {
+    /// Returns those whose lookup has failed, which keep their addresses.
+    async fn resolve_host_names(&mut self, instances: &[Instance]) -> BTreeSet<String> {
         let usable = instances
             .iter()
             .chain(self.recent.instances())
@@ -244,13 +260,18 @@ impl ConsulWatcher {
             .filter(|host| host.parse::<IpAddr>().is_err())
             .map(str::to_owned)
             .collect();
-        let previous = &self.host_names;
-        let resolve = |name: String| async move {
-            let found = timeout(LOOKUP_TIMEOUT, resolve_host(&name)).await.ok().and_then(Result::ok);
-            let addresses = found.or_else(|| previous.get(&name).cloned()).unwrap_or_default();
-            (name, addresses)
-        };
-        self.host_names = stream::iter(names).map(resolve).buffer_unordered(LOOKUPS_MAX).collect().await;
+        self.host_names.retain(|name, _| names.contains(name));
+        let (resolve, mut failed) = (self.resolve, BTreeSet::new());
+        let lookup = move |name: String| async move { (resolve(name.clone()).await, name) };
+        let mut lookups = stream::iter(names).map(lookup).buffer_unordered(LOOKUPS_MAX);
+        while let Some((result, name)) = lookups.next().await {
+            let addresses = self.host_names.entry(name.clone()).or_default();
+            match result {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => failed.extend([name]),
+                result => *addresses = result.unwrap_or_default(),
+            }
+        }
+        failed
     }
 }
 
@@ -402,7 +423,7 @@ mod tests {
     }
 
     /// A response from Consul with one instance, on a node that has a WAN address.
-    const INSTANCE: &str = r#"[{"Service": {"Port": 80},
+    const INSTANCE: &str = r#"[{"Service": {"Port": 80}, "Checks": [{"CheckID": "serfHealth", "Status": "passing"}],
         "Node": {"Node": "a", "CreateIndex": 2, "Address": "10.0.0.1", "TaggedAddresses": {"wan": "192.0.2.1"}}}]"#;
     const INDEX_7: &str = "X-Consul-Index: 7";
 
@@ -455,6 +476,7 @@ mod tests {
         let watcher = &mut watcher(&server, "web");
         let without_port = INSTANCE.replace("80", "0");
         for (headers, body, expected) in [
+            ("Server: other", "[]", Some("no healthy instance")),
             (INDEX_7, "[]", Some("no healthy instance")),
             (INDEX_7, &without_port, Some("no healthy instance")),
             (INDEX_7, INSTANCE, None),
@@ -503,6 +525,40 @@ mod tests {
             let exchanges = [("index=7", "X-Consul-Index: 9", "[]"), ("/v1/catalog/node/a?", INDEX_7, node)];
             let found = next(watcher, &server, &exchanges).await;
             assert!(found.contains(expected), "{node}: {found}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_healthy_consul_without_the_service_overrules_the_stored_endpoints() {
+        let server = MockServer::start().await;
+        let watcher = &mut watcher(&server, "web");
+        next(watcher, &server, &[("", INDEX_7, "[]")]).await;
+        assert_eq!(watcher.stale_reason(), None);
+    }
+
+    #[tokio::test]
+    async fn the_address_of_a_host_name_is_stale_while_dns_fails_and_is_removed_with_the_name() {
+        let (server, body) = (MockServer::start().await, INSTANCE.replace("10.0.0.1", "a.test"));
+        let watcher = &mut watcher(&server, "web");
+        watcher.grace_until = Some(Instant::now());
+        for (dns, has_address, is_stale) in [
+            ("fails", false, true),
+            ("works", true, false),
+            ("fails", true, true),
+            ("absent", false, false),
+            ("fails", false, false),
+        ] {
+            match dns {
+                "works" => watcher.resolve = |_| Box::pin(async { Ok(vec![IpAddr::from([10, 0, 0, 1])]) }),
+                "absent" => watcher.resolve = |_| Box::pin(async { Err(io::ErrorKind::NotFound.into()) }),
+                _ => watcher.resolve = |_| Box::pin(async { Err(io::ErrorKind::TimedOut.into()) }),
+            }
+            let found = next(watcher, &server, &[("", INDEX_7, body.as_str())]).await;
+            assert_eq!(
+                (found == "10.0.0.1:80", watcher.stale_reason().is_some()),
+                (has_address, is_stale),
+                "{dns}"
+            );
         }
     }
 }

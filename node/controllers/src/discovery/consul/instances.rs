@@ -181,9 +181,14 @@ impl Instance {
         self.critical_checks().next().is_some() && self.critical_checks().all(is_unknown)
     }
 
-    /// Whether the Consul instance has a critical TTL check, whose status the application sets itself.
-    pub(super) fn fails_ttl_check(&self) -> bool {
-        self.critical_checks().any(|check| check.kind == "ttl")
+    /// Whether the Consul instance has a critical check of a kind that can fail without any output.
+    pub(super) fn may_fail_silently(&self) -> bool {
+        self.critical_checks().any(|check| ["ttl", "script", "docker"].contains(&check.kind.as_str()))
+    }
+
+    /// Whether the instance's node runs a Consul agent, unlike an external node.
+    pub(super) fn has_agent(&self) -> bool {
+        self.checks.iter().flatten().any(|check| check.id == AGENT_CHECK)
     }
 
     fn critical_checks(&self) -> impl Iterator<Item = &Check> {

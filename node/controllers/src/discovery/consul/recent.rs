@@ -63,15 +63,16 @@ impl RecentInstances {
     ) {
         let listed: BTreeMap<_, _> = instances.iter().map(|instance| (instance.key(), instance)).collect();
         let has_healthy = instances.iter().any(|instance| instance.is_usable(service, host_names));
-        let follows_outage = self.outage_at.is_some_and(|at| now - at < GRACE_PERIOD);
+        let follows_outage = self.follows_outage(now);
         let ends_outage = std::mem::take(&mut self.is_in_outage);
         self.entries.retain(|key, entry| {
             entry.is_listed = listed.contains_key(key);
             entry.may_be_lost = !entry.is_listed && (ends_outage || entry.may_be_lost);
-            let is_unknown = listed.get(key).map_or(!has_healthy, |instance| {
-                // An application may fail a TTL check without any output, which looks like a check that has not run.
+            let may_return = entry.may_be_lost || entry.instance.has_agent();
+            let is_unknown = listed.get(key).map_or(!has_healthy && may_return, |instance| {
+                // A failure without any output looks like a check that has not run.
                 let may_have_restarted = follows_outage || entry.unknown_since.is_some();
-                instance.is_health_unknown() && (may_have_restarted || !instance.fails_ttl_check())
+                instance.is_health_unknown() && (may_have_restarted || !instance.may_fail_silently())
             });
             is_unknown && now - *entry.unknown_since.get_or_insert(now) < GRACE_PERIOD
         });
@@ -87,6 +88,10 @@ impl RecentInstances {
                 },
             )
         }));
+    }
+
+    pub(super) fn follows_outage(&self, now: Instant) -> bool {
+        self.outage_at.is_some_and(|at| now - at < GRACE_PERIOD)
     }
 
     pub(super) fn instances(&self) -> impl Iterator<Item = &Instance> {
@@ -135,10 +140,11 @@ mod tests {
     fn instance(text: &str) -> Instance {
         let (address, state) = text.split_once('=').unwrap();
         let check = match state {
-            "passing" => json!({ "Status": "passing" }),
+            "passing" => json!({ "Status": "passing", "CheckID": "serfHealth" }),
+            "external" => json!({ "Status": "passing" }),
             "unchecked" => json!({ "Status": "critical", "Type": "http" }),
             "failed" => json!({ "Status": "critical", "Type": "http", "Output": "refused" }),
-            "ttl" => json!({ "Status": "critical", "Type": "ttl" }),
+            "ttl" | "script" => json!({ "Status": "critical", "Type": state }),
             "maintenance" => json!({ "Status": "critical", "CheckID": "_service_maintenance:web" }),
             "agent-down" => json!({ "Status": "critical", "CheckID": "serfHealth", "Output": "not live" }),
             other => panic!("unknown state {other}"),
@@ -151,7 +157,11 @@ mod tests {
     #[test]
     fn instances_of_unknown_health_are_a_fallback_for_a_limited_time() {
         // Each step is a time in seconds, and a response or an event. The instances `a` and `b` start healthy.
-        let cases: [(&[(u64, &str)], &str); 25] = [
+        let cases: [(&[(u64, &str)], &str); 29] = [
+            (&[(1, "a=script b=script")], ""),
+            (&[(1, "outage"), (2, "a=script b=script")], "a b"),
+            (&[(1, "a=external b=passing"), (2, "")], "b"),
+            (&[(1, "a=external"), (2, "outage"), (3, "")], "a"),
             (&[(1, "a=unchecked b=unchecked")], "a b"),
             (&[(1, "a=unchecked b=passing")], ""),
             (&[(1, "a=unchecked b=passing"), (2, "a=unchecked b=unchecked")], "a b"),
