@@ -1,6 +1,9 @@
 //! Maps the `EndpointSlices` of a Kubernetes Service to endpoints. Performs no I/O.
 
-use std::{collections::BTreeSet, net::SocketAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use flotilla_proxy::DiscoveredEndpoint;
 use flotilla_spec::{KubernetesPort, KubernetesService};
@@ -22,6 +25,7 @@ pub(super) struct Metadata {
     #[serde(default)]
     pub(super) name: String,
     pub(super) resource_version: String,
+    labels: Option<BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -66,7 +70,13 @@ pub(super) fn endpoints<'a>(
         return Err(format!("{name} does not exist, or has no EndpointSlice"));
     }
     let in_use = || slices.clone().filter(|slice| slice.endpoints.iter().flatten().next().is_some());
-    let with_port = || in_use().filter_map(|slice| Some((slice, slice.port(&service.port, transport)?)));
+    // A headless Service may have no ports. Any other slice without ports has the pods that lack a named `targetPort`.
+    let is_portless = in_use().all(|slice| slice.is_headless() && !slice.has_ports());
+    let with_port = || {
+        in_use()
+            .filter(|slice| is_portless || slice.has_ports())
+            .filter_map(|slice| Some((slice, slice.port(&service.port, transport)?)))
+    };
     let found: Vec<_> = with_port()
         .flat_map(|(slice, port)| {
             slice.endpoints.iter().flatten().filter_map(move |endpoint| endpoint.at_port(port))
@@ -91,6 +101,14 @@ pub(super) fn endpoints<'a>(
 }
 
 impl EndpointSlice {
+    fn is_headless(&self) -> bool {
+        self.metadata.labels.iter().any(|labels| labels.contains_key("service.kubernetes.io/headless"))
+    }
+
+    fn has_ports(&self) -> bool {
+        self.ports.as_ref().is_some_and(|ports| !ports.is_empty())
+    }
+
     /// Returns the number of the selected port in this Kubernetes `EndpointSlice`. It differs between the slices of a
     /// Service while pods with an old and a new `containerPort` run.
     fn port(&self, wanted: &KubernetesPort, transport: Transport) -> Option<u16> {
@@ -99,7 +117,6 @@ impl EndpointSlice {
         let number = match wanted {
             KubernetesPort::Only => ports.next().filter(|_| ports.next().is_none())?.number?,
             KubernetesPort::Name(name) => ports.find(|port| port.name.as_ref() == Some(name))?.number?,
-            // A headless Service may have no ports.
             KubernetesPort::Number(number) => Some(i32::from(*number)).filter(|number| {
                 all.is_empty() || ports.any(|port| port.number.is_none_or(|own| own == *number))
             })?,
@@ -147,8 +164,9 @@ mod tests {
     #[track_caller]
     fn check(slices: &[(&Value, &Value)], query: &str, transport: Transport, expected: &str) {
         let slice = |(ports, endpoints): &(&Value, &Value)| {
-            let slice =
-                json!({ "metadata": { "resourceVersion": "1" }, "ports": ports, "endpoints": endpoints });
+            let labels = query.contains("headless").then(|| json!({ "service.kubernetes.io/headless": "" }));
+            let metadata = json!({ "resourceVersion": "1", "labels": labels });
+            let slice = json!({ "metadata": metadata, "ports": ports, "endpoints": endpoints });
             serde_json::from_value::<EndpointSlice>(slice).unwrap()
         };
         let slices: Vec<_> = slices.iter().map(slice).collect();
@@ -196,7 +214,9 @@ mod tests {
         ] {
             check(&slices, query, transport, expected);
         }
-        check(&[(&Value::Null, &v4)], "a/b:90", Transport::Tcp, "10.0.0.1:90");
+        check(&[(&Value::Null, &v4)], "a/headless:90", Transport::Tcp, "10.0.0.1:90");
+        check(&[(&Value::Null, &v4)], "a/b:90", Transport::Tcp, "has no TCP port");
+        check(&[(&old, &v4), (&Value::Null, &v6)], "a/headless:80", Transport::Tcp, "10.0.0.1:80");
         check(&slices[3..], "a/b:http", Transport::Tcp, "no ready endpoint");
         check(&[], "a/b", Transport::Tcp, "a/b does not exist");
     }
