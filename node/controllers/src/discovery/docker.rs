@@ -8,7 +8,7 @@ use flotilla_proxy::{DiscoveredEndpoint, config::Family};
 use futures_util::{StreamExt as _, stream};
 use tokio::{
     task::spawn_blocking,
-    time::{sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 use tracing::warn;
 
@@ -34,6 +34,8 @@ const SUBSCRIBE_INTERVAL: Duration = Duration::from_secs(1);
 const RESUBSCRIBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Debounce delay after a Docker event, because containers often start and stop together.
 const DEBOUNCE: Duration = Duration::from_millis(100);
+/// How long unfinished inspections may delay the changes of other containers.
+const INSPECTION_WAIT: Duration = Duration::from_millis(250);
 /// Maximum number of containers that are inspected concurrently.
 const INSPECTIONS_MAX: usize = 16;
 
@@ -48,6 +50,8 @@ pub(super) struct DockerWatcher {
     /// `None` if the engine refused the subscription. The whole field is `None` initially and after a failure.
     connection: Option<(Engine, Option<EventStream>)>,
     subscriptions: RateLimit,
+    /// Whether the last inspections were abandoned, and are to be repeated at once.
+    is_interrupted: bool,
 }
 
 impl Watcher for DockerWatcher {
@@ -61,21 +65,24 @@ impl Watcher for DockerWatcher {
             containers: Containers::new(),
             connection: None,
             subscriptions: RateLimit::default(),
+            is_interrupted: false,
         })
     }
 
     async fn next(&mut self) -> anyhow::Result<Snapshot> {
-        let (engine, events) = match self.connection.take() {
-            Some((engine, Some(mut events))) => match self.wait_for_change(&mut events).await {
+        let is_due = std::mem::take(&mut self.is_interrupted);
+        let ((engine, mut events), is_current) = match self.connection.take() {
+            Some((engine, Some(mut events))) => match is_due || self.wait_for_change(&mut events).await {
                 true => {
                     sleep(DEBOUNCE).await;
-                    (engine, Some(events))
+                    ((engine, Some(events)), true)
                 }
-                false => self.connect(RESUBSCRIBE_TIMEOUT).await?,
+                false => (self.connect(RESUBSCRIBE_TIMEOUT).await?, false),
             },
-            Some((_, None)) | None => self.connect(Duration::MAX).await?,
+            Some((_, None)) | None => (self.connect(Duration::MAX).await?, false),
         };
-        self.containers = discover(&engine, &self.query, &self.containers).await?;
+        // After a gap in the events, every container may have another address.
+        self.containers = self.discover(&engine, events.as_mut().filter(|_| is_current)).await?;
         self.connection = Some((engine, events));
         Ok(snapshot(&self.containers))
     }
@@ -95,30 +102,50 @@ impl DockerWatcher {
     async fn wait_for_change(&mut self, events: &mut EventStream) -> bool {
         timeout(POLL_INTERVAL, events.wait_for_event(&self.query, &self.containers)).await.unwrap_or(true)
     }
-}
 
-/// Returns the running containers that match the query. A container that cannot be inspected keeps its entry from
-/// `previous`, and does not affect the others.
-async fn discover(engine: &Engine, query: &Query, previous: &Containers) -> anyhow::Result<Containers> {
-    let listed = engine.list(&query.filter()).await?;
-    let host = &Host { is_rootless: engine.is_rootless().await, interfaces: interfaces::list() };
-    let resolve = |id: String| async move { (inspect(engine, query, host, &id, previous).await, id) };
-    let mut results: Vec<_> =
-        stream::iter(listed).map(resolve).buffer_unordered(INSPECTIONS_MAX).collect().await;
-    // If the engine stopped responding after the listing, that is an outage, and not a lack of containers. An outage
-    // would keep the containers that have stopped since the previous listing, so there must be none.
-    if results.iter().all(|(result, _)| result.is_err())
-        && previous.keys().all(|known| results.iter().any(|(_, id)| id == known))
-        && let Some((Err(error), _)) = results.pop()
-    {
-        return Err(error);
+    /// Returns the running containers that match the query. A container that cannot be inspected keeps its entry. With
+    /// `events`, a change of another container ends the wait for it.
+    async fn discover(
+        &mut self,
+        engine: &Engine,
+        mut events: Option<&mut EventStream>,
+    ) -> anyhow::Result<Containers> {
+        let (query, previous) = (&self.query, &self.containers);
+        let mut listed = engine.list(&query.filter()).await?;
+        listed.sort_by_key(|id| previous.contains_key(id));
+        let mut current: Containers =
+            listed.iter().filter_map(|id| Some((id.clone(), previous.get(id)?.clone()))).collect();
+        // An engine that fails all inspections has an outage. That keeps all containers, so none may have stopped.
+        let (may_be_outage, mut not_failed) = (current.len() == previous.len(), listed.len());
+        let host = &Host { is_rootless: engine.is_rootless().await, interfaces: interfaces::list() };
+        let resolve = |id: String| async move { (inspect(engine, query, host, &id, previous).await, id) };
+        let mut results = stream::iter(listed).map(resolve).buffer_unordered(INSPECTIONS_MAX);
+        let deadline = Instant::now() + INSPECTION_WAIT;
+        loop {
+            let change = async {
+                let events = events.as_mut()?;
+                sleep_until(deadline).await;
+                Some(current != *previous || events.wait_for_event(query, previous).await)
+            };
+            // Cancel-safe: the stream keeps its inspections, and a relevant event ends its arm.
+            let next = tokio::select! {
+                next = results.next() => next,
+                Some(has_changed) = change => {
+                    self.is_interrupted = has_changed;
+                    None
+                }
+            };
+            match next {
+                None => return Ok(current),
+                Some((Ok(found), id)) => drop(current.insert(id, found)),
+                Some((Err(error), _)) if may_be_outage && not_failed == 1 => return Err(error),
+                Some((Err(error), id)) => {
+                    not_failed -= 1;
+                    current.entry(id).or_insert_with(|| Err(format!("{error:#}")));
+                }
+            }
+        }
     }
-    let or_previous = |(result, id): (anyhow::Result<_>, String)| {
-        let result =
-            result.unwrap_or_else(|error| previous.get(&id).cloned().unwrap_or(Err(format!("{error:#}"))));
-        (id, result)
-    };
-    Ok(results.into_iter().map(or_previous).collect())
 }
 
 /// Determines the endpoint address of one Docker container. The outer error is a failed Docker API request; the inner
@@ -158,5 +185,36 @@ fn snapshot(containers: &Containers) -> Snapshot {
     match containers.values().find_map(|result| result.as_ref().err()) {
         Some(error) if found.is_empty() => Err(error.clone()),
         Some(_) | None => Ok(found),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt as _, join};
+
+    use super::*;
+    use crate::discovery::{
+        client::{Client, TlsSettings},
+        mock_server::MockServer,
+    };
+
+    #[tokio::test]
+    async fn a_hung_inspection_delays_neither_a_removal_nor_an_event() {
+        for (known, event) in [("a b", ""), ("a", "{}\n")] {
+            let server = MockServer::start().await;
+            let engine = Engine::new(Client::new(&server.url(), TlsSettings::default(), None).unwrap());
+            let (events, mut stream) = join!(engine.events(), server.respond("", "200 OK\r\n\r\n"));
+            let mut watcher = DockerWatcher::new(&(), "app=web", Transport::Tcp, Family::Any).unwrap();
+            let address = SocketAddr::from(([10, 0, 0, 1], 80));
+            watcher.containers = known.split(' ').map(|id| (id.to_owned(), Ok(Some(address)))).collect();
+            (watcher.connection, watcher.is_interrupted) = (Some((engine, events.ok())), true);
+            let respond = async {
+                server.respond("", "200 OK\r\n\r\n[{\"Id\": \"a\"}]").await;
+                server.respond("/info", "200 OK\r\n\r\n{}").await;
+                stream.write_all(event.as_bytes()).await.unwrap();
+            };
+            assert_eq!(join!(watcher.next(), respond).0.unwrap().unwrap().len(), 1);
+            assert!(watcher.is_interrupted, "{known}");
+        }
     }
 }
