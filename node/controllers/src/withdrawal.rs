@@ -11,8 +11,13 @@ use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId};
 use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
 
 use crate::cluster::observed::{
-    GenerationKey, GenerationReport, Generations, ObservedState, Readiness, TargetReport, app_range,
+    GenerationKey, GenerationReport, Generations, ObservedState, Readiness, Resolution, TargetReport,
+    app_range,
 };
+
+/// The start of the pool names of auth services, and of the servers whose keys a node lacks. The name has a second
+/// colon if only some requests need the service.
+pub(crate) const AUTH_POOL_PREFIX: &str = "access:";
 
 /// How much of an app's traffic a generation can answer, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,46 +45,52 @@ impl<'a> Targets<'a> {
     /// Whether a request can be forwarded, or needs no target.
     pub(crate) fn can_respond(&self) -> bool {
         let pools = pools_with_traffic(self.spec, self.spec);
-        self.reports.is_empty() || pools.is_empty() || pools.iter().any(|pool| self.has_endpoint(pool))
+        let has_target = pools.is_empty() || pools.iter().any(|pool| self.has_endpoint(pool));
+        self.reports.is_empty() || has_target && self.can_authorize()
     }
 
-    /// Whether a pool with traffic has no endpoint.
-    pub(crate) fn lacks_endpoint(&self) -> bool {
-        !pools_with_traffic(self.spec, self.spec).iter().all(|pool| self.has_endpoint(pool))
+    pub(crate) fn can_authorize(&self) -> bool {
+        !self.empty_auth_pools().any(|pool| guards_all_requests(self.spec, pool))
     }
 
-    /// Returns the pools with traffic that have no endpoint after their first lookups and checks.
+    fn empty_auth_pools(&self) -> impl Iterator<Item = &'a str> {
+        let pools = self.reports.iter().map(|target| target.pool.as_str());
+        pools.filter(|pool| {
+            pool.starts_with(AUTH_POOL_PREFIX) && self.of_pool(pool).all(|one| one.available == 0)
+        })
+    }
+
+    /// Returns the [required pools](required_pools) that have no endpoint.
+    pub(crate) fn empty_pools(&self) -> impl Iterator<Item = &'a str> {
+        let pools = pools_with_traffic(self.spec, self.spec).into_iter();
+        pools.filter(|pool| !self.has_endpoint(pool)).map(|pool| pool.name).chain(self.empty_auth_pools())
+    }
+
+    /// Returns the empty pools, except those with an unchecked address, which may already serve in place of another.
     pub(crate) fn down_pools(&self) -> BTreeSet<String> {
-        let is_down = |pool: &PoolSettings<'_>| {
-            !self.has_endpoint(pool) && !self.of_pool(pool).any(TargetReport::is_pending)
-        };
-        pools_with_traffic(self.spec, self.spec)
-            .into_iter()
-            .filter(is_down)
-            .map(|pool| pool.name.to_owned())
-            .collect()
+        let is_checking = |one: &TargetReport| one.is_pending() && one.resolution != Resolution::Pending;
+        self.empty_pools().filter(|pool| !self.of_pool(pool).any(is_checking)).map(str::to_owned).collect()
     }
 
     pub(crate) fn has_endpoint(&self, pool: &PoolSettings<'_>) -> bool {
-        self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > 0)
+        self.of_pool(pool.name).any(|target| self.usable_endpoints(pool, target) > 0)
     }
 
     /// Whether a pool has no endpoint only because a first lookup or check has not finished.
     pub(crate) fn is_pending(&self) -> bool {
-        let is_pending = TargetReport::is_pending;
-        let awaits = |pool: &PoolSettings<'_>| self.of_pool(pool).any(is_pending) && !self.has_endpoint(pool);
-        self.reports.iter().any(is_pending) && pools_with_traffic(self.spec, self.spec).iter().any(awaits)
+        self.empty_pools().any(|pool| self.of_pool(pool).any(TargetReport::is_pending))
     }
 
     /// Whether a pool has an endpoint whose requests do not all fail.
     fn works(&self, pool: &PoolSettings<'_>) -> bool {
-        self.of_pool(pool).any(|target| self.usable_endpoints(pool, target) > target.failing + target.ejected)
+        self.of_pool(pool.name)
+            .any(|target| self.usable_endpoints(pool, target) > target.failing + target.ejected)
     }
 
     fn works_and_passes(&self, pool: &PoolSettings<'_>) -> bool {
         let is_working =
             |target: &TargetReport| self.usable_endpoints(pool, target) > target.failing + target.ejected;
-        self.of_pool(pool).any(|target| target.available > 0 && is_working(target))
+        self.of_pool(pool.name).any(|target| target.available > 0 && is_working(target))
     }
 
     /// Grades a pool, from worst to best.
@@ -90,13 +101,16 @@ impl<'a> Targets<'a> {
     /// Returns a pool with traffic that answers no request.
     pub(crate) fn failing_pool(&self) -> Option<&'a str> {
         let mut pools = pools_with_traffic(self.spec, &without_root_prefixes(self.spec)).into_iter();
-        pools.find(|pool| !self.reports.is_empty() && !self.works(pool)).map(|pool| pool.name)
+        let failing = pools.find(|pool| !self.reports.is_empty() && !self.works(pool));
+        failing.map(|pool| pool.name).or_else(|| self.empty_auth_pools().next())
     }
 
     fn coverage(&self) -> Coverage {
         let works = |pool: &PoolSettings<'_>| self.works(pool);
         let main = main_pools(self.spec);
-        if main.is_empty() || main.iter().any(|pool| self.works_and_passes(pool)) {
+        if !self.can_authorize() {
+            Coverage::Nothing
+        } else if main.is_empty() || main.iter().any(|pool| self.works_and_passes(pool)) {
             Coverage::Main
         } else if main.iter().any(works) {
             Coverage::MainInPanic
@@ -107,9 +121,9 @@ impl<'a> Targets<'a> {
         }
     }
 
-    fn of_pool(&self, pool: &PoolSettings<'_>) -> impl Iterator<Item = &'a TargetReport> {
+    fn of_pool(&self, pool: &str) -> impl Iterator<Item = &'a TargetReport> {
         // Version 0.2 does not name the pool.
-        self.reports.iter().filter(move |target| target.pool == pool.name || target.pool.is_empty())
+        self.reports.iter().filter(move |target| target.pool == pool || target.pool.is_empty())
     }
 
     fn usable_endpoints(&self, pool: &PoolSettings<'_>, target: &TargetReport) -> u32 {
@@ -127,6 +141,17 @@ impl<'a> Targets<'a> {
         let exceptions = u32::try_from(exceptions).unwrap_or(u32::MAX);
         if has_weight { candidates.saturating_sub(exceptions) } else { exceptions }
     }
+}
+
+/// Returns the pools without which requests fail: those that receive clients, and the auth services among `reported`.
+pub(crate) fn required_pools<'a>(spec: &'a AppSpec, reported: &'a [TargetReport]) -> BTreeSet<&'a str> {
+    let pools = reported.iter().map(|target| target.pool.as_str());
+    pools.filter(|pool| pool.starts_with(AUTH_POOL_PREFIX)).chain(spec.pools_with_traffic()).collect()
+}
+
+pub(crate) fn guards_all_requests(spec: &AppSpec, pool: &str) -> bool {
+    pool.strip_prefix(AUTH_POOL_PREFIX).is_some_and(|service| !service.contains(':'))
+        && spec.route.iter().all(|route| route.access.inherit)
 }
 
 /// Whether a pool uses endpoints that fail their checks when it has no others.
@@ -174,7 +199,8 @@ pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &Generatio
     };
     let Some(successor) = successor.filter(is_prepared) else { return true };
     let is_newer = key.1 > current.1;
-    if is_newer && successor.is_healthy() {
+    let lacks_auth = |new: Targets<'_>| new.spec.rollout.min_healthy_targets > 0 && !new.can_authorize();
+    if is_newer && successor.is_healthy() && !targets(fleet, key, successor).is_some_and(lacks_auth) {
         return false;
     }
     // After a restart, what worked before counts as working until its first checks say otherwise.

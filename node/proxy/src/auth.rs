@@ -8,6 +8,7 @@ use tokio_util::task::TaskTracker;
 use crate::{
     app_group::Membership,
     config::{AccessConfig, ForwardAuthConfig, JwtConfig},
+    upstream::{Resolution, TargetStatus},
 };
 
 pub(crate) mod api_key;
@@ -67,6 +68,37 @@ pub(crate) struct AuthContext<'a> {
     pub(crate) sessions: &'a Arc<flotilla_oidc::SessionStore>,
     pub(crate) tasks: &'a TaskTracker,
     pub(crate) runtime: &'a tokio::runtime::Handle,
+    pub(crate) on_change: &'a OnChange,
+}
+
+/// Reports a change of an app's status, with messages for its log.
+pub(crate) type OnChange = Arc<dyn Fn(&Arc<str>, &[String]) + Send + Sync>;
+
+/// The result of the latest fetch from a JWKS server or an OpenID provider.
+struct FetchStatus {
+    app: Arc<str>,
+    on_change: OnChange,
+    result: arc_swap::ArcSwap<Resolution>,
+}
+
+impl FetchStatus {
+    fn new(context: &AuthContext<'_>) -> Self {
+        let result = Arc::new(Resolution::Pending).into();
+        Self { app: Arc::clone(context.app), on_change: Arc::clone(context.on_change), result }
+    }
+
+    fn set(&self, result: Resolution) {
+        if *self.result.swap(Arc::new(result.clone())) != result {
+            (self.on_change)(&self.app, &[]);
+        }
+    }
+
+    /// Describes the server as a target without endpoints; `None` if the fetch has succeeded.
+    fn to_target(&self, pool: String, url: &str) -> Option<TargetStatus> {
+        let resolution =
+            Some(Resolution::clone(&self.result.load())).filter(|it| *it != Resolution::Resolved)?;
+        Some(TargetStatus { pool, target: url.into(), resolution, endpoints: Vec::new() })
+    }
 }
 
 impl AuthPools {

@@ -16,12 +16,12 @@ use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, Generatio
 use flotilla_spec::{AppName, AppSpec, Probe};
 use imbl::OrdMap;
 
-use super::{GenerationKey, app_range, translate::AUTH_POOL_PREFIX};
+use super::{GenerationKey, app_range};
 use crate::{
     cluster::observed::{
         GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
     },
-    withdrawal::{Targets, fails_open},
+    withdrawal::{AUTH_POOL_PREFIX, Targets, fails_open, required_pools},
 };
 
 /// Maximum number of addresses that are reported for one target. The leader counts the others as not drained.
@@ -246,7 +246,9 @@ pub fn report(
     // Targets that an operator has drained do not count as unhealthy.
     let is_drained = |target: &&TargetStatus| app.is_some_and(|app| app.is_drained(&target.target));
     let wanted: Vec<&TargetStatus> = status.targets.iter().filter(|target| !is_drained(target)).collect();
-    let (missing, warnings) = evaluate_targets(&wanted, generation.spec.rollout.min_healthy_targets);
+    // Only an update waits for keys: their server may start after the app, and an upgrade inherits them later.
+    let servers = Vec::from_iter(wanted.iter().copied().filter(|target| !is_key_server(target)));
+    let (missing, warnings) = evaluate_targets(&servers, generation.spec.rollout.min_healthy_targets);
     let targets = target_reports(&generation.spec, &status.targets);
     let usable = app.map(|app| Targets { app, spec: &generation.spec, reports: &targets });
     let can_respond = usable.is_some_and(|usable| usable.can_respond());
@@ -255,7 +257,14 @@ pub fn report(
     let needs_target = is_successor && generation.spec.rollout.min_healthy_targets > 0;
     let missing = match usable.zip(replaced) {
         Some((usable, replaced)) if missing.is_empty() => describe_unhealthy_pools(usable, &wanted, replaced),
-        None if missing.is_empty() && needs_target && !can_respond => DRAINED.to_owned(),
+        None if missing.is_empty() && needs_target && !can_respond => {
+            let cause = if usable.is_some_and(|it| !it.can_authorize()) {
+                "an auth service is unavailable"
+            } else {
+                DRAINED
+            };
+            cause.to_owned()
+        }
         Some(_) | None => missing,
     };
     let missing =
@@ -350,7 +359,8 @@ fn evaluate_targets(targets: &[&TargetStatus], needed: u32) -> (String, Vec<Stri
             flotilla_proxy::Resolution::Failed(reason) => {
                 // An earlier DNS result may still be in use.
                 healthy += u32::from(available);
-                warnings.push(format!("target {} does not resolve: {reason}", target.target));
+                let problem = if is_key_server(target) { "provides no keys" } else { "does not resolve" };
+                warnings.push(format!("target {} {problem}: {reason}", target.target));
             }
             flotilla_proxy::Resolution::Resolved if available => healthy += 1,
             flotilla_proxy::Resolution::Resolved if unchecked => {
@@ -397,28 +407,22 @@ fn describe_unhealthy_pools(
             false => missing,
         }
     };
-    let (old_pools, old_targets) =
-        (required_pools(replaced.spec, replaced.targets), Vec::from_iter(replaced.targets));
+    let reports = &target_reports(replaced.spec, replaced.targets);
+    let (old_pools, old_targets) = (required_pools(replaced.spec, reports), Vec::from_iter(replaced.targets));
     let describe = |pool: &str| {
         let missing = evaluate(new, targets, pool);
         let is_unchanged = || {
-            let reports = &target_reports(replaced.spec, replaced.targets);
             old_pools.contains(pool)
                 && !evaluate(Targets { spec: replaced.spec, reports, ..new }, &old_targets, pool).is_empty()
         };
         (!missing.is_empty() && !is_unchanged()).then(|| format!("pool `{pool}`: {missing}"))
     };
-    let pools = required_pools(new.spec, targets.iter().copied());
-    pools.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    required_pools(new.spec, new.reports).into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the pools without which requests fail: those that receive clients, and those of auth services.
-fn required_pools<'a>(
-    spec: &'a AppSpec,
-    targets: impl IntoIterator<Item = &'a TargetStatus>,
-) -> BTreeSet<&'a str> {
-    let pools = targets.into_iter().map(|target| target.pool.as_str());
-    pools.filter(|pool| pool.starts_with(AUTH_POOL_PREFIX)).chain(spec.pools_with_traffic()).collect()
+/// Whether the target is a JWKS server or an OpenID provider, which is listed only while its keys are missing.
+fn is_key_server(target: &TargetStatus) -> bool {
+    target.pool.starts_with(AUTH_POOL_PREFIX) && target.target.contains("://")
 }
 
 fn describe_closing_ports(status: &GenerationStatus) -> String {
@@ -514,7 +518,11 @@ mod tests {
             resolution: flotilla_proxy::Resolution::Resolved,
             endpoints: Vec::new(),
         }];
-        let new = Targets { app: &log.fleet.apps[&key("web", 0).0], spec: &spec, reports: &[] };
+        let new = Targets {
+            app: &log.fleet.apps[&key("web", 0).0],
+            spec: &spec,
+            reports: &target_reports(&spec, &down),
+        };
         for (targets, waits) in [(&down[..0], true), (&down[..], false)] {
             let reason =
                 describe_unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });

@@ -27,8 +27,6 @@ mod route;
 
 /// Name of the pool built from the spec's `targets`. It receives all traffic that matches no route.
 const DEFAULT_POOL: &str = "default";
-/// The start of the pool names of auth services.
-pub(super) const AUTH_POOL_PREFIX: &str = "access:";
 
 /// The node-specific settings used to translate an app spec into the proxy's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,8 +6,9 @@ use flotilla_raft_store::{App, Fleet, GenerationId, Member, targets_of};
 use flotilla_spec::{AppName, AppSpec};
 
 use super::node::NodeStatus;
-use crate::cluster::observed::{
-    GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetReport,
+use crate::{
+    cluster::observed::{GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetReport},
+    withdrawal::{guards_all_requests, required_pools},
 };
 
 /// The name that node status reports use for the upstream pool formed by an app spec's top-level `targets`.
@@ -160,7 +161,7 @@ fn judge(
 ) -> (InstanceState, Cause, String) {
     let is_serving =
         judged.iter().any(|one| one.readiness == Readiness::Serving && one.liveness_failure().is_none());
-    let has_target = targets.pools == 0 || targets.empty_pools.len() < targets.pools;
+    let has_target = targets.empty_pools.is_empty() || targets.can_respond;
     let impaired = if is_serving && has_target { InstanceState::Degraded } else { InstanceState::Down };
     let fault = targets.faults.iter().filter(|fault| fault.state != TargetState::Up);
     let fault = fault.max_by_key(|fault| fault.empty_pool.is_some());
@@ -209,8 +210,8 @@ fn judge(
 #[derive(Default)]
 struct TargetSummary<'a> {
     faults: Vec<TargetFault<'a>>,
-    /// Number of the app's upstream pools that receive traffic and have targets.
-    pools: usize,
+    /// Whether any generation has the pools that some of its requests need.
+    can_respond: bool,
     /// The pools that receive traffic and have no healthy target.
     empty_pools: Vec<&'a str>,
     has_pending_pool: bool,
@@ -227,17 +228,23 @@ impl<'a> TargetSummary<'a> {
         };
         let undrained = || reports.iter().filter(|report| !app.is_drained(&report.target));
         let first_new = self.empty_pools.len();
-        for pool in spec.pools_with_traffic() {
-            if !reports.iter().any(|report| is_in(report, pool)) {
-                continue;
-            }
-            self.pools += 1;
+        let is_reported = |pool: &&str| reports.iter().any(|report| is_in(report, pool));
+        for pool in required_pools(spec, reports).into_iter().filter(is_reported) {
             match undrained().filter(|report| is_in(report, pool)).map(TargetState::of).min() {
                 Some(TargetState::Up | TargetState::PartlyUp) => {}
                 Some(TargetState::Pending) => self.has_pending_pool = true,
                 Some(TargetState::Down) | None => self.empty_pools.push(pool),
             }
         }
+        let empty = &self.empty_pools[first_new..];
+        let has_target = spec
+            .pools_with_traffic()
+            .into_iter()
+            .filter(is_reported)
+            .map(|pool| !empty.contains(&pool))
+            .max();
+        self.can_respond |=
+            has_target != Some(false) && !empty.iter().any(|pool| guards_all_requests(spec, pool));
         // A target in several pools may pass only the check of its role, such as primary or replica.
         let mut by_address = BTreeMap::<&str, Vec<&TargetReport>>::new();
         undrained().for_each(|report| by_address.entry(&report.target).or_default().push(report));

@@ -27,7 +27,7 @@ pub(crate) fn targets(states: &str) -> Vec<TargetReport> {
         failing_since_ms: 0,
         detail: if state == "down" { "refused" } else { "" }.to_owned(),
     };
-    states.split(' ').map(|entry| target(entry.split_once(':').unwrap())).collect()
+    states.split(' ').map(|entry| target(entry.rsplit_once(':').unwrap())).collect()
 }
 
 fn drain() -> Change {
@@ -45,6 +45,8 @@ fn a_generation_takes_over_only_if_it_can_answer_at_least_as_well() {
         ("up", "down", false, [true, true]),
         ("up", "drained", false, [true, true]),
         ("up", "drained-address", false, [true, true]),
+        ("up", "up access:forward:down", true, [true, true]),
+        ("up access:jwks:down", "up access:jwks:down", true, [false, false]),
         ("unchecked", "down", false, [true, true]),
         ("down", "up", false, [false, false]),
         ("down", "down", false, [false, false]),
@@ -96,5 +98,30 @@ fn a_drain_empties_a_pool_if_it_takes_the_last_usable_endpoint_of_any_node() {
         }
         let emptied = emptied_pools(&scenario.log.fleet, &scenario.observed, &app("web"), &drain());
         assert_eq!(emptied == ["default"], expected, "{on_one_node}");
+    }
+}
+
+#[test]
+fn a_service_that_every_request_needs_counts_like_the_only_pool() {
+    let mut scenario = Scenario::default();
+    scenario.apply("web", r#""http:80""#, "", &NODES);
+    let record = &scenario.log.fleet.apps[&app("web")];
+    for (state, resolution, down) in [
+        ("up", Resolution::Resolved, 0),
+        ("down", Resolution::Resolved, 1),
+        ("unchecked", Resolution::Resolved, 0),
+        ("unchecked", Resolution::Pending, 1),
+    ] {
+        let judge = |pool: &str, other: &str| {
+            let mut reports = targets(&format!("{pool}:{state} {other}:up"));
+            reports[0].resolution = resolution;
+            let of = Targets { app: record, spec: &record.spec, reports: &reports };
+            assert_eq!(of.down_pools().len(), down, "{reports:?}");
+            ((of.can_respond(), of.coverage()), of.is_pending(), of.failing_pool().is_some())
+        };
+        for pool in ["access:forward", "access:ext_authz", "access:jwks"] {
+            assert_eq!(judge(pool, "default"), judge("default", pool), "{pool} {state}");
+            assert_eq!(judge(&format!("{pool}:route"), "default").0, (true, Coverage::Main));
+        }
     }
 }

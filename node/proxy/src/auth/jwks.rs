@@ -19,7 +19,7 @@ use tokio::{
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    AuthContext,
+    AuthContext, FetchStatus,
     http_client::{self, RedactedUri, RootCerts},
     state::{Key, Retained, Watched},
 };
@@ -30,6 +30,7 @@ use crate::{
         self,
         watch::{DisplayPath, strip_bom},
     },
+    upstream::{Resolution, TargetStatus},
 };
 
 /// Total timeout of one JWKS fetch.
@@ -47,7 +48,7 @@ pub(crate) struct Fetcher {
 }
 
 struct Remote {
-    app: Arc<str>,
+    status: FetchStatus,
     uri: Uri,
     roots: Option<Arc<RootCerts>>,
     membership: Arc<Membership>,
@@ -82,7 +83,7 @@ impl Jwks {
         }
         let start = || {
             let remote = Arc::new(Remote {
-                app: Arc::clone(context.app),
+                status: FetchStatus::new(context),
                 uri,
                 roots,
                 membership: Arc::clone(context.membership),
@@ -104,6 +105,13 @@ impl Jwks {
             Jwks::File(file) => Some(file.value.load_full()),
             Jwks::Url(fetcher) => fetcher.remote.latest.load().as_ref().map(|it| Arc::clone(&it.keys)),
         }
+    }
+
+    /// Returns the status of the server while there are no keys from it.
+    pub(crate) fn missing(&self) -> Option<TargetStatus> {
+        let (Jwks::Url(fetcher), None) = (self, self.key_set()) else { return None };
+        let Remote { status, uri, .. } = &*fetcher.remote;
+        status.to_target("access:jwks".to_owned(), &RedactedUri(uri).to_string())
     }
 
     /// Returns the receiver for [`Jwks::refetch`]. Call this before reading the key set, so that a refresh in between
@@ -146,11 +154,13 @@ impl Remote {
         let outcome = match self.fetch().await {
             Ok(max_age) => {
                 concern.clear();
+                self.status.set(Resolution::Resolved);
                 FetchOutcome::Fetched { max_age }
             }
             Err(error) => {
-                concern.raise(&format!("failed to fetch the JWKS of app {}: {error}", self.app));
-                crate::metrics::jwks_fetch_failed(&self.app);
+                concern.raise(&format!("failed to fetch the JWKS of app {}: {error}", self.status.app));
+                crate::metrics::jwks_fetch_failed(&self.status.app);
+                self.status.set(Resolution::Failed(error));
                 FetchOutcome::Failed { has_keys: self.latest.load().is_some() }
             }
         };
@@ -180,7 +190,7 @@ impl Remote {
         let document = Document::parse(&strip_bom(response.body().to_vec()))?;
         let before = self.latest.swap(Some(Arc::clone(&document)));
         if before.is_none_or(|before| before.keys.skipped != document.keys.skipped) {
-            log_skipped(&document.keys, &self.app);
+            log_skipped(&document.keys, &self.status.app);
         }
         if document.keys.is_empty() {
             return Err("it has no usable key, so all tokens are rejected".to_owned());

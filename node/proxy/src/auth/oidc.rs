@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
-    AuthContext, Claims, http_client, may_be_copied,
+    AuthContext, Claims, FetchStatus, http_client, may_be_copied,
     state::{Key, Retained},
 };
 use crate::{
@@ -24,6 +24,7 @@ use crate::{
         SecretValue,
         watch::{self, DisplayPath},
     },
+    upstream::{Resolution, TargetStatus},
 };
 
 const DISCOVERY_RETRY: Duration = Duration::from_secs(5);
@@ -32,7 +33,7 @@ const DISCOVERY_RETRY: Duration = Duration::from_secs(5);
 pub(crate) struct Logins {
     pub(crate) clients: Vec<Arc<RelyingParty>>,
     pub(crate) prefixes: PathPrefixes,
-    _discoveries: Vec<AbortOnDropHandle<()>>,
+    discoveries: Vec<(Arc<FetchStatus>, AbortOnDropHandle<()>)>,
 }
 
 /// The (host name, path prefix) pairs of an app that serves only certain paths of a host, such as `shop.example/api`;
@@ -50,15 +51,17 @@ pub(crate) struct LoginRule {
 }
 
 /// Reports a provider that has never been reached, until it is.
-async fn discover(client: Arc<RelyingParty>) {
+async fn discover(client: Arc<RelyingParty>, status: Arc<FetchStatus>) {
     let concern = crate::Concern::default();
     while let Err(error) = client.discover().await {
         concern.raise(&format!(
             "nobody can log in to app {}: OIDC discovery failed: {error}",
             client.settings().realm
         ));
+        status.set(Resolution::Failed(error));
         tokio::time::sleep(DISCOVERY_RETRY).await;
     }
+    status.set(Resolution::Resolved);
 }
 
 impl Logins {
@@ -111,13 +114,25 @@ impl Logins {
             ))
         };
         let clients: Vec<_> = by_path.into_values().map(start).collect::<Result<_, _>>()?;
-        let discover =
-            |client: &Arc<_>| AbortOnDropHandle::new(context.runtime.spawn(discover(Arc::clone(client))));
+        let discover = |client: &Arc<_>| {
+            let status = Arc::new(FetchStatus::new(context));
+            let task = context.runtime.spawn(discover(Arc::clone(client), Arc::clone(&status)));
+            (status, AbortOnDropHandle::new(task))
+        };
         Ok(Some(Logins {
-            _discoveries: clients.iter().map(discover).collect(),
+            discoveries: clients.iter().map(discover).collect(),
             clients,
             prefixes: PathPrefixes::of(&config.ports),
         }))
+    }
+
+    /// Returns the status of the providers whose discovery document is neither fetched nor inherited.
+    pub(crate) fn missing(&self) -> impl Iterator<Item = TargetStatus> {
+        self.clients.iter().zip(&self.discoveries).filter_map(|(client, (status, _))| {
+            let provider = status
+                .to_target(format!("access:oidc:{}", client.settings().path), &client.settings().issuer)?;
+            client.export_metadata().is_none().then_some(provider)
+        })
     }
 
     /// Returns the position, among the app's OpenID Connect client configurations, of the one that a route's login rule

@@ -12,6 +12,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{PrepareError, preflight::preflight};
 use crate::{
     app_group::Membership,
+    auth::OnChange,
     auth::Signers,
     config::{
         Additions, AppConfig, AppSettings, NamesPolicy, PoolConfig, Protocol, TransportProtocol, digest,
@@ -46,9 +47,6 @@ use crate::{
 /// Maximum size of an app's configuration in its canonical form, in bytes. The largest possible app spec needs about a
 /// quarter of this limit.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
-
-/// Callback for a change in an app's targets. It gets the name of the app and descriptions of the changes.
-type OnChange = Arc<dyn Fn(&Arc<str>, &[String]) + Send + Sync>;
 
 /// The proxy-wide settings and services that are needed to compile an app's configuration into a config generation.
 pub(crate) struct Compiler<'a> {

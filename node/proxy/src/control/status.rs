@@ -32,6 +32,7 @@ pub struct GenerationStatus {
     /// computed from the configuration that its ports actually use.
     pub digest: [u8; 32],
     pub ports: Vec<PortStatus>,
+    /// Also has the JWKS servers and OpenID providers whose keys are missing, in pools named `access:…`.
     pub targets: Vec<TargetStatus>,
     /// Number of sessions, requests and tunnels that still use this version of the app's configuration.
     pub pins: u64,

@@ -109,8 +109,11 @@ async fn fetched_keys_pass_to_the_successors_of_their_app_until_the_server_remov
 
     let listen = start(&new, 3, &jwt).await;
     assert_eq!(status_for(listen, &token).await, 503);
+    let lacks_keys = || new.status()[0].targets.iter().any(|target| target.pool == "access:jwks");
+    assert!(lacks_keys());
     let saved = old.export_auth_state();
     new.import_auth_state(&saved);
+    assert!(!lacks_keys());
     assert_eq!(status_for(listen, &token).await, 200);
 
     old.forget_app("web");

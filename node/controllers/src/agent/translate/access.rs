@@ -3,8 +3,8 @@
 use flotilla_proxy::config as proxy;
 use flotilla_spec as spec;
 
-use super::{AUTH_POOL_PREFIX, NodeSettings, accepts_any, file, path, upstream_tls};
-use crate::security::app_certificates::client_identity;
+use super::{NodeSettings, accepts_any, file, path, upstream_tls};
+use crate::{security::app_certificates::client_identity, withdrawal::AUTH_POOL_PREFIX};
 
 const FORWARD: &str = "forward";
 const EXT_AUTHZ: &str = "ext_authz";
