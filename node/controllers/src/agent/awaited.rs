@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::Phase;
+use flotilla_proxy::{Phase, Resolution, TargetStatus};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, Replicas};
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::{
     balancer::readiness::{fixed_ports, ports_of},
     cluster::{
         eligibility::may_run,
-        observed::{Readiness, Resolution, RunningState},
+        observed::{Readiness, RunningState},
     },
     withdrawal::Targets,
 };
@@ -28,10 +28,8 @@ use crate::{
 /// How long a shared port stays closed for an app that the leader has not assigned. There may be no leader, or no free
 /// port for the app.
 const ASSIGNMENT_WAIT: Duration = Duration::from_secs(30);
-/// How long a node waits for the first lookups of an app's targets. The limit keeps one unresponsive source from
-/// blocking traffic to all apps.
-const FIRST_LOOKUP_WAIT: Duration = Duration::from_secs(3);
-/// The same, for the first lookups and health checks together.
+/// How long a node waits for the first lookups and health checks of an app's targets. The limit keeps one unresponsive
+/// source from blocking traffic to all apps.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -56,7 +54,7 @@ enum Stage {
 /// What a loaded app still needs before it has an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pending {
-    Lookup,
+    /// A first lookup, health check or fetch of keys.
     Check,
     /// Its targets are down, and a change that the node has missed may have replaced them.
     CatchUp,
@@ -65,17 +63,18 @@ pub(crate) enum Pending {
 }
 
 impl Pending {
-    pub(crate) fn of(generation: GenerationId, targets: Targets<'_>, is_catching_up: bool) -> Option<Self> {
-        // A backup must not get the clients of a primary whose check is slower.
-        let is_checking = targets.reports.iter().any(|target| target.endpoints > 0 && target.is_pending());
-        if !targets.is_pending() && !is_checking {
-            let is_behind = is_catching_up || targets.app.serving > Some(generation);
-            targets.lacks_endpoint().then_some(if is_behind { Self::CatchUp } else { Self::Target })
-        } else if targets.reports.iter().any(|target| target.resolution == Resolution::Pending) {
-            Some(Self::Lookup)
-        } else {
-            Some(Self::Check)
+    pub(crate) fn of(
+        generation: GenerationId,
+        targets: Targets<'_>,
+        status: &[TargetStatus],
+        is_catching_up: bool,
+    ) -> Option<Self> {
+        // A backup must not get the clients of a primary whose lookup or check is slower.
+        if is_unchecked(status) {
+            return Some(Self::Check);
         }
+        let is_behind = is_catching_up || targets.app.serving > Some(generation);
+        targets.empty_pools().next().map(|_| if is_behind { Self::CatchUp } else { Self::Target })
     }
 }
 
@@ -133,7 +132,6 @@ impl AwaitedApps {
             Stage::Warming => {}
         }
         let limit = match pending {
-            Some(Pending::Lookup) => FIRST_LOOKUP_WAIT,
             Some(Pending::Check | Pending::CatchUp) => FIRST_CHECK_WAIT,
             // An app that is moving here may work where it comes from, and the leader then tries another node.
             Some(Pending::Target) if !awaited.is_expected => FIRST_CHECK_WAIT,
@@ -189,6 +187,10 @@ impl AwaitedApps {
             .iter()
             .filter(move |(_, one)| one.stage != Stage::Unassigned || now - one.since < ASSIGNMENT_WAIT)
     }
+}
+
+pub(super) fn is_unchecked(status: &[TargetStatus]) -> bool {
+    status.iter().any(|one| one.resolution == Resolution::Pending || one.has_unchecked_endpoint())
 }
 
 /// Whether a generation would get the clients of a port that opens now. While none serves, one that is leaving does.

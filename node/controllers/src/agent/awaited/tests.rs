@@ -2,8 +2,8 @@ use flotilla_raft_store::{Availability, Change, Transition};
 
 use super::*;
 use crate::{
+    agent::plan::target_reports,
     balancer::testing::{Scenario, shared},
-    cluster::observed::TargetReport,
     testing::app,
 };
 
@@ -87,9 +87,7 @@ fn a_port_waits_for_the_first_lookups_and_checks_but_not_for_an_app_that_has_fai
     let (mut scenario, now) = (on_other_nodes(), Instant::now());
     ["a", "b"].into_iter().for_each(|name| place(&mut scenario, name));
     for (is_serving, pending, after, expected) in [
-        (true, Some(Pending::Lookup), Duration::ZERO, vec![80]),
-        (true, Some(Pending::Lookup), FIRST_LOOKUP_WAIT, vec![]),
-        (true, Some(Pending::Check), FIRST_LOOKUP_WAIT, vec![80]),
+        (true, Some(Pending::Check), FIRST_CHECK_WAIT * 9 / 10, vec![80]),
         (true, Some(Pending::Check), FIRST_CHECK_WAIT, vec![]),
         (false, None, Duration::ZERO, vec![]),
     ] {
@@ -104,27 +102,29 @@ fn a_port_waits_for_the_first_lookups_and_checks_but_not_for_an_app_that_has_fai
 fn a_healthy_target_does_not_end_the_wait_for_the_first_check_of_another() {
     let scenario = on_other_nodes();
     let record = &scenario.log.fleet.apps[&app("b")];
-    let report = |resolution, endpoints, available, detail: &str| TargetReport {
-        target: "target.example:80".to_owned(),
+    let endpoint = |&available: &Option<bool>| flotilla_proxy::EndpointStatus {
+        address: std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into(),
+        available,
+        last_error: (available == Some(false)).then(|| "connection refused".to_owned()),
+        ejected: false,
+        is_terminating: false,
+    };
+    let target = |resolution, checks: &[Option<bool>]| TargetStatus {
+        target: "target.example:80".into(),
         pool: "default".to_owned(),
         resolution,
-        endpoints,
-        available,
-        ejected: 0,
-        failing: 0,
-        terminating: 0,
-        addresses: Vec::new(),
-        failing_since_ms: 0,
-        detail: detail.to_owned(),
+        endpoints: checks.iter().map(endpoint).collect(),
     };
     for (other, expected) in [
-        (report(Resolution::Resolved, 1, 0, ""), Some(Pending::Check)),
-        (report(Resolution::Resolved, 1, 1, ""), None),
-        (report(Resolution::Resolved, 1, 0, "connection refused"), None),
-        (report(Resolution::Pending, 0, 0, ""), None),
+        (target(Resolution::Resolved, &[None]), Some(Pending::Check)),
+        (target(Resolution::Resolved, &[Some(true), Some(false), None]), Some(Pending::Check)),
+        (target(Resolution::Resolved, &[Some(true)]), None),
+        (target(Resolution::Resolved, &[Some(false)]), None),
+        (target(Resolution::Pending, &[]), Some(Pending::Check)),
     ] {
-        let reports = [report(Resolution::Resolved, 1, 1, ""), other];
-        let targets = Targets { app: record, spec: &record.spec, reports: &reports };
-        assert_eq!(Pending::of(record.wanted, targets, false), expected, "{reports:?}");
+        let status = [target(Resolution::Resolved, &[Some(true)]), other];
+        let reports = &target_reports(&record.spec, &status);
+        let targets = Targets { app: record, spec: &record.spec, reports };
+        assert_eq!(Pending::of(record.wanted, targets, &status, false), expected, "{reports:?}");
     }
 }
