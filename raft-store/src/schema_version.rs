@@ -229,8 +229,13 @@ impl Fleet {
     /// only nodes whose binary supports that version can load the state.
     pub(crate) fn raise_schema_version(&mut self, change: &Change) {
         if let Some(required) = required_by_change(change) {
-            self.cluster.schema_version = self.cluster.schema_version.max(required.since.into());
+            self.enter_level(required.since);
         }
+    }
+
+    /// Records that a release below `level` would not replay the log to this state.
+    pub(crate) fn enter_level(&mut self, level: FormatLevel) {
+        self.cluster.schema_version = self.cluster.schema_version.max(level.into());
     }
 }
 

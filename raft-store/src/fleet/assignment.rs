@@ -21,7 +21,7 @@ use flotilla_spec::AppName;
 use imbl::OrdMap;
 
 use super::{Fleet, GenerationId, GenerationState, LogPosition, NodeId, Timestamp};
-use crate::Rejection;
+use crate::{FormatLevel, Rejection};
 
 /// The state that a config generation should be in on a node: prepared, serving, draining or removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -253,7 +253,12 @@ impl Fleet {
                 return Err(stale("the node has that generation already"));
             }
             Some((Desired::Drain | Desired::Remove, ports)) => ports,
-            None => self.choose_ports(node, &self.generation(app, generation)?.spec)?,
+            None => {
+                let spec = Arc::clone(&self.generation(app, generation)?.spec);
+                self.choose_ports_at(FormatLevel::V0_3, node, &spec).or_else(|_| {
+                    self.choose_ports(node, &spec).inspect(|_| self.enter_level(FormatLevel::V0_5))
+                })?
+            }
         };
         let name = self.member(node)?.name.clone();
         self.record_event(

@@ -117,6 +117,8 @@ impl PortOwners {
 /// changes any state.
 #[derive(Default)]
 pub(super) struct PortClaims {
+    /// Whether apps that conflict may share a port, if they already do on another node. Version 0.4 rejects that.
+    follows_other_nodes: bool,
     /// The apps that own each port, with the listener settings (`listen` entry) of one of them; all apps on a port have
     /// matching settings.
     taken: BTreeMap<PortKey, Arc<(PortOwners, Listen)>>,
@@ -202,7 +204,17 @@ impl PortClaims {
 impl Fleet {
     /// The ports that a config generation with this spec would get on a node now, one per listener in `spec.listen`.
     pub fn choose_ports(&self, node: NodeId, spec: &AppSpec) -> Result<Vec<u16>, Rejection> {
-        let mut claims = PortClaims::default();
+        self.choose_ports_at(self.supported_level(), node, spec)
+    }
+
+    pub(super) fn choose_ports_at(
+        &self,
+        level: FormatLevel,
+        node: NodeId,
+        spec: &AppSpec,
+    ) -> Result<Vec<u16>, Rejection> {
+        let mut claims =
+            PortClaims { follows_other_nodes: level >= FormatLevel::V0_5, ..PortClaims::default() };
         self.claim_fixed_ports(&mut claims, node, spec)?;
         self.claim_ports(&mut claims, node, spec)
     }
@@ -306,6 +318,15 @@ impl Fleet {
             flotilla_spec::settings_mismatch(listen, other)
                 .or_else(|| flotilla_spec::tls_mismatch(listen, other).filter(|_| is_strict))
         };
+        // The rollouts of one apply end independently, and can leave versions side by side that no apply would admit.
+        // Any further node must be able to run them too.
+        let runs_beside = |owner: &AppName, generation| {
+            let has_both = |other: &NodeId| {
+                self.assignment(*other, owner, generation).is_some()
+                    && self.listeners_at((*other, key.1), app).any(|(_, own, _)| own == spec)
+            };
+            claims.follows_other_nodes && self.assignments.keys().any(has_both)
+        };
         // All owners of the port have matching settings, so comparing with one is enough. Prefer an owner that this
         // command does not change, because its settings will remain.
         let is_unchanged =
@@ -322,7 +343,7 @@ impl Fleet {
                 } else {
                     differ(other)
                 };
-                Some((owner, reason?))
+                Some((owner, reason.filter(|_| !runs_beside(owner, generation))?))
             })
         });
         let claimed_conflict =
@@ -346,7 +367,9 @@ impl Fleet {
         for host in hosts {
             let others = held.claimants(host).filter(|owner| *owner != app);
             for owner in others.filter(|_| !self.wants_host(key, app, host)) {
-                if !self.releases_host(claims, key, owner, host) {
+                if !self.releases_host(claims, key, owner, host)
+                    && !self.listeners_at(key, owner).all(|(generation, ..)| runs_beside(owner, generation))
+                {
                     return reject(host, owner.clone());
                 }
                 moves.push((host.clone(), owner.clone()));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
 use super::{ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
-use crate::{AppChanged, Outcome, Rejection, Reply};
+use crate::{AppChanged, FormatLevel, Outcome, Rejection, Reply};
 
 /// A replica count that overrides the one in an app's spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,12 @@ impl Fleet {
         reason: &str,
     ) -> Result<(), Rejection> {
         let record = self.live_app(app)?;
-        if record.spec.placement.autoscale.is_none() {
+        // Version 0.4 looks only at the newest spec, even if its rollout has failed.
+        let is_rolled_back = record.spec.placement.autoscale.is_none();
+        if is_rolled_back
+            && (self.supported_level() < FormatLevel::V0_5
+                || self.current_spec(record).placement.autoscale.is_none())
+        {
             return Err(stale("the app has no autoscaling"));
         }
         let before = record.scale;
@@ -107,6 +112,9 @@ impl Fleet {
         let count_changed = before.is_none_or(|scale| scale.replicas != replicas);
         if !count_changed && before.is_some_and(|scale| scale.short == short) {
             return Err(stale("the app has that many replicas already"));
+        }
+        if is_rolled_back {
+            self.enter_level(FormatLevel::V0_5);
         }
         let since = before.filter(|_| !count_changed).map_or(at.time, |scale| scale.since);
         self.set_scale(app, Some(Scale { replicas, by: ScaledBy::Autoscaler, since, short }));
