@@ -63,6 +63,10 @@ pub(crate) trait Downstream: BodyIo {
     const VERSION: Option<&'static str> = None;
     /// Whether the transport is a stream of an HTTP/3 connection.
     const IS_HTTP3: bool = false;
+    /// Whether the connection has had no earlier stream.
+    fn is_first_stream(&self) -> bool {
+        true
+    }
     /// Sends a response head. The second argument is `true` if the response has no body.
     fn send_head(&mut self, _: &Head, _: bool) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())

@@ -486,7 +486,7 @@ fn forward_upstream<C: Downstream>(
         let worker_config = Rc::clone(&exchange.worker_config);
         let policy = worker_config.local.generation.policies.of(exchange.route);
         let worker = Rc::clone(&connection.worker);
-        let Connection { io, read_buf, deadline, client_info, private_conns, .. } = connection;
+        let Connection { io, read_buf, deadline, client_info, private_conns, requests, .. } = connection;
         let RequestBuffers { request, response, upload, request_writer, response_writer, .. } = bufs;
         let has_body = routed.body != Framing::Length(0);
         for (auth, _) in &policy.auth {
@@ -500,6 +500,7 @@ fn forward_upstream<C: Downstream>(
             .start_request(request, if has_length { BodyEncoding::Plain } else { BodyEncoding::Chunked });
         let mut mirror_request = start_mirror(exchange, &worker, request, routed.body);
         let mut source = DownstreamBody {
+            is_first_request: *requests == 1 && io.is_first_stream(),
             body: BodyReader {
                 io,
                 read_buf,

@@ -60,6 +60,10 @@ use replay_body::ReplayBody;
 
 /// The originator of an upstream request: supplies the request body and receives interim (1xx) responses.
 pub(crate) trait RequestSource: BodySource {
+    /// Whether this is the first request of a client's connection.
+    fn is_first_request(&self) -> bool {
+        false
+    }
     /// Returns `Ready` once the originator of the upstream request, such as a client, has stopped waiting for the
     /// response. Called only while the request body is not being read.
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()>;
@@ -181,8 +185,18 @@ pub(crate) fn send_upstream<F: RequestSource>(
             // A challenge before the body would force both connections to close, and the login to fail.
             source.send_continue();
         }
+        // An endpoint may close a used connection at any time, which a client on a new connection does not expect.
+        let can_repeat = req.is_idempotent && (!req.has_body || req.replay_bytes_max > 0);
+        let avoids_reuse = !can_repeat && source.is_first_request() && state.lease.is_none();
         let mut source = ReplayBody::new(source, req.replay_bytes_max.max(REPLAY_BYTES_MAX));
         let (conn, upload) = loop {
+            if avoids_reuse {
+                let (endpoint, workers) =
+                    (&state.picked.in_flight.0, worker_config.local.generation.users.workers());
+                state
+                    .pooled
+                    .take_if(|conn| !conn.is_http2() && endpoint.try_replace(worker.clock.now(), workers));
+            }
             let is_reused = state.pooled.is_some();
             let Some(mut conn) = state.get_connection(deadline, &req, &mut source).await? else { continue };
             if conn.is_http2() && req.request.method() == b"CONNECT" {

@@ -102,6 +102,10 @@ const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
 /// How long to fall back to the other HTTP version (HTTP/1.1 or HTTP/2) after an endpoint has rejected one of the two,
 /// in milliseconds.
 const PROTOCOL_FALLBACK_MILLIS: u64 = 60_000;
+/// How often a node may replace a pooled connection to an endpoint, and for how long it may save up. Each one keeps a
+/// local port in TIME_WAIT for a minute: at most 17,500 of the usual 28,000.
+const REPLACEMENT_MILLIS: u64 = 4;
+const REPLACEMENT_BURST_MILLIS: u64 = 10_000;
 
 /// The connection settings of an upstream endpoint. Endpoints with the same address but different settings are kept
 /// separate.
@@ -198,6 +202,8 @@ pub(crate) struct LocalEndpoint {
     pending_preconnects: Cell<usize>,
     /// Time until which preconnecting is suspended, because the last preconnect failed.
     preconnect_backoff_until: Cell<u64>,
+    /// Time until which replacements of connections have used up their rate.
+    replaced_until: Cell<u64>,
 }
 
 struct IdleConn {
@@ -254,6 +260,7 @@ impl LocalEndpoint {
             slow_until: Cell::new(0),
             pending_preconnects: Cell::new(0),
             preconnect_backoff_until: Cell::new(0),
+            replaced_until: Cell::new(0),
         }
     }
 
@@ -368,6 +375,17 @@ impl LocalEndpoint {
                 return Some(conn);
             }
         }
+    }
+
+    /// Returns whether a request may close a pooled connection to open a new one, and counts that. With warm
+    /// connections, no request is meant to wait for a handshake.
+    pub(crate) fn try_replace(&self, now: u64, workers: usize) -> bool {
+        let until = self.replaced_until.get().max(now) + REPLACEMENT_MILLIS * workers as u64;
+        let is_allowed = self.settings.preconnect == 0 && until <= now + REPLACEMENT_BURST_MILLIS;
+        if is_allowed {
+            self.replaced_until.set(until);
+        }
+        is_allowed
     }
 
     /// Returns how many more connections to this endpoint should be opened in advance.
@@ -665,5 +683,7 @@ mod tests {
         }
         endpoint.sweep(0);
         assert_eq!(idle(), 2, "none were needed");
+        let replaced = |now| (0..9_999).filter(|_| endpoint.try_replace(now, 2)).count();
+        assert_eq!([0, 1_000, 99_000].map(replaced), [1_250, 125, 1_250], "one of two workers");
     }
 }

@@ -831,3 +831,25 @@ fn resident_bytes() -> usize {
     let statm = std::fs::read_to_string("/proc/self/statm").unwrap();
     statm.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * 4096
 }
+
+#[tokio::test]
+async fn the_first_request_of_a_client_never_fails_on_a_pooled_connection() {
+    use crate::any_client::{Site, VERSIONS};
+    let no_body = || tokio::sync::mpsc::channel(1).1;
+    for version in VERSIONS {
+        let origin = Origin::close_at_second_request().await;
+        let site = Site::new(&[origin.address], |_| ()).await;
+        for _ in 0..2 {
+            assert_eq!(site.client(version).await.get("/", &[]).await.status, 200, "{version:?}");
+            assert_eq!(site.client(version).await.post(&[], 0, no_body()).await.status, 200, "{version:?}");
+        }
+        let origin = Origin::http("").await;
+        let site = Site::new(&[origin.address], |_| ()).await;
+        let client = site.client(version).await;
+        for _ in 0..3 {
+            client.post(&[], 0, no_body()).await;
+        }
+        site.client(version).await.get("/", &[]).await;
+        assert_eq!(origin.accepted(), 1, "other requests reuse connections: {version:?}");
+    }
+}

@@ -28,6 +28,7 @@ pub(super) struct DownstreamBody<'a, C> {
     pub(super) response_writer: &'a mut MessageWriter,
     pub(super) sent: &'a LocalCounter,
     pub(super) is_http10: bool,
+    pub(super) is_first_request: bool,
     /// The route's changes to response headers, which also apply to 103.
     pub(super) response_edits: Option<&'a ResponseEdits>,
     /// The copy of the request that is sent to a mirror pool; `None` if the request is not mirrored.
@@ -90,6 +91,10 @@ impl<C: Downstream> BodySource for DownstreamBody<'_, C> {
 }
 
 impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
+    fn is_first_request(&self) -> bool {
+        self.is_first_request
+    }
+
     fn poll_disconnected(&mut self, cx: &mut std::task::Context<'_>) -> Poll<()> {
         if self.filter_chain.as_mut().is_some_and(|chain| chain.poll_interrupt(cx).is_ready()) {
             return Poll::Ready(());

@@ -61,6 +61,10 @@ impl Downstream for ServerStream {
         // Nothing to wait for: RST_STREAM is queued after everything that was already sent.
     }
 
+    fn is_first_stream(&self) -> bool {
+        self.stream_id() == 1
+    }
+
     fn into_stream(self) -> Option<Stream> {
         None
     }

@@ -557,6 +557,10 @@ impl Downstream for StreamIo {
     const VERSION: Option<&'static str> = Some("HTTP/3.0");
     const IS_HTTP3: bool = true;
 
+    fn is_first_stream(&self) -> bool {
+        self.index() == 0
+    }
+
     fn reset(&mut self) {
         self.output.reset(error_code::INTERNAL_ERROR);
     }
