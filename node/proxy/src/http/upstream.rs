@@ -706,7 +706,7 @@ impl UpstreamRequest<'_> {
     /// Drops the upstream connection and rewinds the request so that a retry can send it again. Returns whether the
     /// connection was HTTP/2. With `is_recorded`, the body is read again from its start.
     fn rewind(&mut self, conn: UpstreamConn, is_recorded: bool) -> bool {
-        match (conn.is_http2(), is_recorded) {
+        match (conn.is_http2(), is_recorded || !self.has_body) {
             (true, _) => self.request_writer.rewind_frames(),
             (false, true) => self.request_writer.restart(self.request),
             (false, false) => self.request_writer.rewind(),

@@ -1176,3 +1176,61 @@ async fn a_grpc_health_check_over_tls_has_the_https_scheme() {
     let (request, _) = connection.accept().await.unwrap().unwrap();
     assert_eq!(request.uri().scheme_str(), Some("https"));
 }
+
+#[tokio::test]
+async fn a_body_of_any_framing_ends_after_a_retry_from_http1_to_http2() {
+    use flotilla_proxy::config::{RetryOn, TargetConfig};
+    let authority = TestCa::new();
+    authority.issue("web", &["web.test"]);
+    let (_root, ca) = authority.root_file();
+    let target = |alpn: &'static str| {
+        let acceptor = authority.acceptor_with("web", &[alpn]);
+        Origin::new(move |stream| {
+            let accept = acceptor.accept(stream);
+            Box::pin(async move {
+                let mut stream = accept.await.unwrap();
+                if alpn != "h2" {
+                    stream.read_u8().await.unwrap();
+                    stream.write_all(b"HTTP/1.1 503 x\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+                    return drop(stream.read_to_end(&mut Vec::new()).await);
+                }
+                let (mut connection, mut requests) =
+                    (h2::server::handshake(stream).await.unwrap(), JoinSet::new());
+                while let Some(Ok((mut request, mut respond))) = connection.accept().await {
+                    requests.spawn(async move {
+                        while let Some(Ok(_)) = request.body_mut().data().await {}
+                        respond.send_response(http::Response::new(()), true).unwrap();
+                    });
+                }
+            })
+        })
+    };
+    let (first, second) = (target("http/1.1").await, target("h2").await);
+    for (length, body) in [(Some("0"), ""), (Some("1"), "a"), (None, ""), (None, "a")] {
+        let (_proxy, listen) = start_proxy_with(first.address, |app| {
+            (app.retry.attempts, app.retry.on) = (2, [RetryOn::GatewayError].into());
+            let pool = app.pools.get_mut("default").unwrap();
+            pool.targets
+                .push(TargetConfig { backup: true, ..TargetConfig::new(second.address.to_string(), 1) });
+            pool.protocol = Auto;
+            pool.tls = Some(UpstreamTls {
+                server_name: Some("web.test".to_owned()),
+                ca: ca.clone(),
+                identity: None,
+            });
+        })
+        .await;
+        let mut fields = vec![(":method", "PUT"), (":scheme", "http"), (":path", "/"), (":authority", "a")];
+        fields.extend(length.map(|length| ("content-length", length)));
+        let mut raw = RawH2Conn::connect(listen).await;
+        raw.send(
+            &[
+                frame(HEADERS, END_HEADERS, 1, &header_block(&fields)),
+                frame(DATA, END_STREAM, 1, body.as_bytes()),
+            ]
+            .concat(),
+        )
+        .await;
+        assert_eq!(raw.outcome(false).await, Outcome::Status(200), "{length:?} {body:?}");
+    }
+}
