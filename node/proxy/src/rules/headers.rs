@@ -393,8 +393,8 @@ pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) 
     // An endpoint without a clock omits `Date`, or leaves it empty.
     let has_date = head.get(KnownHeader::Date).is_some_and(|date| !date.is_empty());
     // RFC 9112 §6.3: `Transfer-Encoding` overrides `Content-Length`, which must then not be forwarded.
-    // RFC 9110 §8.6: a 204 has no `Content-Length`, and HTTP/2 clients reject one that is not zero.
-    let has_length = !head.has(KnownHeader::TransferEncoding) && head.status() != 204;
+    // RFC 9110 §8.6: a 1xx or 204 has no `Content-Length`, and HTTP/2 clients reject one.
+    let has_length = !head.has(KnownHeader::TransferEncoding) && !matches!(head.status(), 102..200 | 204);
     let hop_by_hop = listed_in_connection(head);
     head.retain(|header| match header.kind {
         KnownHeader::Other

@@ -678,7 +678,8 @@ async fn interim_responses_from_an_http2_endpoint_are_forwarded() {
         Box::pin(async move {
             let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
             while let Some((stream, _)) = peer.next_request().await {
-                let hints = header_block(&[(":status", "103"), ("link", "</a.css>")]);
+                let hints =
+                    header_block(&[(":status", "103"), ("link", "</a.css>"), ("content-length", "0")]);
                 peer.send(&frame(HEADERS, END_HEADERS, stream, &hints)).await;
                 peer.respond(stream).await;
             }
@@ -691,6 +692,7 @@ async fn interim_responses_from_an_http2_endpoint_are_forwarded() {
         send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
         let hints = read_head(&mut client).await.unwrap();
         assert_eq!((status(&hints), header_value(&hints, "link")), (103, Some("</a.css>")));
+        assert_eq!(header_value(&hints, "content-length"), None);
         assert_eq!(status(&read_response(&mut client).await.0), 200);
     }
 }
