@@ -74,6 +74,10 @@ pub(crate) async fn serve(
     prefix: Bytes,
     io: Stream,
 ) -> CloseReason {
+    // Streams see no socket, so only their writes show that the client is reading.
+    #[cfg(target_os = "linux")]
+    let _already_closed =
+        socket2::SockRef::from(io.tcp()).set_tcp_notsent_lowat(crate::net::stream::UNSENT_BYTES_MAX);
     let limits = worker.shared.handshake_limits.http2;
     let streams = Rc::new(SharedStreamState::new(timer));
     let mut mux = Mux::new(Peer::Client, limits, Rc::clone(&worker.write_buffers));

@@ -34,9 +34,10 @@ use crate::{
     rules::{error::ProxyError, headers, policy::Policy},
     runtime::clock::{Clock, Expiry},
     upstream::{
-        conn::UpstreamConn,
+        conn::{UpstreamConn, UpstreamIo},
         conn_pool::{InFlight, LocalEndpoint, PendingConnect},
         connect::{Attempts, ConnectError, PickedEndpoint, ProvisionalSuccess},
+        dial::{TCP_USER_TIMEOUT, set_user_timeout},
         h2::ClientConn,
         pool::PickError,
         retry::{self, RetryBudget, RetryReason},
@@ -145,7 +146,10 @@ impl UpstreamResponse {
     /// Returns the upstream connection to its pool, or to the client that it is dedicated to, if it is reusable;
     /// otherwise closes it. `keep_alive` means that the response was read completely and does not close the connection.
     pub(crate) fn release(self, worker: &Worker, keep_alive: bool) {
-        let UpstreamResponse { mut conn, in_flight, upload, lease, .. } = self;
+        let UpstreamResponse { mut conn, in_flight, upload, finishes_upload, lease, .. } = self;
+        if finishes_upload && let UpstreamIo::Http1(stream) = &conn.stream {
+            set_user_timeout(stream.tcp(), Some(TCP_USER_TIMEOUT));
+        }
         conn.read_buf.release_if_empty(&worker.buffers);
         // Bytes after the response belong to no request, so such a connection is closed.
         let is_reusable = keep_alive && upload == UploadState::Done && conn.read_buf.is_empty();
@@ -553,6 +557,9 @@ impl<'a> RetryState<'a> {
             self.picked.in_flight.0.record_keep_alive(req.response);
         }
         let finishes_upload = upload == UploadState::Sending && self.expects_rest_of_body(req.response);
+        if finishes_upload && let UpstreamIo::Http1(stream) = &conn.stream {
+            set_user_timeout(stream.tcp(), None);
+        }
         UpstreamResponse {
             conn,
             in_flight: self.picked.in_flight,

@@ -15,8 +15,14 @@ use tokio_rustls::TlsStream;
 
 use super::batch::BatchedSocket;
 
-/// Maximum number of slices in one write to a TLS stream: enough to fill rustls's send buffer of 64 KiB.
-const CHUNKS_MAX: usize = 64 * 1024 / CHUNK_BYTES + 2;
+/// How much may wait in a socket (tcp(7), TCP_NOTSENT_LOWAT). By default that is megabytes, and a peer that reads slowly
+/// seems to read nothing until a third of them has left.
+#[cfg(target_os = "linux")]
+pub(crate) const UNSENT_BYTES_MAX: u32 = 128 * 1024;
+/// The size of rustls's send buffer.
+pub(crate) const TLS_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum number of slices in one write to a TLS stream: enough to fill its send buffer.
+const CHUNKS_MAX: usize = TLS_BUFFER_BYTES / CHUNK_BYTES + 2;
 
 /// A connection with or without TLS. Only the TLS variant is boxed, so that a plain one stays small. Connections to a
 /// Unix socket have the same type; see [`crate::upstream::connect()`].

@@ -21,9 +21,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::h2::ClientStreamIo;
 use crate::{
     metrics::{AppMetrics, LocalCounter},
-    net::{batch::BatchedSocket, body_io::BodyIo, stream::Stream},
+    net::{batch::BatchedSocket, body_io::BodyIo, close::reset_on_close, stream::Stream},
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
-    upstream::dial::disable_user_timeout,
+    upstream::dial::set_user_timeout,
 };
 
 /// Maximum size of one read while waiting for an upstream response head. This keeps most of a large body in the socket,
@@ -155,7 +155,7 @@ impl UpstreamConn {
     ) -> Option<(UpstreamIo, Bytes, Option<UpstreamGuard>)> {
         let UpstreamConn { stream, read_buf, active, .. } = self;
         match &stream {
-            UpstreamIo::Http1(stream) => disable_user_timeout(stream.tcp()),
+            UpstreamIo::Http1(stream) => set_user_timeout(stream.tcp(), None),
             UpstreamIo::Http2(stream) if stream.is_tunnel() => {}
             UpstreamIo::Http2(_) => return None,
         }
@@ -167,8 +167,7 @@ impl UpstreamIo {
     /// Lets the endpoint learn of the close at once. A FIN would wait behind the data that it has not read.
     pub(crate) fn reset_on_drop(&self) {
         if let UpstreamIo::Http1(stream) = self {
-            let _already_closed =
-                socket2::SockRef::from(stream.tcp()).set_linger(Some(std::time::Duration::ZERO));
+            reset_on_close(stream.tcp());
         }
     }
 }

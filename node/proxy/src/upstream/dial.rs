@@ -30,12 +30,7 @@ use crate::{
 
 /// How long sent data may stay unacknowledged before the connection is dropped, regardless of the response timeout
 /// (tcp(7), TCP_USER_TIMEOUT).
-#[cfg(target_os = "linux")]
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How much of an upload may wait in the socket (tcp(7), TCP_NOTSENT_LOWAT). By default that is megabytes, and an endpoint
-/// that reads slowly seems to read nothing until a third of them has left.
-#[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 128 * 1024;
+pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// ALPN protocol ID of HTTP/1.1 (RFC 7301 §6).
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// Delay before retrying a connect to a Unix socket whose listen backlog is full.
@@ -182,7 +177,7 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
         #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
         #[cfg(target_os = "linux")]
-        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+        socket.set_tcp_notsent_lowat(crate::net::stream::UNSENT_BYTES_MAX)?;
         if let Some(keepalive) = &endpoint.keepalive() {
             socket.set_tcp_keepalive(keepalive)?;
         }
@@ -206,14 +201,14 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
     Ok(stream)
 }
 
-/// Disables `TCP_USER_TIMEOUT` on an upstream connection that has become a tunnel, so that only the client and the
-/// server decide when it ends.
-pub(crate) fn disable_user_timeout(stream: &TcpStream) {
+/// Sets `TCP_USER_TIMEOUT`. It also expires while the endpoint does not read, which in a tunnel or a full-duplex
+/// exchange may only be waiting for the client.
+pub(crate) fn set_user_timeout(stream: &TcpStream, timeout: Option<Duration>) {
     // This fails for Unix sockets, which have no such timeout.
     #[cfg(target_os = "linux")]
-    let _result = SockRef::from(stream).set_tcp_user_timeout(None);
+    let _result = SockRef::from(stream).set_tcp_user_timeout(timeout);
     #[cfg(not(target_os = "linux"))]
-    let _ = stream;
+    let _ = (stream, timeout);
 }
 
 /// Connects to a Unix socket. This completes immediately unless the server's listen backlog is full, in which case
@@ -282,7 +277,7 @@ mod tests {
         .await
         .unwrap();
         assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
-        disable_user_timeout(&stream);
+        set_user_timeout(&stream, None);
         assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), None);
     }
 }

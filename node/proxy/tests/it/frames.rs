@@ -80,6 +80,15 @@ impl RawH2Conn {
         RawH2Conn(stream)
     }
 
+    /// Sends `GET /` on a new connection whose flow-control windows never run out.
+    pub(crate) async fn download(mut stream: TcpStream) -> RawH2Conn {
+        let request = frame(HEADERS, END_HEADERS | END_STREAM, 1, &get_header_block("/", &[]));
+        let windows =
+            [frame(SETTINGS, 0, 0, &[0, 4, 64, 0, 0, 0]), frame(WINDOW_UPDATE, 0, 0, &[64, 0, 0, 0])];
+        send(&mut stream, [PREFACE, &windows.concat(), &request].concat()).await;
+        RawH2Conn(stream)
+    }
+
     /// Writes raw bytes to the HTTP/2 connection. Errors are ignored, because the next read shows whether the peer has
     /// closed the connection.
     pub(crate) async fn send(&mut self, bytes: &[u8]) {

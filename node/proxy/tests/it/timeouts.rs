@@ -302,12 +302,19 @@ async fn a_download_that_is_read_slowly_is_making_progress() {
     let origin = Origin::respond_once(response, AfterResponse::Close).await;
     let (_proxy, listen) =
         crate::route::serve_http_app(&origin, |app| app.timeouts.stream_idle = LIMIT).await;
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.set_recv_buffer_size(64 << 10).unwrap();
-    let mut client = socket.connect(listen).await.unwrap();
-    send(&mut client, GET).await;
-    read_head(&mut client).await.unwrap();
-    read_slowly(&mut client, LENGTH, LIMIT * 5 / 2).await;
+    let download = async |is_http2| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.set_recv_buffer_size(64 << 10).unwrap();
+        let mut client = socket.connect(listen).await.unwrap();
+        if is_http2 {
+            client = crate::frames::RawH2Conn::download(client).await.0;
+        } else {
+            send(&mut client, GET).await;
+            read_head(&mut client).await.unwrap();
+        }
+        timeout(TIMEOUT * 3, read_slowly(&mut client, LENGTH, LIMIT * 5 / 2)).await.unwrap();
+    };
+    tokio::join!(download(false), download(true));
 }
 
 /// Reads `length` bytes, at 200 kB/s for the first `period`.
@@ -319,4 +326,31 @@ async fn read_slowly(stream: &mut TcpStream, length: usize, period: Duration) {
             sleep(Duration::from_millis(80)).await;
         }
     }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_kernel_does_not_time_out_a_full_duplex_exchange() {
+    if passed_in_own_process().await {
+        return;
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[listener.local_addr().unwrap()]).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\na").await;
+    let (mut target, from) = listener.accept().await.unwrap();
+    // SAFETY: the descriptors are only queried, which fails for one that is not open.
+    #[expect(unsafe_code, reason = "the socket belongs to the proxy")]
+    let mut all = (0..1024).map(|fd| unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) });
+    let upstream = all
+        .find(|fd| socket2::SockRef::from(fd).local_addr().is_ok_and(|local| local.as_socket() == Some(from)))
+        .unwrap();
+    let has_timeout = || socket2::SockRef::from(&upstream).tcp_user_timeout().unwrap().is_some();
+    read_head(&mut target).await.unwrap();
+    send(&mut target, "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n").await;
+    read_head(&mut client).await.unwrap();
+    assert!(!has_timeout());
+    send(&mut client, "b").await;
+    send(&mut target, "c").await;
+    eventually("the pooled connection has its timeout again", has_timeout).await;
 }
