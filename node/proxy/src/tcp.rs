@@ -27,6 +27,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::{
     access_log::{AttemptLog, Reason},
     config::ProxyVersion,
+    limit::memory::Backlog,
     metrics::{AppMetrics, LocalCounter, Outcome},
     net::{
         address::Address,
@@ -74,6 +75,8 @@ const BULK_BYTES_MIN: usize = crate::runtime::buffers::BUFFER_BYTES / 2;
 /// How long a TCP session must have lasted before TCP keepalive is enabled on it. Short sessions thus avoid the four
 /// system calls that enable keepalive. The delay is far shorter than the idle time before the first keepalive probe.
 const KEEPALIVE_DELAY: Duration = Duration::from_secs(1);
+/// What a direction holds while its destination does not read: a buffer, or the TLS records made from it.
+const BLOCKED_BYTES: u64 = 40 << 10;
 
 /// The data that was read from a client connection before its TCP proxy session began, such as the server name (SNI).
 pub(crate) struct Preamble {
@@ -486,6 +489,9 @@ async fn copy_bidirectional(
         if let Some(reason) = tracker.update(up_result, down_result) {
             return Poll::Ready(reason);
         }
+        if !tracker.hold(worker, metrics, [up.is_blocked, down.is_blocked]) {
+            return Poll::Ready(CloseReason::Busy);
+        }
         match (up_result, down_result) {
             (Poll::Ready(_), Poll::Pending)
                 if client.has_failed() || client_error.as_mut().poll(cx).is_ready() =>
@@ -562,9 +568,21 @@ pub(crate) struct CloseTracker {
     /// The reason to record for closing the TCP session, set once a write to the client or the upstream has failed. The
     /// session may not end at once, because data already received from that peer may still have to be forwarded.
     write_failure: Option<CloseReason>,
+    backlog: Backlog,
 }
 
 impl CloseTracker {
+    /// Reserves memory for the directions that are blocked. Returns false if the session must be reset instead.
+    #[inline]
+    fn hold(&mut self, worker: &Worker, metrics: &AppMetrics, [up, down]: [bool; 2]) -> bool {
+        let bytes = (u64::from(up) + u64::from(down)) * BLOCKED_BYTES;
+        let is_held = self.backlog.hold(bytes, || worker.apps.memory(worker, &metrics.app));
+        if !is_held {
+            worker.limit_metrics.memory.inc();
+        }
+        is_held
+    }
+
     /// Returns why the session has ended; `None` while it continues. `up` is the direction from the client to the target.
     pub(crate) fn update(
         &mut self,

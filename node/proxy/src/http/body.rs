@@ -273,6 +273,8 @@ pub(crate) struct MessageWriter {
     is_framed: bool,
     /// Whether the end of the outgoing HTTP message has been buffered or sent.
     is_complete: bool,
+    /// Whether the next read waits for TLS to send what it has buffered.
+    pub(super) is_flushing: bool,
     /// Whether the connection is closed after the outgoing HTTP message.
     pub(super) is_last: bool,
     /// Whether large parts of the body may be transferred with `splice`.
@@ -316,7 +318,7 @@ impl MessageWriter {
         self.prefix.clear();
         self.suffix.clear();
         (self.prefix_sent, self.body_len, self.suffix_sent) = (0, 0, 0);
-        self.written = 0;
+        (self.written, self.is_flushing) = (0, false);
         self.pipe = None;
     }
 
@@ -365,7 +367,7 @@ impl MessageWriter {
         self.written
     }
 
-    /// Rewinds an outgoing HTTP message so that the same bytes are written again. The message must have no body.
+    /// Rewinds an outgoing HTTP message so that the same bytes are written again. None of its body may have been written.
     pub(crate) fn rewind(&mut self) {
         self.prefix_sent = 0;
     }
@@ -385,7 +387,7 @@ impl MessageWriter {
     pub(super) fn is_blocked(&self, source: &impl BodySource) -> bool {
         // On a framed stream, the head has been sent separately and stays in `prefix`.
         let has_text = self.has_pending() && !self.is_framed;
-        has_text || self.pipe.is_some() || !source.bytes().is_empty()
+        has_text || self.is_flushing || self.pipe.is_some() || !source.bytes().is_empty()
     }
 
     /// Sets whether large parts of an HTTP body may be moved between sockets with `splice(2)`, without copying through
@@ -437,6 +439,11 @@ impl MessageWriter {
                 return Poll::Ready(Ok(()));
             }
             if !self.is_complete && (self.is_head_only || !self.has_pending()) {
+                if !self.is_head_only {
+                    self.is_flushing = true;
+                    ready!(Pin::new(&mut *to).poll_flush(cx)).map_err(|_| TransferError::Destination)?;
+                    self.is_flushing = false;
+                }
                 match source.poll_bytes(cx) {
                     Poll::Ready(Ok(())) => self.stage_next(source),
                     Poll::Ready(Err(error)) => return Poll::Ready(Err(TransferError::Source(error))),

@@ -43,7 +43,12 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    net::{body_io::poll_flush_frames, close::CloseReason, stream::Stream},
+    limit::memory::Backlog,
+    net::{
+        body_io::poll_flush_frames,
+        close::{CloseReason, reset_on_close},
+        stream::{Stream, TLS_BUFFER_BYTES},
+    },
     rules::{fixed_response::FixedResponse, headers::ClientInfo},
     runtime::{
         clock::{Expiry, NEVER, Timer},
@@ -94,6 +99,8 @@ pub(crate) async fn serve(
         close_reason: None,
         is_graceful: true,
         linger: None,
+        backlog: Backlog::default(),
+        has_too_many_resets: false,
         state: ConnectionState::new(Rc::clone(&worker), listener, client_info, Rc::clone(&streams)),
     };
     let until = worker.clock.after(HANDSHAKE_TIMEOUT);
@@ -144,6 +151,8 @@ struct Session {
     /// Tracks the delivery of the last responses to the client, once the HTTP/2 connection is closing and all its
     /// requests have finished.
     linger: Option<Linger>,
+    backlog: Backlog,
+    has_too_many_resets: bool,
     state: ConnectionState,
 }
 
@@ -230,6 +239,11 @@ impl Session {
                 self.linger = None;
             }
             match self.state.worker.clock.poll_expired(&self.state.streams.timer, cx) {
+                Poll::Pending if !self.hold_backlog(&flushed) => {
+                    self.state.worker.limit_metrics.memory.inc();
+                    reset_on_close(self.io.tcp());
+                    return Poll::Ready(CloseMode::Immediate(CloseReason::Busy));
+                }
                 Poll::Pending => {
                     self.mux.borrow_mut().end_poll(flushed.is_pending());
                     return Poll::Pending;
@@ -246,6 +260,20 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Reserves memory for the frames that the socket has not accepted. Returns false if there is none.
+    fn hold_backlog(&mut self, flushed: &Poll<io::Result<()>>) -> bool {
+        let Session { mux, backlog, state, .. } = self;
+        // Streams add frames without waking a blocked connection.
+        let bytes = if flushed.is_ready() {
+            0
+        } else {
+            mux.borrow().unsent().len().max(TLS_BUFFER_BYTES) + TLS_BUFFER_BYTES
+        };
+        backlog.hold(bytes as u64, || {
+            Rc::clone(&state.stream_listener().binding.current_config(&state.worker).local.memory)
+        })
     }
 
     /// Returns how to close an HTTP/2 client connection after an I/O error. Not every such error counts as a failure: a

@@ -26,11 +26,15 @@ pub(crate) enum Need {
     Required,
     /// It does without, for example uncompressed. Such memory is denied first.
     Optional,
+    /// It has begun, and is reset because its peer does not read. Such memory is denied last.
+    Backlog,
 }
 
 pub(crate) struct MemoryBudget {
     /// What the rest of the process leaves for requests and the cache.
     available: AtomicU64,
+    /// The same for [`Need::Backlog`], which may also use most of the safety margin.
+    ceiling: AtomicU64,
     reserved: AtomicU64,
 }
 
@@ -53,17 +57,34 @@ pub(crate) struct Reservation {
     bytes: u64,
 }
 
-/// Whether an app may hold `held` bytes if that leaves `free`; `None` = less than nothing.
-fn admits(need: Need, held: u64, free: Option<u64>) -> bool {
-    match need {
-        Need::Required => held <= free.unwrap_or(0).saturating_mul(SHARE_FACTOR).max(GUARANTEED_BYTES),
-        Need::Optional => held <= free.unwrap_or(0),
+/// The memory of a connection that holds data only while its peer does not read.
+#[derive(Default)]
+pub(crate) struct Backlog(Option<Reservation>);
+
+impl Backlog {
+    /// See [`Reservation::hold`]. `account` is called when the first bytes are held.
+    #[inline]
+    pub(crate) fn hold(&mut self, bytes: u64, account: impl FnOnce() -> Rc<Account>) -> bool {
+        bytes == 0 && self.0.is_none() || self.0.get_or_insert_with(|| account().reservation()).hold(bytes)
     }
 }
 
 impl MemoryBudget {
     pub(crate) fn unlimited() -> Self {
-        Self { available: AtomicU64::new(u64::MAX / 2), reserved: AtomicU64::new(0) }
+        let [available, ceiling, reserved] = [u64::MAX / 2, u64::MAX / 2, 0].map(AtomicU64::new);
+        Self { available, ceiling, reserved }
+    }
+
+    /// Whether an app may hold `held` bytes, of which `more` are new.
+    #[inline]
+    fn admits(&self, need: Need, held: u64, more: u64) -> bool {
+        let (limit, factor, guaranteed) = match need {
+            Need::Optional => (&self.available, 1, 0),
+            Need::Required => (&self.available, SHARE_FACTOR, GUARANTEED_BYTES),
+            Need::Backlog => (&self.ceiling, SHARE_FACTOR * SHARE_FACTOR, GUARANTEED_BYTES),
+        };
+        let free = limit.load(Relaxed).saturating_sub(self.reserved()).saturating_sub(more);
+        held <= free.saturating_mul(factor).max(guaranteed)
     }
 
     pub(crate) fn reserved(&self) -> u64 {
@@ -72,6 +93,10 @@ impl MemoryBudget {
 
     pub(crate) fn set_available(&self, bytes: u64) {
         self.available.store(bytes, Relaxed);
+    }
+
+    pub(crate) fn set_ceiling(&self, bytes: u64) {
+        self.ceiling.store(bytes, Relaxed);
     }
 
     pub(crate) fn free(&self) -> u64 {
@@ -116,12 +141,22 @@ impl Reservation {
     #[must_use]
     pub(crate) fn grow(&mut self, more: u64, need: Need) -> bool {
         let Account { budget, reserved } = &*self.account;
-        let is_admitted =
-            admits(need, reserved.get().saturating_add(more), budget.shared.free().checked_sub(more));
+        let is_admitted = budget.shared.admits(need, reserved.get().saturating_add(more), more);
         if is_admitted {
             self.resize(self.bytes + more);
         }
         is_admitted
+    }
+
+    /// Changes the size to what a stream holds for its peer. Returns false if the stream must be reset instead.
+    #[inline]
+    #[must_use]
+    pub(crate) fn hold(&mut self, bytes: u64) -> bool {
+        if bytes > self.bytes {
+            return self.grow(bytes - self.bytes, Need::Backlog);
+        }
+        self.resize(bytes);
+        true
     }
 
     /// Changes the size whatever is free, for a request that has begun.
@@ -164,6 +199,8 @@ mod tests {
         assert_eq!(held.each_ref().map(|all| all.bytes / MIB), [80, 16]);
         assert!(quiet.reservation().grow(3 * MIB, Need::Required));
         assert!(!quiet.reservation().grow(u64::MAX, Need::Required));
+        shared.set_ceiling(113 * MIB);
+        assert_eq!(fill(&first, Need::Backlog).bytes, 11 * MIB, "streams that have begun are denied last");
         shared.set_available(0);
         assert!(quiet.reservation().grow(GUARANTEED_BYTES, Need::Required));
         assert!(!quiet.reservation().grow(1, Need::Optional));

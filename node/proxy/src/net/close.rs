@@ -18,7 +18,7 @@ pub(crate) enum CloseReason {
     Idle,
     Cut,
     NoTarget,
-    /// All targets are at their concurrency limit, or no file descriptor is left.
+    /// All targets are at their concurrency limit, or no file descriptor or memory is left.
     Busy,
 }
 

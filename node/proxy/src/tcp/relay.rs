@@ -118,6 +118,10 @@ pub(crate) async fn relay<U: UpstreamIo>(
         if let Some(reason) = tracker.update(up_result, down_result) {
             return Poll::Ready(reason);
         }
+        if !tracker.hold(worker, metrics, [&up, &down].map(|one| one.is_unflushed || !one.filled.is_empty()))
+        {
+            return Poll::Ready(CloseReason::Busy);
+        }
         if up.bytes_written + down.bytes_written != before {
             if !has_begun && up.bytes_written > preface {
                 has_begun = true;
@@ -207,12 +211,11 @@ impl<'a> Direction<'a> {
             if self.state == DirectionState::Done {
                 return Poll::Ready(Ok(()));
             }
-            if self.write_failed || ready!(self.write(cx, to)).is_err() {
+            if self.write_failed || ready!(self.write(cx, worker, to)).is_err() {
                 (self.state, self.write_failed) = (DirectionState::Done, true);
                 return Poll::Ready(Err(CopyError::Sink));
             }
             if self.state == DirectionState::Draining {
-                self.release_buffer(worker);
                 // If the other direction has failed, a reset follows, and no clean shutdown may precede it.
                 if !opposite_failed {
                     ready!(Pin::new(&mut *to).poll_shutdown(cx)).map_err(|_| CopyError::Sink)?;
@@ -223,8 +226,6 @@ impl<'a> Direction<'a> {
             let read = self.read(cx, worker, from);
             if read.is_pending() {
                 self.release_buffer(worker);
-                // There is nothing more to read for now, so flush what the TLS layer has buffered.
-                ready!(self.flush(cx, to)).map_err(|_| CopyError::Sink)?;
             }
             ready!(read).map_err(|_| CopyError::Source)?;
         }
@@ -238,9 +239,7 @@ impl<'a> Direction<'a> {
         worker: &Worker,
         from: &mut (impl AsyncRead + Unpin),
     ) -> Poll<io::Result<()>> {
-        let buffer = self.buffer.get_or_insert_with(|| worker.buffers.take());
-        buffer.clear();
-        self.filled = 0..0;
+        let buffer = self.buffer.insert(worker.buffers.take());
         match ready!(buffer.poll_read(cx, from, usize::MAX)) {
             // Many clients and servers end their direction without close_notify.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
@@ -255,14 +254,20 @@ impl<'a> Direction<'a> {
         Poll::Ready(Ok(()))
     }
 
-    fn write(&mut self, cx: &mut Context<'_>, to: &mut (impl AsyncWrite + Unpin)) -> Poll<io::Result<()>> {
+    /// Writes and flushes all that was read, so that a blocked direction holds the data of only one read.
+    fn write(
+        &mut self,
+        cx: &mut Context<'_>,
+        worker: &Worker,
+        to: &mut (impl AsyncWrite + Unpin),
+    ) -> Poll<io::Result<()>> {
         loop {
             let bytes: &[u8] = match &self.buffer {
                 Some(buffer) if self.prefix.is_empty() => &buffer[self.filled.clone()],
                 Some(_) | None => &self.prefix,
             };
             if bytes.is_empty() {
-                return Poll::Ready(Ok(()));
+                break;
             }
             let n = ready!(Pin::new(&mut *to).poll_write(cx, bytes))?;
             if n == 0 {
@@ -277,9 +282,7 @@ impl<'a> Direction<'a> {
                 self.prefix.advance(n);
             }
         }
-    }
-
-    fn flush(&mut self, cx: &mut Context<'_>, to: &mut (impl AsyncWrite + Unpin)) -> Poll<io::Result<()>> {
+        self.release_buffer(worker);
         if self.is_unflushed {
             ready!(Pin::new(to).poll_flush(cx))?;
             self.is_unflushed = false;

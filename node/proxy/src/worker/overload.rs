@@ -1,6 +1,6 @@
 //! Measures the memory of the process, and derives what requests and the cache may use.
 //!
-//! As memory runs out, the cache is evicted, compression stops, and then new requests are refused; see
+//! As memory runs out, the cache is evicted, compression stops, new requests are refused, and stalled streams are reset; see
 //! [`crate::limit::memory`]. Memory that requests did not reserve, such as that of idle connections, can still fill the
 //! budget. New connections are then rejected, before the OOM killer ends the process.
 //!
@@ -95,6 +95,7 @@ impl Overload {
             (other + resident.max(claims.map_or(0, |claims| claims.get(*id))), used + resident)
         });
         self.requests.set_available((budget / 100 * TRAFFIC_PERCENT).saturating_sub(other));
+        self.requests.set_ceiling((budget / 100 * HIGH_WATERMARK_PERCENT).saturating_sub(other));
         caches.limit_capacity(cache_limit(self.requests.free()));
         let was_shedding = self.is_shedding();
         let now_shedding = should_shed(was_shedding, used, budget);

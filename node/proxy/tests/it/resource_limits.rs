@@ -22,9 +22,9 @@ use flotilla_proxy::{
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
+    io::{AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
-    sync::mpsc,
+    sync::{mpsc, watch},
     task::JoinSet,
     time::{Instant, timeout},
 };
@@ -33,7 +33,7 @@ use crate::{
     frames::{Outcome, RawH2Conn, frame},
     h3,
     support::*,
-    tls_support::TestCa,
+    tls_support::{TestCa, tls},
 };
 
 static EXPORTER: LazyLock<PrometheusHandle> = LazyLock::new(|| {
@@ -528,5 +528,75 @@ async fn a_session_for_which_no_descriptor_is_left_is_logged_as_busy() {
         let (_, batch) = timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
         assert_eq!(batch.records().next().unwrap().reason(), Reason::Busy, "{protocol:?}");
         proxy.shutdown(Duration::ZERO).await;
+    }
+}
+
+#[tokio::test]
+async fn streams_of_every_kind_are_reset_if_they_stall_without_memory() {
+    const BALLAST: usize = 256 << 20;
+    const STREAMS: usize = 16;
+    const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\n\r\n";
+    if passed_in_own_process().await {
+        return;
+    }
+    let budget = anon_memory_kib() * 1024 + BALLAST as u64 / 2;
+    let proxy = proxy_with(|config| (config.workers, config.memory_budget) = (1, Some(budget)));
+    let (ca, flood) = (TestCa::new(), watch::Sender::new(false));
+    ca.issue("web", &["web.test"]);
+    let (mut clients, mut kinds) = (Vec::new(), Vec::new());
+    for kind in ["events", "events-tls", "events-h2", "websocket", "websocket-tls", "tcp", "tcp-tls"] {
+        let (ended, flood) = (watch::Sender::new(0), flood.subscribe());
+        let count = ended.subscribe();
+        let origin = Origin::new(move |mut stream| {
+            let (ended, mut flood) = (ended.clone(), flood.clone());
+            Box::pin(async move {
+                socket2::SockRef::from(&stream).set_send_buffer_size(64 << 10).unwrap();
+                match read_head(&mut stream).await.unwrap().contains("websocket") {
+                    true => send(&mut stream, format!("HTTP/1.1 101 x\r\n{UPGRADE}")).await,
+                    false => send(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await,
+                }
+                flood.changed().await.unwrap();
+                while stream.write_all(&[0; 8192]).await.is_ok() {}
+                ended.send_modify(|ended| *ended += 1);
+            })
+        })
+        .await;
+        let (mut app, listen) =
+            app(if kind.starts_with("tcp") { Protocol::Tcp } else { Protocol::Http }, &[origin.address]);
+        app.app = kind.into();
+        app.ports[0].tls = kind.ends_with("tls").then(|| ca.tls(&["web"]));
+        app.ports[0].socket.send_buffer = 16 << 10;
+        serve(&proxy, &app).await;
+        let request = format!(
+            "GET / HTTP/1.1\r\nhost: web.test\r\n{}",
+            if kind.starts_with("web") { UPGRADE } else { "\r\n" }
+        );
+        for _ in 0..STREAMS {
+            let client: Box<dyn AsyncWrite> = if kind.ends_with("h2") {
+                let mut raw = RawH2Conn::download(connect(listen).await).await;
+                assert_eq!(raw.outcome(false).await, Outcome::Status(200));
+                Box::new(raw.0)
+            } else if kind.ends_with("tls") {
+                let mut client = tls(&ca.client().connector(), listen, "web.test").await.unwrap();
+                client.write_all(request.as_bytes()).await.unwrap();
+                client.read_u8().await.unwrap();
+                Box::new(client)
+            } else {
+                let mut client = connect(listen).await;
+                send(&mut client, &request).await;
+                read_head(&mut client).await.unwrap();
+                Box::new(client)
+            };
+            clients.push(client);
+        }
+        kinds.push((kind, count, origin));
+    }
+    let _ballast = std::hint::black_box(vec![1_u8; BALLAST]);
+    eventually("the overload is detected", || proxy.is_overloaded()).await;
+    assert_eq!(proxy.connections(), 7 * 16, "quiet streams stay");
+    flood.send_replace(true);
+    for (kind, ended, _origin) in &kinds {
+        // The memory that each app is guaranteed is enough for twelve at most.
+        eventually(kind, || *ended.borrow() >= STREAMS - 12).await;
     }
 }

@@ -11,7 +11,7 @@ use flotilla_http::{
     head::{Head, KnownHeader},
 };
 
-use super::{Exchange, IDLE_RESPONSE_BYTES, KeepAlive, RequestBuffers, admit::RoutedRequest};
+use super::{Exchange, IDLE_RESPONSE_BYTES, KeepAlive, RequestBuffers, admit::RoutedRequest, memory_needed};
 use crate::{
     access_log::Reason,
     cache::conditional::Conditions,
@@ -287,14 +287,25 @@ pub(super) fn stream_body<C: Downstream>(
             timeouts: &policy.timeouts,
             state: body_copy::CopyState::default(),
         };
-        let (reserved, memory) = (exchange.memory.bytes(), &mut exchange.memory);
+        let (mut reserved, memory) = (exchange.memory.bytes(), &mut exchange.memory);
         let abort = poll_fn(|cx| {
             let progress = transfer.poll(cx);
             if progress.is_pending() && is_passthrough {
                 // Event streams are many, and hold no buffer between two events. A buffered upload is still in memory.
-                let is_idle =
-                    transfer.upstream_response.conn.read_buf.is_released() && transfer.read_buf.is_released();
-                memory.resize(if is_idle { IDLE_RESPONSE_BYTES } else { reserved });
+                let download_buf = &mut transfer.upstream_response.conn.read_buf;
+                if transfer.download.decoded().is_empty() {
+                    download_buf.release_if_empty(&transfer.worker.buffers);
+                }
+                if download_buf.is_released()
+                    && transfer.read_buf.is_released()
+                    && !transfer.response_writer.is_flushing
+                {
+                    reserved = reserved.min(memory_needed(Framing::Chunked));
+                    memory.resize(IDLE_RESPONSE_BYTES);
+                } else if !memory.hold(reserved) {
+                    transfer.worker.limit_metrics.memory.inc();
+                    return Poll::Ready(Some(CloseAction::Reset(CloseReason::Busy)));
+                }
             }
             if C::IS_FRAMED && progress.is_pending() && response.framing().has_framed_body {
                 // A gRPC stream may stay open for days, so free its heads, which have already been sent.
