@@ -128,17 +128,21 @@ impl FloodGuard {
     }
 
     /// Scans bytes received from an HTTP/2 client, and fails if its frames exceed a control frame rate limit or violate
-    /// a framing rule. `now` is the time in milliseconds.
+    /// a framing rule. `now` is the time in milliseconds. Scanning may continue after [`FloodError::Resets`].
     #[inline]
     pub fn scan(&mut self, mut bytes: &[u8], now: u64) -> Result<(), FloodError> {
+        let mut result = Ok(());
         while !bytes.is_empty() {
             self.scanner.skip_payload(&mut bytes);
             if let Some((kind, flags)) = self.scanner.read_header(&mut bytes) {
                 self.check(kind, flags)?;
-                self.count(kind, flags, now)?;
+                match self.count(kind, flags, now) {
+                    resets @ Err(FloodError::Resets) => result = resets,
+                    other => other?,
+                }
             }
         }
-        Ok(())
+        result
     }
 
     fn check(&mut self, kind: u8, flags: u8) -> Result<(), FloodError> {

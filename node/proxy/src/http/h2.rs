@@ -362,7 +362,16 @@ impl Session {
         if let Err(error) = flood_guard.scan(&bytes[bytes.len() - n..], worker.clock.now()) {
             let limits = &worker.limit_metrics;
             let (limit, reason) = match error {
-                FloodError::Resets => (&limits.h2_resets, Reason::ENHANCE_YOUR_CALM),
+                // Expired deadlines look the same. Without new streams a reset costs nothing, so the open ones may finish.
+                FloodError::Resets => {
+                    if !std::mem::replace(&mut self.has_too_many_resets, true) {
+                        limits.h2_resets.inc();
+                        mux.borrow_mut().send_final_goaway(Reason::ENHANCE_YOUR_CALM);
+                        self.goaway = GoAwayState::Draining(CloseReason::Done);
+                        state.start_draining();
+                    }
+                    return Poll::Ready(Ok(n));
+                }
                 FloodError::Pings => (&limits.h2_pings, Reason::ENHANCE_YOUR_CALM),
                 FloodError::Settings => (&limits.h2_settings, Reason::ENHANCE_YOUR_CALM),
                 FloodError::FrameSize => (&limits.framing, Reason::FRAME_SIZE_ERROR),

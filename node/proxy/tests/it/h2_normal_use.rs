@@ -150,3 +150,23 @@ async fn a_client_may_cancel_any_number_of_responses_that_have_begun() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn too_many_cancellations_stop_new_streams_and_let_open_ones_finish() {
+    let origin = Origin::http("").await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut raw = RawH2Conn::connect(listen).await;
+    raw.send(&frame(HEADERS, END_HEADERS, 1, &post_header_block("/", &[("content-length", "1")]))).await;
+    eventually("the upload has begun", || origin.accepted() == 1).await;
+    let get = |id| complete_request(id, &get_header_block("/", &[]));
+    let cancelled =
+        (1..150).flat_map(|n| [get(2 * n + 1), frame(RST_STREAM, 0, 2 * n + 1, &CANCEL)].concat());
+    raw.send(&cancelled.collect::<Vec<_>>()).await;
+    while raw.read_frame().await.unwrap().0 != GOAWAY {}
+    raw.send(&[get(1001), frame(DATA, END_STREAM, 1, b"a")].concat()).await;
+    let mut responses = Vec::new();
+    while let Some((kind, _, stream, _)) = raw.read_frame().await {
+        responses.extend((kind == HEADERS).then_some(stream));
+    }
+    assert_eq!(responses, [1]);
+}
