@@ -436,3 +436,32 @@ async fn a_new_session_sticks_to_its_pool_on_every_node_until_the_pool_has_weigh
     }
     assert!((1..40).contains(&in_canary), "{in_canary}");
 }
+
+#[tokio::test]
+async fn an_undrained_target_starts_slowly() {
+    let (a, b, proxy) = (Origin::http("a").await, Origin::http("b").await, proxy());
+    let (mut app, listen) = app(flotilla_proxy::config::Protocol::Http, &[a.address, b.address]);
+    serve(&proxy, &app).await;
+    // Both targets inherit their full weight.
+    let balance = &mut app.pools.get_mut("default").unwrap().balance;
+    (balance.strategy, balance.slow_start) = ("round_robin".to_owned(), HOUR);
+    app.generation += 1;
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    let mut share = async || {
+        let mut percent = 0;
+        for _ in 0..100 {
+            percent += usize::from(get(&mut client, "/").await.1 == "b");
+        }
+        percent
+    };
+    let restart = async {
+        proxy.set_weights("web", &[(b.address.to_string(), 0)].into());
+        while share().await > 0 {}
+        proxy.set_weights("web", &[].into());
+        while share().await == 0 {}
+        share().await
+    };
+    let share = tokio::time::timeout(TIMEOUT * 3, restart).await.unwrap();
+    assert!((1..20).contains(&share), "{share} %");
+}
