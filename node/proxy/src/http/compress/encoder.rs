@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 
 use brotli::CompressorWriter;
 use flate2::{Compression, write::GzEncoder};
+use zstd::zstd_safe::CParameter;
 
 use crate::config::ContentCoding;
 
@@ -34,12 +35,11 @@ impl Encoder {
                 Encoder::Gzip(GzEncoder::new(out, Compression::new(level.max(GZIP_LEVEL_MIN))))
             }
             ContentCoding::Zstd => {
-                let encoder =
-                    zstd::stream::write::Encoder::new(out, zstd_level(level)).and_then(|mut encoder| {
-                        encoder.window_log(WINDOW_LOG)?;
-                        Ok(encoder)
-                    });
-                Encoder::Zstd(encoder.expect("zstd supports this level and window size"))
+                let encoder = zstd::stream::write::Encoder::new(out, 0).and_then(|mut encoder| {
+                    zstd_parameters(level).into_iter().try_for_each(|one| encoder.set_parameter(one))?;
+                    Ok(encoder)
+                });
+                Encoder::Zstd(encoder.expect("zstd supports these parameters"))
             }
             ContentCoding::Brotli => {
                 let encoder =
@@ -109,14 +109,16 @@ impl Encoder {
 }
 
 /// Maps a gzip level to a zstd level. Measured on pages of 8 and 64 KiB, zstd levels 1, 2, 4 and 6 compress 250, 200,
-/// 130 and 60 MB/s.
-fn zstd_level(gzip: u32) -> i32 {
-    match gzip {
+/// 130 and 60 MB/s. All get the tables of level 1, because their own take up to 1.5 MiB.
+pub(super) fn zstd_parameters(gzip: u32) -> [CParameter; 4] {
+    use CParameter::{ChainLog, CompressionLevel, HashLog, WindowLog};
+    let level = match gzip {
         0 | 1 => 1,
         2 => 2,
         3..=8 => 4,
         _ => 6,
-    }
+    };
+    [CompressionLevel(level), WindowLog(WINDOW_LOG), HashLog(14), ChainLog(13)]
 }
 
 /// Maps a gzip level to a Brotli quality. Qualities 0, 1, 2 and 3 compress 115, 95, 70 and 65 MB/s; none is as fast as

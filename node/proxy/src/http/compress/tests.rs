@@ -249,3 +249,21 @@ fn buffered_input_is_flushed_before_a_source_error_is_returned() {
     GzDecoder::new(&out[..]).read_exact(&mut text).unwrap();
     assert_eq!((&text, end), (b"half", BodyError::Incomplete));
 }
+
+#[test]
+fn zstd_takes_about_the_same_memory_at_every_level() {
+    use zstd::zstd_safe::{CCtx, InBuffer, OutBuffer};
+    let size = |level| {
+        let mut context = CCtx::create();
+        for parameter in encoder::zstd_parameters(level) {
+            context.set_parameter(parameter).unwrap();
+        }
+        context
+            .compress_stream(&mut OutBuffer::around(&mut [0_u8; 64][..]), &mut InBuffer::around(b"a"))
+            .unwrap();
+        context.sizeof()
+    };
+    for level in 2..=9 {
+        assert!(size(level) <= size(1) + (64 << 10), "{} at level {level}", size(level));
+    }
+}
