@@ -205,7 +205,7 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
 fn log_warnings<'a>(apps: impl IntoIterator<Item = &'a AppSpec>) {
     for app in apps {
         for warning in flotilla_spec::warnings(app) {
-            warn!(app = %app.name, warning, "insecure setting");
+            warn!(app = %app.name, warning, "the spec has a warning");
         }
     }
 }

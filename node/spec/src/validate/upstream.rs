@@ -82,7 +82,7 @@ pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mu
         if check.kind == CheckKind::Http {
             findings
                 .add("upstream.protocol", CONTRADICTION, "HTTP health checks use HTTP/1.1, not HTTP/2")
-                .help("write `check = \"tcp\"`, or `protocol = \"auto\"` with TLS");
+                .help("write `check = \"tcp\"`, or `protocol = \"auto\"` with TLS if the targets also support HTTP/1.1");
         }
     }
 }
