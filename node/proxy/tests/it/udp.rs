@@ -620,8 +620,8 @@ async fn accepted_one_way_traffic_ends_a_series_of_failures() {
 async fn the_rate_limit_counts_each_request_whatever_the_target_responds() {
     use flotilla_proxy::config::{RateConfig, RateKey};
     for responses in 0..=2 {
-        let (target, proxy) = (Target::with_responses("", responses).await, proxy());
-        let (mut app, listen) = udp(&[target.address], 2);
+        let (target, proxy) = (UdpSocket::bind(ANY).await.unwrap(), proxy_with(|config| config.workers = 1));
+        let (mut app, listen) = udp(&[target.local_addr().unwrap()], 2);
         app.limits.rate = Some(RateConfig {
             key: RateKey::ClientIp,
             per_second: 1,
@@ -631,11 +631,20 @@ async fn the_rate_limit_counts_each_request_whatever_the_target_responds() {
         });
         serve(&proxy, &app).await;
         let client = client(listen).await;
-        for _ in 0..5 {
+        for _ in 0..2 {
             client.send(b"query").await.unwrap();
+            let (_, from) = timeout(TIMEOUT, target.recv_from(&mut [0; 9])).await.unwrap().unwrap();
+            for _ in 0..responses {
+                target.send_to(b"response", from).await.unwrap();
+                recv_response(&client).await;
+            }
         }
-        eventually("three are rejected", || proxy.status()[0].tally.rejected == 3).await;
-        eventually("two arrive", || target.received.load(SeqCst) == 2).await;
+        client.send(b"excess").await.unwrap();
+        let other = UdpSocket::bind("127.0.0.2:0").await.unwrap();
+        for _ in 0..2 {
+            other.send_to(b"other", listen).await.unwrap();
+            assert_eq!(recv_response(&target).await, "other", "{responses} responses");
+        }
     }
 }
 
