@@ -74,7 +74,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
         if self.state.is_upload_blocked.is_some() {
             return self.poll_rest_of_upload(cx);
         }
-        let before = self.request_writer.bytes_written() + self.response_writer.bytes_written();
+        let before = self.progress();
         if self.upstream_response.upload == UploadState::Sending && self.poll_request(cx).is_err() {
             return Poll::Ready(Some(client_disconnected()));
         }
@@ -88,7 +88,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
         if self.poll_disconnected(cx).is_ready() {
             return Poll::Ready(Some(client_disconnected()));
         }
-        if self.request_writer.bytes_written() + self.response_writer.bytes_written() != before {
+        if self.progress() != before {
             self.state.send_queue = SendQueues::default();
             self.deadline.extend(&self.worker.clock);
         }
@@ -108,13 +108,19 @@ impl<C: Downstream> BodyCopy<'_, C> {
         }
     }
 
+    /// Grows with each byte that is read or written. A filter may read a whole body before it writes any of it.
+    fn progress(&self) -> u64 {
+        let written = self.request_writer.bytes_written() + self.response_writer.bytes_written();
+        written + self.upload.bytes() + self.download.bytes()
+    }
+
     /// Forwards the rest of the request body upstream after the complete response has been sent to the client. If
     /// forwarding fails, the client's connection is not reset, because a TCP reset could discard response data that the
     /// client has not read yet.
     #[cold]
     fn poll_rest_of_upload(&mut self, cx: &mut Context<'_>) -> Poll<Option<CloseAction>> {
         self.state.has_waited = true;
-        let before = self.request_writer.bytes_written();
+        let before = self.progress();
         if self.upstream_response.upload == UploadState::Sending && self.poll_request(cx).is_err() {
             return Poll::Ready(None);
         }
@@ -142,9 +148,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
             received: &metrics.received_client,
         };
         let is_blocked = flushed.is_pending() || self.request_writer.is_blocked(&source);
-        if self.state.is_upload_blocked.replace(is_blocked) != Some(is_blocked)
-            || self.request_writer.bytes_written() != before
-        {
+        if self.state.is_upload_blocked.replace(is_blocked) != Some(is_blocked) || self.progress() != before {
             let window = if is_blocked { self.timeouts.stream_idle } else { self.timeouts.request_body };
             self.deadline.start(&self.worker.clock, TimeoutKind::Body, window);
         }

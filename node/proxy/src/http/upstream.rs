@@ -78,6 +78,10 @@ pub(crate) trait RequestSource: BodySource {
     fn send_continue(&mut self);
     /// Notifies the source of a request body that trailers can be sent upstream even if the body has a known length.
     fn expect_trailers(&mut self) {}
+    /// How much of the body has arrived, including what a filter holds back.
+    fn bytes_received(&self) -> u64 {
+        0
+    }
     /// Writes to the client the interim (1xx) responses queued by [`RequestSource::send_interim`] and
     /// [`RequestSource::send_continue`].
     fn poll_flush_interim(&mut self, cx: &mut Context<'_>) -> Poll<()>;

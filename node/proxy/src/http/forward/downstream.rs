@@ -59,12 +59,9 @@ impl<C: Downstream> BodySource for DownstreamBody<'_, C> {
     }
 
     fn consume(&mut self, n: usize) {
-        if let Some(mirror) = &mut self.mirror {
-            let bytes = match &self.filter_chain {
-                Some(chain) if chain.filters_body(Direction::Request) => chain.bytes(Direction::Request),
-                Some(_) | None => self.body.bytes(),
-            };
-            mirror.append_body(&bytes[..n]);
+        if let Some(mirror) = self.mirror.take() {
+            mirror.append_body(&self.bytes()[..n]);
+            self.mirror = Some(mirror);
         }
         match &mut self.filter_chain {
             Some(chain) if chain.filters_body(Direction::Request) => chain.consume(Direction::Request, n),
@@ -124,6 +121,10 @@ impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
             response.write_headers(out);
             out.extend_from_slice(b"\r\n");
         }
+    }
+
+    fn bytes_received(&self) -> u64 {
+        self.body.decoder.bytes()
     }
 
     fn expect_trailers(&mut self) {

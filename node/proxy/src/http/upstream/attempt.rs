@@ -202,7 +202,8 @@ impl<F: RequestSource> Attempt<'_, F> {
     }
 
     fn poll_request(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
-        let before = self.request_writer.bytes_written();
+        let progress = |this: &Self| this.request_writer.bytes_written() + this.source.bytes_received();
+        let before = progress(self);
         let sent = &self.metrics.sent_upstream;
         match self.upload {
             UploadState::AwaitingContinue => {
@@ -238,7 +239,7 @@ impl<F: RequestSource> Attempt<'_, F> {
                 }
                 UploadState::Sending => {
                     let is_blocked = self.request_writer.is_blocked(self.source);
-                    if self.request_writer.bytes_written() != before || is_blocked != self.is_blocked {
+                    if progress(self) != before || is_blocked != self.is_blocked {
                         self.is_blocked = is_blocked;
                         let timeout = if is_blocked { self.send_timeout } else { self.read_timeout };
                         self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);

@@ -131,6 +131,10 @@ impl<F: RequestSource> RequestSource for ReplayBody<'_, F> {
         self.source.send_interim(response);
     }
 
+    fn bytes_received(&self) -> u64 {
+        self.source.bytes_received()
+    }
+
     fn expect_trailers(&mut self) {
         self.source.expect_trailers();
     }
