@@ -202,3 +202,8 @@ impl Drop for Watch {
         self.log.update_readers(&self.app, false);
     }
 }
+
+/// Whether google/rpc/code.proto maps this gRPC status to a 5xx.
+pub fn is_grpc_error(status: u32) -> bool {
+    matches!(status, 2 | 4 | 12..=15)
+}

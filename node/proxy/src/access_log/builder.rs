@@ -230,7 +230,10 @@ impl RecordBuilder {
             None => {}
         }
         for name in &source.headers {
-            let value = request.get_all_named(name.as_bytes()).next();
+            let mut value = request.get_all_named(name.as_bytes()).next();
+            if !logs_query && name == "referer" {
+                value = value.and_then(|url| url.split(|byte| *byte == b'?').next());
+            }
             self.push_header(value.filter(|_| !source.identity_headers.contains(name)).unwrap_or_default());
         }
     }
@@ -311,6 +314,10 @@ impl RecordBuilder {
         self.entry.cache = Some(result);
     }
 
+    pub(crate) fn set_grpc_status(&mut self, status: u32) {
+        self.entry.grpc_status = Some(status);
+    }
+
     /// Records why the request or session ended.
     pub(crate) fn set_reason(&mut self, end_reason: Reason) {
         self.entry.reason = end_reason;
@@ -384,7 +391,8 @@ impl RecordBuilder {
             span.attempts = attempts;
             span
         });
-        entry.is_for_readers |= source.config.is_some() && (entry.status >= 500 || entry.reason.is_failure());
+        let is_error = entry.status >= 500 || entry.grpc_status.is_some_and(super::is_grpc_error);
+        entry.is_for_readers |= source.config.is_some() && (is_error || entry.reason.is_failure());
         entry.is_for_sink = entry.is_for_readers && source.has_sink();
         entry.is_for_readers = entry.is_for_readers || log.shared.has_reader(&source.app);
         if entry.is_for_readers || entry.span.is_some() {

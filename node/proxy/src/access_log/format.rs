@@ -80,8 +80,16 @@ fn field_value<'a>(record: Record<'a>, config: &'a LogConfig, field: LogField) -
     }
 }
 
-fn fields(config: &LogConfig) -> &[LogField] {
-    if config.fields.is_empty() { LogField::ALL } else { &config.fields }
+/// Returns the names and values of the fields that have a value.
+fn fields<'a>(
+    record: Record<'a>,
+    config: &'a LogConfig,
+) -> impl Iterator<Item = (&'static str, FieldValue<'a>)> {
+    let fields = if config.fields.is_empty() { LogField::ALL } else { &config.fields[..] };
+    let grpc_status = record.grpc_status().filter(|_| fields.contains(&LogField::Status));
+    let values = fields.iter().map(move |field| (field.name(), field_value(record, config, *field)));
+    let values = values.filter(|(_, value)| !matches!(value, FieldValue::None));
+    values.chain(grpc_status.map(|status| ("grpc_status", FieldValue::Number(status.into()))))
 }
 
 fn write_json(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
@@ -92,12 +100,8 @@ fn write_json(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
         out.extend_from_slice(b"\":");
         separator = b',';
     };
-    for field in fields(config) {
-        let value = field_value(record, config, *field);
-        if matches!(value, FieldValue::None) {
-            continue;
-        }
-        key(field.name(), out);
+    for (name, value) in fields(record, config) {
+        key(name, out);
         match value {
             FieldValue::Number(_) | FieldValue::Millis(_) => write_unquoted(&value, out),
             _ => {
@@ -144,12 +148,7 @@ fn write_logfmt(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
             value => write_unquoted(value, out),
         }
     };
-    for field in fields(config) {
-        match field_value(record, config, *field) {
-            FieldValue::None => {}
-            value => pair(field.name(), &value, out),
-        }
-    }
+    fields(record, config).for_each(|(name, value)| pair(name, &value, out));
     for (name, value) in record.headers().filter(|(_, value)| !value.is_empty()) {
         pair(name, &FieldValue::Text(value), out);
     }

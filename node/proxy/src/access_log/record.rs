@@ -80,7 +80,7 @@ reasons! {
     Busy "busy",
     /// A middleware layer of the program that embeds the proxy failed (500).
     LayerFailed "layer_failed",
-    /// A WebAssembly filter failed (500).
+    /// A WebAssembly filter failed (500), or ended a response that had begun.
     FilterFailed "filter_failed",
     /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check and the
     /// `close_sessions` setting is enabled.
@@ -235,6 +235,7 @@ pub(super) struct Entry {
     pub(super) client: Option<IpAddr>,
     pub(super) port: u16,
     pub(super) status: u16,
+    pub(super) grpc_status: Option<u32>,
     pub(super) protocol: &'static str,
     pub(super) received: u64,
     pub(super) sent: u64,
@@ -408,6 +409,11 @@ impl<'a> Record<'a> {
     /// HTTP status code of the logged response; 0 for a TCP or UDP session.
     pub fn status(&self) -> u16 {
         self.entry.status
+    }
+
+    /// The `grpc-status` of the target's response.
+    pub fn grpc_status(&self) -> Option<u32> {
+        self.entry.grpc_status
     }
 
     /// Returns the number of bytes received from the client during the logged request or session.

@@ -186,9 +186,8 @@ impl LocalStats {
         self.record_latency(counters, elapsed);
     }
 
-    /// Counts the statuses that google/rpc/code.proto maps to 5xx as errors.
-    pub(crate) fn record_grpc_status(&self, status: Option<u32>) {
-        if matches!(status, Some(2 | 4 | 12..=15)) {
+    pub(crate) fn record_grpc_status(&self, status: u32) {
+        if crate::access_log::is_grpc_error(status) {
             increment(&self.counters().errors);
         }
     }

@@ -105,6 +105,8 @@ struct BodyState {
     /// been read.
     output: Vec<u8>,
     consumed: usize,
+    /// How many bytes have been read in all.
+    sent: u64,
     /// Whether the whole body has been passed to the first WebAssembly filter in the chain.
     input_ended: bool,
     /// Whether the whole body has passed through the last WebAssembly filter in the chain.
@@ -456,6 +458,9 @@ impl FilterChain {
                     let buffered = instance.buffered_len(entry.id, direction);
                     entry.paused[direction as usize] = Some(next);
                     if buffered > BUFFERED_BYTES_MAX {
+                        if direction == Direction::Response {
+                            entry.local.record_failure(&Crash("it buffers over 16 MiB of a response".into()));
+                        }
                         return Err(ProxyError::BodyTooLarge);
                     }
                     drop(instance);
@@ -593,6 +598,12 @@ impl FilterChain {
 
     pub(super) fn consume(&mut self, direction: Direction, n: usize) {
         self.bodies[direction as usize].consumed += n;
+        self.bodies[direction as usize].sent += n as u64;
+    }
+
+    /// How much of the response body has left the filters; `None` if it does not pass through them.
+    pub(super) fn response_bytes_sent(&self) -> Option<u64> {
+        self.filters_body(Direction::Response).then_some(self.bodies[Direction::Response as usize].sent)
     }
 
     pub(super) fn is_end(&self, direction: Direction) -> bool {

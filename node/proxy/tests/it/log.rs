@@ -383,3 +383,14 @@ async fn a_sampled_log_without_an_output_keeps_its_failures() {
     let (_, batch) = timeout(TIMEOUT, proxy.watch_log("other").next()).await.unwrap().unwrap();
     assert_eq!(batch.records().next().unwrap().status(), 502);
 }
+
+#[tokio::test]
+async fn a_log_without_queries_has_none_in_the_referer() {
+    let (file, origin) = (tempfile::NamedTempFile::new().unwrap(), Origin::http("").await);
+    let to = LogTo::File(file.path().into());
+    let log = LogConfig { to, format: LogFormat::Combined, query: false, ..LogConfig::default() };
+    let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nreferer: http://a/b?secret\r\n\r\n").await;
+    eventually("the referer is logged", || lines(file.path()).concat().contains(r#" "http://a/b" "#)).await;
+}

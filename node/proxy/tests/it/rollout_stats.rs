@@ -1,6 +1,6 @@
 //! Tests that the counters which a rollout compares include failures without a 5xx response.
 
-use flotilla_proxy::config::{Protocol, UpstreamProtocol};
+use flotilla_proxy::config::{LogConfig, LogTo, Protocol, UpstreamProtocol};
 use http::{HeaderMap, HeaderName, Response};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
@@ -29,6 +29,9 @@ async fn a_grpc_server_error_counts_in_the_head_and_in_the_trailers() {
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+    let log = tempfile::NamedTempFile::new().unwrap();
+    app.log =
+        Some(LogConfig { to: LogTo::File(log.path().into()), sample: 0.0, ..LogConfig::default() }.into());
     serve(&proxy, &app).await;
     let client = Client::plain(listen).await;
     let calls = [("/trailers/0", 0), ("/head/5", 0), ("/head/13", 1), ("/trailers/14", 2), ("/head/0", 2)];
@@ -37,6 +40,13 @@ async fn a_grpc_server_error_counts_in_the_head_and_in_the_trailers() {
         eventually("the call is counted", || proxy.status()[0].tally.requests == requests).await;
         assert_eq!(proxy.status()[0].tally.errors, errors, "{path}");
     }
+    eventually("the log has the same failures", || {
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        text.lines()
+            .map(|line| line.rsplit_once(r#""grpc_status":"#).unzip().1)
+            .eq([Some("13}"), Some("14}")])
+    })
+    .await;
 }
 
 #[tokio::test]

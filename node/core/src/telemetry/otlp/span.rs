@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use flotilla_proxy::{
     Address,
-    access_log::{Attempt, AttemptDetails, Reason, Trace},
+    access_log::{Attempt, AttemptDetails, Reason, Trace, is_grpc_error},
 };
 
 use super::{
@@ -32,7 +32,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
     let method = String::from_utf8_lossy(trace.record.method());
     let trace_id = decode_hex(trace.record.trace_id());
     let trace_state = String::from_utf8_lossy(trace.state());
-    let error = server_error(trace.record.status(), trace.record.reason());
+    let error = server_error(trace.record.status(), trace.record.grpc_status(), trace.record.reason());
     let mut spans = vec![Span {
         trace_id: trace_id.clone(),
         trace_state: trace_state.to_string(),
@@ -87,9 +87,10 @@ fn span_name(method: &str, route: &str) -> String {
 }
 
 /// Returns the `error.type` of a server span, or `None` if it is not an error. A 4xx response is the client's error.
-fn server_error(status: u16, reason: Reason) -> Option<String> {
-    match status {
-        500.. => Some(status.to_string()),
+fn server_error(status: u16, grpc_status: Option<u32>, reason: Reason) -> Option<String> {
+    match (status, grpc_status) {
+        (500.., _) => Some(status.to_string()),
+        (_, Some(code)) if is_grpc_error(code) => Some(format!("grpc_{code}")),
         _ => is_truncated(reason).then(|| reason.word().to_owned()),
     }
 }
@@ -153,6 +154,7 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
         texts.map(|(key, value)| string_attribute(key, value)).chain(numbers).collect();
     attributes.extend(peer_attributes(trace.peer()));
     attributes.extend(record.version().map(|version| int_attribute("flotilla.version", version)));
+    attributes.extend(record.grpc_status().map(|code| int_attribute("rpc.grpc.status_code", code)));
     if !id.is_empty() {
         attributes.push(string_array_attribute("http.request.header.x-request-id", &id));
     }
@@ -237,7 +239,7 @@ fn status(error: Option<&str>) -> Option<Status> {
 
 /// Whether the client received the response head, but not the complete body.
 fn is_truncated(reason: Reason) -> bool {
-    matches!(reason, Reason::TargetBroke | Reason::Idle | Reason::Cut)
+    matches!(reason, Reason::TargetBroke | Reason::FilterFailed | Reason::Idle | Reason::Cut)
 }
 
 /// Decodes hexadecimal digits; invalid digits count as 0.
@@ -275,9 +277,11 @@ mod tests {
 
     #[test]
     fn a_4xx_response_is_an_error_only_in_a_client_span() {
-        assert_eq!(server_error(404, Reason::Done), None);
-        assert_eq!(server_error(502, Reason::Unreachable).as_deref(), Some("502"));
-        assert_eq!(server_error(200, Reason::TargetBroke).as_deref(), Some("target_broke"));
+        assert_eq!(server_error(404, None, Reason::Done), None);
+        assert_eq!(server_error(502, None, Reason::Unreachable).as_deref(), Some("502"));
+        assert_eq!(server_error(200, None, Reason::TargetBroke).as_deref(), Some("target_broke"));
+        assert_eq!(server_error(200, Some(13), Reason::Done).as_deref(), Some("grpc_13"));
+        assert_eq!(server_error(200, Some(5), Reason::Done), None);
         assert_eq!(client_error(Some(304), "served"), None);
         assert_eq!(client_error(Some(404), "served").as_deref(), Some("404"));
         assert_eq!(client_error(None, "failed").as_deref(), Some("no_response"));

@@ -267,10 +267,6 @@ pub(super) fn stream_body<C: Downstream>(
             is_passthrough && io.is_plain_tcp() && upstream_response.conn.stream.is_plain_tcp(),
         );
         response_writer.is_last = exchange.close_requested;
-        let is_trailers_only = upstream_response.conn.is_http2() && !response.framing().has_framed_body;
-        if let (true, Some(stats)) = (is_trailers_only, &worker_config.stats) {
-            stats.record_grpc_status(headers::grpc_status(response, &[]).filter(|_| exchange.status == 200));
-        }
         let mut transfer = BodyCopy {
             io,
             read_buf,
@@ -315,16 +311,9 @@ pub(super) fn stream_body<C: Downstream>(
             progress
         })
         .await;
-        let BodyCopy {
-            compressor,
-            state,
-            read_buf,
-            upstream_response,
-            upload,
-            download,
-            response_writer,
-            ..
-        } = transfer;
+        let BodyCopy { compressor, state, upstream_response, .. } = transfer;
+        let RequestBuffers { upload, download, response_writer, .. } = bufs;
+        let read_buf = &mut connection.read_buf;
         // A filter can end the body too.
         if state.is_truncated && !filters_body {
             upstream_response.report_truncated(worker, &worker_config);
@@ -332,26 +321,17 @@ pub(super) fn stream_body<C: Downstream>(
         if let (true, Some(stats)) = (state.is_truncated, &worker_config.stats) {
             stats.record_reset();
         }
-        if let (trailers @ [_, ..], Some(stats)) = (download.trailers(), &worker_config.stats) {
-            stats.record_grpc_status(headers::grpc_status(response, trailers));
+        let is_trailers_only = upstream_response.conn.is_http2() && !response.framing().has_framed_body;
+        if (is_trailers_only && exchange.status == 200 || !download.trailers().is_empty())
+            && let Some(status) = headers::grpc_status(response, download.trailers())
+        {
+            worker_config.stats.iter().for_each(|stats| stats.record_grpc_status(status));
+            exchange.log_record.iter_mut().for_each(|log_record| log_record.set_grpc_status(status));
         }
         metrics.request_bytes.add(upload.bytes() - uploaded);
-        metrics.response_bytes.add(download.bytes());
-        if compressor.is_some() {
-            metrics.compressed.inc();
-            metrics.compressed_bytes.add(download.bytes());
-        }
-        if !state.has_waited {
-            exchange.ends_at_first_byte = true;
-        }
-        if let Some(log_record) = &mut exchange.log_record {
-            // The compressed size is known only as a total that includes the head.
-            log_record.set_byte_counts(
-                upload.bytes(),
-                if compressor.is_some() { response_writer.bytes_written() } else { download.bytes() },
-            );
-            log_record.set_reason(log_reason(abort.as_ref()));
-        }
+        exchange.ends_at_first_byte |= !state.has_waited;
+        let compressed = compressor.map(|_| response_writer.bytes_written());
+        record_body(exchange, (upload.bytes(), download.bytes()), compressed, abort.as_ref());
         if let Some(close) = abort {
             return KeepAlive::Close(close);
         }
@@ -369,15 +349,34 @@ pub(super) fn stream_body<C: Downstream>(
     }
 }
 
-/// Returns the reason that the access log records for the end of a response. `abort` is `None` for a complete response,
-/// and otherwise says how the client connection is closed.
-pub(super) fn log_reason(abort: Option<&CloseAction>) -> Reason {
-    match abort {
-        None => Reason::Done,
-        Some(CloseAction::ResetAfterDelivery) => Reason::TargetBroke,
-        Some(CloseAction::Reset(end)) => (*end).into(),
-        Some(_) => Reason::ClientGone,
+/// Counts and logs the end of a response, given the bytes that were read of both bodies. The `compressed` size is known
+/// only as a total that includes the head. `abort` is `None` for a complete response.
+#[inline]
+pub(super) fn record_body(
+    exchange: &mut Exchange,
+    (uploaded, downloaded): (u64, u64),
+    compressed: Option<u64>,
+    abort: Option<&CloseAction>,
+) {
+    let metrics = exchange.metrics();
+    metrics.response_bytes.add(downloaded);
+    if compressed.is_some() {
+        metrics.compressed.inc();
+        metrics.compressed_bytes.add(downloaded);
     }
+    let Some(log_record) = &mut exchange.log_record else { return };
+    let filtered = exchange.filter_chain.as_ref().and_then(|chain| chain.response_bytes_sent());
+    log_record.set_byte_counts(uploaded, compressed.or(filtered).unwrap_or(downloaded));
+    log_record.set_reason(
+        match (abort, exchange.filter_chain.as_mut().and_then(|chain| chain.take_error())) {
+            (None, _) => Reason::Done,
+            (_, Some(ProxyError::Overloaded)) => Reason::Busy,
+            (_, Some(_)) => Reason::FilterFailed,
+            (Some(CloseAction::ResetAfterDelivery), None) => Reason::TargetBroke,
+            (Some(CloseAction::Reset(end)), None) => (*end).into(),
+            (Some(_), None) => Reason::ClientGone,
+        },
+    );
 }
 
 /// Forwards a 101 response, or a 2xx response to CONNECT, and turns the client and upstream connections into a tunnel.

@@ -26,7 +26,7 @@ use crate::{
         filter::Direction,
         forward::{
             Exchange, KeepAlive, RequestBuffers,
-            respond::{ResponsePlan, log_reason},
+            respond::{ResponsePlan, record_body},
         },
         splice,
     },
@@ -225,7 +225,7 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
         {
             (body.cursor, resumption) = (own, None);
         }
-        let (before, sent) = (writer.bytes_written(), &metrics.sent_client);
+        let (before, sent) = (writer.bytes_written() + body.bytes, &metrics.sent_client);
         let spliced = if may_splice {
             body.poll_splice(cx, &worker.pipes, writer, &*io, sent)
         } else {
@@ -259,7 +259,7 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
         {
             return Poll::Ready(disconnected());
         }
-        if writer.bytes_written() != before {
+        if writer.bytes_written() + body.bytes != before {
             deadline.extend(&worker.clock);
         }
         deadline.poll_expired(&worker.clock, cx).map(|expired| {
@@ -271,19 +271,10 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     })
     .await;
     exchange.ends_at_first_byte = !has_waited && compressor.is_none();
-    metrics.response_bytes.add(body.bytes);
-    if compressor.is_some() {
-        metrics.compressed.inc();
-        metrics.compressed_bytes.add(body.bytes);
-    }
     if let (true, Some(stats)) = (is_truncated, &worker_config.stats) {
         stats.record_reset();
     }
-    if let Some(log_record) = &mut exchange.log_record {
-        // The compressed size is known only as a total that includes the head.
-        log_record.set_byte_counts(0, if compressor.is_some() { writer.bytes_written() } else { body.bytes });
-        log_record.set_reason(log_reason(abort.as_ref()));
-    }
+    record_body(exchange, (0, body.bytes), compressor.map(|_| writer.bytes_written()), abort.as_ref());
     match abort {
         Some(close) => KeepAlive::Close(close),
         None if plan.reuse_downstream => KeepAlive::Reuse,
