@@ -5,6 +5,7 @@ mod docs;
 mod grpc;
 mod harness;
 mod proxy;
+mod reload;
 mod targets;
 
 use flotilla_chaos_tests::process::SOON;

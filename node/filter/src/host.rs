@@ -16,6 +16,7 @@ use crate::{
         HostResult, MemoryRange, OutPointers, read, return_bytes, to_status_code, write_size, write_u32,
         write_u64,
     },
+    shared::Scope,
     state::{Change, HostState, HttpContext, LocalReply, ROOT, Setup, StreamState},
     wasi::{nanoseconds, time_of_day},
 };
@@ -387,7 +388,9 @@ fn set_shared_data<S: HttpContext>(
     let set = || -> HostResult {
         let (key, value) =
             (read(&caller, MemoryRange(key, key_size))?, read(&caller, MemoryRange(value, value_size))?);
-        Ok(caller.data().setup.shared.set(key, value, version.cast_unsigned())?)
+        let state = caller.data();
+        let scope = if state.is_starting || state.is_standby { Scope::Private } else { Scope::Common };
+        Ok(state.setup.shared.set(key, value, version.cast_unsigned(), scope)?)
     };
     to_status_code(set())
 }
@@ -447,6 +450,9 @@ fn enqueue<S: HttpContext>(caller: Host<'_, S>, queue: i32, item: i32, size: i32
 
 fn dequeue<S: HttpContext>(mut caller: Host<'_, S>, queue: i32, data: i32, size: i32) -> AbiResult {
     let mut dequeue = || -> HostResult {
+        if caller.data().is_standby {
+            return Err(Status::Empty.into());
+        }
         let item = caller.data().setup.shared.dequeue(queue.cast_unsigned())?;
         return_bytes(&mut caller, &item, OutPointers(data, size))
     };

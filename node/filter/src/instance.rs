@@ -161,8 +161,11 @@ impl<S: HttpContext> Instance<S> {
         if let Some(crash) = &self.crash {
             return Err(crash.clone());
         }
+        let state = self.store.data_mut();
+        state.is_standby =
+            context == ROOT && !std::mem::take(&mut state.has_queue_event) && !self.setup.shared.is_serving();
         let Some(function) = function else { return Ok(None) };
-        self.store.data_mut().current = context;
+        state.current = context;
         self.store.set_epoch_deadline(limit);
         function.call(&mut self.store, arguments).map(Some).map_err(|error| {
             let crash = describe_crash(&self.store, &error);
@@ -373,6 +376,7 @@ impl<S: HttpContext> Instance<S> {
     /// Notifies a WebAssembly filter that a Proxy-Wasm shared queue has a new item.
     pub fn on_queue_ready(&mut self, queue: u32) -> Result<(), Crash> {
         let function = self.exports.queue_ready.clone();
+        self.store.data_mut().has_queue_event = true;
         self.run(self.timeout_ticks(), ROOT, function.as_ref(), (ROOT, queue.cast_signed()))?;
         self.delete_done_contexts()
     }

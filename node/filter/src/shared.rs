@@ -1,17 +1,22 @@
 //! State that all instances of an app's filters share: key-value data, queues and metrics.
+//!
+//! All versions of the filters use one store, which is never copied. A write that follows from a version's configuration
+//! is private, so that a failed or replaced version cannot change the one that serves. A read returns the later of the
+//! common and the private value.
 
 use std::{
-    collections::{HashMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, Weak},
     task::{Context, Poll, Waker},
 };
 
 use metrics::{Counter, Gauge, counter, gauge};
 
-use crate::abi::Status;
+use crate::{
+    abi::Status,
+    data::{BYTES_MAX, Data, Entry, OVERHEAD_BYTES, lock},
+};
 
-/// Maximum size of the shared data of an app's filters, and also of their queues, in bytes.
-const BYTES_MAX: usize = 64 << 20;
 /// Maximum number of metrics that an app's WebAssembly filters may define. Further ones, and those with a name longer
 /// than `NAME_BYTES_MAX`, get the id [`DISCARDED_METRIC`].
 const METRICS_MAX: usize = 1000;
@@ -22,21 +27,29 @@ const DISCARDED_METRIC: u32 = u32::MAX;
 /// Maximum number of shared queues that an app's WebAssembly filters may register.
 const QUEUES_MAX: usize = 1000;
 
-/// Data, queues and metrics that the filters of an app share across all worker threads.
+/// The data, queues and metrics of an app, as one version of its filters sees them in all worker threads.
 pub struct Shared {
-    app: Arc<str>,
-    data: Mutex<Data>,
-    inner: Arc<Mutex<Inner>>,
+    pub(crate) app: Arc<str>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) private: Mutex<Data>,
 }
 
-#[derive(Clone, Default)]
-struct Data {
-    entries: HashMap<Vec<u8>, VersionedValue>,
-    bytes: usize,
+#[derive(Default)]
+pub(crate) struct Store {
+    pub(crate) data: Mutex<Data>,
+    inner: Mutex<Inner>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum Scope {
+    Common,
+    Private,
 }
 
 #[derive(Default)]
 struct Inner {
+    /// The versions that get new requests; empty before the first one does.
+    serving: Vec<Weak<Shared>>,
     queues: Vec<Queue>,
     metrics: Vec<Metric>,
     /// Total size of the queues, in bytes.
@@ -44,14 +57,6 @@ struct Inner {
     /// The wakers of the tasks that wait for a new item in one of the WebAssembly filters' shared queues.
     wakers: Vec<Waker>,
     has_discarded_metrics: bool,
-}
-
-#[derive(Clone)]
-struct VersionedValue {
-    value: Vec<u8>,
-    /// The compare-and-swap token of an entry in the filters' shared data. It starts at 1 and is incremented on every
-    /// write.
-    version: u32,
 }
 
 struct Queue {
@@ -87,63 +92,53 @@ impl MetricKind {
 
 impl Shared {
     pub fn new(app: Arc<str>) -> Shared {
-        Shared { app, data: Mutex::default(), inner: Arc::default() }
+        Shared { app, store: Arc::default(), private: Mutex::default() }
     }
 
-    /// Returns the state for another version of the filters: the same queues and metrics, and a copy of the data.
-    #[must_use]
-    pub fn fork(&self) -> Shared {
-        Shared {
-            app: Arc::clone(&self.app),
-            data: self.data().clone().into(),
-            inner: Arc::clone(&self.inner),
+    /// Sets the versions of an app's filters that get new requests. An only one publishes its private values for later
+    /// versions. That is no new write, so an earlier version still has its own after a rollback.
+    pub fn set_serving(versions: &[&Arc<Shared>]) {
+        let Some(first) = versions.first() else { return };
+        if versions.iter().all(|other| Arc::ptr_eq(first, other)) {
+            let (private, mut data) = (lock(&first.private), lock(&first.store.data));
+            for (key, own) in &private.entries {
+                let (version, is_local) =
+                    data.entries.get(key).map_or((0, false), |it| (it.version, it.is_local));
+                if version < own.version {
+                    let _full = data.insert(key, Entry { value: own.value.clone(), version, is_local });
+                }
+            }
         }
+        let mut inner = first.inner();
+        inner.serving = versions.iter().copied().map(Arc::downgrade).collect();
+        inner.wakers.drain(..).for_each(Waker::wake);
     }
 
-    /// Returns the keys and values of the data.
-    pub fn entries(&self) -> Vec<[Vec<u8>; 2]> {
-        self.data().entries.iter().map(|(key, entry)| [key.clone(), entry.value.clone()]).collect()
-    }
-
-    /// Writes the [`Shared::entries`] of another process, as far as they fit.
-    pub fn restore(&self, entries: impl IntoIterator<Item = [Vec<u8>; 2]>) {
-        for [key, value] in entries {
-            let _full = self.set(&key, &value, 0);
-        }
-    }
-
-    fn data(&self) -> MutexGuard<'_, Data> {
-        self.data.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn is_serving(&self) -> bool {
+        self.inner().is_serving(self)
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.store.inner)
     }
 
-    /// Returns the value of a key in the Proxy-Wasm shared data store of WebAssembly filters, with its version for
-    /// compare-and-swap.
+    /// Returns the value of a key, with its token for compare-and-swap.
     pub(crate) fn get(&self, key: &[u8]) -> Option<(Vec<u8>, u32)> {
-        self.data().entries.get(key).map(|entry| (entry.value.clone(), entry.version))
+        let (private, data) = (lock(&self.private), lock(&self.store.data));
+        latest(&private, &data, key).map(|(value, token)| (value.to_vec(), token))
     }
 
-    /// Sets a key in the key-value store that an app's WebAssembly filters share. If the key exists, `version` must
-    /// match its current version (compare-and-swap); 0 matches any.
-    pub(crate) fn set(&self, key: &[u8], value: &[u8], version: u32) -> Result<(), Status> {
-        let mut data = self.data();
-        let existing = data.entries.get(key);
-        let current_version = existing.map_or(0, |entry| entry.version);
-        if existing.is_some() && version != 0 && version != current_version {
+    /// Sets a key. If it exists, `token` must be its current one (compare-and-swap); 0 matches any.
+    pub(crate) fn set(&self, key: &[u8], value: &[u8], token: u32, scope: Scope) -> Result<(), Status> {
+        let (mut private, mut data) = (lock(&self.private), lock(&self.store.data));
+        if token != 0 && latest(&private, &data, key).is_some_and(|(_, current)| current != token) {
             return Err(Status::CasMismatch);
         }
-        let freed = existing.map_or(0, |entry| entry.value.len() + key.len());
-        let bytes = data.bytes - freed + value.len() + key.len();
-        if bytes > BYTES_MAX {
-            return Err(Status::InternalFailure);
+        let entry = data.new_entry(value);
+        match scope {
+            Scope::Private => private.insert(key, entry),
+            Scope::Common => data.insert(key, entry).map(|()| drop(private.remove(key))),
         }
-        data.bytes = bytes;
-        let entry = VersionedValue { value: value.to_vec(), version: current_version.wrapping_add(1).max(1) };
-        data.entries.insert(key.to_vec(), entry);
-        Ok(())
     }
 
     /// Returns the id of the named queue that an app's WebAssembly filters share, creating the queue if it does not
@@ -167,13 +162,13 @@ impl Shared {
 
     pub(crate) fn enqueue(&self, queue: u32, item: &[u8]) -> Result<(), Status> {
         let mut inner = self.inner();
-        if inner.bytes + item.len() > BYTES_MAX {
+        if inner.bytes + OVERHEAD_BYTES + item.len() > BYTES_MAX {
             return Err(Status::InternalFailure);
         }
         let to = inner.queue(queue)?;
         to.items.push_back(item.to_vec());
         to.pending_notifications += 1;
-        inner.bytes += item.len();
+        inner.bytes += OVERHEAD_BYTES + item.len();
         inner.wakers.drain(..).for_each(Waker::wake);
         Ok(())
     }
@@ -181,16 +176,17 @@ impl Shared {
     pub(crate) fn dequeue(&self, queue: u32) -> Result<Vec<u8>, Status> {
         let mut inner = self.inner();
         let item = inner.queue(queue)?.items.pop_front().ok_or(Status::Empty)?;
-        inner.bytes -= item.len();
+        inner.bytes -= OVERHEAD_BYTES + item.len();
         Ok(item)
     }
 
     /// Polls the given Proxy-Wasm shared queues for a new item, and returns the id of its queue. Each item is reported
-    /// to only one caller.
+    /// to only one caller, of a version that serves.
     pub fn poll_queues(&self, queues: &[u32], cx: &Context<'_>) -> Poll<u32> {
         let mut inner = self.inner();
         for id in queues {
-            if let Ok(queue) = inner.queue(*id)
+            if inner.is_serving(self)
+                && let Ok(queue) = inner.queue(*id)
                 && queue.pending_notifications > 0
             {
                 queue.pending_notifications -= 1;
@@ -286,12 +282,22 @@ impl Shared {
     }
 }
 
+fn latest<'a>(private: &'a Data, common: &'a Data, key: &[u8]) -> Option<(&'a [u8], u32)> {
+    let entries = private.entries.get(key).into_iter().chain(common.entries.get(key));
+    let entry = entries.max_by_key(|entry| entry.version)?;
+    Some((&entry.value[..], u32::try_from(entry.version % u64::from(u32::MAX) + 1).ok()?))
+}
+
 #[expect(clippy::cast_precision_loss, reason = "gauges are floating point numbers everywhere")]
 fn to_f64(value: i64) -> f64 {
     value as f64
 }
 
 impl Inner {
+    fn is_serving(&self, version: &Shared) -> bool {
+        self.serving.is_empty() || self.serving.iter().any(|it| std::ptr::eq(it.as_ptr(), version))
+    }
+
     fn find_queue(&self, name: &[u8]) -> Option<u32> {
         let at = self.queues.iter().position(|queue| queue.name == name)?;
         u32::try_from(at + 1).ok()

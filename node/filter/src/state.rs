@@ -165,6 +165,9 @@ pub(crate) struct HostState<S> {
     /// items.
     pub(crate) queues: Vec<u32>,
     pub(crate) is_starting: bool,
+    /// Whether the running callback is for neither a request nor a queue item, in a version that does not serve.
+    pub(crate) is_standby: bool,
+    pub(crate) has_queue_event: bool,
     /// The last warning or error that the WebAssembly filter logged during startup.
     pub(crate) startup_error: Option<String>,
     /// The Proxy-Wasm contexts for which the WebAssembly filter has called `proxy_done`, and which can now be deleted.
@@ -228,6 +231,8 @@ impl<S> HostState<S> {
             grpc_failure: None,
             queues: Vec::new(),
             is_starting: true,
+            is_standby: false,
+            has_queue_event: false,
             startup_error: None,
             done_contexts: Vec::new(),
             awaiting_done: VecDeque::new(),

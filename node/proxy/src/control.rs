@@ -208,6 +208,21 @@ struct ScheduledClose {
 }
 
 impl AppState {
+    /// Makes these generations the only ones that serve.
+    fn set_serving(&mut self, numbers: &[u64], shares: Option<TrafficShares>) {
+        self.shares = shares;
+        let mut filters = Vec::new();
+        for (number, entry) in &mut self.generations {
+            if numbers.contains(number) {
+                (entry.phase, entry.is_superseded, entry.force_close_at) = (Phase::Serving, false, None);
+                filters.extend(entry.generation.filters.first().map(|filter| &filter.setup.shared));
+            } else if entry.phase == Phase::Serving {
+                (entry.phase, entry.is_superseded) = (Phase::Prepared, true);
+            }
+        }
+        flotilla_filter::Shared::set_serving(&filters);
+    }
+
     /// Builds the connection setup steps, such as PROXY protocol parsing and TLS, for each port of a new config
     /// generation. TLS state is shared with the latest generation if the settings are equal.
     fn compile_listener_filters(
@@ -393,6 +408,7 @@ impl ControlState {
             sessions: compiler.sessions,
             tasks: compiler.tasks,
             runtime: compiler.runtime,
+            on_change: &compiler.on_change,
         };
         let (policies, policy_state) = Policies::compile(
             config,
@@ -540,17 +556,7 @@ impl ControlState {
             ports.extend(port_keys(&compiled.config));
         }
         let app_state = self.apps.get_mut(app).ok_or(UnknownGeneration(numbers[0]))?;
-        app_state.shares = shares;
-        for (number, entry) in &mut app_state.generations {
-            if numbers.contains(number) {
-                entry.phase = Phase::Serving;
-                entry.is_superseded = false;
-                entry.force_close_at = None;
-            } else if entry.phase == Phase::Serving {
-                entry.phase = Phase::Prepared;
-                entry.is_superseded = true;
-            }
-        }
+        app_state.set_serving(numbers, shares);
         if let Some(entry) = app_state.generations.get(&numbers[0]) {
             metrics::set_serving_generation(&entry.generation.config.app, numbers[0]);
         }
@@ -665,8 +671,8 @@ impl ControlState {
         if number != newer && number != older {
             return;
         }
-        app_state.shares = None;
         let other = if number == newer { older } else { newer };
+        app_state.set_serving(Some(other).filter(|other| *other != number).as_slice(), None);
         let ports: Vec<PortKey> = app_state
             .generations
             .get(&other)
@@ -917,6 +923,7 @@ impl ControlState {
             };
             Some(PortStatus { address: key.address, port: key.port, carrier: key.transport, state })
         });
+        let targets = entry.generation.pools.iter().flat_map(|pool| pool.upstream.status());
         GenerationStatus {
             app: Arc::clone(&config.app),
             generation: config.generation,
@@ -924,7 +931,7 @@ impl ControlState {
             percent: app.percent(config.generation, entry.phase),
             digest: self.served_digest(entry),
             ports: ports.collect(),
-            targets: entry.generation.pools.iter().flat_map(|pool| pool.upstream.status()).collect(),
+            targets: targets.chain(entry.generation.policies.missing_keys()).collect(),
             pins: entry.generation.users.count(),
             tally: entry.generation.stats.sum(),
         }

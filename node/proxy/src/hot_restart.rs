@@ -76,8 +76,8 @@ impl Proxy {
         self.state().inherit(ports, workers)
     }
 
-    /// Returns the fetched key sets, the metadata of OpenID providers, the results of password checks and the shared
-    /// data of filters, for the new process of a hot restart. The bytes are secret, and must not be stored.
+    /// Returns the fetched key sets, the metadata of OpenID providers and the results of password checks,
+    /// for the new process of a hot restart. The bytes are secret, and must not be stored.
     pub fn export_auth_state(&self) -> Vec<u8> {
         auth::state::export(self.retained())
     }

@@ -391,7 +391,12 @@ impl Proxy {
     pub(crate) fn retained(&self) -> Vec<crate::auth::state::Named> {
         let auth = Arc::clone(&self.state().auth);
         let sessions: crate::auth::state::Named = ("oidc refreshes".to_owned(), self.oidc_sessions());
-        auth.by_name().into_iter().chain([sessions]).chain(self.0.shared.filters.retained()).collect()
+        auth.by_name().into_iter().chain([sessions]).collect()
+    }
+
+    /// Returns the shared data of all filters, for a hot restart.
+    pub fn filter_stores(&self) -> &flotilla_filter::Stores {
+        &self.0.shared.filters.stores
     }
 
     /// Like [`Proxy::compile`], with the settings of a spec that [`AppConfig`] has no field for.
@@ -508,9 +513,10 @@ impl Proxy {
     }
 
     /// Makes the generations that are prepared from now on those of a new app: they inherit no rate limit buckets, cached
-    /// responses or results of authentication from earlier ones with this name.
+    /// responses, filter state or results of authentication from earlier ones with this name.
     pub fn forget_app(&self, app: &str) {
         self.0.state().forget_policy_state(app);
+        self.0.shared.filters.forget(app);
         self.0.caches.forget(app);
     }
 

@@ -15,9 +15,10 @@ use std::{
     convert::Infallible,
     ffi::OsString,
     io,
-    os::fd::OwnedFd,
+    os::{fd::OwnedFd, unix::net::UnixStream},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
+    sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
     time::Duration,
 };
 
@@ -27,7 +28,7 @@ use flotilla_raft_store::{Fleet, LastKnownGood, codec::encode_fleet};
 use nix::unistd::Pid;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -112,6 +113,8 @@ pub(super) struct NewProcess {
     reload_drain: Option<Duration>,
     needs_restart: bool,
     reads_auth_state: bool,
+    /// Makes the thread that sends the shared data of filters do so at once. It then drops the message.
+    filter_data: SyncSender<oneshot::Sender<()>>,
     /// What this process served when it handed over.
     served: Option<LastKnownGood>,
 }
@@ -259,6 +262,22 @@ impl Node {
         let disk_fails =
             self.replica.borrow().as_ref().is_some_and(|replica| !replica.disk().problem.is_empty());
         let (channel, theirs) = IpcChannel::pair().map_err(|err| err.to_string())?;
+        let (out, input) = UnixStream::pair().map_err(|err| err.to_string())?;
+        let (filter_data, flushes) = sync_channel(1);
+        let export = self.shared.proxy.filter_stores().exporter(io::BufWriter::new(out));
+        let input = export.is_some().then(|| OwnedFd::from(input));
+        if let Some(mut export) = export {
+            let send = move || loop {
+                let flush = flushes.recv_timeout(POLL_INTERVAL);
+                if matches!(flush, Err(RecvTimeoutError::Disconnected)) || export().is_err() {
+                    break;
+                }
+            };
+            std::thread::Builder::new()
+                .name("filter-data".to_owned())
+                .spawn(send)
+                .map_err(|err| err.to_string())?;
+        }
         let process = Command::new(&program)
             .args(arguments(std::env::args_os().skip(1)))
             .stdin(Stdio::from(theirs))
@@ -278,6 +297,7 @@ impl Node {
             reload_drain: None,
             needs_restart: false,
             reads_auth_state: false,
+            filter_data,
             served: None,
         };
         let data_dir = self.shared.config.data_dir.clone();
@@ -287,7 +307,8 @@ impl Node {
                 return Err(new_process.abort("the disk hangs, so the store cannot be handed over"));
             }
             let fleet = served.map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
-            new_process.prepare(&Hello { fleet_bytes: fleet.len(), ..hello }, &fleet)
+            let hello = Hello { fleet_bytes: fleet.len(), has_filter_data: input.is_some(), ..hello };
+            new_process.prepare(&hello, &fleet, input.as_slice())
         })
     }
 
@@ -304,6 +325,7 @@ impl Node {
                 return Ok(Err(new_process.abort(&format!("failed to duplicate the node's sockets: {err}"))));
             }
         };
+        new_process.flush_filter_data().await;
         self.shared.limits.resign();
         self.transfer_leadership().await;
         let served = self.stop_tasks().await;
@@ -417,6 +439,7 @@ impl Node {
             0 | 1 => info!(open = self.shared.proxy.connections(), "the drain has ended"),
             _ => warn!("received a second signal; aborting open sessions"),
         }
+        new_process.flush_filter_data().await;
         self.trace_export.finish().await;
         if relay.count() > 0 {
             return supervisor::wait_for_children(signals, relay).await.map(|()| None);
@@ -466,6 +489,7 @@ impl Node {
             // The state has only this node's assignments.
             if let Some(&me) = fleet.assignments.keys().next() {
                 updater.update(&fleet, me, &paused).await;
+                restrictions.set_applied(fleet.clone().into());
             }
         };
         crate::restrictions::file::follow(restrictions, &config.data_dir, follow_state).await
@@ -473,40 +497,44 @@ impl Node {
 }
 
 impl NewProcess {
+    async fn flush_filter_data(&self) {
+        let (flush, flushed) = oneshot::channel();
+        drop(self.filter_data.try_send(flush));
+        let _is_flushed = timeout(EXIT_TIMEOUT, flushed).await.is_ok();
+    }
+
+    /// Aborts the upgrade because of an unexpected `reply` to a step, and returns the reason.
+    fn reject(self, reply: io::Result<ChildMessage>, stage: &str) -> String {
+        match reply {
+            Ok(ChildMessage::Fails { why }) => self.abort(&why),
+            Ok(message) => self.abort(&format!("the new process sent {message:?} before it {stage}")),
+            Err(err) => self.abort_after_io_error(&err, stage),
+        }
+    }
+
     /// Sends the cluster state to the new process of a binary upgrade, and waits until that process has prepared its
     /// apps.
-    fn prepare(mut self, hello: &Hello, fleet: &[u8]) -> Result<Self, String> {
+    fn prepare(mut self, hello: &Hello, fleet: &[u8], filter_data: &[OwnedFd]) -> Result<Self, String> {
         let handshake = self
             .channel
             .set_timeout(HANDSHAKE_TIMEOUT)
             .and_then(|()| self.channel.send(hello))
             .and_then(|()| self.channel.send_bytes(fleet))
             .and_then(|()| self.channel.receive::<ChildMessage>());
-        match handshake {
-            Ok(ChildMessage::Understands { version, reload_drain, workers, reads_auth_state }) => {
-                self.reads_auth_state = reads_auth_state;
-                (self.version, self.reload_drain) = (version, reload_drain);
-                self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
-            }
-            Ok(ChildMessage::Fails { why: reason }) => return Err(self.abort(&reason)),
-            Ok(message) => {
-                return Err(
-                    self.abort(&format!("unexpected first message from the new process: {message:?}"))
-                );
-            }
-            Err(err) => return Err(self.abort_after_io_error(&err, "responded")),
-        }
+        let Ok(ChildMessage::Understands { version, reload_drain, workers, reads_auth_state }) = handshake
+        else {
+            return Err(self.reject(handshake, "responded"));
+        };
+        (self.version, self.reload_drain, self.reads_auth_state) = (version, reload_drain, reads_auth_state);
+        self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
         let prepared = self
             .channel
             .set_timeout(PREPARE_TIMEOUT + PREPARE_GRACE)
+            .and_then(|()| self.channel.send_sockets(if reads_auth_state { filter_data } else { &[] }))
             .and_then(|()| self.channel.receive::<ChildMessage>());
         match prepared {
             Ok(ChildMessage::Ready) => Ok(self),
-            Ok(ChildMessage::Fails { why: reason }) => Err(self.abort(&reason)),
-            Ok(message) => {
-                Err(self.abort(&format!("expected Ready from the new process, received {message:?}")))
-            }
-            Err(err) => Err(self.abort_after_io_error(&err, "was ready")),
+            reply => Err(self.reject(reply, "was ready")),
         }
     }
 
@@ -549,11 +577,7 @@ impl NewProcess {
         drop(sockets);
         match served {
             Ok(ChildMessage::Serves) => Ok(self),
-            Ok(ChildMessage::Fails { why: reason }) => Err(self.abort(&reason)),
-            Ok(message) => {
-                Err(self.abort(&format!("expected Serves from the new process, received {message:?}")))
-            }
-            Err(err) => Err(self.abort_after_io_error(&err, "started serving")),
+            reply => Err(self.reject(reply, "started serving")),
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::{
-    Compiled, Compiler, ControlState, Effect, Phase, PrepareError, port_keys, port_owners::PortStage,
+    Compiled, Compiler, ControlState, Effect, PrepareError, port_keys, port_owners::PortStage,
     update_closing_set,
 };
 use crate::generation::state::ActiveConfig;
@@ -58,14 +58,7 @@ impl ControlState {
         }
         self.prepare_remaining(compiled, compiler)?;
         let app = self.apps.get_mut(&config.app).expect("a generation of the app is loaded");
-        app.shares = None;
-        for (number, entry) in &mut app.generations {
-            if *number == config.generation {
-                (entry.phase, entry.is_superseded) = (Phase::Serving, false);
-            } else if entry.phase == Phase::Serving {
-                (entry.phase, entry.is_superseded) = (Phase::Prepared, true);
-            }
-        }
+        app.set_serving(&[config.generation], None);
         let generation = &app.generations[&config.generation].generation;
         for (key, binding) in &self.closed_ports[&config.app] {
             let Some(current) = binding.active.load_full() else { continue };

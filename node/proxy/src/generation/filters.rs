@@ -2,20 +2,15 @@
 //! worker threads.
 
 use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use flotilla_filter::{Program, Setup, Shared};
-use serde_json::Value;
-use sha2::{Digest as _, Sha256};
-use tokio::{sync::watch, time::Instant};
+use flotilla_filter::{Program, Setup, Shared, Stores};
+use tokio::sync::watch;
 
 use self::context::FilterContext;
 use crate::{
-    auth::state::Retained,
     config::{AppConfig, FilterConfig},
     limit::lock,
 };
@@ -29,18 +24,18 @@ pub(crate) type Instance = flotilla_filter::Instance<FilterContext>;
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The WebAssembly filters in use. Config generations with identical filters share them, including their runtime
-/// state. Any other gets a copy of the shared data, so that a failed or replaced version cannot change the one that serves.
+/// state.
 #[derive(Default)]
-pub(crate) struct Filters(Mutex<Vec<Weak<Filter>>>);
+pub(crate) struct Filters {
+    chains: Mutex<Vec<Weak<[Arc<Filter>]>>>,
+    pub(crate) stores: Stores,
+}
 
 /// A WebAssembly filter of an app, shared by all workers.
 pub(crate) struct Filter {
     pub(crate) config: FilterConfig,
-    /// All filters of the generation.
-    chain: Vec<FilterConfig>,
-    served_at: Mutex<Option<Instant>>,
     program: Program<FilterContext>,
-    setup: Arc<Setup>,
+    pub(crate) setup: Arc<Setup>,
     spares: Mutex<Spares>,
     /// The outcome of the latest attempt to start a spare instance of the WebAssembly filter: one that is started in
     /// advance, for a worker thread to take when needed.
@@ -70,58 +65,46 @@ impl Filters {
         if config.filters.is_empty() {
             return Ok(Arc::default());
         }
-        let running: Vec<Arc<Filter>> = self.running().iter().filter_map(Weak::upgrade).collect();
-        let of_app = || running.iter().filter(|filter| filter.setup.app == config.app);
-        let same = of_app().filter(|filter| filter.chain == config.filters);
-        let served = of_app().filter_map(|filter| Some(((*lock(&filter.served_at))?, filter.shared())));
-        let shared = match (same.clone().next(), served.max_by_key(|(at, _)| *at)) {
-            (Some(filter), _) => Arc::clone(filter.shared()),
-            (None, Some((_, shared))) => Arc::new(shared.fork()),
-            (None, None) => Arc::new(Shared::new(Arc::clone(&config.app))),
-        };
-        let same = same.filter(|filter| filter.setup.pools.iter().eq(config.pools.keys()));
-        config
-            .filters
-            .iter()
-            .map(|filter| {
-                if let Some(running) = same.clone().find(|running| running.config == *filter) {
-                    return Ok(Arc::clone(running));
-                }
-                self.start(config, filter, &shared, workers)
-                    .map_err(|error| format!("filter `{}`: {error}", filter.name))
-            })
-            .collect()
+        lock(&self.chains).retain(|chain| chain.strong_count() > 0);
+        let running: Vec<_> = lock(&self.chains).iter().filter_map(Weak::upgrade).collect();
+        let same = running.iter().find(|chain| {
+            chain[0].setup.app == config.app
+                && chain[0].setup.pools.iter().eq(config.pools.keys())
+                && chain.iter().map(|filter| &filter.config).eq(&config.filters)
+        });
+        if let Some(same) = same {
+            return Ok(Arc::clone(same));
+        }
+        let (shared, mut chain) = (Arc::new(self.stores.open(&config.app)), Vec::<Arc<Filter>>::new());
+        for filter in &config.filters {
+            let same_code = running
+                .iter()
+                .flat_map(|chain| chain.iter())
+                .chain(&chain)
+                .find(|other| other.config.module.digest() == filter.module.digest());
+            let started = Filter::start(config, filter, same_code, &shared, workers);
+            chain.push(started.map_err(|error| format!("filter `{}`: {error}", filter.name))?);
+        }
+        let chain: Arc<[Arc<Filter>]> = chain.into();
+        lock(&self.chains).push(Arc::downgrade(&chain));
+        Ok(chain)
     }
 
-    /// Returns the shared data of each chain of filters, under a name that is the same in every process.
-    pub(crate) fn retained(&self) -> BTreeMap<String, Arc<dyn Retained>> {
-        let named = |filter: Arc<Filter>| {
-            let chain = filter.chain.iter().fold(Sha256::new(), |hash, one| {
-                hash.chain_update(one.module.digest()).chain_update(&one.settings)
-            });
-            let shared: Arc<dyn Retained> = Arc::<Shared>::clone(filter.shared());
-            (format!("{}\nfilters\n{}", filter.setup.app, BASE64_STANDARD.encode(chain.finalize())), shared)
-        };
-        self.running().iter().filter_map(Weak::upgrade).map(named).collect()
+    /// Makes later generations of the app inherit nothing.
+    pub(crate) fn forget(&self, app: &str) {
+        lock(&self.chains).retain(|chain| chain.upgrade().is_some_and(|chain| *chain[0].setup.app != *app));
+        self.stores.forget(app);
     }
+}
 
-    fn running(&self) -> MutexGuard<'_, Vec<Weak<Filter>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl Filter {
     fn start(
-        &self,
         app: &AppConfig,
         config: &FilterConfig,
+        same_code: Option<&Arc<Filter>>,
         shared: &Arc<Shared>,
         workers: usize,
     ) -> Result<Arc<Filter>, String> {
-        let pools: Vec<String> = app.pools.keys().cloned().collect();
-        let same_code = self
-            .running()
-            .iter()
-            .filter_map(Weak::upgrade)
-            .find(|running| running.config.module.digest() == config.module.digest());
         let program = match same_code {
             Some(running) => running.program.clone(),
             None => Program::compile(config.module.bytes()).map_err(|error| error.to_string())?,
@@ -131,7 +114,7 @@ impl Filters {
             filter: Arc::clone(&config.name),
             app: Arc::clone(&app.app),
             settings: config.settings.to_vec(),
-            pools,
+            pools: app.pools.keys().cloned().collect(),
             shared: Arc::clone(shared),
             timeout: config.timeout,
             start_timeout: START_TIMEOUT,
@@ -140,51 +123,13 @@ impl Filters {
         // One extra instance, so that the first one to crash can be replaced immediately.
         let spares = (0..=workers).map(|_| Instance::start(&program, &setup));
         let ready = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
-        let filter = Arc::new(Filter {
+        Ok(Arc::new(Filter {
             config: config.clone(),
-            chain: app.filters.clone(),
-            served_at: Mutex::default(),
             program,
             setup,
             spares: Mutex::new(Spares { ready, is_starting: false }),
             started: watch::Sender::new(StartOutcome::Started),
-        });
-        let mut running = self.running();
-        running.retain(|running| running.strong_count() > 0);
-        running.push(Arc::downgrade(&filter));
-        Ok(filter)
-    }
-}
-
-impl Retained for Shared {
-    fn export(&self) -> Option<Value> {
-        Some(
-            self.entries()
-                .into_iter()
-                .map(|[key, value]| (BASE64_STANDARD.encode(key), BASE64_STANDARD.encode(value)))
-                .collect(),
-        )
-    }
-
-    fn import(&self, saved: &Value) {
-        let decode = |text: &str| BASE64_STANDARD.decode(text).ok();
-        let entries = saved.as_object().into_iter().flatten();
-        self.restore(entries.filter_map(|(key, value)| Some([decode(key)?, decode(value.as_str()?)?])));
-    }
-}
-
-impl Filter {
-    /// Makes this filter's shared data the one that the app's next version starts with.
-    pub(crate) fn mark_serving(&self) {
-        *lock(&self.served_at) = Some(Instant::now());
-    }
-
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.setup.shared
-    }
-
-    fn spares(&self) -> MutexGuard<'_, Spares> {
-        self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+        }))
     }
 
     /// Returns a receiver that is notified whenever an attempt to start a spare instance of the WebAssembly filter
@@ -197,7 +142,7 @@ impl Filter {
     /// if none is left. Returns `None` if no instance is ready yet. Starting can be slow, so it runs on a blocking
     /// thread, one instance at a time; a filter that always fails to start therefore occupies only that thread.
     pub(crate) fn take(self: &Arc<Self>) -> Option<Instance> {
-        let mut spares = self.spares();
+        let mut spares = lock(&self.spares);
         let instance = spares.ready.pop();
         if spares.ready.is_empty() && !std::mem::replace(&mut spares.is_starting, true) {
             // A runtime that is shutting down drops the job at once, which takes this lock.
@@ -229,7 +174,7 @@ impl SpareStart {
 impl Drop for SpareStart {
     fn drop(&mut self) {
         let outcome = if self.instance.is_some() { StartOutcome::Started } else { StartOutcome::Failed };
-        let mut spares = self.filter.spares();
+        let mut spares = lock(&self.filter.spares);
         spares.ready.extend(self.instance.take());
         spares.is_starting = false;
         self.filter.started.send_replace(outcome);

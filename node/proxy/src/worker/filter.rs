@@ -64,8 +64,8 @@ impl LocalFilter {
     /// Counts and logs a failure of the WebAssembly filter.
     pub(crate) fn record_failure(&self, crash: &Crash) {
         self.metrics.failed.inc();
-        let config = &self.filter.config;
-        tracing::warn!(filter = %config.name, error = %crash, "filter failed");
+        let setup = &self.filter.setup;
+        tracing::warn!(app = %setup.app, filter = %setup.filter, error = %crash, "filter failed");
     }
 }
 

@@ -1,11 +1,12 @@
 //! Tests WebAssembly filters between real clients and a real upstream endpoint. Filters built with the public SDK are
 //! covered by the multi-node tests.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use flotilla_proxy::{
     AppConfig, Proxy,
+    access_log::Reason,
     config::{FilterConfig, FilterFailure, FilterModule, Protocol, TlsConfig},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -31,6 +32,7 @@ const COMMON: &str = r#"
     (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))
     (import "env" "proxy_register_shared_queue" (func $register (param i32 i32 i32) (result i32)))
     (import "env" "proxy_enqueue_shared_queue" (func $enqueue (param i32 i32 i32) (result i32)))
+    (import "env" "proxy_dequeue_shared_queue" (func $dequeue (param i32 i32 i32) (result i32)))
     (import "env" "proxy_get_shared_data" (func $load (param i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_set_shared_data" (func $store (param i32 i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1)
@@ -510,13 +512,44 @@ async fn an_instance_that_has_trapped_leaves_a_queue_notification_to_another() {
     }
 }
 
-/// A filter that appends a byte to a shared value at each response, and sends the value in `x-word`.
-const APPEND: &str = r#"
-    (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32) (local $length i32)
-        (drop (call $load (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68) (i32.const 72)))
-        (local.set $length (i32.add (i32.load (i32.const 68)) (i32.const 1)))
-        (drop (call $store (i32.const 0) (i32.const 6) (i32.const 32) (local.get $length) (i32.const 0)))
-        (call $add (i32.const 2) (i32.const 0) (i32.const 6) (i32.const 32) (local.get $length)))"#;
+/// A filter with one-byte keys and values. It writes its NAME to `c` at its start, to `i` if that is absent, and to `t`
+/// from a timer. `x-word: wkv` writes `v` to `k`, and `qkv` does so through a queue, whose consumer writes its NAME to
+/// `x`. The response has the value of `k`, the NAME, and what `k` was at the start.
+const STORE: &str = r#"(data (i32.const 128) "citk") (data (i32.const 136) "-NAME-")
+    (func $put (param i32 i32) (drop (call $store (local.get 0) (i32.const 1) (local.get 1) (i32.const 1) (i32.const 0))))
+    (func $read (param i32) (result i32)
+        (if (result i32) (call $load (local.get 0) (i32.const 1) (i32.const 64) (i32.const 68) (i32.const 72))
+            (then (i32.const 45)) (else (i32.load8_u (i32.const 4096)))))
+    (func (export "proxy_on_configure") (param i32 i32) (result i32)
+        (call $put (i32.const 128) (i32.const 137))
+        (if (i32.eq (call $read (i32.const 129)) (i32.const 45)) (then (call $put (i32.const 129) (i32.const 137))))
+        (i32.store8 (i32.const 138) (call $read (i32.const 131)))
+        (drop (call $period (i32.const 5)))
+        (i32.eqz (call $register (i32.const 0) (i32.const 6) (i32.const 80))))
+    (func (export "proxy_on_tick") (param i32) (call $put (i32.const 130) (i32.const 137)))
+    (func (export "proxy_on_queue_ready") (param i32 i32)
+        (drop (call $dequeue (local.get 1) (i32.const 64) (i32.const 68)))
+        (call $put (i32.const 0) (i32.const 137))
+        (call $put (i32.const 4096) (i32.const 4097)))
+    (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
+        (if (call $get (i32.const 0) (i32.const 0) (i32.const 6) (i32.const 64) (i32.const 68)) (then (return (i32.const 0))))
+        (if (i32.eq (i32.load8_u (i32.const 4096)) (i32.const 119)) (then (call $put (i32.const 4097) (i32.const 4098))))
+        (if (i32.eq (i32.load8_u (i32.const 4096)) (i32.const 113))
+            (then (drop (call $enqueue (i32.load (i32.const 80)) (i32.const 4097) (i32.const 2)))))
+        (i32.store8 (i32.const 136) (call $read (i32.const 4097)))
+        (call $reply (i32.const 200) (i32.const 0) (i32.const 0) (i32.const 136) (i32.const 3)
+            (i32.const 0) (i32.const 0) (i32.const -1)))"#;
+
+async fn command(listen: SocketAddr, word: &str) -> [u8; 3] {
+    let mut client = connect(listen).await;
+    send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\nx-word: {word}\r\n\r\n")).await;
+    read_response(&mut client).await.1.into_bytes().try_into().unwrap()
+}
+
+async fn wait_for_value(listen: SocketAddr, word: &str, value: u8) {
+    let wait = async { while command(listen, word).await[0] != value {} };
+    tokio::time::timeout(TIMEOUT, wait).await.expect(word);
+}
 
 async fn response_head(listen: SocketAddr, headers: &str) -> String {
     let mut client = connect(listen).await;
@@ -525,29 +558,129 @@ async fn response_head(listen: SocketAddr, headers: &str) -> String {
 }
 
 #[tokio::test]
-async fn shared_data_passes_only_from_the_serving_version_to_the_next_version_or_process() {
-    let overwrites = r#"(func (export "proxy_on_configure") (param i32 i32) (result i32)
-        (i32.eqz (call $store (i32.const 0) (i32.const 6) (i32.const 32) (i32.const 6) (i32.const 0))))"#;
-    let (origin, old) = (Origin::http("").await, proxy());
-    let (base, listen) = app(Protocol::Http, &[origin.address]);
-    let version = |generation: u64, functions: &str| {
-        let filters = vec![filter(
-            &format!("v{generation}"),
-            &format!("{functions} (global i32 (i32.const {generation}))"),
-            FilterFailure::Closed,
-        )];
-        AppConfig { generation, filters, ..base.clone() }
+async fn no_history_of_versions_loses_a_write_or_lets_another_version_act() {
+    let origin = responding_with("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
+    let filters = |name: u8| {
+        vec![filter("store", &STORE.replace("NAME", &char::from(name).to_string()), FilterFailure::Closed)]
     };
-    let word = async |listen| header_value(&response_head(listen, "").await, "x-word").unwrap().to_owned();
-    serve(&old, &version(1, APPEND)).await;
-    assert_eq!(word(listen).await, "c");
-    let _never_serves = old.compile(version(2, overwrites)).unwrap();
-    assert_eq!(word(listen).await, "ch");
-    serve(&old, &version(3, APPEND)).await;
-    assert_eq!(word(listen).await, "cha");
-    let (new, listen) = start_with_filters(&origin, version(3, APPEND).filters).await;
-    new.import_auth_state(&old.export_auth_state());
-    assert_eq!(word(listen).await, "chan");
+    for seed in 0..3 {
+        // With one worker, no callback of a replaced version is still running when a request is served.
+        let (proxy, mut random) = (proxy_with(|config| config.workers = 1), Random(seed));
+        let (base, listen) = app(Protocol::Http, &[origin.address]);
+        let version = |generation, name| AppConfig { generation, filters: filters(name), ..base.clone() };
+        serve(&proxy, &version(1, b'A')).await;
+        let (mut prepared, mut serving) = (vec![(1, b'A')], vec![(1, b'A')]);
+        let (mut last, mut streams) = (b'-', Vec::new());
+        for value in b'a'..=b'z' {
+            // An event stream keeps the filter of each version running.
+            let mut stream = connect(listen).await;
+            send(&mut stream, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+            read_head(&mut stream).await.unwrap();
+            streams.push(stream);
+            let other = random.pick(&prepared);
+            match random.below(3) {
+                0 => {
+                    let (generation, name) = (u64::from(value), random.pick(b"ABC"));
+                    proxy.prepare(version(generation, name)).await.unwrap();
+                    prepared.push((generation, name));
+                }
+                1 if other != serving[0] => {
+                    proxy.share("web", other.0, random.pick(&[1, 99]), serving[0].0).unwrap();
+                    serving = vec![serving[0], other];
+                }
+                _ => {
+                    proxy.serve("web", other.0).unwrap();
+                    serving = vec![other];
+                }
+            }
+            let step = format!("seed {seed}, step {}", char::from(value));
+            let serves = |name| serving.iter().any(|version| version.1 == name);
+            let [configured, name, _] = command(listen, "rc").await;
+            assert_eq!(configured, name, "{step}");
+            assert_eq!(command(listen, "ri").await[0], b'A', "{step}");
+            assert_eq!(command(listen, "rk").await[0], last, "{step}");
+            command(listen, &format!("wk{}", char::from(value))).await;
+            command(listen, "wt-").await;
+            command(listen, &format!("qq{}", char::from(value))).await;
+            wait_for_value(listen, "rq", value).await;
+            assert!(serves(command(listen, "rx").await[0]), "{step}");
+            let [ticked, ..] = command(listen, "rt").await;
+            assert!(ticked == b'-' || serves(ticked), "{step}");
+            last = value;
+        }
+        let (new, mut saved) = (proxy_with(|_| ()), Vec::new());
+        proxy.filter_stores().exporter(&mut saved).unwrap()().unwrap();
+        let mut import = new.filter_stores().importer(&saved[..]);
+        import().unwrap();
+        let (config, listen) = app(Protocol::Http, &[origin.address]);
+        let config = AppConfig { filters: filters(b'B'), ..config };
+        serve(&new, &config).await;
+        assert_eq!(&command(listen, "ri").await, b"ABz");
+        new.forget_app("web");
+        serve(&new, &AppConfig { generation: 2, ..config }).await;
+        assert_eq!(&command(listen, "ri").await, b"BB-");
+    }
+}
+
+#[tokio::test]
+async fn a_steady_body_outlasts_the_idle_timeouts_wherever_it_is_buffered() {
+    const IDLE: Duration = Duration::from_secs(2);
+    async fn trickle(stream: &mut tokio::net::TcpStream, head: &str) {
+        send(stream, format!("{head}\r\ncontent-length: 30\r\n\r\n")).await;
+        for _ in 0..30 {
+            tokio::time::sleep(IDLE / 20).await;
+            send(stream, "x").await;
+        }
+    }
+    async fn read_chunks(stream: &mut tokio::net::TcpStream) {
+        assert_eq!(receive(stream, 17).await, b"7\r\nchanged\r\n0\r\n\r\n");
+    }
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            let Ok(head) = read_head(&mut stream).await else { return };
+            if head.starts_with("POST") {
+                read_chunks(&mut stream).await;
+                send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\nx").await;
+            } else {
+                trickle(&mut stream, "HTTP/1.1 200 OK\r\ncache-control: max-age=60").await;
+            }
+        })
+    })
+    .await;
+    let check = async |method: &str, is_cached: bool| {
+        let (_proxy, listen) = serve_http_app(&origin, |app| {
+            app.filters = vec![filter("buffers", REPLACE_BODY, FilterFailure::Closed)];
+            (app.timeouts.request_body, app.timeouts.stream_idle) = (IDLE, IDLE);
+            app.cache = is_cached.then(Default::default);
+        })
+        .await;
+        let mut client = connect(listen).await;
+        match method {
+            "POST" => trickle(&mut client, "POST / HTTP/1.1\r\nhost: a").await,
+            _ => send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await,
+        }
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
+        read_chunks(&mut client).await;
+    };
+    tokio::join!(Box::pin(check("POST", false)), Box::pin(check("GET", false)), Box::pin(check("GET", true)));
+}
+
+#[tokio::test]
+async fn the_log_has_what_a_filter_made_of_a_response() {
+    let traps = r#"(func (export "proxy_on_response_body") (param i32 i32 i32) (result i32) unreachable)"#;
+    let origin =
+        responding_with("HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: 2\r\n\r\nhi").await;
+    for (functions, expected) in [(traps, (Reason::FilterFailed, 0)), (REPLACE_BODY, (Reason::Done, 7))] {
+        for cache in [None, Some(Default::default())] {
+            let filters = vec![filter("test", functions, FilterFailure::Closed)];
+            let (proxy, listen) =
+                serve_http_app(&origin, |app| (app.filters, app.cache) = (filters, cache)).await;
+            let (mut log, mut client) = (proxy.watch_log("web"), connect(listen).await);
+            send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+            let (_, batch) = tokio::time::timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
+            assert_eq!(batch.records().map(|record| (record.reason(), record.sent())).next(), Some(expected));
+        }
+    }
 }
 
 async fn responding_with(response: &'static str) -> Origin {

@@ -76,7 +76,7 @@ impl OldProcess {
         }
         this.channel.send(&ChildMessage::Understands {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            reload_drain: config.reload_drain,
+            reload_drain: config.reload_drain.or(Some(config.drain)),
             workers: Some(config.workers),
             reads_auth_state: true,
         })?;
@@ -111,6 +111,14 @@ impl OldProcess {
     pub(crate) async fn prepare(&mut self, context: &Components) -> anyhow::Result<Option<LastKnownGood>> {
         let Components { config, proxy, .. } = context;
         proxy.await_sockets();
+        if let Some(socket) = self.channel.receive_sockets(self.hello.has_filter_data.into())?.pop() {
+            let mut import = proxy.filter_stores().importer(io::BufReader::new(UnixStream::from(socket)));
+            // Filters read the data when they start. The thread ends with the old process's drain.
+            import().context("failed to receive the shared data of filters")?;
+            std::thread::Builder::new()
+                .name("filter-data".to_owned())
+                .spawn(move || while import().is_ok() {})?;
+        }
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
             let healthy: BTreeSet<&str> = self.hello.well.iter().map(String::as_str).collect();

@@ -48,6 +48,8 @@ pub(super) struct Hello {
     /// Whether the data disk is full or failing. If so, the new process of a binary upgrade may take over without
     /// opening the Raft store.
     pub(super) disk_fails: bool,
+    /// Whether [`ChildMessage::Understands`] is followed by a socket that carries the shared data of filters.
+    pub(super) has_filter_data: bool,
 }
 
 /// A message from the new process to the old one during a binary upgrade.
@@ -61,7 +63,7 @@ pub(super) enum ChildMessage {
         /// The new settings that concern the old process. Versions before 0.5 send neither.
         reload_drain: Option<Duration>,
         workers: Option<usize>,
-        /// Whether the new process reads [`Handoff::auth_bytes`]. Versions before 0.5 do not.
+        /// Whether the new process reads [`Handoff::auth_bytes`] and [`Hello::has_filter_data`]. Versions before 0.5 do not.
         #[serde(default)]
         reads_auth_state: bool,
     },

@@ -131,7 +131,6 @@ impl LocalFilter {
 /// timers, queues and HTTP calls run even when no requests arrive.
 pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
     for filter in &worker_config.local.filters {
-        filter.filter.mark_serving();
         filter.current_instance(worker, worker_config);
     }
     if let Some((_, rest)) = &worker_config.split {
@@ -183,7 +182,7 @@ async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>
         Changed,
     }
     let Some((changed, shared)) =
-        local.upgrade().map(|local| (Rc::clone(&local.changed), Arc::clone(local.filter.shared())))
+        local.upgrade().map(|local| (Rc::clone(&local.changed), Arc::clone(&local.filter.setup.shared)))
     else {
         return;
     };
