@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::Ipv6Addr, sync::Arc};
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
 use flotilla_raft_store::{
-    Certificate, CertificateChange, Change, Fleet, FormatLevel, OrderChange, Origin, Timestamp,
+    Certificate, CertificateChange, Change, Fleet, FormatLevel, Object, OrderChange, Origin, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, AppSpec};
 use tonic::{Code, Status};
@@ -92,6 +92,10 @@ pub fn import<T>(
         authorize(&owner.map_or_else(|| name.clone(), |team| format!("{team}/{name}")), &entry.facts.hosts)?;
     let mut warnings =
         import::check(fleet, entry, clock::unix_seconds()).map_err(|reason| invalid_argument(&reason))?;
+    let team = fleet.teams.team_of(&Object::Certificate(name.clone())).filter(|_| owner.is_none());
+    warnings.extend(
+        team.map(|team| format!("certificate {name} belongs to team {team}, whose members can replace it")),
+    );
     let stored = fleet.certificates.get(&name);
     let has_issuer = |chain: &str| chain.matches("BEGIN CERTIFICATE").count() > 1;
     if stored.is_some_and(|stored| has_issuer(&stored.chain)) && !has_issuer(&checked.chain) {
