@@ -168,10 +168,41 @@ async fn a_drain_waits_for_the_last_session_and_an_undrain_for_the_server() {
 async fn no_wait_declares_the_only_live_server_idle() {
     let (fleet, live, dead) = (TestFleet::start(PROGRAM, 1).await, Echo::start("live"), Echo::start("dead"));
     let addresses = [live.address(), dead.address()];
-    fleet.apply(&spec::app("web", "8080", &addresses, "check.interval = '1h'")).await.assert_exit(0);
-    drop(dead);
+    let hosts = [0, 1].map(|number| fleet.spare_address(number));
+    let listen = |port: u16| hosts.map(|host| Echo::start_at("mail", (host, port).into()).unwrap());
+    let (_first_ports, [_second_port, dead_port]) = (listen(8587), listen(8993));
+    let patterns = hosts.map(|host| format!("{host}:*"));
+    let named = [format!("localhost:{}", live.address().port()), dead.address().to_string()];
+    let settings = "check.interval = '1h'";
+    let apps = [
+        spec::app("web", "8080", &addresses, settings),
+        spec::app("named", "8081", &named, settings),
+        spec::app("mail", "8587, 8993", &patterns, settings),
+    ];
+    fleet.apply(&apps.concat()).await.assert_exit(0);
+    let servers = (dead, dead_port);
     let [live, dead] = addresses;
-    run(&fleet, 0, &format!("target drain web {live} --wait")).await.assert_exit(1).assert_contains("E0312");
+    // Every way to name a server.
+    let selectors = [
+        format!("web {live}"),
+        format!("named {live}"),
+        format!("named {}", named[0]),
+        format!("mail {}:8993", hosts[0]),
+        format!("mail {}", patterns[0]),
+    ];
+    for selector in &selectors {
+        for action in ["drain", "drain", "undrain"] {
+            run(&fleet, 0, &format!("target {action} {selector} --wait")).await.assert_exit(0);
+        }
+    }
+    drop(servers);
+    for selector in &selectors {
+        run(&fleet, 0, &format!("target drain {selector} --wait"))
+            .await
+            .assert_exit(1)
+            .assert_contains("E0312");
+    }
+    run(&fleet, 0, &format!("target undrain mail {} --wait --timeout 2s", patterns[1])).await.assert_exit(7);
     run(&fleet, 0, &format!("target remove web localhost:{} --wait", live.port())).await.assert_exit(6);
     for _ in 0..2 {
         run(&fleet, 0, &format!("target remove web {dead} --wait")).await.assert_exit(0);
@@ -255,6 +286,9 @@ async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
         wrong.extend((results != [Some(true), Some(false)]).then_some((command, results)));
     }
     assert_eq!(wrong, []);
+    // The weight of 7 was set for the server that has been removed.
+    run(&fleet, follower, &format!("target add web {two} --weight 50")).await.assert_exit(0);
+    assert_eq!(is_changed(&format!("target weight web {two} spec")).await, Some(false));
     let join = format!("cluster join {}", fleet.node(leader).cluster_address());
     for command in
         ["cluster init --name test", "cluster secure", "cluster ca rotate --finish", "app resume web", &join]

@@ -17,8 +17,13 @@ use crate::{
 /// The health of each upstream endpoint as reported by each node, keyed by app, target and address.
 type Endpoints<'a> = BTreeMap<[&'a str; 3], Vec<(&'a str, &'a EndpointHealth)>>;
 
-/// Queries all nodes for the health of one app's upstream endpoints, or those of all apps if `app` is empty.
 pub(super) async fn fetch(client: &Client, app: &str, output: &Output) -> Result<CommandOutput, Failure> {
+    let surveys = survey(client, app).await?;
+    Ok(CommandOutput { kind: "EndpointList", json: to_json(&surveys), text: render(&surveys, output) })
+}
+
+/// Queries all nodes for the health of one app's upstream endpoints, or those of all apps if `app` is empty.
+pub(super) async fn survey(client: &Client, app: &str) -> Result<Vec<NodeSurvey>, Failure> {
     let request = SurveyRequest { endpoints: true, app: app.to_owned(), ..SurveyRequest::default() };
     let mut stream = client.read(async |channel| fleet(channel).survey(request.clone()).await).await?;
     let mut surveys = Vec::new();
@@ -26,7 +31,7 @@ pub(super) async fn fetch(client: &Client, app: &str, output: &Output) -> Result
         surveys.push(survey);
     }
     surveys.sort_by(|one, other| one.node.cmp(&other.node));
-    Ok(CommandOutput { kind: "EndpointList", json: to_json(&surveys), text: render(&surveys, output) })
+    Ok(surveys)
 }
 
 fn group(surveys: &[NodeSurvey]) -> Endpoints<'_> {

@@ -1,6 +1,6 @@
 //! `--wait` of the `flotilla target` commands: polls all nodes until a backend may be stopped, or is back in use.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_api::v1::{
     GetTargetActivityRequest, ListTargetsRequest, TargetActivity, TargetActivityOnNode,
@@ -8,6 +8,7 @@ use flotilla_api::v1::{
 };
 use tokio::time::{Instant, sleep};
 
+use super::endpoints;
 use crate::{
     app::with_suggestion,
     client::{Client, fleet},
@@ -71,18 +72,27 @@ impl<'a> Wait<'a> {
     pub(super) async fn is_last_alive(&self, client: &Client) -> Result<bool, Failure> {
         let request = ListTargetsRequest { app: self.app.clone(), troubled: false };
         let listed = client.read(async |channel| fleet(channel).list_targets(request.clone()).await).await?;
-        let in_use = listed.targets.iter().filter(|one| one.weight > 0);
         let host = self.target.strip_suffix('*');
-        let (own, others): (Vec<_>, Vec<_>) = in_use.partition(|one| {
-            one.target == self.target || host.is_some_and(|host| one.target.starts_with(host))
-        });
-        'pools: for (own, pool) in own.iter().flat_map(|own| own.pools.iter().map(move |pool| (own, pool))) {
-            for other in others.iter().filter(|other| other.pools.contains(pool)) {
-                if self.passes_check(client, &other.target).await? {
+        let is_own = |name: &str| name == self.target || host.is_some_and(|host| name.starts_with(host));
+        // An address that is not in the spec is compared with the other endpoints.
+        let is_in_spec = listed.targets.iter().any(|one| is_own(&one.target) && !one.pools.is_empty());
+        let surveys = if is_in_spec { Vec::new() } else { endpoints::survey(client, &self.app).await? };
+        let mut members = BTreeSet::new();
+        for one in listed.targets.iter().filter(|one| one.weight > 0) {
+            let resolved = surveys.iter().flat_map(|survey| &survey.endpoints);
+            let in_use = resolved.filter(|health| health.target == one.target && health.state != "drained");
+            for name in in_use.map(|health| &health.address).chain(is_in_spec.then_some(&one.target)) {
+                members.extend(one.pools.iter().map(|pool| (pool, name)));
+            }
+        }
+        let (own, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|(_, name)| is_own(name));
+        'pools: for (pool, own) in own {
+            for &(other_pool, other) in &others {
+                if other_pool == pool && self.passes_check(client, other).await? {
                     continue 'pools;
                 }
             }
-            if self.passes_check(client, &own.target).await? {
+            if self.passes_check(client, own).await? {
                 return Ok(true);
             }
         }
