@@ -397,6 +397,11 @@ async fn sessions_have_their_own_deadline_in_a_reload_but_not_in_a_stop() {
     edit_settings(&fleet, "reload_drain = '1h'", "reload_drain = '3s'");
     fleet.node(0).signal(SIGHUP);
     wait_until_closed(short).await;
+
+    // The default also comes from the new file.
+    edit_settings(&fleet, "reload_drain = '3s'", "");
+    edit_settings(&fleet, "\ndrain = \"1s\"", "\ndrain = '2s'");
+    reload(&fleet).await.assert_contains("for up to 2s");
     long.write_all(b"!").await.unwrap();
     while long.read_u8().await.unwrap() != b'!' {}
     assert!(fleet.node_mut(0).stop().await.success());
