@@ -95,3 +95,5 @@ echo "== No node is touched while another is down."
 on 3 systemctl stop flotilla
 refute play 2 --limit n2 -e flotilla_health_retries=1
 refute grep 'Copy the package' "$dir/play.log"
+refute play 2 --limit n2 -e 'flotilla_health_retries=1 flotilla_address=127.0.0.2'
+grep 'was not touched' "$dir/play.log"

@@ -5,8 +5,12 @@
     quiet: true
 
 # There is no output if this node is not installed, not running, or in no cluster.
+# If flotilla_address has changed, the node still listens on the previous address.
 - name: Read the health of the other nodes
-  ansible.builtin.command: "{{ flotilla_status_command }}"
+  ansible.builtin.shell: |
+    {{ flotilla_status_command }} | grep . && exit
+    previous=$(grep -m1 '^listen = ' {{ flotilla_applied_config }} | grep -o '[][0-9a-f.:]*:7400') || exit
+    /usr/bin/flotilla --addr "$previous" cluster status -o json
   register: flotilla_before
   when: not ansible_check_mode
   changed_when: false
