@@ -441,7 +441,7 @@ fn an_apply_reports_the_traffic_that_it_ends_on_another_port() {
 #[test]
 fn no_use_of_a_secret_or_certificate_gets_new_content_without_a_grant() {
     let mut checked = 0;
-    for (kind, fields) in USES {
+    for (_, fields) in USES {
         let (mut fixture, spec) = (TestFleet::with_teams(), spec("web", fields("bank")));
         let mut missing =
             missing_grants(&fixture.0.fleet, "shop", &spec).into_iter().filter_map(|it| it.grant);
@@ -452,7 +452,6 @@ fn no_use_of_a_secret_or_certificate_gets_new_content_without_a_grant() {
         let write = |fleet: &Fleet, scope: &Scope| {
             scope.check_put_secret(fleet, "bank/bank").and(scope.check_import(fleet, "bank/bank", &[]))
         };
-        eprintln!("{kind}");
         fixture.deploy(Some("shop"), spec);
         for scope in [Scope::default(), team("bank")] {
             check(write(&fixture.0.fleet, &scope), "app web of team shop uses");
