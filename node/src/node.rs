@@ -381,6 +381,7 @@ impl Node {
             let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
             updater.follow(&before, &fleet, identity.node).await;
             updater.update(&fleet, identity.node, &self.shared.restrictions.paused_apps()).await;
+            self.shared.restrictions.set_applied(fleet.clone());
             before = fleet;
             // Cancel-safe: watch channels lose nothing. Their senders are owned by `self`.
             tokio::select! {
@@ -473,6 +474,11 @@ impl Node {
         self.spawn(
             "served state",
             upgrade::state_sync::publish(self.shared.config.data_dir.clone(), desired.subscribe()),
+        );
+        self.shared.restrictions.set_applied(desired.borrow().fleet.clone());
+        self.spawn(
+            "failovers",
+            self.shared.restrictions.clone().follow_agent(desired.subscribe(), running.clone()),
         );
         self.spawn("agent", agent.run(self.closing.clone()));
         if let Some(file) = self.last_known_good_file.take() {

@@ -193,7 +193,8 @@ async fn a_removed_user_changes_nothing_through_a_node_on_a_full_disk() {
     if !network::enter_namespace(MOUNT) {
         return;
     }
-    let fleet = start_fleet("", &origin::Echo::start("one")).await;
+    let one = origin::Echo::start("one");
+    let fleet = start_fleet("", &one).await;
     let token = fleet.cli("cluster user add ann --role admin".split(' ')).await.assert_exit(0).stdout;
     let (home, address) = (tempfile::tempdir().unwrap(), fleet.node(2).cluster_address().to_string());
     let ann = flotilla_chaos_tests::process::Cli::new(PROGRAM, home.path(), &address);
@@ -213,4 +214,11 @@ async fn a_removed_user_changes_nothing_through_a_node_on_a_full_disk() {
     // Nor can the node take part in a failover.
     let pause = fleet.cli_at(0, "app pause web --max 1m --wait 2s".split(' ')).await;
     pause.assert_exit(1).assert_contains("E0335").assert_contains("n3 is in an unknown state");
+    let (held, resume) =
+        tokio::join!(whoami(fleet.node(2).port(9000)), fleet.cli_at(0, "app resume web".split(' ')));
+    resume.assert_exit(0);
+    assert!(!held.is_ok_and(|name| name == "one"), "n3 has resumed with its old target");
+    assert_disk_failure_reported(&fleet).await;
+    fs::remove_file(format!("{DISK}/junk")).unwrap();
+    wait_for_origin(&fleet, 2, "two").await;
 }

@@ -22,6 +22,7 @@ use tracing::info;
 use crate::host::clock;
 
 pub mod draining_activity;
+mod failover;
 pub mod file;
 pub mod map;
 pub mod protected;
@@ -52,6 +53,7 @@ pub struct Restrictions {
     /// The replicated map of client bans, paused apps and apps in maintenance mode. It is locked only on tokio's
     /// blocking thread pool, because an operation on many bans takes too long for a control plane thread.
     map: Mutex<Map>,
+    failovers: Mutex<failover::Failovers>,
     /// The version vector of the replicated map of client bans, app pauses and maintenance periods. It is a copy, so
     /// that it can be read without taking the map's lock.
     versions: watch::Sender<VersionVector>,
@@ -139,6 +141,7 @@ impl Restrictions {
             wall_clock: Box::new(wall_clock),
             origin,
             map: Mutex::new(Map::new(origin)),
+            failovers: Mutex::default(),
             suspended: watch::Sender::default(),
             versions: watch::Sender::default(),
             written: watch::Sender::default(),
@@ -173,13 +176,11 @@ impl Restrictions {
         self.suspended.borrow().get(app)?.to_pb(Instant::now())
     }
 
+    /// Returns the apps that are paused, or whose failover this process has yet to apply.
     pub fn paused_apps(&self) -> Vec<AppName> {
-        let suspended = self.suspended.borrow().clone();
-        suspended
-            .keys()
-            .filter(|app| self.is_paused(app))
-            .filter_map(|app| AppName::parse(app).ok())
-            .collect()
+        let apps: Vec<_> = self.failovers().published.keys().cloned().collect();
+        let paused = apps.iter().filter(|app| self.is_paused(app) || self.is_behind(app));
+        paused.filter_map(|app| AppName::parse(app).ok()).collect()
     }
 
     pub fn is_paused(&self, app: &str) -> bool {
@@ -213,6 +214,7 @@ impl Restrictions {
         let Transaction { mut changed, written, .. } = transaction;
         changed.extend(map.truncate(ENTRIES_MAX, now.monotonic));
         self.versions.send_modify(|versions| versions.clone_from(map.versions()));
+        self.failovers().receive(&map, &changed, Instant::now());
         self.publish_suspended(&map, now.monotonic);
         if !changed.is_empty() {
             self.apply_logouts(&map, &changed, now.monotonic);
@@ -264,12 +266,12 @@ impl Restrictions {
                 Key::Ban(_) | Key::Logout(_) => {}
             }
         }
+        let mut failovers = self.failovers();
+        failovers.publish(&self.proxy, &apps);
         let before = self.suspended.borrow().clone();
         if *before == apps {
             return;
         }
-        self.proxy
-            .set_suspensions(&apps.iter().map(|(name, app)| (Arc::clone(name), app.to_proxy())).collect());
         for (app, state) in apps.iter().filter(|(app, state)| before.get(*app) != Some(state)) {
             info!(%app, paused = state.pause.is_some(), maintenance = state.maintenance.is_some(), "app suspended");
         }

@@ -128,6 +128,11 @@ impl Map {
         self.entries.get(key).filter(|entry| entry.is_active(now))
     }
 
+    /// Returns the details of an entry, even if it has ended.
+    pub(super) fn details(&self, key: &Key) -> Option<&Arc<RestrictionDetails>> {
+        self.entries.get(key).map(|entry| &entry.details)
+    }
+
     /// Returns the client bans, app pauses and maintenance periods that are in effect.
     pub fn active(&self, now: u64) -> impl Iterator<Item = (&Key, &Entry)> {
         self.entries.iter().filter(move |(_, entry)| entry.is_active(now))

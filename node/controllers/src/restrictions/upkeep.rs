@@ -43,6 +43,7 @@ pub async fn run(restrictions: Arc<Restrictions>, replica: Arc<Replica>) -> anyh
         add_automatic_bans(&restrictions, &replica),
         forget_old_entries(&restrictions, &replica),
         protect_nodes(&restrictions, &replica),
+        super::failover::announce(&restrictions, &replica),
     );
     Ok(())
 }

@@ -82,7 +82,7 @@ pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -
         .replica()
         .is_ok_and(|replica| replica.disk().is_unwritable && replica.fleet().current_members().count() > 1);
     let error = if paused && is_stuck {
-        "it cannot write to its disk, and would resume with its old targets"
+        "it cannot write to its disk, and would reject its clients after a failover"
     } else {
         ""
     };

@@ -40,6 +40,7 @@ pub(super) async fn resume(call: &Call, app: &str) -> Result<SuspensionChanged, 
     let what = format!("resume {app}");
     let app = call.authorize_app(app, &what)?;
     let details = call.details(Some(&app));
+    call.shared.restrictions.announce_resume(call.fleet.clone(), app.clone()).await;
     Ok(write(call, Key::Pause(app), 0, details, what).await)
 }
 
