@@ -144,12 +144,11 @@ impl Teams {
     }
 
     /// The subset of the team data that a node needs to enforce the limits of these apps, and to determine which team
-    /// owns each certificate.
+    /// owns each certificate and secret.
     pub(super) fn for_apps(&self, apps: &BTreeSet<&AppName>) -> Self {
         let is_needed = |object: &Object| match object {
             Object::App(app) => apps.contains(app),
-            Object::Certificate(_) => true,
-            Object::Secret(_) => false,
+            Object::Certificate(_) | Object::Secret(_) => true,
         };
         let owners = self.owners.iter().filter(|(object, _)| is_needed(object));
         let owners = owners.map(|(object, owner)| (object.clone(), owner.clone())).collect();
