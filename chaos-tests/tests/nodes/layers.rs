@@ -17,7 +17,7 @@ fn the_node_is_layered() {
         ("node/core/src", "host config telemetry error security raft cluster"),
         (
             "node/controllers/src",
-            "withdrawal cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
+            "hosts withdrawal cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
         ),
         ("node/src", "config explain api standalone node"),
     ] {

@@ -21,6 +21,7 @@ pub mod discovery;
     not(feature = "simulation"),
     allow(unreachable_pub, reason = "the simulation exports these types")
 )]
+pub mod hosts;
 pub mod limits;
 pub mod oidc_sessions;
 pub mod restrictions;

@@ -64,7 +64,7 @@ impl Fleet {
 }
 
 /// The keys that were added, removed or given a different value between two versions of a map.
-fn changed_keys<'a, K: Ord, V: PartialEq>(
+pub(super) fn changed_keys<'a, K: Ord, V: PartialEq>(
     before: &'a OrdMap<K, V>,
     after: &'a OrdMap<K, V>,
 ) -> impl Iterator<Item = &'a K> {

@@ -40,6 +40,7 @@ impl Fleet {
             recovery: self.recovery.clone(),
             balancers: self.balancers.clone(),
             deferred_balancers: self.deferred_balancers.clone(),
+            port_reservations: self.port_reservations.clone(),
             ports: self
                 .ports
                 .range((node, *PortId::all().start())..=(node, *PortId::all().end()))

@@ -16,7 +16,8 @@ use super::{
 use crate::{Rejection, Reply};
 
 /// The ports that the cluster allocated automatically to one app, by node name. Each list has one port per listener in
-/// the app spec's `listen`, and 0 where the spec sets a fixed port.
+/// the app spec's `listen`, and 0 where the spec sets a fixed port. In a reservation, a key without ports describes a
+/// host of the app, and has no effect on allocation.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 
 /// A Raft command that is used only when restoring a backup. It either reserves the ports that apps had in the backup,
@@ -75,6 +76,11 @@ pub struct PortReservations {
 impl PortReservations {
     pub fn get(&self, app: &AppName) -> Option<&PortsByNode> {
         self.by_app.get(app).map(AsRef::as_ref)
+    }
+
+    /// The apps whose reservations differ from those in `before`.
+    pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a AppName> {
+        super::diff::changed_keys(&before.by_app, &self.by_app)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&AppName, &PortsByNode)> {

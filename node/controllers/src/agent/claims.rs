@@ -5,14 +5,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{Ipv6Addr, SocketAddr},
+    net::Ipv6Addr,
 };
 
 use flotilla_proxy::{Claim, Claimant};
 use flotilla_raft_store::{App, Fleet, Grant, NodeId, Team};
-use flotilla_spec::{ANY_HOST, AppSpec, Protocol, split_claim};
+use flotilla_spec::{ANY_HOST, AppSpec, split_claim};
 
-use super::translate::{NodeSettings, listen_address};
+use super::translate::NodeSettings;
+use crate::hosts::ListenerHost;
 
 pub(super) type Claims = BTreeMap<Claimant, BTreeSet<Claim>>;
 
@@ -28,13 +29,22 @@ pub(super) fn changed(
     is_claimed: impl Fn(&Claim) -> bool,
 ) -> Claims {
     let mut claims = Claims::new();
-    for name in fleet.apps_changed_on(node, before) {
+    let mut names = fleet.apps_changed_on(node, before);
+    names.extend(fleet.port_reservations.changed_since(&before.port_reservations).cloned());
+    for name in names {
         let mut own = BTreeSet::new();
         if let Some(app) = fleet.apps.get(&name).filter(|app| !app.deleted) {
             own = of_app(fleet, app, node, settings);
             if !fleet.has_failed_apply(app) {
                 own.extend(of_spec(fleet, &app.spec, node, settings).into_iter().filter(&is_claimed));
             }
+        }
+        // An app of a backup has its hosts before it serves again, and even before it can be created.
+        if let Some(reserved) = fleet.port_reservations.get(&name)
+            && fleet.apps.get(&name).is_none_or(|app| !app.deleted && app.serving.is_none())
+        {
+            let hosts = reserved.keys().filter_map(|key| ListenerHost::from_key(key));
+            own.extend(hosts.map(|host| of_host(fleet, host, node, settings)));
         }
         claims.insert(Claimant::App(name.as_str().into()), own);
     }
@@ -77,17 +87,17 @@ fn of_app(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> BT
 }
 
 fn of_spec(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings) -> BTreeSet<Claim> {
-    // Another region has its own load balancer, and may serve the same hosts with other apps.
-    let (regions, member) = (&spec.placement.regions, fleet.members.get(&node));
-    let is_in_region = regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region));
-    let mut claims = BTreeSet::new();
-    for listen in &spec.listen {
-        let address = SocketAddr::new(listen_address(listen, settings), listen.port);
-        let is_shareable = listen.port != 0 && listen.protocol == Protocol::Http;
-        for host in flotilla_spec::claims(spec, listen).iter().filter(|host| *host != ANY_HOST) {
-            let is_reserved = is_shareable && (is_in_region || !split_claim(host).1.is_empty());
-            claims.insert(if is_reserved { Claim::new(host).reserved_on(address) } else { Claim::new(host) });
-        }
+    ListenerHost::all_of(spec).map(|host| of_host(fleet, host, node, settings)).collect()
+}
+
+fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
+    let ListenerHost { host, mut address, is_shareable, regions } = host;
+    if let Some(ip) = settings.traffic_address.filter(|_| address.ip().is_unspecified()) {
+        address.set_ip(ip);
     }
-    claims
+    // Another region has its own load balancer, and may serve the same hosts with other apps.
+    let member = fleet.members.get(&node);
+    let is_in_region = regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region));
+    let is_reserved = is_shareable && (is_in_region || !split_claim(&host).1.is_empty());
+    if is_reserved { Claim::new(&host).reserved_on(address) } else { Claim::new(&host) }
 }

@@ -88,6 +88,7 @@ fn step(
     prop_assert_eq!(first.check(), Ok(()), "after {:?}", command);
     prop_assert_eq!(first.apps_changed_since(&before), changed_apps(&before, first), "after {:?}", command);
     for &node in first.members.keys() {
+        prop_assert_eq!(&first.node_view(node).port_reservations, &first.port_reservations);
         let expected = changed_apps(&relevant_to(node, &before), &relevant_to(node, first));
         prop_assert_eq!(first.apps_changed_on(node, &before), expected, "after {:?}", command);
     }

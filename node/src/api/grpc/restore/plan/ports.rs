@@ -1,33 +1,48 @@
 //! Plans how apps restored from a backup keep their automatically allocated ports (`port = 0`), and reports the ports
 //! that they cannot keep.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_node_controllers::hosts::ListenerHost;
 use flotilla_raft_store::{App, Change, Fleet, PortsByNode, RestoreChange};
-use flotilla_spec::{AppName, Replicas};
+use flotilla_spec::{ANY_HOST, AppName, Replicas, claims, split_claim};
 
-use super::{RestorePlanner, already_serving, is_absent, live_apps, version_of};
-
-/// Maximum number of (app, node) pairs in one Raft command that reserves ports during a restore from backup, so that
-/// the command fits into a log entry. The reservations let the restored apps get the ports that they had before.
-const RESERVATIONS_PER_CHANGE: usize = 4_096;
+use super::{CHANGE_BYTES, RestorePlanner, already_serving, is_absent, live_apps, version_of};
 
 impl RestorePlanner<'_> {
     /// Reserves the ports of all apps in the backup before the first app is restored, so that no app is allocated the
-    /// port of another.
+    /// port of another. Their hosts are reserved too, so that a wildcard does not serve them without their access rules.
     pub(super) fn reserve_ports(&mut self) {
+        let mut served = BTreeSet::new();
+        for spec in live_apps(&self.fleet).filter_map(|app| self.fleet.serving_spec(app)) {
+            for listen in &spec.listen {
+                served.extend(claims(spec, listen).into_iter().map(|host| (listen.port, host)));
+            }
+        }
         let (mut apps, mut size) = (BTreeMap::new(), 0);
         for app in live_apps(self.backup) {
-            let ports = saved_ports(self.backup, app);
+            let mut ports = saved_ports(self.backup, app);
+            let reserved = self.fleet.port_reservations.get(&app.spec.name);
+            for host in self.backup.serving_spec(app).into_iter().flat_map(|spec| ListenerHost::all_of(spec))
+            {
+                // What a running app serves moves only with a rollout, which may be denied or fail.
+                let key = host.to_key();
+                if reserved.is_some_and(|all| all.contains_key(&key))
+                    || host.is_shareable && !is_served(&served, &host)
+                {
+                    ports.insert(key, Vec::new());
+                }
+            }
             if ports.is_empty()
-                || self.fleet.port_reservations.get(&app.spec.name) == Some(&ports)
+                || reserved == Some(&ports)
                 || already_serving(&self.fleet, version_of(self.backup, app).spec).is_some()
             {
                 continue;
             }
-            size += ports.len();
+            // With room for the framing and the app's name.
+            size += ports.iter().map(|(key, ports)| key.len() + 4 * ports.len() + 80).sum::<usize>();
             apps.insert(app.spec.name.clone(), ports);
-            if size >= RESERVATIONS_PER_CHANGE {
+            if size >= CHANGE_BYTES {
                 self.reserve(std::mem::take(&mut apps));
                 size = 0;
             }
@@ -39,7 +54,7 @@ impl RestorePlanner<'_> {
 
     fn reserve(&mut self, apps: BTreeMap<AppName, PortsByNode>) {
         if let Err(reason) = self.attempt(Change::Restore(RestoreChange::ReservePorts { apps })) {
-            self.warn("the ports of apps with `port = 0`", format!("failed to reserve them: {reason}"));
+            self.warn("the hosts and allocated ports of apps", format!("failed to reserve them: {reason}"));
         }
     }
 
@@ -60,6 +75,15 @@ impl RestorePlanner<'_> {
             }
         }
     }
+}
+
+/// Whether one of the `served` ports and claims covers a host.
+fn is_served(served: &BTreeSet<(u16, String)>, ListenerHost { host, address, .. }: &ListenerHost) -> bool {
+    let name = split_claim(host).0;
+    let wildcards = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
+    let prefixes = host.match_indices('/').map(|(at, _)| host[..at].to_owned());
+    let mut wider = wildcards.chain(prefixes).chain([host.clone(), ANY_HOST.to_owned()]);
+    wider.any(|claim| served.contains(&(address.port(), claim)))
 }
 
 /// Lists the client-visible differences between an app's ports in a backup and its ports after the restore. Each entry

@@ -417,3 +417,24 @@ fn a_restore_undoes_a_change_of_a_port_that_two_teams_share() {
     assert_eq!(cluster.restore(&trusting("10.0.0.1/32").fleet).missing, []);
     assert_eq!(cluster.0.fleet.teams.team_of_app(&app("bank")), Some("bank"));
 }
+
+#[test]
+fn hosts_are_reserved_before_any_app_is_restored_unless_a_running_app_serves_them() {
+    let listen = |host: &str| format!(r#"{{"port":80,"protocol":"http","hosts":["{host}"]}}"#);
+    let mut old = TestCluster::new();
+    old.deploy("admin", &listen("admin.shop.test"), "");
+    for (running, is_reserved) in [("*.bank.test", true), ("*.shop.test", false)] {
+        let mut new = TestCluster::new();
+        new.deploy("web", &listen(running), "");
+        let first = new.plan(&old.0.fleet).changes.remove(0);
+        new.0.apply(first).unwrap();
+        let stored = codec::decode_fleet(&codec::encode_fleet(&new.0.fleet.node_view(LOCAL_NODE))).unwrap();
+        assert_eq!(stored.port_reservations.get(&app("admin")).is_some(), is_reserved, "{running}");
+    }
+}
+
+#[test]
+fn the_last_known_good_state_has_the_owners_of_secrets_for_a_stale_backup() {
+    let view = crate::security::teams::fixture::TestFleet::with_teams().0.fleet.node_view(LOCAL_NODE);
+    assert_eq!(view.teams.team_of(&flotilla_raft_store::Object::Secret("bank".to_owned())), Some("bank"));
+}
