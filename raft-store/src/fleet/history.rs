@@ -9,7 +9,7 @@ use std::sync::Arc;
 use flotilla_spec::{AppName, AppSpec};
 
 use super::{EVENTS_MAX, Event, Fleet, Timestamp};
-use crate::RECOVERY_INDEX_GAP;
+use crate::{FormatLevel, RECOVERY_INDEX_GAP};
 
 /// Identifies a cluster event independently of its message text, which may differ between software versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,14 +44,17 @@ impl Fleet {
         self.events.back().map(|event| event.id())
     }
 
-    /// The id of the cluster event for the last change that was acknowledged to an API client as successful. Changes
+    /// The id of the event or audit entry for the last change that was acknowledged to an API client. Changes
     /// that the leader made on its own, such as rollout steps, are ignored.
     pub fn last_write(&self) -> Option<EventId> {
         let requests = self.requests.values().filter(|last| last.answer.is_ok()).map(|last| last.index);
-        let audited = self.audit.iter().rev().find(|entry| entry.refusal.is_empty()).map(|entry| entry.index);
+        let audited = self.audit.iter().rev().find(|entry| entry.refusal.is_empty());
+        let audited = audited.map(|entry| EventId { index: entry.index, time: entry.time });
         let applied = self.apps.values().map(|app| app.wanted.0);
-        let index = requests.chain(audited).chain(applied).max()?;
-        self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id())
+        let index = requests.chain(audited.map(|id| id.index)).chain(applied).max()?;
+        let event = self.events.iter().rev().find(|event| event.index <= index).map(|event| event.id());
+        // Some writes, such as a revocation, record no event. Version 0.4 looks for an id only among the events.
+        event.max(audited.filter(|_| self.supported_level() >= FormatLevel::V0_5))
     }
 
     /// Whether the given event is known never to have been in this cluster's event log. Returns false for an event
@@ -63,7 +66,9 @@ impl Fleet {
         }
         let is_full = self.events.len() >= EVENTS_MAX;
         let is_too_old = is_full && self.events.front().is_some_and(|oldest| id.index <= oldest.index);
-        !is_too_old && !self.events.iter().rev().any(|event| event.id() == id)
+        !is_too_old
+            && !self.events.iter().rev().any(|event| event.id() == id)
+            && !self.audit.iter().rev().any(|entry| (entry.index, entry.time) == (id.index, id.time))
     }
 
     /// SHA-256 of the parts of the cluster state that affect what nodes do. It is equal on all Raft replicas that run
@@ -191,6 +196,19 @@ mod tests {
         );
         assert_ne!(fleet.newest_event(), written);
         assert_eq!(fleet.last_write(), written);
+    }
+
+    #[test]
+    fn a_write_without_an_event_is_missed_once_all_members_can_look_it_up() {
+        for (version, is_missed) in [("0.4.0", false), ("0.5.0", true)] {
+            let mut fleet = base();
+            write(&mut fleet, 4, Change::UpdateMember { node: NodeId(1), member: member("n1", version) });
+            let before = fleet.clone();
+            let change = Box::new(Change::Restore(crate::RestoreChange::ReservePorts { apps: [].into() }));
+            write(&mut fleet, 5, Change::By { who: "ann".to_owned(), change });
+            let last = fleet.last_write().unwrap();
+            assert_eq!([before.lacks_event(last), fleet.lacks_event(last)], [is_missed, false]);
+        }
     }
 
     #[test]
