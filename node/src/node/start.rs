@@ -132,16 +132,15 @@ impl Node {
     fn restore(&self, handed_over: Option<LastKnownGood>) -> anyhow::Result<LocalState> {
         let config = &self.shared.config;
         let state = LocalState::read(config, handed_over)?;
-        match state.is_member() {
-            true => self
-                .shared
+        if state.is_member() {
+            self.shared
                 .credentials
-                .load(config, state.last_known_good.as_ref().map(|served| &*served.fleet))?,
-            false => data_dir::prepare(&config.data_dir)?,
-        }
-        match state.is_member() {
-            true => restrictions::file::load(&self.shared.restrictions, &config.data_dir),
-            false => restrictions::file::remove(&config.data_dir),
+                .load(config, state.last_known_good.as_ref().map(|served| &*served.fleet))?;
+            restrictions::file::load(&self.shared.restrictions, &config.data_dir);
+        } else {
+            data_dir::prepare(&config.data_dir)?;
+            join::discard_copied_identity(&config.data_dir, &config.name, &config.cluster_advertise)?;
+            restrictions::file::remove(&config.data_dir);
         }
         match security::stateless_reset_secret(&config.data_dir) {
             Ok(secret) => self.shared.proxy.set_reset_secret(secret),

@@ -21,7 +21,7 @@ use crate::{
         rejoin::Rejoin,
     },
     error::ApiError,
-    host::blocking,
+    host::{blocking, data_dir},
     raft::peer::Connector,
     security,
 };
@@ -33,6 +33,21 @@ const RETRY_MAX: Duration = Duration::from_secs(5);
 /// The file with the id of the join request. The id is persisted so that a node that crashes after admission, but
 /// before it stores its identity, gets the same identity again instead of a second one.
 const REQUEST_FILE: &str = "join-request";
+/// The file with the name and address for which the key and the request id were generated.
+const OWNER_FILE: &str = "join-owner";
+
+/// Discards the key and request id that a node without a membership has from another machine, as through an image. The
+/// cluster would take its join request for a retry by the first machine that used them.
+pub fn discard_copied_identity(dir: &Path, name: &str, address: &str) -> anyhow::Result<()> {
+    let owner = format!("{name} {address}\n").into_bytes();
+    let is_own = blocking::read_file(&dir.join(OWNER_FILE)).is_ok_and(|stored| stored == owner);
+    if is_own || !security::identity::NodeSecret::discard_unused(dir)? {
+        return Ok(());
+    }
+    remove_request_id(dir)?;
+    blocking::in_place(|| data_dir::replace_file(dir, OWNER_FILE, &owner))
+        .with_context(|| format!("failed to write to {}", data_dir::describe(dir)))
+}
 
 /// Joins the configured cluster, and retries until it exists and admits this node.
 pub async fn until_joined(membership: MembershipHandle, stop: CancellationToken) -> anyhow::Result<()> {
@@ -188,6 +203,23 @@ fn request_id(data_dir: &Path) -> anyhow::Result<String> {
             blocking::in_place(|| std::fs::write(&path, &id))
                 .with_context(|| format!("failed to write {}", path.display()))?;
             Ok(id)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_key_and_request_id_survive_a_restart_but_not_a_copy_to_another_machine() {
+        for (name, address, is_kept) in [("a", "a:1", true), ("b", "a:1", false), ("a", "b:1", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let [first, second] = [("a", "a:1"), (name, address)].map(|(name, address)| {
+                discard_copied_identity(dir.path(), name, address).unwrap();
+                (security::stateless_reset_secret(dir.path()).unwrap(), request_id(dir.path()).unwrap())
+            });
+            assert_eq!([first.0 == second.0, first.1 == second.1], [is_kept; 2], "{name} {address}");
         }
     }
 }

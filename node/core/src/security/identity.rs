@@ -76,6 +76,14 @@ impl NodeSecret {
         Ok(Self { key })
     }
 
+    /// Deletes the key, unless a cluster has certified it. Returns whether the node is without a key now.
+    pub(crate) fn discard_unused(data_dir: &Path) -> anyhow::Result<bool> {
+        if read(data_dir, CERTIFICATES_FILE)?.is_some() {
+            return Ok(false);
+        }
+        blocking::remove_file(&path(data_dir, KEY_FILE)).map(|()| true)
+    }
+
     pub(super) fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
         let Some(pem) = read(data_dir, KEY_FILE)? else { return Ok(None) };
         let pem = String::from_utf8_lossy(&pem);
