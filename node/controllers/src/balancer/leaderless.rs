@@ -4,9 +4,10 @@
 //! balancer, and for the Envoy that connects to it, it presumes that all nodes serve what they are assigned. The
 //! balancer's own checks and retries then find those that do not.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_raft_store::{Balancer, BalancerKind, LastKnownGood};
+use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::{
@@ -20,9 +21,29 @@ use crate::cluster::observed::ImpairedApps;
 /// Number of heartbeats without a leader after which a node acts. An election takes fewer.
 const DELAY_HEARTBEATS: u32 = 8;
 const INTERVAL: Duration = Duration::from_millis(500);
+/// This many changes, each within `UNDONE_WITHIN` of the last, show that a leader keeps taking the node out.
+const CHANGES_MAX: u32 = 5;
+const UNDONE_WITHIN: Duration = Duration::from_secs(5);
+/// The interval from then on. Updates do not end, because that leader may fail, or the cause may have been reloads.
+const CONTESTED_INTERVAL: Duration = Duration::from_secs(60);
+
+/// This node's consecutive changes to its own servers in one balancer.
+struct Streak {
+    changes: u32,
+    next_at: Instant,
+}
+
+impl Streak {
+    fn after_change(last: Option<&Self>, now: Instant) -> Self {
+        let changes =
+            last.filter(|last| now < last.next_at + UNDONE_WITHIN).map_or(1, |last| last.changes + 1);
+        Self { changes, next_at: if changes < CHANGES_MAX { now } else { now + CONTESTED_INTERVAL } }
+    }
+}
 
 pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
     let mut served = state.local.served.clone();
+    let mut streaks = BTreeMap::<String, Streak>::new();
     loop {
         let has_managed =
             |served: &LastKnownGood| served.fleet.balancers.values().any(|one| one.kind.is_managed());
@@ -40,10 +61,18 @@ pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
             *current = new;
             has_changed
         });
-        let Some(presumed) = presumed else { continue };
+        let Some(presumed) = presumed else {
+            streaks.clear();
+            continue;
+        };
         let balancers = served.borrow().fleet.balancers.clone();
-        let updates = balancers.iter().map(|(name, settings)| update(&state, name, settings, &presumed));
-        futures_util::future::join_all(updates).await;
+        let is_due = |name: &str| streaks.get(name).is_none_or(|streak| streak.next_at <= Instant::now());
+        let due: Vec<_> = balancers.iter().filter(|(name, _)| is_due(name)).collect();
+        let updates = due.iter().map(|(name, settings)| update(&state, name, settings, &presumed));
+        let changed = futures_util::future::join_all(updates).await;
+        for ((name, _), _) in due.into_iter().zip(changed).filter(|(_, has_changed)| *has_changed) {
+            streaks.insert(name.clone(), Streak::after_change(streaks.get(name), Instant::now()));
+        }
     }
 }
 
@@ -72,11 +101,12 @@ fn presume(state: &Balancers) -> Option<Presumed> {
     Some(Presumed { services: Arc::new(services), has_all_nodes })
 }
 
-async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &Presumed) {
+/// Returns whether it has changed a balancer that a leader may reach too.
+async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &Presumed) -> bool {
     let me = state.replica.me();
     let mut services = presumed.services.for_apps(&settings.apps);
     let authority = match (&settings.kind, settings.bound_node()) {
-        (_, Some(node)) if node != me => return,
+        (_, Some(node)) if node != me => return false,
         (_, Some(_)) if presumed.has_all_nodes => Authority::Sole,
         (BalancerKind::Haproxy(_), _) => {
             // The other nodes may have no targets either, and the last server must not be removed for that.
@@ -91,13 +121,35 @@ async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &P
             | BalancerKind::AgentCheck { .. }
             | BalancerKind::TcpCheck { .. },
             _,
-        ) => return,
+        ) => return false,
     };
     match state.local_syncer.reconcile(&state.replica.fleet(), authority, name, settings, &services).await {
         Ok(outcome) if outcome.changes > 0 && outcome.problems.is_empty() => {
             info!(balancer = name, changes = outcome.changes, "updated the balancer without a leader");
+            return authority == Authority::OwnServers;
         }
         Ok(_) => {}
         Err(error) => debug!(balancer = name, ?error, "failed to update the balancer without a leader"),
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_yields_to_a_leader_but_repairs_occasional_reloads() {
+        for (undone_after, expected) in [(INTERVAL, CONTESTED_INTERVAL), (UNDONE_WITHIN, Duration::ZERO)] {
+            let mut streak = Streak::after_change(None, Instant::now());
+            for change in 2..10 {
+                let now = streak.next_at + undone_after;
+                streak = Streak::after_change(Some(&streak), now);
+                assert_eq!(
+                    streak.next_at - now,
+                    if change < CHANGES_MAX { Duration::ZERO } else { expected }
+                );
+            }
+        }
     }
 }
