@@ -146,6 +146,7 @@ async fn sync_can_run_once_or_as_a_dry_run() {
     }
     fleet.cli(["app", "get", "new"]).await.assert_exit(6);
     wait_for_body(&fleet, 9012, "mail").await;
+    fleet.apply(&app("mail", 9012, "mail")).await.assert_exit(0).assert_contains("mail loses its label");
 }
 
 #[tokio::test]

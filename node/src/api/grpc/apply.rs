@@ -145,6 +145,16 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
     warnings.extend(overridden.take(TRAFFIC_WARNINGS_MAX).map(|app| {
         format!("a manual count overrides `replicas`; to remove it, run: flotilla app scale {app} --auto")
     }));
+    let is_synced = |fleet: &Fleet, app: &AppName| {
+        fleet.apps.get(app).filter(|app| !app.deleted).map(|app| app.spec.labels.contains_key("synced-from"))
+    };
+    let released =
+        apps.iter().filter(|app| is_synced(before, app).zip(is_synced(after, app)) == Some((true, false)));
+    warnings.extend(
+        released
+            .take(TRAFFIC_WARNINGS_MAX)
+            .map(|app| format!("{app} loses its label `synced-from`, so `sync --prune` will not delete it")),
+    );
     warnings
 }
 
