@@ -325,7 +325,10 @@ impl Fleet {
                 self.assignment(*other, owner, generation).is_some()
                     && self.listeners_at((*other, key.1), app).any(|(_, own, _)| own == spec)
             };
-            claims.follows_other_nodes && self.assignments.keys().any(has_both)
+            // A rollback repeats an earlier spec, but the newest generations of two apps must never conflict.
+            let are_newest = self.apps.get(owner).is_some_and(|record| record.wanted == generation)
+                && self.apps.get(app).is_some_and(|record| *record.spec == *spec);
+            claims.follows_other_nodes && !are_newest && self.assignments.keys().any(has_both)
         };
         // All owners of the port have matching settings, so comparing with one is enough. Prefer an owner that this
         // command does not change, because its settings will remain.
