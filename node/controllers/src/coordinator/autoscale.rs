@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{App, Fleet, NodeId, RolloutState, ScaledBy, Timestamp, Transition};
+use flotilla_raft_store::{App, Fleet, FormatLevel, NodeId, RolloutState, ScaledBy, Timestamp, Transition};
 use flotilla_spec::{AppName, AppSpec, Autoscale, Replicas};
 
 use super::placement;
@@ -160,8 +160,13 @@ impl DemandHistory {
 
 /// Returns the apps that use autoscaling, each with its autoscaling settings.
 fn autoscaled_apps(fleet: &Fleet) -> impl Iterator<Item = (&AppName, &App, &Autoscale)> {
-    let apps = fleet.apps.iter().filter(|(_, app)| !app.deleted);
-    apps.filter_map(|(name, app)| Some((name, &**app, app.spec.placement.autoscale.as_ref()?)))
+    // Version 0.4 rejects the command if the newest spec has no `autoscale`, even if its rollout has failed.
+    let is_current = fleet.supported_level() >= FormatLevel::V0_5;
+    let apps = fleet
+        .apps
+        .iter()
+        .filter(move |(_, app)| !app.deleted && (is_current || app.spec.placement.autoscale.is_some()));
+    apps.filter_map(|(name, app)| Some((name, &**app, fleet.current_spec(app).placement.autoscale.as_ref()?)))
 }
 
 fn demand(fleet: &Fleet, observed: &ObservedState, app: &AppName) -> Demand {
@@ -189,22 +194,22 @@ pub(crate) fn scale(
     }
     let mut transitions = Vec::new();
     for (name, app, rules) in autoscaled_apps(fleet) {
-        let by_user = app.scale.is_some_and(|scale| scale.by == ScaledBy::User);
-        // Do not scale during a rollout, because two generations share the load.
+        let spec = fleet.current_spec(app);
+        // A rollout can take in more nodes, but releases none.
         let is_rolling_out = fleet.newest_rollout(name).is_some_and(|(_, rollout)| {
             matches!(rollout.state, RolloutState::Progressing | RolloutState::RollingBack)
         });
-        let Replicas::Count(current) = fleet.replicas(&app.spec) else { continue };
-        if by_user || is_rolling_out {
+        let Replicas::Count(current) = fleet.replicas(spec) else { continue };
+        if app.scale.is_some_and(|scale| scale.by == ScaledBy::User) {
             continue;
         }
         let since_change = app.scale.map(|scale| now.since(scale.since));
         let decision = decide(rules, current, demands.summary(name, rules.cooldown, now), since_change);
-        let (replicas, cause) = match decision {
+        let (replicas, cause) = match decision.filter(|one| !is_rolling_out || one.replicas > current) {
             Some(decision) => (decision.replicas, Some(decision.reason)),
             None => (current, None),
         };
-        let short = replicas.saturating_sub(capacity(fleet, observed, &app.spec));
+        let short = replicas.saturating_sub(capacity(fleet, observed, spec));
         let previous_short = app.scale.map_or(0, |scale| scale.short);
         let mut messages = Vec::new();
         if let Some(cause) = cause {

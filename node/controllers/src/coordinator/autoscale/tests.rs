@@ -178,3 +178,23 @@ fn the_cooldown_ends_on_time() {
         }
     }
 }
+
+#[test]
+fn an_app_scales_up_during_a_rollout_and_after_a_failed_apply() {
+    let tables = r#","placement":{"autoscale":{"min":1,"max":3,"target_connections":100}}"#;
+    for has_failed in [false, true] {
+        let (mut scenario, app) = (crate::balancer::testing::Scenario::default(), crate::testing::app("web"));
+        scenario.apply("web", "80", tables, &[NodeId(1)]);
+        scenario.roll_out("web");
+        let generation = scenario.apply("web", "81", if has_failed { "" } else { tables }, &[NodeId(1)]);
+        if has_failed {
+            scenario.coordinate(Transition::RollBack { app: app.clone(), generation, reason: String::new() });
+        }
+        let (mut history, now) = (DemandHistory::default(), scenario.log.now);
+        history.record(&app, connections(900), COOLDOWN, now);
+        let planned = scale(&scenario.log.fleet, &scenario.observed, &history, now);
+        assert!(matches!(planned[..], [Transition::Scale { replicas: 3, .. }]), "{planned:?}");
+        scenario.coordinate(planned[0].clone());
+        assert_eq!(scenario.log.fleet.is_readable_by("0.4.0"), !has_failed);
+    }
+}
