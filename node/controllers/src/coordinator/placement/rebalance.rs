@@ -18,7 +18,7 @@ use flotilla_spec::{AppName, Replicas};
 use imbl::OrdMap;
 
 use super::{LivenessSets, NodeRanker, PortLoads, is_eligible};
-use crate::cluster::observed::{GenerationKey, ObservedState};
+use crate::cluster::observed::{GenerationKey, ObservedState, Readiness};
 
 /// Maximum number of apps that rebalancing moves between nodes at the same time, so that a large part of the cluster
 /// does not drain at once.
@@ -39,8 +39,12 @@ impl TriedMoves {
         now: Timestamp,
     ) -> Vec<Transition> {
         self.0.retain(|(key, node), tried_at| {
-            let report = observed.recent_report(*node).and_then(|report| report.generations.get(key));
-            now.since(*tried_at) < RETRY_AFTER && !report.is_some_and(|report| report.can_respond)
+            let has_succeeded = observed.recent_report(*node).is_some_and(|own| {
+                let report = own.generations.get(key).filter(|report| report.readiness == Readiness::Serving);
+                report.is_some_and(|report| report.can_respond)
+                    && !own.rotation.impaired.down_pools.contains_key(&key.0)
+            });
+            now.since(*tried_at) < RETRY_AFTER && !has_succeeded
         });
         moves.retain(|transition| {
             let Transition::Place { app, generation, node } = transition else { return true };

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use flotilla_raft_store::{Assignment, Availability, Desired, GenerationId, PortId, Timestamp};
+use flotilla_raft_store::{Assignment, Availability, Desired, GenerationId, PortId, Timestamp, Transition};
 use flotilla_spec::AppName;
 use proptest::{collection::vec, prelude::*};
 
@@ -183,7 +183,7 @@ impl TestFleet {
     /// Applies an app spec through the Raft log as a user would, and makes the app serve without going through the
     /// rollout steps.
     fn serve(&mut self, name: &str, placement: &str) {
-        use flotilla_raft_store::{ApplyApp, Change, Command, Reply, Step, Transition};
+        use flotilla_raft_store::{ApplyApp, Change, Command, Reply, Step};
         let json = format!(r#"{{"name":"{name}","listen":[0],"targets":["a:1"],"placement":{placement}}}"#);
         let spec = AppSpec::from_json(json.as_bytes()).unwrap();
         let placed = place(&self.fleet, &spec, &BTreeSet::new(), &self.live);
@@ -232,7 +232,7 @@ impl TestFleet {
             moves += transitions.len();
             let mut moved = Vec::new();
             for transition in transitions {
-                let flotilla_raft_store::Transition::Place { app, generation, node } = &transition else {
+                let Transition::Place { app, generation, node } = &transition else {
                     panic!("expected a `Place` transition")
                 };
                 moved.push((app.clone(), *generation, *node));
@@ -431,6 +431,19 @@ fn the_rebalancer_needs_checks_and_does_not_repeat_a_move_that_failed() {
     scenario.report_assignments();
     scenario.fail_targets(NODES[1], "a");
     assert_eq!([5, 599, 600].map(|seconds| admitted(&scenario, seconds)), [0, 0, 1]);
+    scenario.report_assignments();
+    scenario
+        .report(NODES[1])
+        .rotation
+        .impaired
+        .down_pools
+        .insert(crate::testing::app("a"), ["api".to_owned()].into());
+    assert_eq!(admitted(&scenario, 601), 0, "the node lacks a pool");
+    let Transition::Place { app, generation, node } = planned[0].clone() else { panic!("{planned:?}") };
+    scenario.coordinate(Transition::Assign { node, app, generation, desired: Desired::Drain });
+    scenario.report_assignments();
+    assert_eq!(admitted(&scenario, 602), 0, "the move is being undone");
+    scenario.coordinate(planned[0].clone());
     scenario.report_assignments();
     assert_eq!(admitted(&scenario, 605), 1, "a move that has succeeded is forgotten");
 }

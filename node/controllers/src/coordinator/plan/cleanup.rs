@@ -184,10 +184,10 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     let is_worse = |node: &NodeId| match coverage(node) {
         Some(own) => {
             Some(own) < best
-                || current.iter().filter(|other| coverage(other) == best).any(|other| {
-                    let reports = view.observed.recent_report(*node).zip(view.observed.recent_report(*other));
-                    reports.is_some_and(|(one, other)| lacks_pool(one, other, view.name))
-                })
+                || current
+                    .iter()
+                    .filter(|other| coverage(other) == best)
+                    .any(|other| reaches_less(view, *node, *other))
         }
         None => best > Some(Coverage::Nothing) && view.report(*node, generation).is_some_and(has_failed),
     };
@@ -202,8 +202,13 @@ fn desired_nodes(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeI
     wanted.into_iter().chain(failed).collect()
 }
 
-/// Returns the nodes that were to replace another and cannot answer, as long as no replica can. They keep the app, so
-/// that they are not chosen again, but do not count as replicas.
+fn reaches_less(view: &AppView<'_>, node: NodeId, other: NodeId) -> bool {
+    let reports = view.observed.recent_report(node).zip(view.observed.recent_report(other));
+    reports.is_some_and(|(one, other)| lacks_pool(one, other, view.name))
+}
+
+/// Returns the nodes that were to replace another and cannot answer as well, as long as no replica can. They keep the
+/// app, so that they are not chosen again, but do not count as replicas.
 fn failed_replacements(view: &AppView<'_>, generation: GenerationId) -> BTreeSet<NodeId> {
     let Ok(record) = view.fleet.generation(view.name, generation) else { return BTreeSet::new() };
     let placed = || view.with_desired(Desired::Serve).filter(|entry| entry.generation == generation);
@@ -213,10 +218,18 @@ fn failed_replacements(view: &AppView<'_>, generation: GenerationId) -> BTreeSet
     let reports = || {
         placed().filter(stays).filter_map(|entry| Some((entry.node, view.report(entry.node, generation)?)))
     };
-    if placed().all(|entry| stays(&entry)) || reports().any(|(_, report)| report.can_respond) {
+    let is_worse = |node: NodeId, report: &GenerationReport| {
+        (report.readiness, report.can_respond) == (Readiness::Serving, true)
+            && placed().any(|entry| !stays(&entry) && reaches_less(view, node, entry.node))
+    };
+    if placed().all(|entry| stays(&entry))
+        || reports().any(|(node, report)| {
+            report.can_respond && report.readiness == Readiness::Serving && !is_worse(node, report)
+        })
+    {
         return BTreeSet::new();
     }
-    let failed = reports().filter(|(_, report)| has_failed(report));
+    let failed = reports().filter(|(node, report)| has_failed(report) || is_worse(*node, report));
     failed.map(|(node, _)| node).take(SPARE_REPLACEMENTS_MAX).collect()
 }
 
@@ -331,8 +344,58 @@ mod tests {
 
     use super::*;
     use crate::{
-        balancer::testing::Scenario, coordinator::plan::plan, testing::app, withdrawal::tests::targets,
+        balancer::testing::{Scenario, shared},
+        coordinator::plan::plan,
+        testing::app,
+        withdrawal::tests::targets,
     };
+
+    #[test]
+    fn a_further_node_gets_both_apps_of_an_apply_that_failed_for_one() {
+        let proxied = |host| {
+            shared(80, host).replace('}', r#","proxy_protocol":"accept","trusted_proxies":["10.0.0.9"]}"#)
+        };
+        let nodes = [NodeId(1), NodeId(2)];
+        for [a, b] in [[proxied("a"), proxied("b")], [shared(80, "c"), shared(80, "a")]] {
+            let mut scenario = Scenario::default();
+            for name in ["a", "b"] {
+                scenario.apply(name, &shared(80, name), "", &nodes);
+                scenario.roll_out(name);
+            }
+            let apps = [("a", a), ("b", b)].map(|(name, listen)| flotilla_raft_store::ApplyApp {
+                spec: crate::testing::spec(name, &listen, ""),
+                if_version: None,
+                placed: nodes.to_vec(),
+            });
+            scenario.log.apply(Change::ApplyApps { apps: apps.into() }).unwrap();
+            scenario.roll_out("b");
+            let generation = scenario.log.fleet.apps[&app("a")].wanted;
+            scenario.coordinate(Transition::RollBack { app: app("a"), generation, reason: String::new() });
+            for _ in 0..5 {
+                scenario.report_assignments();
+                let index = scenario.log.fleet.index;
+                scenario.observed.reports.values_mut().for_each(|report| report.applied_index = index);
+                for command in plan(&scenario.log.fleet, &scenario.observed, scenario.log.now).commands {
+                    scenario.coordinate(command);
+                }
+            }
+            assert_eq!(scenario.log.fleet.assignments[&NodeId(3)].len(), 2);
+            assert!(!scenario.log.fleet.is_readable_by("0.4.0"));
+        }
+    }
+
+    #[test]
+    fn another_node_is_tried_if_a_replacement_lacks_a_pool() {
+        let mut scenario = Scenario::default();
+        let generation = scenario.apply("web", "80", r#","placement":{"replicas":1}"#, &[NodeId(1)]);
+        scenario.roll_out("web");
+        scenario.drain(NodeId(1), flotilla_raft_store::DrainPhase::LameDuck);
+        let place = |node| Transition::Place { app: app("web"), generation, node: NodeId(node) };
+        scenario.coordinate(place(2));
+        scenario.report_assignments();
+        scenario.report(NodeId(2)).rotation.impaired.down_pools.insert(app("web"), ["api".to_owned()].into());
+        assert_eq!(plan(&scenario.log.fleet, &scenario.observed, scenario.log.now).commands, [place(3)]);
+    }
 
     #[test]
     fn scaling_down_removes_the_replica_that_can_answer_less() {
