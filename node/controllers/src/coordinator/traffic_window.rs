@@ -15,7 +15,7 @@ use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState, Step, Timestamp};
 use flotilla_spec::AppName;
 
-use super::plan::gate::BASELINE_REQUESTS_MIN;
+use super::plan::gate::{BASELINE_REQUESTS_MIN, add};
 use crate::{
     cluster::observed::{BakeWindow, Baseline, ObservedNode, delta, is_silence},
     restrictions::SuspendedApps,
@@ -232,14 +232,4 @@ impl RolloutReports<'_> {
             others_silent: is_silence(received, expected),
         }
     }
-}
-
-fn add(sum: &mut GenerationStats, more: &GenerationStats) {
-    sum.requests += more.requests;
-    sum.errors += more.errors;
-    sum.unreached += more.unreached;
-    sum.resets += more.resets;
-    sum.rejected += more.rejected;
-    sum.cache_hits += more.cache_hits;
-    sum.latency.iter_mut().zip(more.latency).for_each(|(sum, more)| *sum += more);
 }

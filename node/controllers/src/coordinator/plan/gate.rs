@@ -59,31 +59,13 @@ pub(super) enum Verdict {
     },
 }
 
-/// A function that reads the count of one kind of failed request from a config generation's traffic counters.
-type FailureCounter = fn(&GenerationStats) -> u64;
-
 pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId) -> Verdict {
     let BakeWindow { new, old, .. } = window;
     let needed = u64::from(policy.min_requests);
-    let failure_kinds: [(&str, FailureCounter); 3] = [
-        ("were answered with 5xx", |stats| stats.errors),
-        ("found no target", |stats| stats.unreached),
-        ("were reset", |stats| stats.resets),
-    ];
-    for (description, count) in failure_kinds {
-        let (bad, old_bad) = (count(new), count(old));
-        if exceeds(policy, bad, new.requests, old_bad, comparable_requests(old, new)) {
-            let with_old = match old.requests {
-                0 => String::new(),
-                total => format!("; with generation {from} {} of {total}", percent(old_bad, total)),
-            };
-            let total = new.requests;
-            return Verdict::Fail {
-                description: format!("{} of {total} requests {description}{with_old}", percent(bad, total)),
-            };
-        }
-    }
-    if let Some(description) = check_rejections(policy, window).or_else(|| check_latency(policy, window)) {
+    if let Some(description) = check_failures(policy, new, old, from)
+        .or_else(|| check_rejections(policy, window))
+        .or_else(|| check_latency(policy, window))
+    {
         return Verdict::Fail { description };
     }
     if let Some(description) = check_unanswered(policy, window) {
@@ -103,6 +85,42 @@ pub(super) fn evaluate(policy: &AbortOn, window: &BakeWindow, from: GenerationId
         return Verdict::TooFewSamples { sampled: new.requests, required: needed, is_idle };
     }
     Verdict::Pass
+}
+
+/// Evaluates the sum of the samples that are too small by themselves, so that more nodes do not hide more failures.
+pub(super) fn check_small_samples<'a>(
+    policy: &AbortOn,
+    windows: impl Iterator<Item = &'a BakeWindow>,
+    from: GenerationId,
+) -> Option<String> {
+    let small: Vec<_> =
+        windows.filter(|window| window.new.requests < u64::from(policy.min_requests)).collect();
+    let mut sum = GenerationStats::default();
+    small.iter().for_each(|window| add(&mut sum, &window.new));
+    // Each window has the old generation's traffic on all nodes.
+    let old = small.iter().map(|window| &window.old).max_by_key(|old| old.requests)?;
+    check_failures(policy, &sum, old, from)
+}
+
+fn check_failures(
+    policy: &AbortOn,
+    new: &GenerationStats,
+    old: &GenerationStats,
+    from: GenerationId,
+) -> Option<String> {
+    let kinds = [
+        ("were answered with 5xx", new.errors, old.errors),
+        ("found no target", new.unreached, old.unreached),
+        ("were reset", new.resets, old.resets),
+    ];
+    let (total, old_total) = (new.requests, comparable_requests(old, new));
+    let (description, bad, old_bad) =
+        kinds.into_iter().find(|(_, bad, old_bad)| exceeds(policy, *bad, total, *old_bad, old_total))?;
+    let with_old = match old.requests {
+        0 => String::new(),
+        total => format!("; with generation {from} {} of {total}", percent(old_bad, total)),
+    };
+    Some(format!("{} of {total} requests {description}{with_old}", percent(bad, total)))
 }
 
 /// Returns how many requests the old generation would have served with the same forwarded ones, had its cache been as
@@ -218,6 +236,16 @@ fn count_slow(stats: &GenerationStats, unanswered: u64, first: usize) -> u64 {
     stats.latency[first..].iter().sum::<u64>() + if is_as_slow { unanswered } else { 0 }
 }
 
+pub(crate) fn add(sum: &mut GenerationStats, more: &GenerationStats) {
+    sum.requests += more.requests;
+    sum.errors += more.errors;
+    sum.unreached += more.unreached;
+    sum.resets += more.resets;
+    sum.rejected += more.rejected;
+    sum.cache_hits += more.cache_hits;
+    sum.latency.iter_mut().zip(more.latency).for_each(|(sum, more)| *sum += more);
+}
+
 fn percent(part: u64, total: u64) -> String {
     let tenths = (part * 1000).checked_div(total).unwrap_or(0);
     format!("{}.{} %", tenths / 10, tenths % 10)
@@ -290,6 +318,19 @@ mod tests {
             make_stats(3, 3),
             "9.0 % of 100 requests were answered with 5xx; with generation 6 100.0 % of 3",
         );
+    }
+
+    #[test]
+    fn the_verdict_on_a_small_sample_does_not_depend_on_the_number_of_nodes() {
+        for (nodes, requests, errors) in [(3, 4, 4), (5, 1, 1), (6, 1, 1), (50, 40, 2), (50, 40, 3)] {
+            let window = |times: u64| BakeWindow {
+                new: make_stats(requests * times, errors * times),
+                ..BakeWindow::default()
+            };
+            let (policy, from, part) = (AbortOn::default(), GenerationId(1), window(1));
+            let fails = matches!(evaluate(&policy, &window(nodes), from), Verdict::Fail { .. });
+            assert_eq!(check_small_samples(&policy, (0..nodes).map(|_| &part), from).is_some(), fails);
+        }
     }
 
     #[test]

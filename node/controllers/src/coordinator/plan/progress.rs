@@ -115,7 +115,7 @@ pub(super) fn progress(
         return active.fail(failures, plan);
     }
     let next_owners = active.next_owners();
-    if let Some(cause) = active.failed_handover(&next_owners) {
+    if let Some(cause) = active.failed_handover(&next_owners).or_else(|| active.failed_small_samples()) {
         return active.roll_back_or_pause(cause, plan);
     }
     active.advance_passed(&passed, &mut moves, &mut waits);
@@ -316,6 +316,13 @@ impl ActiveRollout<'_> {
         };
         let NextOwner { app, host, .. } = next_owners.iter().find(is_rolled_back)?;
         Some(format!("the rollout of app `{app}`, which was to take over the host `{host}`, failed"))
+    }
+
+    fn failed_small_samples(&self) -> Option<String> {
+        let (view, from) = (self.view, self.rollout.from.filter(|_| self.has_bake())?);
+        let live = self.rollout.steps.keys().filter(|node| view.observed.live(**node).is_some());
+        let windows = live.filter_map(|node| view.observed.windows.get(&(view.name.clone(), *node)));
+        gate::check_small_samples(&self.record.spec.rollout.abort_on, windows, from)
     }
 
     /// Whether each rollout step has an observation period, during which traffic is checked against the abort
