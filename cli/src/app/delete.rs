@@ -68,7 +68,12 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         if_version: args.if_version,
     };
     let result = client
-        .write(globals.request_timeout(), async |channel| fleet(channel).delete_app(request.clone()).await)
+        .write(globals.request_timeout(), async |channel| {
+            fleet(channel)
+                .delete_app(request.clone())
+                .await
+                .inspect(|response| super::apply::warn(globals, response))
+        })
         .await;
     let changed = match result {
         Ok(changed) => changed,

@@ -199,7 +199,10 @@ pub(crate) async fn delete(
         };
         let result = client
             .write(globals.request_timeout(), async |channel| {
-                fleet(channel).delete_app(request.clone()).await
+                fleet(channel)
+                    .delete_app(request.clone())
+                    .await
+                    .inspect(|response| super::apply::warn(globals, response))
             })
             .await;
         match result {

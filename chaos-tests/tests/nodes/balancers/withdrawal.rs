@@ -271,6 +271,9 @@ async fn a_change_that_needs_a_new_export_says_so() {
     for command in [["app", "rollback", "solo"].as_slice(), &["app", "scale", "web", "1"]] {
         fleet.cli(command.to_vec()).await.assert_exit(0).assert_contains("flotilla balancer export");
     }
+    let delete = fleet.cli(["app", "delete", "solo", "--yes", "--no-wait"]).await;
+    delete.assert_exit(0).assert_contains("flotilla balancer export");
+    fleet.apply(&app("web", "placement = { replicas = 2 }")).await.assert_contains("app scale web --auto");
 }
 
 #[tokio::test]

@@ -55,7 +55,9 @@ pub fn complete(program: Program, fleet: &Fleet, services: &[Service]) -> Export
         services.iter().cloned().partition(|service| service.endpoints.iter().any(is_local));
     let mut export = match program {
         Program::Haproxy => haproxy::complete(&Layout::with_checks(fleet, &services)),
-        Program::Nginx => nginx::complete(&Layout::without_checks(fleet, &services)),
+        Program::Nginx => nginx::complete(&Layout::without_checks(fleet, &services), |port| {
+            services.iter().any(|one| one.port_id() == port.port_id() && layout::is_restricted(fleet, one))
+        }),
         Program::Envoy => envoy::complete(&Layout::with_checks(fleet, &services)),
     };
     let names = local.iter().filter(|service| service.is_primary()).map(|service| &service.name);

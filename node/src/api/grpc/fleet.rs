@@ -111,16 +111,22 @@ impl fleet_server::Fleet for Service {
         let (caller, request) = on_leader!(self, request, client, delete_app);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
-        let current = find_app(&caller.fleet(), &app)?;
-        apply::check_backend_names(&caller.control, &caller.fleet(), [(&app, None)])?;
+        let before = caller.fleet();
+        let current = find_app(&before, &app)?;
+        apply::check_backend_names(&caller.control, &before, [(&app, None)])?;
         let change = Change::DeleteApp { app: app.clone(), if_version: request.if_version };
         match caller.propose(request_id(request.request), change).await? {
-            Ok(_) => Ok(Response::new(v1::AppChanged {
-                app: app.to_string(),
-                outcome: v1::app_changed::Outcome::Deleted.into(),
-                version: current.version,
-                generation: current.wanted.0,
-            })),
+            Ok(_) => Ok(apply::with_warnings(
+                &caller,
+                &before,
+                &[&app],
+                v1::AppChanged {
+                    app: app.to_string(),
+                    outcome: v1::app_changed::Outcome::Deleted.into(),
+                    version: current.version,
+                    generation: current.wanted.0,
+                },
+            )),
             Err(rejection) => Err(rejected(&rejection)),
         }
     }

@@ -54,7 +54,10 @@ fn frontend(Frontend { port, has_sni, routes, default }: &Frontend<'_>) -> Strin
     for (name, backend) in routes {
         let pattern =
             name.strip_prefix('*').map_or_else(|| name.clone(), |suffix| format!("-m end {suffix}"));
-        let _infallible = writeln!(text, "    use_backend {} if {{ {host} -i {pattern} }}", backend.name);
+        let to = &backend.name;
+        // The app may have been deleted, and its host given to another.
+        let is_up = if backend.app.is_some() { format!(" {{ nbsrv({to}) gt 0 }}") } else { String::new() };
+        let _infallible = writeln!(text, "    use_backend {to} if {{ {host} -i {pattern} }}{is_up}");
     }
     text
 }

@@ -104,7 +104,8 @@ impl<'a> Layout<'a> {
 impl<'a> Frontend<'a> {
     /// `apps` has the service of each app on the port.
     fn new(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
-        let specs: Vec<_> = apps.iter().filter_map(|service| spec_of(fleet, service)).collect();
+        let newest = apps.iter().filter_map(|service| routing::spec_of(fleet, service.app.as_ref()?));
+        let specs: Vec<_> = newest.chain(apps.iter().filter_map(|service| spec_of(fleet, service))).collect();
         let by_app: BTreeMap<_, _> = apps.iter().map(|service| (service.app.as_ref(), *service)).collect();
         let backend = |app| by_app.get(&app).copied().unwrap_or(port);
         let Routing { routes, default } = Routing::new(fleet, port.port_id(), &specs);

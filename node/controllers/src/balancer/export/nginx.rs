@@ -22,7 +22,8 @@ events {
 stream {
 ";
 
-pub(super) fn complete(layout: &Layout<'_>) -> Export {
+/// `is_placed` says whether a port has an app that need not run on all nodes.
+pub(super) fn complete(layout: &Layout<'_>, is_placed: impl Fn(&Service) -> bool) -> Export {
     let (frontends, notes): (Vec<_>, Vec<_>) =
         layout.frontends.iter().map(|frontend| frontend.without_host_header("nginx")).unzip();
     let mut body = String::new();
@@ -43,7 +44,10 @@ pub(super) fn complete(layout: &Layout<'_>) -> Export {
     }
     body.extend(frontends.iter().map(|frontend| server(frontend, layout.idle_hours)));
     let body: String = body.lines().flat_map(|line| ["    ", line, "\n"]).collect();
-    let pinned = layout.backends.iter().filter(|backend| backend.service.app.is_some());
+    let pinned = layout
+        .backends
+        .iter()
+        .filter(|Backend { service, .. }| service.app.is_some() || service.is_udp() && is_placed(service));
     let pinned = pinned.map(|Backend { service, .. }| {
         format!(
             "`{}` lists the nodes that its app runs on now, and nginx cannot follow when the app moves. Keep the file \
@@ -87,7 +91,8 @@ fn upstream(backend: &Backend<'_>, state_of: impl Fn(&Endpoint) -> EndpointState
         let _infallible =
             writeln!(servers, "    server {address} weight={weight} max_fails=1 fail_timeout=5s{down};");
         // nginx skips a restarted node until `fail_timeout` has passed, even if the others have stopped meanwhile.
-        if down.is_empty() {
+        // A silent node may return while there is no leader to update the file.
+        if down.is_empty() || endpoint.state == EndpointState::Silent && !service.is_udp() {
             let _infallible = writeln!(backups, "    server {address} max_fails=0 backup;");
         }
     }

@@ -29,14 +29,18 @@ pub(super) struct Routing<'a> {
 }
 
 impl<'a> Routing<'a> {
-    /// `specs` are those of all apps on the port.
+    /// `specs` are those of all apps on the port, two for one in a rollout. The last one that claims a host has it.
     pub(super) fn new(fleet: &Fleet, port: PortId, specs: &[&'a AppSpec]) -> Self {
-        let destination = |spec: &'a AppSpec| is_restricted(fleet, spec).then_some(&spec.name);
+        let placed: BTreeSet<_> =
+            specs.iter().filter(|spec| is_restricted(fleet, spec)).map(|spec| &spec.name).collect();
+        let destination = |spec: &'a AppSpec| placed.contains(&spec.name).then_some(&spec.name);
         // A balancer cannot read the host of a datagram.
-        if port.is_udp || specs.iter().all(|spec| destination(spec).is_none()) {
+        if port.is_udp || placed.is_empty() {
             return Self::default();
         }
-        if let [only] = specs {
+        if let [only, others @ ..] = specs
+            && others.iter().all(|spec| spec.name == only.name)
+        {
             return Self { routes: Vec::new(), default: destination(only) };
         }
         let mut hosts = BTreeMap::new();
@@ -118,6 +122,6 @@ fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {
     specs.filter(|spec| listeners_on(spec, port).next().is_some()).collect()
 }
 
-fn spec_of<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a AppSpec> {
+pub(super) fn spec_of<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a AppSpec> {
     Some(fleet.current_spec(fleet.apps.get(app).filter(|app| !app.deleted)?))
 }

@@ -121,7 +121,7 @@ fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
     assert_has(
         &haproxy.text,
         "    use_backend tcp_443 if { req.ssl_sni -i www.example.com }
-    use_backend tcp_443.shop if { req.ssl_sni -i -m end .example.com }\n",
+    use_backend tcp_443.shop if { req.ssl_sni -i -m end .example.com } { nbsrv(tcp_443.shop) gt 0 }\n",
     );
     assert_has(
         &haproxy.text,
@@ -147,6 +147,9 @@ fn udp_services_are_exported_only_for_nginx_and_envoy() {
     );
     assert!(nginx.contains("listen 53 udp reuseport;") && nginx.contains("upstream udp_53 {"), "{nginx}");
     assert!(envoy.contains("udp_proxy.v3.Route") && envoy.contains("tcp_proxy.v3.TcpProxy"), "{envoy}");
+    assert_eq!(whole(&scenario, Program::Nginx).notes, [""; 0]);
+    scenario.deploy("dns", r#""udp:53""#, r#","placement":{"replicas":3}"#);
+    assert_has(&whole(&scenario, Program::Nginx).notes.concat(), "nginx cannot follow");
 }
 
 #[test]
@@ -220,4 +223,28 @@ fn a_load_balancer_ends_no_connection_before_its_app_would() {
         let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")], true);
         assert_eq!(warnings.concat().contains("idle timeout"), hours > 2);
     }
+}
+
+#[test]
+fn an_export_in_a_rollout_has_the_hosts_of_both_versions_and_a_deletion_outdates_it() {
+    let (mut scenario, tables) = (Scenario::default(), r#","placement":{"replicas":3}"#);
+    scenario.deploy("web", &shared(80, "web.example"), "");
+    scenario.deploy("shop", &shared(80, "old.example"), tables);
+    scenario.apply("shop", &shared(80, "new.example"), tables, &[NodeId(1)]);
+    for host in ["old.example", "new.example"] {
+        assert_has(&whole(&scenario, Program::Haproxy).text, host);
+    }
+    let (before, app) = (scenario.log.fleet.clone(), crate::testing::app("shop"));
+    scenario.log.apply(Change::DeleteApp { app: app.clone(), if_version: None }).unwrap();
+    assert_has(&export_warnings(&before, &scenario.log.fleet, &[&app], true).concat(), "other backends");
+}
+
+#[test]
+fn nginx_tries_a_silent_node_when_all_others_fail() {
+    let mut scenario = Scenario::default();
+    scenario.deploy("web", "80", "");
+    scenario.report(NodeId(2)).age = Duration::from_secs(60);
+    let text = servers_only(Program::Nginx, &scenario.log.fleet, &scenario.services().services).text;
+    assert_has(&text, "server 10.0.0.2:80 weight=100 max_fails=1 fail_timeout=5s down;");
+    assert_has(&text, "server 10.0.0.2:80 max_fails=0 backup;");
 }
