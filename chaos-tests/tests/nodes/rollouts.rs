@@ -75,7 +75,8 @@ async fn nodes_join_and_drain_during_a_canary_and_rollbacks_need_no_promotion() 
     // From here on no session fails, also on the nodes that joined the rollout late.
     let load = Load::tcp(fleet.port(8080)).per_second(100).start();
     let promote = async || {
-        fleet.cli(["rollout", "promote", "web"]).await.assert_exit(0);
+        let promoted = fleet.cli(["rollout", "promote", "web"]).await.assert_exit(0).stdout;
+        assert!(!promoted.contains("waits to be promoted"), "{promoted}");
         fleet.cli(["rollout", "status", "web", "--watch"]).await.assert_exit(0);
         wait_until_served(&fleet, &[0, 1, 2], "green").await;
     };
