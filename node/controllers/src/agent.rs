@@ -142,8 +142,10 @@ pub struct Agent {
     modules: ModuleCache,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
     drain_mode: drain::DrainMode,
-    /// Apps whose connections the proxy drains, because other nodes serve them better.
+    /// Apps whose connections the proxy drains, because other nodes serve them better or are taking over.
     outranked: BTreeSet<AppName>,
+    /// Apps that a rollout is moving off this node.
+    moving: BTreeSet<AppName>,
     running: watch::Sender<RunningState>,
 }
 
@@ -190,6 +192,7 @@ impl Agent {
                 modules: ModuleCache::default(),
                 drain_mode: drain::DrainMode::default(),
                 outranked: BTreeSet::new(),
+                moving: BTreeSet::new(),
                 running,
             },
             reports,

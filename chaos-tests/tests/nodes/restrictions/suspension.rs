@@ -67,6 +67,7 @@ async fn a_resume_waits_until_the_restarted_target_has_passed_its_health_checks(
         .await;
         let ready = get(fleet.node(0).admin_address(), "/readyz?app=web").await.unwrap();
         assert_eq!(ready.0, 200, "load balancers must keep sending clients: {ready:?}");
+        assert!(ready.1.contains("no other node is known to do better"), "{ready:?}");
         let target = Http::start_at("after", address).unwrap();
         run(&fleet, 0, "app resume web").await.assert_exit(0);
         target
@@ -164,17 +165,34 @@ async fn requests_held_by_upgraded_and_stopping_processes_go_to_the_new_target()
     let (old, new) = (Http::start("old"), Http::start("new"));
     let app = |target: &Http| spec::app("web", WEB, &[target.address()], "");
     fleet.apply(&app(&old)).await.assert_exit(0);
+    let (first, second) = (Http::start("first"), Http::start("second"));
+    let unpaused = |target: &Http| spec::app("other", "\"http:8081\"", &[target.address()], "");
+    fleet.apply(&unpaused(&first)).await.assert_exit(0);
     run(&fleet, 0, "app pause web --max 10m").await.assert_exit(0);
     let operate = async {
         for node in 0..3 {
             wait_for_metric(&fleet, node, "flotilla_requests_held{app=\"web\"} 1").await;
         }
         upgrade(&fleet, 1).await;
+        let mut idle = connect_from(CLIENT, fleet.node(2).port(8081)).await.unwrap();
+        let mut request = async || {
+            idle.write_all(b"HEAD / HTTP/1.1\r\nhost: other\r\n\r\n").await.unwrap();
+            assert_ne!(idle.read(&mut [0; 4096]).await.unwrap(), 0);
+        };
+        request().await;
         fleet.node(2).signal(Signal::SIGTERM);
         eventually("the stopping node closes its port", SOON, async || {
             connect_from(CLIENT, fleet.node(2).port(8080)).await.err().ok_or("it is open")
         })
         .await;
+        fleet.apply(&unpaused(&second)).await.assert_exit(0);
+        eventually("the stopping node has switched", SOON, async || {
+            let log = fleet.node(2).log();
+            log.contains("idle connections will use the new generation").then_some(()).ok_or(log)
+        })
+        .await;
+        request().await;
+        assert_eq!((first.requests(), second.requests()), (1, 1));
         fleet.apply(&app(&new)).await.assert_exit(0);
         run(&fleet, 0, "app resume web").await.assert_exit(0).assert_contains("has resumed");
     };

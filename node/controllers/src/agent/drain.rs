@@ -1,9 +1,9 @@
 //! Determines how this node handles client connections while it is draining, or other nodes do better.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_proxy::Proxy;
-use flotilla_raft_store::{DrainPhase, Member, Timestamp};
+use flotilla_raft_store::{DrainPhase, Fleet, Member, NodeId, Rollout, RolloutState, Step, Timestamp};
 use flotilla_spec::AppName;
 
 use super::Agent;
@@ -34,11 +34,26 @@ impl Agent {
             mode @ (DrainMode::Off | DrainMode::Graceful { .. } | DrainMode::ForceClose { .. }) => mode,
         };
         apply(&self.proxy, wanted, &mut self.drain_mode);
-        if outranked.apps != self.outranked {
-            self.outranked.clone_from(&outranked.apps);
+        let moving = self.moving.iter().filter(|app| bakes_elsewhere(&self.applied_fleet, self.me, app));
+        let apps: BTreeSet<_> = outranked.apps.iter().chain(moving).cloned().collect();
+        if apps != self.outranked {
+            self.outranked = apps;
             self.proxy.drain_connections_of(&self.outranked.iter().map(AppName::as_str).collect());
         }
     }
+}
+
+/// Returns the rollout whose end will take an app from this node.
+pub(super) fn rollout_elsewhere<'a>(fleet: &'a Fleet, me: NodeId, app: &AppName) -> Option<&'a Rollout> {
+    let rollout: &Rollout = fleet.rollouts.get(&(app.clone(), fleet.apps.get(app)?.wanted))?;
+    let is_left_out = rollout.state == RolloutState::Progressing && !rollout.steps.contains_key(&me);
+    (is_left_out && fleet.members.get(&me)?.wants_traffic()).then_some(rollout)
+}
+
+/// Whether the gate needs this node's clients to evaluate the new version on the nodes that will get them.
+fn bakes_elsewhere(fleet: &Fleet, me: NodeId, app: &AppName) -> bool {
+    let mut steps = rollout_elsewhere(fleet, me, app).into_iter().flat_map(|rollout| rollout.steps.values());
+    steps.any(|step| matches!(step, Step::Monitoring { percent: 100, .. }))
 }
 
 pub(super) fn desired_mode(member: Option<&Member>) -> DrainMode {
@@ -67,4 +82,34 @@ pub(super) fn apply(proxy: &Proxy, wanted: DrainMode, applied: &mut DrainMode) {
         }
     }
     *applied = wanted;
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::Transition;
+
+    use super::*;
+    use crate::{balancer::testing::Scenario, testing::app};
+
+    #[test]
+    fn the_node_that_a_rollout_leaves_sheds_its_clients_only_during_the_bake() {
+        let (mut scenario, nodes) = (Scenario::default(), [NodeId(1), NodeId(2)]);
+        scenario.apply("web", "80", "", &nodes[..1]);
+        scenario.roll_out("web");
+        let generation = scenario.apply("web", "80", r#","description":"new""#, &nodes[1..]);
+        let bake = Step::Monitoring { since: scenario.log.now, percent: 100 };
+        for (step, expected) in [(Step::Ready, false), (bake, true), (Step::Done, false)] {
+            let steps = vec![(nodes[1], step)];
+            scenario.coordinate(Transition::Advance {
+                app: app("web"),
+                generation,
+                steps,
+                why: String::new(),
+            });
+            assert_eq!(
+                nodes.map(|node| bakes_elsewhere(&scenario.log.fleet, node, &app("web"))),
+                [expected, false]
+            );
+        }
+    }
 }

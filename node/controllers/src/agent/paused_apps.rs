@@ -81,8 +81,9 @@ impl PausedAppUpdater {
                 && old != generation
             {
                 switches.push(async move {
-                    if let Err(error) = self.switch(fleet, me, app, generation).await {
-                        error!(%app, %generation, error = format!("{error:#}"), "failed to update an app for idle connections");
+                    match self.switch(fleet, me, app, generation).await {
+                        Ok(()) => info!(%app, %generation, "idle connections will use the new generation"),
+                        Err(error) => error!(%app, %generation, error = format!("{error:#}"), "failed to update an app for idle connections"),
                     }
                 });
             }

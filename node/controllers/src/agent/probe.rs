@@ -2,7 +2,8 @@
 //! before and while it serves. This module schedules probes and evaluates their results; `run` executes a single probe.
 //!
 //! A readiness probe must pass before the generation counts as ready. If it fails later, the rollout's observation
-//! period (bake time) fails. A liveness probe runs only while the generation serves. A liveness failure during the
+//! period (bake time) fails, and the node ranks as if it had lost a pool.
+//! A liveness probe runs only while the generation serves. A liveness failure during the
 //! generation's rollout rolls it back; a later failure is only reported.
 
 use std::{
@@ -20,7 +21,10 @@ use tokio::{
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::GenerationKey;
+use super::{
+    GenerationKey,
+    awaited::{Pending, is_unchecked},
+};
 use crate::{
     cluster::observed::{ProbeKind, ProbeReport, ProbeState},
     telemetry::metrics,
@@ -30,6 +34,8 @@ mod run;
 
 /// Maximum number of health probes that run concurrently on a node; the others wait for a permit.
 const CONCURRENT_PROBES_MAX: usize = 64;
+/// How often a probe that has not run yet looks whether its targets have been checked.
+const FIRST_RUN_POLL: Duration = Duration::from_millis(50);
 
 /// The node's local settings for running readiness and liveness probes, and the node's name.
 #[derive(Clone, Debug, Default)]
@@ -173,6 +179,19 @@ impl Probes {
     }
 }
 
+/// Whether a readiness probe is failing, or has failed and never passed.
+pub(super) fn is_unready(probe: &ProbeReport) -> bool {
+    probe.kind == ProbeKind::Readiness && probe.state != ProbeState::Passing && !probe.detail.is_empty()
+}
+
+/// Returns what the readiness probes of a generation that no rollout has checked on this node still need.
+pub(super) fn pending(probes: &[spec::Probe], reports: &[ProbeReport]) -> Option<Pending> {
+    let has_passed =
+        |name: &String| reports.iter().any(|one| one.name == *name && one.state == ProbeState::Passing);
+    let waits = probes.iter().any(|one| one.kind == spec::ProbeKind::Readiness && !has_passed(&one.name));
+    waits.then(|| if reports.iter().any(is_unready) { Pending::Target } else { Pending::Check })
+}
+
 async fn probe_loop(
     proxy: &Proxy,
     settings: &ProbeSettings,
@@ -183,6 +202,17 @@ async fn probe_loop(
 ) {
     let mut history = ProbeHistory::new(probe);
     let mut listener = None;
+    // Before the first health checks, the probe would get a 503 and be repeated only after a whole interval.
+    let is_early = || {
+        proxy
+            .status_of([key.0.as_str()])
+            .iter()
+            .any(|one| one.generation == key.1.0 && is_unchecked(&one.targets))
+    };
+    let started = tokio::time::Instant::now();
+    while is_early() && started.elapsed() < probe.interval {
+        tokio::time::sleep(FIRST_RUN_POLL).await;
+    }
     loop {
         let result = {
             let _permit = permits.acquire().await;
@@ -254,6 +284,17 @@ mod tests {
             );
         }
         assert_eq!(states, "???++++++--++");
+    }
+
+    #[test]
+    fn a_start_waits_for_readiness_probes_as_for_health_checks() {
+        let probes = [spec::Probe::default()];
+        assert_eq!(pending(&probes, &[]), Some(Pending::Check));
+        let mut history = ProbeHistory::new(&probes[0]);
+        for (result, expected) in [(Err("500"), Some(Pending::Target)), (Ok(()), None), (Err("500"), None)] {
+            history.record(result.map_err(str::to_owned));
+            assert_eq!(pending(&probes, &[report(&probes[0], &history)]), expected);
+        }
     }
 
     #[test]

@@ -14,6 +14,7 @@ use super::{
     Agent, GenerationKey, app_range,
     awaited::{Pending, gets_clients},
     plan::{self, Assignments},
+    probe,
     state::RuntimeInfo,
 };
 use crate::{
@@ -40,7 +41,11 @@ impl Agent {
                 let id = GenerationId(status.generation);
                 let spec = &fleet.generation(app, id).ok()?.spec;
                 let reports = &plan::target_reports(spec, &status.targets);
-                Pending::of(id, Targets { app: fleet.apps.get(app)?, spec, reports }, is_catching_up)
+                let targets = Targets { app: fleet.apps.get(app)?, spec, reports };
+                Pending::of(id, targets, &status.targets, is_catching_up).or_else(|| {
+                    probe::pending(&spec.probe, &self.probes.reports_for(&(app.clone(), id)))
+                        .filter(|_| is_serving)
+                })
             };
             let mut routed = loaded.iter().filter(|status| gets_clients(status.phase, is_serving));
             let pending = routed.find_map(pending).filter(|_| waits_for_targets);
@@ -109,9 +114,8 @@ impl Agent {
         }
         let previous = Some(&state.generations).filter(|_| state.applied > 0);
         self.standing.update((fleet, self.me), app, previous, &mut reports, Instant::now());
-        if self.proxy.is_suspended(app.as_str()) {
-            self.standing.impaired.down_pools.remove(app);
-        }
+        self.moving.remove(app);
+        self.moving.extend(super::drain::rollout_elsewhere(fleet, self.me, app).map(|_| app.clone()));
         match reports.iter().any(|(_, report)| report.readiness == Readiness::Draining) {
             true => self.draining.insert(app.clone()),
             false => self.draining.remove(app),
@@ -175,9 +179,7 @@ impl Agent {
             report.detail.clone_from(reason);
         }
         if let Some(status) = status.filter(|_| report.readiness == Readiness::Serving) {
-            report.can_respond = report.can_respond
-                || self.proxy.is_suspended(&status.app)
-                || self.proxy.caches().has_fallback(&status.app);
+            report.can_respond = report.can_respond || self.proxy.caches().has_fallback(&status.app);
             if self.awaited.is_warming(&key.0) {
                 report.readiness = Readiness::Preparing;
             } else if let Some(port) = plan::deferred_port(status, &self.deferred_ports) {

@@ -7,7 +7,7 @@ use flotilla_spec::AppName;
 use imbl::OrdSet;
 use tokio::time::Instant;
 
-use super::app_range;
+use super::{app_range, probe::is_unready};
 use crate::{
     cluster::observed::{GenerationReport, Generations, ImpairedApps, Readiness},
     withdrawal,
@@ -51,7 +51,10 @@ impl Standing {
         let main =
             reports.iter().filter(|(_, one)| is_assigned && responds(one)).max_by_key(|(_, one)| one.percent);
         let targets = main.and_then(|(id, report)| withdrawal::targets(fleet, &(app.clone(), *id), report));
-        let down_pools = targets.map(|targets| targets.down_pools()).unwrap_or_default();
+        let mut down_pools = targets.map(|targets| targets.down_pools()).unwrap_or_default();
+        // Like a pool, a probe may stand for only a part of the app.
+        let probes = main.into_iter().flat_map(|(_, report)| &report.probes);
+        down_pools.extend(probes.filter(|one| is_unready(one)).map(|one| format!("probe:{}", one.name)));
         let was_up = self.impaired.down_pools.remove(app).is_none_or(|before| before.is_subset(&down_pools))
             && !self.impaired.outdated.contains(app)
             && previous.is_none_or(|all| all.range(app_range(app)).any(|(_, report)| responds(report)));
