@@ -199,8 +199,12 @@ pub(crate) fn is_premature(fleet: &Fleet, reports: &Generations, key: &Generatio
     };
     let Some(successor) = successor.filter(is_prepared) else { return true };
     let is_newer = key.1 > current.1;
-    let lacks_auth = |new: Targets<'_>| new.spec.rollout.min_healthy_targets > 0 && !new.can_authorize();
-    if is_newer && successor.is_healthy() && !targets(fleet, key, successor).is_some_and(lacks_auth) {
+    // The report may be older than the drain of its last target.
+    let is_unusable = |new: Targets<'_>| {
+        new.spec.rollout.min_healthy_targets > 0
+            && (!new.can_authorize() || successor.can_respond && !new.can_respond())
+    };
+    if is_newer && successor.is_healthy() && !targets(fleet, key, successor).is_some_and(is_unusable) {
         return false;
     }
     // After a restart, what worked before counts as working until its first checks say otherwise.

@@ -44,6 +44,7 @@ fn a_generation_takes_over_only_if_it_can_answer_at_least_as_well() {
         ("up", "unchecked", false, [true, true]),
         ("up", "down", false, [true, true]),
         ("up", "drained", false, [true, true]),
+        ("up", "drained", true, [true, true]),
         ("up", "drained-address", false, [true, true]),
         ("up", "up access:forward:down", true, [true, true]),
         ("up access:jwks:down", "up access:jwks:down", true, [false, false]),
