@@ -51,6 +51,8 @@ const RECOVERY: Duration = Duration::from_secs(9);
 const LOST_AFTER: Duration = Duration::from_secs(15);
 /// The last app is placed on some nodes.
 const APPS: [(&str, u16); 3] = [("web", 80), ("blog", 80), ("solo", 81)];
+/// The entry of [`Backends`] for what only a readiness probe of the last app tests.
+const PROBED: &str = "probed";
 
 /// The targets that are unreachable, from one node or with `None` from all.
 #[derive(Default)]
@@ -87,7 +89,7 @@ impl Backends {
 }
 
 impl Simulation {
-    async fn run(seed: u64, verbose: bool) -> BTreeSet<&'static str> {
+    async fn start(seed: u64, verbose: bool) -> Self {
         let (mut random, now) = (Random::seeded(seed), Instant::now());
         let mut log = TestLog::new();
         log.apply(Change::UpdateMember { node: NodeId(1), member: member("n1") }).unwrap();
@@ -114,6 +116,11 @@ impl Simulation {
         this.add(NodeId(1), Duration::ZERO);
         (0..2).for_each(|_| this.join(Duration::ZERO));
         this.pass(this.front.delay() + RECOVERY).await;
+        this
+    }
+
+    async fn run(seed: u64, verbose: bool) -> BTreeSet<&'static str> {
+        let mut this = Self::start(seed, verbose).await;
         APPS.iter().for_each(|(name, _)| this.deploy(&app(name)));
         this.excuse();
         this.pass(this.front.delay() + RECOVERY).await;
@@ -170,6 +177,21 @@ impl Simulation {
             let deadline = Duration::from_secs(600);
             self.apply(Change::DrainNode { node: id, deadline, quiet, leaves: false, cut: false });
         }
+    }
+
+    /// A placed app must not end up only on nodes where its readiness probe has never passed.
+    async fn drain_beside_failing_probes(&mut self) {
+        let solo = app("solo");
+        let has_app =
+            |this: &Self, id: &NodeId| this.log.fleet.newest_serving_generation(*id, &solo).is_some();
+        let (working, others): (Vec<_>, Vec<_>) =
+            self.nodes.keys().copied().partition(|id| has_app(self, id));
+        self.backends.0.extend(others.into_iter().map(|id| (Some(id), PROBED.to_owned())));
+        self.drain(working[0], Duration::from_secs(2));
+        self.pass(self.front.delay() * 2 + RECOVERY).await;
+        assert!(working.iter().any(|id| has_app(self, id)), "the app has left {working:?}");
+        self.backends.0.clear();
+        self.apply(Change::SetAvailability { node: working[0], availability: Availability::Active });
     }
 
     fn abort(&mut self, name: &AppName) {
@@ -604,4 +626,29 @@ fn no_operation_costs_a_request_behind_any_balancer() {
     }
     assert!(failed.is_empty(), "run again with SEED set to one of {failed:?}");
     assert_eq!(reached.len(), 9, "the runs reached only {reached:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_costs_no_request_beside_a_new_app_or_failing_probes() {
+    for seed in 0..SEEDS {
+        let mut this = Simulation::start(seed, false).await;
+        let settled = this.front.delay() + RECOVERY;
+        this.deploy(&app("web"));
+        if this.front.kind == Kind::Unchecked || seed.is_multiple_of(4) {
+            this.pass(settled).await;
+            this.deploy(&app("solo"));
+            let last = *this.nodes.keys().next_back().unwrap();
+            this.drain(last, Duration::from_secs(40));
+            this.pass(STEP * 4).await;
+        } else {
+            this.deploy(&app("solo"));
+        }
+        this.deploy(&app("blog"));
+        this.pass(RECOVERY).await;
+        this.excuse();
+        this.pass(settled + STEP * 4).await;
+        if seed % 2 == 1 {
+            this.drain_beside_failing_probes().await;
+        }
+    }
 }

@@ -12,7 +12,7 @@ use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-use super::{APPS, Backends};
+use super::{APPS, Backends, PROBED};
 use crate::{
     agent::{
         awaited::{AwaitedApps, Pending, gets_clients, needs_start},
@@ -24,7 +24,9 @@ use crate::{
         check_history::SharedChecks,
         local::{LocalReadiness, Start},
     },
-    cluster::observed::{GenerationKey, Readiness, RunningState, app_range},
+    cluster::observed::{
+        GenerationKey, ProbeKind, ProbeReport, ProbeState, Readiness, RunningState, app_range,
+    },
     testing::app,
     withdrawal::{Targets, is_premature},
 };
@@ -185,6 +187,7 @@ impl Process {
                     Pending::of(
                         key.1,
                         Targets { app: fleet.apps.get(name)?, spec, reports },
+                        &one.status(key, me, backends).targets,
                         self.local.is_catching_up(),
                     )
                 });
@@ -296,7 +299,14 @@ impl Process {
         let older =
             older.and_then(|(other, _)| Some((&fleet.generations.get(other)?.spec, status_of(other))));
         let record = fleet.generations.get(key)?;
+        let probe = (key.0.as_str() == "solo" && !backends.is_up(me, PROBED)).then(|| ProbeReport {
+            name: PROBED.to_owned(),
+            kind: ProbeKind::Readiness,
+            state: ProbeState::Pending,
+            detail: "HTTP 500".to_owned(),
+        });
         let inputs = ReportInputs {
+            probes: Vec::from_iter(probe),
             compiled: Some(CompiledDigests { spec: record.digest, proxy: [0; 32] }),
             app: fleet.apps.get(&key.0).map(AsRef::as_ref),
             replaced: older
