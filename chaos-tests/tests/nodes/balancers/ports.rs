@@ -49,8 +49,9 @@ async fn a_port_is_ready_while_no_other_node_would_do_better() {
     wait_for_readyz(&fleet, "port=8080", intact).await;
     blog.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
     wait_for_readyz(&fleet, "port=8080", shared_outage).await;
+    // Maintenance hides no outage, so a node without targets is not ranked with the others when it ends.
     fleet.cli(["app", "maintenance", "blog", "on"]).await.assert_exit(0);
-    wait_for_readyz(&fleet, "port=8080", intact).await;
+    wait_for_readyz(&fleet, "port=8080", shared_outage).await;
 }
 
 #[tokio::test]
