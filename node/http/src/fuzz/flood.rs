@@ -16,7 +16,8 @@ pub fn h2_meter(data: &[u8]) {
     let mut flood_guard = FloodGuard::new(&limits);
     let got = (0_u64..)
         .zip(bytes.chunks(piece))
-        .find_map(|(number, piece)| flood_guard.scan(piece, number * interval).err());
+        .filter_map(|(number, piece)| flood_guard.scan(piece, number * interval).err())
+        .reduce(|first, next| if first == FloodError::Resets { next } else { first });
     assert_eq!(
         got,
         reference_check(bytes, |at| (at / piece) as u64 * interval),
@@ -24,10 +25,11 @@ pub fn h2_meter(data: &[u8]) {
     );
 }
 
-/// Reference implementation that finds the first violation of the HTTP/2 flood limits by parsing whole frames. `time`
-/// returns when the byte at an offset arrived, in milliseconds.
+/// Reference implementation that finds the first violation of the HTTP/2 flood limits by parsing whole frames. Too many
+/// resets end no connection, so any later violation takes their place. `time` returns
+/// when the byte at an offset arrived, in milliseconds.
 fn reference_check(bytes: &[u8], time: impl Fn(usize) -> u64) -> Option<FloodError> {
-    let mut at = PREFACE_BYTES;
+    let (mut at, mut violation) = (PREFACE_BYTES, None);
     let (mut since, mut counts, mut ping_credit) = (None, [0; 3], 0);
     while let Some([a, b, c, kind, flags, ..]) = bytes.get(at..at + 9) {
         let length = usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c);
@@ -65,10 +67,13 @@ fn reference_check(bytes: &[u8], time: impl Fn(usize) -> u64) -> Option<FloodErr
             }
             counts[index] += 1;
             if counts[index] > [5, 7, 9][index] {
-                return Some(error);
+                violation = Some(error);
+                if error != FloodError::Resets {
+                    break;
+                }
             }
         }
         at += 9 + length;
     }
-    None
+    violation
 }

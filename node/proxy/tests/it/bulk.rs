@@ -226,7 +226,7 @@ async fn urgent_data_in_the_middle_of_bulk_does_not_stop_the_stream() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stalled_bulk_transfer_is_reset_after_the_idle_timeout() {
-    // Filling this can block the test's thread for longer than the timeout.
+    // Filling this can block the runtime's I/O driver for longer than the timeout.
     let bytes = bytes::Bytes::from(vec![7; 64 << 20]);
     let origin = Origin::new(move |stream| {
         let bytes = bytes.clone();
