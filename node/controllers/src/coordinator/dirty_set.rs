@@ -8,8 +8,8 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_raft_store::{Fleet, NodeId};
-use flotilla_spec::AppName;
+use flotilla_raft_store::{Availability, Fleet, NodeId};
+use flotilla_spec::{AppName, Replicas};
 use imbl::ordmap::DiffItem;
 
 use crate::cluster::observed::{Generations, ObservedState};
@@ -58,6 +58,9 @@ impl Round {
             return None;
         }
         let mut names = self.fleet.apps_changed_since(&previous.fleet);
+        if !names.is_empty() {
+            names.extend(absent_from_cordoned(&self.fleet).cloned());
+        }
         names.extend(previous.active.iter().cloned());
         let empty = Generations::new();
         for (node, report) in &self.reports {
@@ -70,6 +73,18 @@ impl Round {
         }
         Some(names)
     }
+}
+
+/// Returns the apps that a cordoned node gets as soon as the other apps on its ports allow it.
+fn absent_from_cordoned(fleet: &Fleet) -> impl Iterator<Item = &AppName> {
+    let cordoned = fleet.members.iter().filter(|(_, member)| member.availability == Availability::Cordoned);
+    cordoned.flat_map(move |(node, _)| {
+        fleet.apps.iter().filter_map(move |(name, app)| {
+            let is_absent = fleet.replicas(fleet.serving_spec(app)?) == Replicas::All
+                && fleet.newest_serving_generation(*node, name).is_none();
+            is_absent.then_some(name)
+        })
+    })
 }
 
 impl DirtySet {
