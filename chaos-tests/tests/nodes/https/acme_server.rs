@@ -113,6 +113,8 @@ impl AcmeServer {
         command.args(["-dnsserver", &format!("{}:8053", self.address)]);
         // By default Pebble sleeps up to 15 s per challenge, which is too slow for a test with dozens of them.
         command.env("PEBBLE_VA_SLEEPTIME", "3");
+        // Pebble has stopped responding when the handlers of concurrent orders interleaved on a busy machine.
+        command.env("GOMAXPROCS", "1").env("GODEBUG", "asyncpreemptoff=1");
         self.spawn(command);
         self.wait_for_port(14000).await;
     }
