@@ -61,7 +61,9 @@
       ansible.builtin.shell: |
         node() { /usr/bin/flotilla --addr {{ flotilla_listen }} --timeout 2m node "$@" {{ inventory_hostname | quote }}; }
         {% if inventory_hostname in in_service and in_service | length > 1 %}
-        trap 'node undrain || exit' EXIT
+        # A node that has just started rejects commands until it has opened its store.
+        undrain() { for _ in $(seq 60); do node undrain && return 0; sleep 1; done; exit 1; }
+        trap undrain EXIT
         node drain --deadline 1m
         {% endif %}
         systemctl restart flotilla
