@@ -98,6 +98,8 @@ async fn processes_that_drain_after_an_upgrade_or_stop_close_sessions_of_revoked
     retry_command(&fleet, &["app", "apply", "--no-wait", "-f", &fleet.file("db.toml", &app("staff"))]).await;
     assert_closed(&mut guest).await;
 
+    // Until then, the second process may still accept the next sessions.
+    fleet.node(0).wait_for_log("the drain has ended").await;
     // Without a second session, the serving process could exit before it has responded to the revocation.
     let (mut bob, last) = (session(&staff, 2).await, session(&staff, 8).await);
     fleet.node(0).signal(Signal::SIGTERM);
