@@ -72,7 +72,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
 impl Client {
     pub(super) async fn run(&self, session: &mut Session) -> anyhow::Result<()> {
         let result = tokio::time::timeout(SESSION_TIMEOUT, (self.run)(session)).await;
-        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("timed out")));
+        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("timed out at request {}", session.sent)));
         result.map_err(|error| error.context(format!("{} ({})", self.app, self.name)))
     }
 }
