@@ -112,7 +112,7 @@ impl LeavingNode<'_> {
     }
 
     /// Returns why the node should keep a surplus replica: another app keeps its port ready, and the balancers check
-    /// only that port, so they would go on sending the app's clients.
+    /// only that port, so they would keep sending the app's clients.
     pub(crate) fn missing_backend(&self, app: &AppName) -> Option<String> {
         let checks = self.observed.recent_report(self.node)?.rotation.checks.as_ref()?;
         let spec = self.fleet.serving_spec(self.fleet.apps.get(app)?)?;

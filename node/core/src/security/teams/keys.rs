@@ -176,7 +176,7 @@ impl Scope {
     }
 }
 
-/// Whether the audit log shows that a team has created `object`, and nobody else has replaced it. Scripts of version 0.4
+/// Whether the audit log shows that a team has created `object`, and no other user has replaced it. Scripts of version 0.4
 /// rotate the other ones by their plain names.
 fn is_written_only_by_owner(fleet: &Fleet, object: &Object) -> bool {
     let Some(owner) = fleet.teams.owner(object) else { return false };
