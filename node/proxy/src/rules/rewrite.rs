@@ -178,15 +178,12 @@ impl HeaderEdits {
             && self.to_add.iter().any(|(added, _)| matches_pattern(added.as_bytes(), name))
     }
 
-    /// Whether a header has the same value in all requests.
-    pub(crate) fn sets_constant(&self, name: &[u8]) -> bool {
+    /// Whether every request gets this header with this value.
+    pub(crate) fn sets_constant(&self, name: &[u8], value: &[u8]) -> bool {
         let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
-        self.to_remove.iter().any(|removed| is(removed.as_str()))
-            && self
-                .to_add
-                .iter()
-                .zip(&self.templates)
-                .all(|((added, _), template)| template.is_none() || !is(added))
+        let mut plain = self.to_add.iter().zip(&self.templates).filter(|(_, template)| template.is_none());
+        plain.any(|((added, text), _)| is(added) && text.as_bytes() == value)
+            || self.secrets.0.iter().any(|(added, secret)| is(added) && secret.equals(value))
     }
 
     /// Whether this set of header changes includes every change in `other`.

@@ -169,9 +169,11 @@ pub(super) fn look_up<C: Downstream>(
     // These identify no user, whatever their names suggest.
     let is_from_proxy = |header: &HeaderField<'_>| {
         let filters = route.and_then(|route| generation.router.route_filters(route));
-        let sticky = worker_config.local.pools[routed.pool].config.sticky_cookie.as_ref();
-        filters.is_some_and(|filters| filters.request.sets_constant(header.name))
-            || sticky.is_some_and(|sticky| is_only_cookie(header, &sticky.cookie.name))
+        let pool = &worker_config.local.pools[routed.pool];
+        filters.is_some_and(|filters| filters.request.sets_constant(header.name, header.value))
+            || pool.config.sticky_cookie.as_ref().is_some_and(|it| is_only_cookie(header, &it.cookie.name))
+                && request.all_cookies().count() == 1
+                && pool.sticky_session(&connection.worker, request).is_some()
     };
     let is_get = matches!(request.method(), b"GET" | b"HEAD") && !cache.is_unsafe;
     if !is_get

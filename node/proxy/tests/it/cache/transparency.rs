@@ -86,9 +86,12 @@ async fn a_joined_client_outlasts_the_timeout_of_the_first() {
 
 #[tokio::test]
 async fn what_the_proxy_itself_has_set_is_no_credential() {
-    for (value, cookies, is_shared) in
-        [("constant", "srv=1", true), ("{client_ip}", "srv=1", false), ("constant", "srv=1; id=ann", false)]
-    {
+    for (value, cookies, is_shared) in [
+        ("constant", "STICKY", true),
+        ("{client_ip}", "STICKY", false),
+        ("constant", "STICKY; id=ann", false),
+        ("constant", "srv=ann", false),
+    ] {
         let site = Cached::new(|app| {
             default_ttl(app);
             let cookie = flotilla_spec::StickyCookie {
@@ -102,8 +105,30 @@ async fn what_the_proxy_itself_has_set_is_no_credential() {
             app.routes[0].request_headers.set = vec![("X-Secret".to_owned(), value.to_owned())];
         })
         .await;
-        let headers = format!("cookie: {cookies}\r\n");
+        let first = read_response(&mut site.begin("GET /first", "").await).await.0;
+        let sticky = header_value(&first, "set-cookie").unwrap().split(';').next().unwrap();
+        let headers = format!("cookie: {}\r\n", cookies.replace("STICKY", sticky));
         site.get("/", &headers).await;
         assert_eq!(site.is_hit("/", &headers).await, is_shared, "{value} {cookies}");
     }
+}
+
+#[tokio::test]
+async fn a_credential_that_a_layer_sets_counts_although_the_route_has_removed_that_header() {
+    let mut extensions = flotilla_proxy::Extensions::default();
+    let set_key = |mut request: ::http::Request<()>| {
+        let user = request.headers()["x-name"].clone();
+        request.headers_mut().insert("x-api-key", user);
+        request
+    };
+    extensions.layers.register("key", tower::util::MapRequestLayer::new(set_key));
+    let proxy = Proxy::start_with(flotilla_proxy::ProxyConfig::default(), extensions).unwrap();
+    let site = Cached::on(proxy, |app| {
+        default_ttl(app);
+        app.layers = vec!["key".to_owned()];
+        app.routes = vec![route("all", "/")];
+        app.routes[0].request_headers.remove = vec!["x-api-key".to_owned()];
+    })
+    .await;
+    assert_ne!(site.get("/", "x-name: ann\r\n").await, site.get("/", "x-name: bob\r\n").await);
 }
