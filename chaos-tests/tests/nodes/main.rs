@@ -36,6 +36,7 @@ mod half_dead;
 mod health;
 mod http_api;
 mod https;
+mod hyper_sender;
 mod io_uring;
 mod keys;
 mod layers;

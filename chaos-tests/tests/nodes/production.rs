@@ -27,7 +27,6 @@ use flotilla_chaos_tests::simulation::random::Random;
 use futures_util::future::OptionFuture;
 use tokio::time::Instant;
 
-pub(crate) use self::clients::http::is_unprocessed;
 use self::{
     deployment::Deployment,
     site::Site,

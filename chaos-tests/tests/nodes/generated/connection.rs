@@ -32,7 +32,7 @@ use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;
 
 use super::network::{Link, Shape};
-use crate::production::is_unprocessed;
+use crate::hyper_sender;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Version {
@@ -72,8 +72,8 @@ pub(super) struct Connection {
 }
 
 enum Sender {
-    H1(Mutex<http1::SendRequest<Body>>),
-    H2(http2::SendRequest<Body>),
+    H1(Mutex<Option<http1::SendRequest<Body>>>),
+    H2(Mutex<Option<http2::SendRequest<Body>>>),
     H3(http3::SendRequest, quinn::Endpoint),
     Udp(UdpSocket),
 }
@@ -138,11 +138,11 @@ impl Dialer {
             builder.initial_stream_window_size(256 << 10).initial_connection_window_size(64 << 20);
             let (sender, connection) = builder.handshake(stream).await?;
             drivers.spawn(async { drop(connection.await) });
-            return Ok(Sender::H2(sender));
+            return Ok(Sender::H2(Some(sender).into()));
         }
         let (sender, connection) = http1::handshake(stream).await?;
         drivers.spawn(async { drop(connection.with_upgrades().await) });
-        Ok(Sender::H1(sender.into()))
+        Ok(Sender::H1(Some(sender).into()))
     }
 
     async fn open_quic(&self, via: SocketAddr, drivers: &mut JoinSet<()>) -> anyhow::Result<Sender> {
@@ -168,20 +168,20 @@ impl Connection {
         self: &Arc<Self>,
         mut request: Request<Upload>,
     ) -> anyhow::Result<Option<Response<Download>>> {
-        let result = match &self.sender {
+        let response = match &self.sender {
             Sender::H1(sender) => {
                 let authority = request.uri().authority().context("no host")?.as_str().parse()?;
                 request.headers_mut().insert(HOST, authority);
                 if let Some(path) = request.uri().path_and_query().cloned() {
                     *request.uri_mut() = path.into();
                 }
-                let mut sender = sender.lock().await;
-                if sender.ready().await.is_err() {
-                    return Ok(None);
-                }
-                sender.try_send_request(request.map(Upload::into_body)).await
+                hyper_sender::send_h1(&mut *sender.lock().await, request.map(Upload::into_body)).await?
             }
-            Sender::H2(sender) => sender.clone().try_send_request(request.map(Upload::into_body)).await,
+            Sender::H2(sender) => {
+                let response =
+                    hyper_sender::send_h2(&mut *sender.lock().await, request.map(Upload::into_body));
+                response.await?
+            }
             Sender::H3(sender, _) => {
                 return match Box::pin(self.send_h3(sender.clone(), request)).await {
                     Ok(response) => Ok(Some(response)),
@@ -194,13 +194,8 @@ impl Connection {
             }
             Sender::Udp(socket) => return send_datagram(socket, &request).await.map(Some),
         };
-        match result {
-            Ok(response) => {
-                Ok(Some(response.map(|body| self.download(body.into_data_stream().err_into().boxed()))))
-            }
-            Err(error) if is_unprocessed(&error) => Ok(None),
-            Err(error) => Err(error.into_error().into()),
-        }
+        let Some(response) = response else { return Ok(None) };
+        Ok(Some(response.map(|body| self.download(body.into_data_stream().err_into().boxed()))))
     }
 
     async fn send_h3(

@@ -3,7 +3,7 @@
 //! It retries a request only when the protocol guarantees that the server has not processed it: the connection was
 //! already closed, or the request came after a GOAWAY (RFC 9113 §8.7, RFC 9114 §5.2). Everything else is a failure.
 
-use std::{convert::Infallible, error::Error as _, sync::Arc, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use bytes::{Buf as _, Bytes};
@@ -14,7 +14,7 @@ use http::{HeaderMap, Method, Request, Response, header::HOST};
 use http_body_util::{BodyExt as _, Empty, StreamBody, combinators::UnsyncBoxBody};
 use hyper::{
     body::{Frame, Incoming},
-    client::conn::{TrySendError, http1, http2},
+    client::conn::{http1, http2},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls::pki_types::CertificateDer;
@@ -27,6 +27,7 @@ use tokio::{
 use tokio_util::either::Either;
 
 use super::{PAUSE, Session};
+use crate::hyper_sender;
 
 /// Number of bytes that a slow test client reads or writes between two pauses.
 pub(super) const CHUNK: usize = 32 << 10;
@@ -51,8 +52,8 @@ pub(super) struct Http<'a> {
 type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 enum Sender {
-    H1(http1::SendRequest<Body>),
-    H2(http2::SendRequest<Body>),
+    H1(Option<http1::SendRequest<Body>>),
+    H2(Option<http2::SendRequest<Body>>),
     H3(http3::SendRequest),
 }
 
@@ -131,11 +132,11 @@ impl<'a> Http<'a> {
             let (sender, connection) =
                 builder.initial_stream_window_size(128 << 10).handshake(stream).await?;
             self.drivers.spawn(async { drop(connection.await) });
-            return Ok(Sender::H2(sender));
+            return Ok(Sender::H2(Some(sender)));
         }
         let (sender, connection) = http1::handshake(stream).await?;
         self.drivers.spawn(async { drop(connection.await) });
-        Ok(Sender::H1(sender))
+        Ok(Sender::H1(Some(sender)))
     }
 
     async fn connect_quic(&mut self) -> anyhow::Result<Sender> {
@@ -160,12 +161,9 @@ impl<'a> Http<'a> {
 
 impl Sender {
     async fn send(&mut self, request: Request<Vec<Bytes>>, reads_slowly: bool) -> Attempt {
-        let result = match self {
-            Self::H1(sender) => match sender.ready().await {
-                Ok(()) => sender.try_send_request(request.map(slow_body)).await,
-                Err(_) => return Ok(None),
-            },
-            Self::H2(sender) => sender.try_send_request(request.map(slow_body)).await,
+        let response = match self {
+            Self::H1(sender) => hyper_sender::send_h1(sender, request.map(slow_body)).await?,
+            Self::H2(sender) => hyper_sender::send_h2(sender, request.map(slow_body)).await?,
             Self::H3(sender) => {
                 return match exchange_h3(sender, request, reads_slowly).await {
                     Ok(response) => Ok(Some(response)),
@@ -177,22 +175,9 @@ impl Sender {
                 };
             }
         };
-        match result {
-            Ok(response) => collect(response).await.map(Some),
-            Err(error) if is_unprocessed(&error) => Ok(None),
-            Err(error) => Err(error.into_error().into()),
-        }
+        let Some(response) = response else { return Ok(None) };
+        collect(response).await.map(Some)
     }
-}
-
-/// Whether the server has certainly not processed the request (RFC 9113 §8.7).
-pub(crate) fn is_unprocessed<B>(error: &TrySendError<Request<B>>) -> bool {
-    let h2 = error.error().source().and_then(|source| source.downcast_ref::<h2::Error>());
-    let is_refused = |error: &h2::Error| match error.reason() {
-        Some(h2::Reason::NO_ERROR) => error.is_go_away() && error.is_remote(),
-        reason => reason == Some(h2::Reason::REFUSED_STREAM),
-    };
-    error.message().is_some() || h2.is_some_and(is_refused)
 }
 
 async fn collect(response: Response<Incoming>) -> anyhow::Result<Response<Bytes>> {
