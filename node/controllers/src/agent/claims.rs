@@ -92,9 +92,7 @@ fn of_spec(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings)
 
 fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
     let ListenerHost { host, mut address, is_shareable, regions } = host;
-    if let Some(ip) = settings.traffic_address.filter(|_| address.ip().is_unspecified()) {
-        address.set_ip(ip);
-    }
+    address.set_ip(super::translate::listen_address(address.ip(), settings));
     // Another region has its own load balancer, and may serve the same hosts with other apps.
     let member = fleet.members.get(&node);
     let is_in_region = regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region));

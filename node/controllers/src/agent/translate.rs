@@ -199,7 +199,7 @@ pub(super) fn port(
     https: Option<u16>,
     settings: &NodeSettings,
 ) -> proxy::PortConfig {
-    let address = listen_address(listen, settings);
+    let address = listen_address(listen.address, settings);
     let protocol = match listen.protocol {
         spec::Protocol::Tcp => proxy::Protocol::Tcp,
         spec::Protocol::Http => proxy::Protocol::Http,
@@ -229,8 +229,8 @@ pub(super) fn port(
 }
 
 /// Returns the IP address that a listener binds on this node.
-pub(super) fn listen_address(listen: &spec::Listen, settings: &NodeSettings) -> std::net::IpAddr {
-    settings.traffic_address.filter(|_| listen.address.is_unspecified()).unwrap_or(listen.address)
+pub(super) fn listen_address(address: std::net::IpAddr, settings: &NodeSettings) -> std::net::IpAddr {
+    settings.traffic_address.filter(|_| address.is_unspecified()).unwrap_or(address)
 }
 
 fn socket(socket: &spec::SocketOptions) -> proxy::SocketOptions {
