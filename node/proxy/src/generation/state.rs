@@ -82,10 +82,6 @@ pub(crate) struct UserCount(Box<[PaddedCount]>);
 struct PaddedCount(AtomicU64);
 
 impl UserCount {
-    pub(crate) fn workers(&self) -> usize {
-        self.0.len()
-    }
-
     pub(crate) fn new(workers: usize) -> UserCount {
         UserCount((0..workers).map(|_| PaddedCount::default()).collect())
     }

@@ -160,7 +160,7 @@ impl UpstreamResponse {
         match lease {
             Some(mut lease) => lease.release(&in_flight.0, (is_reusable || conn.is_http2()).then_some(conn)),
             None if is_reusable => in_flight.0.checkin(conn, worker.clock.now()),
-            None => {}
+            None => conn.close(),
         }
     }
 }
@@ -198,12 +198,8 @@ pub(crate) fn send_upstream<F: RequestSource>(
         let avoids_reuse = !can_repeat && source.is_first_request() && state.lease.is_none();
         let mut source = ReplayBody::new(source, req.replay_bytes_max.max(REPLAY_BYTES_MAX));
         let (conn, upload) = loop {
-            if avoids_reuse {
-                let (endpoint, workers) =
-                    (&state.picked.in_flight.0, worker_config.local.generation.users.workers());
-                state
-                    .pooled
-                    .take_if(|conn| !conn.is_http2() && endpoint.try_replace(worker.clock.now(), workers));
+            if avoids_reuse && !state.picked.in_flight.0.is_warm() {
+                state.pooled.take_if(|conn| !conn.is_http2()).into_iter().for_each(UpstreamConn::close);
             }
             let is_reused = state.pooled.is_some();
             let Some(mut conn) = state.get_connection(deadline, &req, &mut source).await? else { continue };

@@ -21,7 +21,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use super::h2::ClientStreamIo;
 use crate::{
     metrics::{AppMetrics, LocalCounter},
-    net::{batch::BatchedSocket, body_io::BodyIo, close::reset_on_close, stream::Stream},
+    net::{
+        batch::BatchedSocket, body_io::BodyIo, close::reset_on_close, raw_io::undelivered, stream::Stream,
+    },
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
     upstream::dial::set_user_timeout,
 };
@@ -77,6 +79,17 @@ impl UpstreamConn {
 
     pub(crate) fn is_http2(&self) -> bool {
         matches!(self.stream, UpstreamIo::Http2(_))
+    }
+
+    /// Closes the connection without leaving its port in TIME_WAIT: a few hundred of those a second use up half of the
+    /// local ports, and `connect` then takes milliseconds. The FIN comes first, so the endpoint reads no error.
+    pub(crate) fn close(self) {
+        if let UpstreamIo::Http1(stream) = &self.stream
+            && stream.socket().flushed().is_ok_and(|tcp| undelivered(tcp) == 0)
+        {
+            reset_on_close(stream.tcp());
+            let _already_closed = socket2::SockRef::from(stream.tcp()).shutdown(std::net::Shutdown::Write);
+        }
     }
 
     /// Resets the upstream connection's per-request state before it is used for a request.

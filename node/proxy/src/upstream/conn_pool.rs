@@ -102,10 +102,6 @@ const PRECONNECT_BACKOFF_MILLIS: u64 = 2_000;
 /// How long to fall back to the other HTTP version (HTTP/1.1 or HTTP/2) after an endpoint has rejected one of the two,
 /// in milliseconds.
 const PROTOCOL_FALLBACK_MILLIS: u64 = 60_000;
-/// How often a node may replace a pooled connection to an endpoint, and for how long it may save up. Each one keeps a
-/// local port in TIME_WAIT for a minute: at most 17,500 of the usual 28,000.
-const REPLACEMENT_MILLIS: u64 = 4;
-const REPLACEMENT_BURST_MILLIS: u64 = 10_000;
 
 /// The connection settings of an upstream endpoint. Endpoints with the same address but different settings are kept
 /// separate.
@@ -202,8 +198,6 @@ pub(crate) struct LocalEndpoint {
     pending_preconnects: Cell<usize>,
     /// Time until which preconnecting is suspended, because the last preconnect failed.
     preconnect_backoff_until: Cell<u64>,
-    /// Time until which replacements of connections have used up their rate.
-    replaced_until: Cell<u64>,
 }
 
 struct IdleConn {
@@ -260,7 +254,6 @@ impl LocalEndpoint {
             slow_until: Cell::new(0),
             pending_preconnects: Cell::new(0),
             preconnect_backoff_until: Cell::new(0),
-            replaced_until: Cell::new(0),
         }
     }
 
@@ -377,15 +370,9 @@ impl LocalEndpoint {
         }
     }
 
-    /// Returns whether a request may close a pooled connection to open a new one, and counts that. With warm
-    /// connections, no request is meant to wait for a handshake.
-    pub(crate) fn try_replace(&self, now: u64, workers: usize) -> bool {
-        let until = self.replaced_until.get().max(now) + REPLACEMENT_MILLIS * workers as u64;
-        let is_allowed = self.settings.preconnect == 0 && until <= now + REPLACEMENT_BURST_MILLIS;
-        if is_allowed {
-            self.replaced_until.set(until);
-        }
-        is_allowed
+    /// Whether connections are opened in advance, so that no request should wait for a handshake.
+    pub(crate) fn is_warm(&self) -> bool {
+        self.settings.preconnect > 0
     }
 
     /// Returns how many more connections to this endpoint should be opened in advance.
@@ -471,6 +458,8 @@ impl LocalEndpoint {
     pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
         if self.settings.max_idle > 0 && !conn.is_http2() {
             self.idle.borrow_mut().push(IdleConn { conn, since: now });
+        } else {
+            conn.close();
         }
     }
 
@@ -683,7 +672,5 @@ mod tests {
         }
         endpoint.sweep(0);
         assert_eq!(idle(), 2, "none were needed");
-        let replaced = |now| (0..9_999).filter(|_| endpoint.try_replace(now, 2)).count();
-        assert_eq!([0, 1_000, 99_000].map(replaced), [1_250, 125, 1_250], "one of two workers");
     }
 }

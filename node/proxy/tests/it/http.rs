@@ -853,3 +853,27 @@ async fn the_first_request_of_a_client_never_fails_on_a_pooled_connection() {
         assert_eq!(origin.accepted(), 1, "other requests reuse connections: {version:?}");
     }
 }
+
+#[tokio::test]
+async fn a_connection_that_is_not_reused_ends_cleanly_and_frees_its_port() {
+    for (max_idle, method, header) in [(0, "GET", ""), (8, "POST", ""), (8, "GET", "connection: close\r\n")] {
+        let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (proxy, (mut app, listen)) =
+            (proxy_with(|config| config.workers = 1), app(Http, &[target.local_addr().unwrap()]));
+        app.pools.get_mut("default").unwrap().max_idle = max_idle;
+        serve(&proxy, &app).await;
+        let exchange = async || {
+            let mut client = connect(listen).await;
+            send(&mut client, format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n")).await;
+            let mut upstream = target.accept().await.unwrap().0;
+            read_head(&mut upstream).await.unwrap();
+            send(&mut upstream, format!("HTTP/1.1 200 OK\r\n{header}content-length: 0\r\n\r\n")).await;
+            read_response(&mut client).await;
+            upstream
+        };
+        let (mut first, _second) = (exchange().await, exchange().await);
+        let reset = tokio::time::timeout(TIMEOUT, first.ready(tokio::io::Interest::ERROR)).await;
+        assert!(reset.is_ok(), "{max_idle} {method} {header}");
+        assert_eq!(first.read(&mut [0]).await.unwrap(), 0);
+    }
+}
