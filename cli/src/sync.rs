@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
 use flotilla_api::v1::{
-    App, AppChange, AppChanged, HistoryEntry, ListAppsRequest, TellEventRequest, app_changed::Outcome,
+    App, AppChanged, HistoryEntry, ListAppsRequest, TellEventRequest, app_changed::Outcome,
 };
 use flotilla_spec::{AppSpec, Specs};
 use tokio::{
@@ -177,7 +177,7 @@ impl Syncer<'_> {
         }
         let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
         check_owners(&specs, &listed.apps, name.as_deref())?;
-        let prunable = match name.as_deref().filter(|_| *prune) {
+        let mut prunable = match name.as_deref().filter(|_| *prune) {
             Some(name) => prunable_apps(&specs, &listed.apps, name),
             None => Vec::new(),
         };
@@ -207,20 +207,26 @@ impl Syncer<'_> {
             }
         }
         modules::upload(self.globals, client, &modules).await?;
-        let mut changes = apply::app_changes(&specs, None)?;
-        // A rollback is at least the third version of an app.
         let may_keep =
-            |app: &&App| !*once && app.version > 2 && !app.is_out_of_scope && app.state != "deleting";
+            |app: &&App| !*once && app.version > 1 && !app.is_out_of_scope && app.state != "deleting";
         let candidates: BTreeSet<&str> =
             listed.apps.iter().filter(may_keep).map(|app| app.name.as_str()).collect();
-        for (spec, change) in specs.iter().zip(&mut changes) {
+        let mut changes = Vec::new();
+        for (spec, change) in specs.iter().zip(apply::app_changes(&specs, None)?) {
             let app = spec.name.as_str();
-            if candidates.contains(app)
-                && let Some(kept) = keep_rollback(change, &describe(client, app).await?.history)
+            if candidates.contains(app) && is_rolled_back(&change.spec, &describe(client, app).await?.history)
             {
                 self.globals.output.note(format!("! {app} stays rolled back until its spec changes"));
-                *change = kept;
+            } else {
+                changes.push(change);
             }
+        }
+        // The version that was rolled back may have been meant to replace those apps.
+        if changes.len() < specs.len() && !std::mem::take(&mut prunable).is_empty() {
+            self.globals.output.eprint(&format!("an app is rolled back, so {NOT_PRUNED}"));
+        }
+        if changes.is_empty() {
+            return Ok(Exit::Done);
         }
         let apps = apply::send(self.globals, client, changes).await?.apps;
         if *once || !prunable.is_empty() {
@@ -267,13 +273,12 @@ impl Syncer<'_> {
     }
 }
 
-/// Returns the change that leaves an app as it is, if `change` would repeat the apply that a user has rolled back.
-fn keep_rollback(change: &AppChange, history: &[HistoryEntry]) -> Option<AppChange> {
-    let newest = history.iter().max_by_key(|entry| entry.version)?;
-    let applied =
-        history.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version)?;
-    (applied.spec == change.spec && newest.spec != change.spec)
-        .then(|| AppChange { spec: newest.spec.clone(), if_version: Some(newest.version) })
+/// Whether `spec` is that of the last apply, which a user or the gate has rolled back.
+fn is_rolled_back(spec: &[u8], history: &[HistoryEntry]) -> bool {
+    let newest = history.iter().max_by_key(|entry| entry.version);
+    let applied = history.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version);
+    applied.is_some_and(|applied| applied.spec == spec)
+        && newest.is_some_and(|newest| newest.spec != spec || newest.outcome == "rolled back")
 }
 
 fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
@@ -381,19 +386,29 @@ mod tests {
             (2, "applied", "bad"),
             (3, "rolled back to 1", "good"),
             (4, "applied", "new"),
+            (5, "applied", "aborted"),
         ]
         .map(|(version, cause, name)| HistoryEntry {
             version,
             cause: cause.to_owned(),
             spec: json(name),
+            outcome: if name == "aborted" { "rolled back" } else { "completed" }.to_owned(),
             ..HistoryEntry::default()
         });
-        for (versions, file, is_kept) in
-            [(2, "bad", false), (3, "bad", true), (3, "good", false), (3, "new", false), (4, "bad", false)]
-        {
-            let kept = keep_rollback(&AppChange { spec: json(file), if_version: None }, &history[..versions]);
-            let expected = is_kept.then(|| AppChange { spec: json("good"), if_version: Some(3) });
-            assert_eq!(kept, expected, "{file} after {versions} versions");
+        for (versions, file, is_kept) in [
+            (2, "bad", false),
+            (3, "bad", true),
+            (3, "good", false),
+            (3, "new", false),
+            (4, "bad", false),
+            (5, "aborted", true),
+            (5, "new", false),
+        ] {
+            assert_eq!(
+                is_rolled_back(&json(file), &history[..versions]),
+                is_kept,
+                "{file} after {versions} versions"
+            );
         }
     }
 
