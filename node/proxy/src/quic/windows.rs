@@ -9,6 +9,7 @@ use std::{
     cell::{Cell, RefCell},
     rc::Rc,
     sync::Arc,
+    task::Poll,
 };
 
 use flotilla_http::window_budget::{Reservation, WindowBudget};
@@ -29,8 +30,8 @@ const MEDIUM_BYTES: u32 = 2 << 20;
 /// larger window, packet loss at the end of slow start could cause that many.
 const LARGE_BYTES: u32 = 4 << 20;
 /// The initial and the maximum send window of an HTTP/3 connection: how many response bytes may be unsent or
-/// unacknowledged.
-pub(crate) const SEND_BYTES: u64 = 1 << 20;
+/// unacknowledged. The initial one is charged to no budget.
+pub(crate) const SEND_BYTES: u64 = 64 << 10;
 const SEND_BYTES_MAX: u64 = 16 << 20;
 /// How many bytes an HTTP/3 stream reads or writes between two adjustments of the connection's flow-control windows.
 const STEP_BYTES: u64 = 64 << 10;
@@ -224,12 +225,13 @@ impl WindowShare {
 
     /// Updates the HTTP/3 flow-control accounting after a write. `total` is the number of response bytes written so
     /// far.
-    pub(crate) fn on_written(&mut self, total: u64) {
-        if total - self.written < STEP_BYTES {
+    pub(crate) fn on_written<T>(&mut self, total: u64, result: &Poll<T>) {
+        // Many small responses can fill the window together.
+        if total < self.written + STEP_BYTES && result.is_ready() {
             return;
         }
         let windows = &self.windows;
-        if std::mem::replace(&mut self.written, total) == 0 {
+        if std::mem::replace(&mut self.written, total.max(1)) == 0 {
             windows.downloads.update(|n| n + 1);
         }
         // The congestion window can double within one round trip.

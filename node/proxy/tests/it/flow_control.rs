@@ -178,6 +178,48 @@ async fn the_window_of_an_upload_grows_on_a_high_latency_link() {
 }
 
 #[tokio::test]
+async fn the_send_window_of_http3_grows_for_large_and_for_many_small_responses() {
+    let target = http1_target().await;
+    let server = Server::new(proxy(), target.address, |_| ()).await;
+    let far = Network::Link(Shape { rtt: Duration::from_millis(400), bytes_per_second: 12_500_000 });
+    let check = async |count: usize| {
+        let (client, link) = server.connect(Version::Http3, far).await;
+        join_all((0..count).map(|_| client.transfer(0, (2 << 20) / count))).await;
+        assert!(link.to_client.peak() > 80 << 10, "{count}: {}", link.to_client.peak());
+    };
+    join_all([1, 64].map(|count| Box::pin(check(count)))).await;
+}
+
+#[tokio::test]
+async fn http3_buffers_little_for_a_client_that_acknowledges_nothing() {
+    if passed_in_own_process().await {
+        return;
+    }
+    let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder().unwrap();
+    let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let set_idle = |app: &mut AppConfig| app.timeouts.stream_idle = Duration::from_secs(1);
+    let server = Server::new(proxy(), target.local_addr().unwrap(), set_idle).await;
+    let (client, link) = server.connect(Version::Http3, WAN).await;
+    let send_until_closed = async {
+        let mut upstream = target.accept().await.unwrap().0;
+        read_head(&mut upstream).await.unwrap();
+        drop(link);
+        send(&mut upstream, "HTTP/1.1 200 OK\r\n\r\n").await;
+        tokio::io::copy(&mut tokio::io::repeat(0), &mut upstream).await.unwrap_err();
+    };
+    tokio::select! {
+        () = client.transfer(0, 1) => unreachable!("the link is down"),
+        () = send_until_closed => {}
+    }
+    let sent = || {
+        let (text, name) = (exporter.render(), "flotilla_http_response_bytes_total{app=\"web\"} ");
+        text.lines().find_map(|line| line.strip_prefix(name)?.parse().ok()).unwrap_or(0)
+    };
+    eventually("the response is counted", || sent() > 0).await;
+    assert!(sent() < 512_u64 << 10, "{}", sent());
+}
+
+#[tokio::test]
 async fn the_stream_window_of_http3_is_as_large_as_the_memory_budget_allows() {
     let target = http1_target().await;
     for (budget, expected) in [(1 << 40, 4 << 20), (3 << 30, 2 << 20)] {

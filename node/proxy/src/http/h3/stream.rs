@@ -300,7 +300,7 @@ impl StreamIo {
         end: Option<&[u8]>,
     ) -> Poll<io::Result<usize>> {
         let sent = self.output.poll_frame(cx, bytes, end);
-        self.window_share.on_written(self.output.bytes_written);
+        self.window_share.on_written(self.output.bytes_written, &sent);
         sent
     }
 }
