@@ -61,7 +61,9 @@ pub(super) async fn send_hedged<F: RequestSource>(
             let mut index = 0;
             while index < attempts_in_flight.len() {
                 match attempts_in_flight[index].as_mut().poll(cx) {
-                    Poll::Ready((result, _)) if result.is_err() && attempts_in_flight.len() > 1 => {
+                    Poll::Ready((result, head))
+                        if (result.is_err() || head.status() >= 500) && attempts_in_flight.len() > 1 =>
+                    {
                         // The other attempts may still succeed.
                         drop(attempts_in_flight.swap_remove(index));
                     }

@@ -345,6 +345,36 @@ async fn a_slow_request_is_hedged_and_the_first_response_wins() {
 }
 
 #[tokio::test]
+async fn a_hedge_that_gets_a_server_error_does_not_cancel_the_first_attempt() {
+    let (requests, has_failed) = (Arc::new(AtomicUsize::new(0)), Arc::new(tokio::sync::Notify::new()));
+    let target = || {
+        let shared = (Arc::clone(&requests), Arc::clone(&has_failed));
+        Origin::new(move |mut stream| {
+            let (requests, has_failed) = shared.clone();
+            Box::pin(async move {
+                read_head(&mut stream).await.unwrap();
+                if requests.fetch_add(1, SeqCst) == 0 {
+                    has_failed.notified().await;
+                    return send(&mut stream, "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+                }
+                send(&mut stream, "HTTP/1.1 500 x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n").await;
+                read_head(&mut stream).await.unwrap_err();
+                has_failed.notify_one();
+            })
+        })
+    };
+    let (one, other) = (target().await, target().await);
+    let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
+        app.retry = retry(&[], |retry| {
+            retry.hedge = Some(HedgeConfig { after: Duration::from_millis(30), max: 1 });
+            retry.budget_percent = 100;
+        });
+    })
+    .await;
+    assert_eq!(request_status(&mut client, "GET").await, 200);
+}
+
+#[tokio::test]
 async fn the_retry_budget_also_limits_hedges() {
     let timer = Duration::from_millis(300);
     let silent = Arc::new(AtomicUsize::new(1));
