@@ -339,7 +339,11 @@ impl Node {
         let left_at = Instant::now();
         self.shared.limits.resign();
         self.transfer_leadership().await;
-        leave::wait_for_balancers(&self.shared, started, left_at).await;
+        // A node that learns of its removal at its start has outdated credentials, and no balancer expects it.
+        let is_removed = self.shared.removed.is_cancelled();
+        if !is_removed || self.member_tasks.is_some() {
+            leave::wait_for_balancers(&self.shared, started, left_at).await;
+        }
         let remaining = leave::drain_left(&self.shared.config, started);
         self.closing.cancel();
         let drained =
@@ -364,6 +368,9 @@ impl Node {
             && let Err(error) = replica.stop_raft().await
         {
             warn!("{error:#}");
+        }
+        if is_removed && let Err(error) = LastKnownGoodFile::clear(&self.shared.config.data_dir) {
+            warn!(%error, "failed to clear the last known good state");
         }
         info!("stopped");
     }

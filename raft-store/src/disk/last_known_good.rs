@@ -27,6 +27,7 @@ use crate::{Fleet, codec};
 
 mod modules;
 
+const NAMES: [&str; 2] = ["served.a", "served.b"];
 const MAGIC: &[u8; 8] = b"flotserv";
 const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 8 + 1 + 8 + 8;
@@ -65,7 +66,7 @@ impl LastKnownGoodFile {
     /// Loads from `dir` the newest valid copy of the cluster state that this node last served (its last known good
     /// state). Writes nothing and never fails: an unreadable file is treated as missing.
     pub fn open(dir: &Path) -> (Self, Option<LastKnownGood>) {
-        let paths = ["served.a", "served.b"].map(|name| dir.join(name));
+        let paths = NAMES.map(|name| dir.join(name));
         let mut newest: Option<(u64, usize, LastKnownGood)> = None;
         let mut modules = ModuleFiles::new(dir);
         for (slot, path) in paths.iter().enumerate() {
@@ -90,6 +91,11 @@ impl LastKnownGoodFile {
             }
             None => (Self { paths, sequence: 0, next_slot: 0, modules }, None),
         }
+    }
+
+    /// Empties the files in `dir`, so that a start serves nothing before the store is checked.
+    pub fn clear(dir: &Path) -> io::Result<()> {
+        NAMES.iter().try_for_each(|name| File::create(dir.join(name))?.sync_data())
     }
 
     /// Saves the cluster state that this node serves (its last known good state). Overwrites the older of the two files

@@ -94,8 +94,10 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
         fleet.node_mut(fourth).has_exited().then_some(()).ok_or(removed.to_string())
     })
     .await;
+    let before = fleet.node(fourth).log().len();
     let exit_status = fleet.node_mut(fourth).start_and_fail().await;
     let log = fleet.node(fourth).log();
+    assert!(!log[before..].contains("serving the last known good state"), "{log}");
     assert!(exit_status.success(), "{log}");
     assert_eq!(log.matches("to join as a new node it needs an empty data directory").count(), 2, "{log}");
 }
