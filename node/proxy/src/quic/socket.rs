@@ -102,15 +102,12 @@ impl DatagramRouter {
 
     /// Returns the worker or process that must handle a QUIC datagram that `worker` has received.
     fn destination(&self, worker: usize, datagram: &[u8]) -> Destination {
-        /// High bits of the first byte of a QUIC Handshake packet (RFC 9000 §17.2).
-        const HANDSHAKE: u8 = 0xe0;
         let owner = self.key.owner(datagram).filter(|owner| owner.process == self.process);
         match owner.map(|owner| usize::from(owner.worker)) {
             Some(owner) if owner == worker => Destination::Local,
             Some(owner) if owner < self.inboxes.len() => Destination::Worker(owner),
             Some(_) | None => {
-                let is_past_initial = |first: &u8| first & 0x80 == 0 || first & 0xf0 == HANDSHAKE;
-                let is_old = !self.old_processes.is_empty() && datagram.first().is_some_and(is_past_initial);
+                let is_old = !self.old_processes.is_empty() && is_past_initial(datagram);
                 if is_old { Destination::OldProcess } else { Destination::Local }
             }
         }
@@ -174,6 +171,11 @@ impl DatagramRouter {
         inbox.count.store(queue.len(), Relaxed);
         taken
     }
+}
+
+/// Whether a datagram starts with a 1-RTT or Handshake packet (RFC 9000 §17). Its fixed bit may be greased (RFC 9287).
+fn is_past_initial(datagram: &[u8]) -> bool {
+    datagram.first().is_some_and(|first| first & 0x80 == 0 || first & 0x30 == 0x20)
 }
 
 impl Inbox {
@@ -330,5 +332,12 @@ impl Runtime for LocalRuntime {
 
     fn now(&self) -> Instant {
         TokioRuntime.now()
+    }
+}
+
+#[test]
+fn the_fixed_bit_does_not_change_the_type_of_a_packet() {
+    for (first, expected) in [(0x00, true), (0x80, false), (0x90, false), (0xa0, true), (0xb0, false)] {
+        assert_eq!([first, first | 0x40].map(|byte| is_past_initial(&[byte])), [expected; 2], "{first:x}");
     }
 }
