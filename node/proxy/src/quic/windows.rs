@@ -9,7 +9,7 @@ use std::{
     cell::{Cell, RefCell},
     rc::Rc,
     sync::Arc,
-    task::Poll,
+    task::{Context, Poll},
 };
 
 use flotilla_http::window_budget::{Reservation, WindowBudget};
@@ -98,6 +98,8 @@ pub(crate) struct Windows {
     receive_growth: RefCell<Reservation>,
     /// The number of open HTTP/3 streams whose responses have adjusted the connection's send window.
     downloads: Cell<u32>,
+    /// Increases when all streams that wait for the send window have had a turn.
+    round: Cell<u64>,
     send_growth: RefCell<Reservation>,
 }
 
@@ -117,6 +119,7 @@ impl Windows {
             // The limit on concurrent streams bounds this reservation.
             receive_growth: RefCell::new(budget.reservation(u64::MAX)),
             downloads: Cell::new(0),
+            round: Cell::new(1),
             send_growth: RefCell::new(budget.reservation(SEND_BYTES_MAX - SEND_BYTES)),
         }
     }
@@ -163,6 +166,16 @@ pub(crate) struct WindowShare {
     memory: Option<memory::Reservation>,
     /// Number of response bytes that had been written on this HTTP/3 stream when the send window was last adjusted.
     written: u64,
+    turn: Turn,
+    /// The last round in which this stream has written after waiting.
+    round: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    Writing,
+    Blocked,
+    Yielded,
 }
 
 impl WindowShare {
@@ -176,6 +189,8 @@ impl WindowShare {
             granted: 0,
             memory: None,
             written: 0,
+            turn: Turn::Writing,
+            round: 0,
         }
     }
 
@@ -223,9 +238,29 @@ impl WindowShare {
         windows.adjust_receive_window(read);
     }
 
+    /// Yields to the streams that have had no turn in this round. quinn wakes all blocked streams, always with one of the
+    /// same two first, which would take the whole window.
+    pub(crate) fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
+        if self.turn == Turn::Blocked
+            && self.round == self.windows.round.get()
+            && self.windows.downloads.get() > 1
+        {
+            self.turn = Turn::Yielded;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(())
+    }
+
     /// Updates the HTTP/3 flow-control accounting after a write. `total` is the number of response bytes written so
     /// far.
     pub(crate) fn on_written<T>(&mut self, total: u64, result: &Poll<T>) {
+        let before =
+            std::mem::replace(&mut self.turn, if result.is_ready() { Turn::Writing } else { Turn::Blocked });
+        if result.is_ready() && before != Turn::Writing {
+            self.windows.round.update(|round| round + u64::from(before == Turn::Yielded));
+            self.round = self.windows.round.get();
+        }
         // Many small responses can fill the window together.
         if total < self.written + STEP_BYTES && result.is_ready() {
             return;

@@ -191,6 +191,34 @@ async fn the_send_window_of_http3_grows_for_large_and_for_many_small_responses()
 }
 
 #[tokio::test]
+async fn endless_http3_downloads_share_their_connection() {
+    let target = Origin::new(|mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, "HTTP/1.1 200 OK\r\n\r\n").await;
+            tokio::io::copy(&mut tokio::io::repeat(0), &mut stream).await.unwrap_err();
+        })
+    })
+    .await;
+    let server = Server::new(proxy(), target.address, |_| ()).await;
+    let slow = Network::Link(Shape { rtt: Duration::from_millis(20), bytes_per_second: 1_000_000 });
+    let (Client::Http3(client), _link) = server.connect(Version::Http3, slow).await else { unreachable!() };
+    let download = async |_| {
+        let mut stream = client.begin(Request::get("https://web.test/").body(()).unwrap()).await.unwrap();
+        stream.finish().await.unwrap();
+        stream.recv_response().await.unwrap();
+        let mut received = 0;
+        while received < 200_000 {
+            received += bytes::Buf::remaining(&stream.recv_data().await.unwrap().unwrap());
+        }
+        stream
+    };
+    timeout(TRANSFER_TIMEOUT, join_all((0..8).map(download))).await.expect("no download starves");
+    let received = client.quic.stats().udp_rx.bytes;
+    assert!(received < 12 << 20, "{received}");
+}
+
+#[tokio::test]
 async fn http3_buffers_little_for_a_client_that_acknowledges_nothing() {
     if passed_in_own_process().await {
         return;

@@ -299,6 +299,7 @@ impl StreamIo {
         bytes: &[u8],
         end: Option<&[u8]>,
     ) -> Poll<io::Result<usize>> {
+        ready!(self.window_share.poll_turn(cx));
         let sent = self.output.poll_frame(cx, bytes, end);
         self.window_share.on_written(self.output.bytes_written, &sent);
         sent
