@@ -81,12 +81,23 @@ struct State {
     paused: bool,
     #[serde(default)]
     health: Option<Health>,
+    #[serde(default)]
+    started_at: String,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Health {
     status: String,
+    #[serde(default)]
+    log: Option<Vec<CheckResult>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct CheckResult {
+    start: String,
+    exit_code: i64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -174,6 +185,19 @@ impl ContainerDetails {
     }
 }
 
+impl State {
+    /// Docker resets the status without a check after a pause or a restart of the engine, so a check that has
+    /// passed in this run counts for more.
+    fn is_healthy(&self) -> bool {
+        let Some(Health { status, log }) = &self.health else { return true };
+        let time = |text: &str| text.parse::<jiff::Timestamp>().ok();
+        let passed = log.iter().flatten().next_back().filter(|check| check.exit_code == 0);
+        let times = passed.and_then(|check| time(&check.start)).zip(time(&self.started_at));
+        !matches!(&**status, "starting" | "unhealthy")
+            || times.is_some_and(|(passed, started)| passed > started)
+    }
+}
+
 impl Network {
     /// Returns the container's addresses on this network, IPv4 first.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
@@ -205,10 +229,7 @@ pub(super) fn endpoint(
     host: &Host,
 ) -> Result<Option<SocketAddr>, String> {
     let ContainerDetails { name, state, config, host_config, network_settings } = container;
-    // A running container without a health check counts as healthy.
-    let is_unhealthy =
-        state.health.as_ref().is_some_and(|health| matches!(&*health.status, "starting" | "unhealthy"));
-    if !state.running || state.paused || is_unhealthy {
+    if !state.running || state.paused || !state.is_healthy() {
         return Ok(None);
     }
     let name = name.trim_start_matches('/');
@@ -350,6 +371,12 @@ mod tests {
             [("healthy", "10."), ("none", "10."), ("starting", "none"), ("unhealthy", "none")]
         {
             check(&|details| details["State"]["Health"] = json!({ "Status": status }), None, expected);
+        }
+        for (hour, code, expected) in [(13, 0, "10."), (13, 1, "none"), (11, 0, "none")] {
+            let log = json!([{ "Start": format!("2026-05-01T{hour}:00:00.5+02:00"), "ExitCode": code }]);
+            let health = json!({ "Status": "starting", "Log": log });
+            let state = json!({ "Running": true, "StartedAt": "2026-05-01T10:00:00Z", "Health": health });
+            check(&|details| details["State"] = state.clone(), None, expected);
         }
         check(&|details| details["State"]["Paused"] = true.into(), None, "none");
         check(&|details| details["State"]["Running"] = false.into(), None, "none");
