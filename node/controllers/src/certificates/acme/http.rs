@@ -13,7 +13,6 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use rustls::{ClientConfig, pki_types::ServerName};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::failure::{detail, kind, sanitize_line};
@@ -128,7 +127,7 @@ async fn send(
     let authority = uri.authority().ok_or("the URL has no host")?;
     let host = authority.host().trim_start_matches('[').trim_end_matches(']');
     let name = ServerName::try_from(host.to_owned())?;
-    let stream = TcpStream::connect((host, authority.port_u16().unwrap_or(443))).await?;
+    let stream = flotilla_proxy::upstream::connect(host, authority.port_u16().unwrap_or(443)).await?;
     let stream = TlsConnector::from(tls).connect(name, stream).await?;
     request.headers_mut().insert(header::HOST, authority.as_str().parse()?);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
