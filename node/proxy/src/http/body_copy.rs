@@ -92,20 +92,7 @@ impl<C: Downstream> BodyCopy<'_, C> {
             self.state.send_queue = SendQueues::default();
             self.deadline.extend(&self.worker.clock);
         }
-        loop {
-            let expired = ready!(self.deadline.poll_expired(&self.worker.clock, cx));
-            if expired == Expiry::Deadline {
-                // A slow client reads from the socket's buffer for long before it has room for another write.
-                if self.worker.clock.now() < self.deadline.hard_deadline()
-                    && self.state.send_queue.are_draining([self.io.unacked_bytes(), 0])
-                {
-                    self.deadline.extend(&self.worker.clock);
-                    continue;
-                }
-                self.worker.limit_metrics.body_idle.inc();
-            }
-            return Poll::Ready(Some(CloseAction::Reset(expired.into())));
-        }
+        poll_idle(cx, self.worker, self.deadline, &mut self.state.send_queue, self.io).map(Some)
     }
 
     /// Grows with each byte that is read or written. A filter may read a whole body before it writes any of it.
@@ -298,5 +285,29 @@ pub(super) fn poll_transformed<S: BodySource, C: Downstream>(
             let source = &mut FilteredBody { source, chain, direction };
             writer.poll_write_message(cx, &mut CompressedBody { source, compressor }, to, sent)
         }
+    }
+}
+
+/// Ready once a response has timed out or was aborted. The caller resets `queue` at each progress.
+pub(super) fn poll_idle(
+    cx: &Context<'_>,
+    worker: &Worker,
+    deadline: &Deadline,
+    queue: &mut SendQueues,
+    client: &impl Downstream,
+) -> Poll<CloseAction> {
+    loop {
+        let expired = ready!(deadline.poll_expired(&worker.clock, cx));
+        if expired == Expiry::Deadline {
+            // A slow client reads from the socket's buffer for long before it has room for another write.
+            if worker.clock.now() < deadline.hard_deadline()
+                && queue.are_draining([client.unacked_bytes(), 0])
+            {
+                deadline.extend(&worker.clock);
+                continue;
+            }
+            worker.limit_metrics.body_idle.inc();
+        }
+        return Poll::Ready(CloseAction::Reset(expired.into()));
     }
 }

@@ -123,3 +123,17 @@ async fn a_route_shares_its_responses_between_all_users_as_long_as_it_opts_in() 
     serve(&site.proxy, &site.app).await;
     assert!(!site.is_hit("/assets/a", "").await);
 }
+
+#[tokio::test]
+async fn a_client_that_reads_a_hit_slowly_is_not_idle() {
+    const LENGTH: usize = 6 << 20;
+    const STEP: usize = 16 << 10;
+    let site = Cached::new(|app| app.timeouts.stream_idle = Duration::from_millis(1500)).await;
+    site.store("/", &numbered_lines("a", LENGTH)).await;
+    let mut client = site.begin_slow_hit("/").await;
+    for _ in 0..40 {
+        receive(&mut client, STEP).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    receive(&mut client, LENGTH - 40 * STEP).await;
+}

@@ -19,7 +19,7 @@ use crate::{
     cache::{CachePolicy, CacheResult, fill::BodyCursor, response::CachedResponse},
     http::{
         body::{BodyReader, BodySource, MessageWriter, TransferError},
-        body_copy::poll_transformed,
+        body_copy::{poll_idle, poll_transformed},
         compress::Compressor,
         connection::{CloseAction, Connection, Downstream},
         deadline::{Deadline, TimeoutKind},
@@ -37,6 +37,7 @@ use crate::{
         clock::{Clock, Expiry},
         pipe::{Pipe, PipePool},
     },
+    tcp::linger::SendQueues,
 };
 
 /// A reader of a cached response body that counts the bytes read.
@@ -217,7 +218,7 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     let may_splice = !is_filtered && compressor.is_none();
     writer.is_last = exchange.close_requested;
     deadline.start(&worker.clock, TimeoutKind::Body, policy.timeouts.stream_idle);
-    let (mut is_truncated, mut has_waited) = (false, false);
+    let (mut is_truncated, mut has_waited, mut send_queue) = (false, false, SendQueues::default());
     let disconnected = || Some(CloseAction::Reset(CloseReason::ClientReset));
     let abort = poll_fn(|cx| {
         if let Some((pending, cache)) = resumption.as_mut().zip(policy.cache.as_ref())
@@ -260,14 +261,10 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
             return Poll::Ready(disconnected());
         }
         if writer.bytes_written() + body.bytes != before {
+            send_queue = SendQueues::default();
             deadline.extend(&worker.clock);
         }
-        deadline.poll_expired(&worker.clock, cx).map(|expired| {
-            if expired == Expiry::Deadline {
-                worker.limit_metrics.body_idle.inc();
-            }
-            Some(CloseAction::Reset(expired.into()))
-        })
+        poll_idle(cx, worker, deadline, &mut send_queue, &*io).map(Some)
     })
     .await;
     exchange.ends_at_first_byte = !has_waited && compressor.is_none();
