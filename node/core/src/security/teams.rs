@@ -18,16 +18,18 @@ pub mod fixture;
 mod grants;
 mod keys;
 mod pattern;
+mod permits;
 mod scope;
 #[cfg(test)]
 mod tests;
 mod visibility;
 
-pub use audit::{lost_traffic, violations};
+pub use audit::{ResolvedName, lost_traffic, new_violations, violations};
 pub use denial::Denial;
 use grants::check_grants;
 pub use keys::split_owner;
-pub use scope::Scope;
+pub use permits::TeamPermits;
+pub use scope::{Scope, check_new_owners};
 pub use visibility::Visibility;
 
 /// Returns the limits that the proxy enforces on each team's apps: the networks that they may connect to, their
@@ -67,7 +69,7 @@ fn granted_hosts(team: &Team) -> impl Iterator<Item = &str> {
 }
 
 /// Whether the cluster stores a certificate that covers one of the given hosts.
-fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
+pub fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
     let imports = fleet.certificates.values().filter(|certificate| certificate.origin == Origin::Imported);
     let by_name = hosts.iter().filter_map(|host| fleet.certificate_for(host));
     let mut info = by_name.chain(imports).filter_map(|certificate| CertificateInfo::of(&certificate.chain));

@@ -144,10 +144,10 @@ impl fleet_server::Fleet for Service {
             None => current.last_completed().ok_or(ApiError::NoCompletedVersion(app.clone()))?,
         };
         let _claims = caller.lock_claims().await;
-        let (context, spec) = (caller.clone(), earlier.spec.clone());
+        let (context, entry) = (caller.clone(), earlier.clone());
         let action = format!("roll {app} back to version {}", earlier.version);
         let authorized = spawn_blocking(move || {
-            context.authorize(&action, |scope, fleet| scope.check_specs(fleet, &[&spec]))
+            context.authorize(&action, |scope, fleet| scope.check_rollback(fleet, &entry))
         })
         .await?;
         crate::api::secrets::check_secrets(&authorized.fleet, &earlier.spec)?;

@@ -1,10 +1,15 @@
 //! The gRPC service that manages teams.
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use flotilla_api::v1::{self, teams_client::TeamsClient, teams_server::Teams};
-use flotilla_raft_store::{Change, Command, Fleet, Object, TeamChange};
-use flotilla_spec::AppName;
+use flotilla_proxy::upstream::resolve_host;
+use flotilla_raft_store::{Change, Command, Fleet, Grant, Object, TeamChange};
+use flotilla_spec::{AppName, Resource};
+use futures_util::{StreamExt as _, stream};
 use tonic::{Code, Request, Response, Status};
 
 use super::{
@@ -12,9 +17,14 @@ use super::{
 };
 use crate::{
     api::{context::NodeContext, convert},
+    cluster::observed::{Readiness, app_range},
     error::{rejected, status},
-    security::teams::{self, Denial},
+    security::teams::{self, Denial, ResolvedName},
 };
+
+/// How long a change waits for DNS. Names without a response by then are not checked.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,
@@ -129,19 +139,15 @@ async fn check_consequences(
     hint: Option<&'static str>,
 ) -> Result<Vec<String>, Status> {
     let (before, team) = (caller.fleet(), team.to_owned());
+    let names = resolve_names(caller, &before, change).await;
     let command = Command { request: None, time: caller.now(), change: Change::Team(change.clone()) };
     spawn_blocking(move || {
         let mut after = Fleet::clone(&before);
         // A rejected change alters nothing here, and is reported when it is proposed.
         drop(after.apply(before.index + 1, &command));
-        let existing = teams::violations(&before);
         let mut warnings = teams::lost_traffic(&before, &after);
-        for (object, Denial { code, message, help }) in teams::violations(&after) {
-            let owner = after.teams.team_of(&object);
-            if existing.contains_key(&object) && before.teams.team_of(&object) == owner {
-                continue;
-            }
-            if let Some(hint) = hint.filter(|_| owner == Some(&team)) {
+        for (object, Denial { code, message, help }) in teams::new_violations(&before, &after, &names) {
+            if let Some(hint) = hint.filter(|_| after.teams.team_of(&object) == Some(&team)) {
                 let message = format!("nothing was changed, because this would be the result: {message}");
                 return Err(status(Code::FailedPrecondition, &message, code, &format!("{help}; {hint}")));
             }
@@ -150,6 +156,58 @@ async fn check_consequences(
         Ok(warnings)
     })
     .await
+}
+
+/// Returns the addresses behind the names of the apps that may lose a network by `change`. Nodes report those of working
+/// targets. This node looks up the rest, such as JWKS servers.
+async fn resolve_names(
+    caller: &CallerContext,
+    fleet: &Fleet,
+    change: &TeamChange,
+) -> BTreeMap<AppName, BTreeSet<ResolvedName>> {
+    let objects = match change {
+        TeamChange::Assign { objects, .. } => Vec::from_iter(objects),
+        TeamChange::Update { name, revoke, .. }
+            if revoke.iter().any(|it| matches!(it, Grant::TargetNet(_))) =>
+        {
+            fleet.teams.objects_of(name).collect()
+        }
+        TeamChange::Update { .. } | TeamChange::Remove { .. } | TeamChange::Release { .. } => Vec::new(),
+    };
+    let observed = caller.control.reports.observed_if_leader().unwrap_or_default();
+    let (mut names, mut lookups) = (BTreeMap::<_, BTreeSet<ResolvedName>>::new(), Vec::new());
+    for object in objects {
+        let Object::App(app) = object else { continue };
+        let own = names.entry(app.clone()).or_default();
+        let nodes = fleet.members.keys().filter_map(|node| observed.recent_report(*node));
+        let reports = nodes.flat_map(|node| node.generations.range(app_range(app))).map(|(_, report)| report);
+        for target in reports.filter(|it| it.readiness <= Readiness::Serving).flat_map(|it| &it.targets) {
+            let ips = target.addresses.iter().filter_map(|address| host_of(address).parse().ok());
+            own.extend(ips.map(|ip| ResolvedName { name: target.target.clone(), addresses: vec![ip] }));
+        }
+        let specs = fleet.apps.get(app).into_iter().flat_map(|app| fleet.specs_in_use(app));
+        for reference in specs.flat_map(|spec| flotilla_spec::resources(spec)) {
+            if let Resource::Address(host) = reference.resource
+                && host.parse::<std::net::IpAddr>().is_err()
+                && !own.iter().any(|known| host_of(&known.name) == host)
+            {
+                lookups.push(look_up(app.clone(), host.to_owned()));
+            }
+        }
+    }
+    let lookups = stream::iter(lookups).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
+    for (app, name) in lookups.take_until(tokio::time::sleep(LOOKUP_TIMEOUT)).collect::<Vec<_>>().await {
+        names.entry(app).or_default().insert(name);
+    }
+    names
+}
+
+async fn look_up(app: AppName, name: String) -> (AppName, ResolvedName) {
+    (app, ResolvedName { addresses: resolve_host(&name).await.unwrap_or_default(), name })
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 fn describe(fleet: &Fleet, name: &str) -> Result<v1::Team, Status> {

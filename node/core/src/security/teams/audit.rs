@@ -1,23 +1,64 @@
 //! Checks whether each team's existing apps and certificates still comply with the team's permissions and still do not
 //! conflict with other apps. The permissions and the other apps may have changed since an app was applied.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Object};
-use flotilla_spec::{ANY_HOST, AppName, AppSpec, Protocol, claims};
+use flotilla_spec::{ANY_HOST, AppName, Protocol, claims};
 
 use super::{
-    Denial, check_grants,
+    Denial,
     conflicts::Conflicts,
+    denial::MissingGrant,
     granted_hosts,
-    keys::check_host_grants,
+    grants::{missing_grants, missing_network},
+    keys::missing_hosts,
+    networks,
     pattern::{covers, is_narrower},
 };
+
+/// A name that an app connects to, which its spec alone does not show to be within its team's networks.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ResolvedName {
+    pub name: String,
+    /// The app needs one of these.
+    pub addresses: Vec<IpAddr>,
+}
+
+type ResolvedNames = BTreeMap<AppName, BTreeSet<ResolvedName>>;
+
+/// Everything that an app or a certificate may not use.
+#[derive(Default)]
+struct Violations {
+    missing: BTreeSet<MissingGrant>,
+    /// By resource.
+    conflicts: BTreeMap<String, Denial>,
+}
 
 /// Returns the existing apps and certificates of teams that would be rejected if they were submitted now, each with the
 /// reason. Either the team's current permissions do not allow them, or they conflict with other apps.
 pub fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
+    new_violations(&Fleet::default(), fleet, &BTreeMap::new())
+}
+
+/// Like [`violations`], but without the resources that were already denied to the same object and team in `before`.
+pub fn new_violations(before: &Fleet, fleet: &Fleet, names: &ResolvedNames) -> BTreeMap<Object, Denial> {
+    let (mut earlier, mut found) = (audit(before, names), BTreeMap::new());
+    for ((object, team), Violations { mut missing, mut conflicts }) in audit(fleet, names) {
+        let known = earlier.remove(&(object, team)).unwrap_or_default();
+        missing.retain(|one| !known.missing.contains(one));
+        conflicts.retain(|resource, _| !known.conflicts.contains_key(resource));
+        let denial = Denial::if_missing(team, object, &missing).err().or(conflicts.into_values().next());
+        found.extend(denial.map(|denial| (object.clone(), denial)));
+    }
+    found
+}
+
+fn audit<'a>(fleet: &'a Fleet, names: &ResolvedNames) -> BTreeMap<(&'a Object, &'a str), Violations> {
     let mut by_team = BTreeMap::<_, Vec<_>>::new();
     for (object, team) in fleet.teams.objects() {
         by_team.entry(team).or_default().push(object);
@@ -25,15 +66,23 @@ pub fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
     let mut found = BTreeMap::new();
     for (team, objects) in by_team {
         let conflicts = Conflicts::of_team(fleet, team).ignoring_existing_use();
-        let check_spec =
-            |spec: &AppSpec| check_grants(fleet, team, spec).and_then(|()| conflicts.check_spec(spec));
+        let networks = fleet.teams.get(team).map(networks).unwrap_or_default();
         for object in objects {
-            let checked = match object {
+            let own: &mut Violations = found.entry((object, team)).or_default();
+            match object {
                 Object::App(name) => {
-                    let app = fleet.apps.get(name).filter(|app| !app.deleted);
-                    app.into_iter()
-                        .flat_map(|app| fleet.specs_in_use(app))
-                        .try_for_each(|spec| check_spec(spec))
+                    let Some(app) = fleet.apps.get(name).filter(|app| !app.deleted) else { continue };
+                    for spec in fleet.specs_in_use(app) {
+                        own.missing.extend(missing_grants(fleet, team, spec));
+                        own.conflicts.extend(conflicts.of_spec(spec));
+                    }
+                    for ResolvedName { name, addresses } in names.get(name).into_iter().flatten() {
+                        own.missing.extend(missing_network(&networks, addresses).map(|grant| MissingGrant {
+                            resource: format!("address {} of {name}", addresses[0]),
+                            grant: Some(grant),
+                            hint: None,
+                        }));
+                    }
                 }
                 Object::Certificate(name) => {
                     let info = fleet
@@ -41,11 +90,10 @@ pub fn violations(fleet: &Fleet) -> BTreeMap<Object, Denial> {
                         .get(name)
                         .and_then(|certificate| CertificateInfo::of(&certificate.chain))
                         .unwrap_or_default();
-                    check_host_grants(fleet, team, object, info.hosts.iter().map(String::as_str))
+                    own.missing = missing_hosts(fleet, team, info.hosts.iter().map(String::as_str));
                 }
-                Object::Secret(_) => Ok(()),
-            };
-            found.extend(checked.err().map(|denial| (object.clone(), denial)));
+                Object::Secret(_) => {}
+            }
         }
     }
     found

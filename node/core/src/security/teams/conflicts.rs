@@ -89,7 +89,8 @@ impl<'a> Conflicts<'a> {
         Self { own: UsedResources::default(), ..self }
     }
 
-    pub(super) fn check_spec(&self, spec: &AppSpec) -> Result<(), Denial> {
+    /// Returns the resources of a spec that belong to others, each with its denial.
+    pub(super) fn of_spec(&self, spec: &AppSpec) -> Vec<(String, Denial)> {
         let current = self
             .fleet
             .apps
@@ -111,16 +112,17 @@ impl<'a> Conflicts<'a> {
                 .flat_map(flotilla_spec::resources)
                 .any(|existing| existing.resource == *resource)
         };
+        let mut found = Vec::new();
         for Reference { field, resource } in references {
             // An app's identity is not shared within the group: it would outlive the app, whose name others may then take.
             let is_already_used =
                 self.own.resources.contains(&resource) && (!is_identity(&resource) || is_current(&resource));
             if !is_already_used && let Err((reason, help)) = self.check(spec, &resource) {
                 let message = format!("app {} cannot use {resource} (`{field}`): {reason}", spec.name);
-                return Err(Denial::conflict(message, &help));
+                found.push((resource.to_string(), Denial::conflict(message, &help)));
             }
         }
-        Ok(())
+        found
     }
 
     fn check(&self, spec: &AppSpec, resource: &Resource<'_>) -> Result<(), ConflictError> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::Grant;
+use flotilla_raft_store::{Grant, Object};
 use flotilla_spec::{Reference, Resource};
 use tonic::{Code, Status};
 
@@ -75,7 +75,15 @@ impl Denial {
         Self { code: "E0621", message, help: help.to_owned() }
     }
 
-    pub(super) fn no_grant(team: &str, subject: &str, missing: &BTreeSet<MissingGrant>) -> Self {
+    /// Fails unless `missing` is empty.
+    pub(super) fn if_missing(
+        team: &str,
+        subject: &Object,
+        missing: &BTreeSet<MissingGrant>,
+    ) -> Result<(), Self> {
+        if missing.is_empty() {
+            return Ok(());
+        }
         let listed = || missing.iter().take(LISTED_MAX);
         let list = listed().map(|entry| entry.resource.as_str()).collect::<Vec<_>>().join(", ");
         let more = missing.len().saturating_sub(LISTED_MAX);
@@ -85,11 +93,11 @@ impl Denial {
         let command = (!flags.is_empty())
             .then(|| format!("an admin can allow it with: flotilla team grant {team} {flags}"));
         let hints: BTreeSet<_> = listed().filter_map(|entry| entry.hint.clone()).collect();
-        Self {
+        Err(Self {
             code: "E0620",
             message: format!("{subject}: team {team} has no grant for {list}{more}"),
             help: hints.into_iter().chain(command).collect::<Vec<_>>().join("; "),
-        }
+        })
     }
 }
 

@@ -19,12 +19,13 @@ use crate::security::app_certificates;
 
 /// Fails if the app spec uses a resource that the team has not been granted permission to use.
 pub(super) fn check_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> Result<(), Denial> {
-    let missing = missing_grants(fleet, team, spec);
-    if missing.is_empty() {
-        Ok(())
-    } else {
-        Err(Denial::no_grant(team, &format!("app {}", spec.name), &missing))
-    }
+    Denial::if_missing(team, &Object::App(spec.name.clone()), &missing_grants(fleet, team, spec))
+}
+
+/// Returns the grant that is needed to reach a host, if none of its addresses is allowed.
+pub(super) fn missing_network(networks: &Networks, addresses: &[IpAddr]) -> Option<Grant> {
+    let first = addresses.first().filter(|_| !addresses.iter().any(|ip| networks.allows(*ip)))?;
+    Some(Grant::TargetNet(Networks::destination(*first).into()))
 }
 
 /// Lists the resources, such as ports and secrets, that an app spec refers to but that the team has not been granted
@@ -117,13 +118,8 @@ impl<'a> Grants<'a> {
             }
             Err(_) => return Ok(()),
         };
-        match addresses.iter().any(|ip| self.networks.allows(*ip)) {
-            true => Ok(()),
-            false => Err(MissingGrant::new(
-                reference,
-                Some(Grant::TargetNet(Networks::destination(addresses[0]).into())),
-            )),
-        }
+        missing_network(&self.networks, &addresses)
+            .map_or(Ok(()), |grant| Err(MissingGrant::new(reference, Some(grant))))
     }
 
     fn check_nodes(&self, required: &BTreeMap<String, String>) -> Result<(), MissingGrant> {

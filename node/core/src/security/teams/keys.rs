@@ -126,7 +126,7 @@ impl Scope {
         let as_host =
             (!is_own && (name.contains('.') || fleet.certificates.contains_key(name))).then_some(name);
         let hosts = || hosts.iter().map(String::as_str).chain(as_host);
-        check_host_grants(fleet, team, &object, hosts())?;
+        Denial::if_missing(team, &object, &missing_hosts(fleet, team, hosts()))?;
 
         // A renewal may cover the same hosts as before, even if an operator has since added an app under the team's
         // wildcard.
@@ -190,13 +190,12 @@ fn name_taken(object: &Object, team: &str) -> Denial {
     Denial::not_owner(format!("{object} does not belong to team {team}"), help)
 }
 
-/// Checks that a team has permission to use every host name that a certificate covers.
-pub(super) fn check_host_grants<'a>(
+/// Returns the host names of a certificate that a team has no grant for.
+pub(super) fn missing_hosts<'a>(
     fleet: &Fleet,
     team: &str,
-    certificate: &Object,
     hosts: impl Iterator<Item = &'a str>,
-) -> Result<(), Denial> {
+) -> BTreeSet<MissingGrant> {
     let granted = || fleet.teams.get(team).into_iter().flat_map(granted_hosts);
     let missing =
         hosts.filter(|host| !granted().any(|pattern| covers(pattern, host))).map(|host| MissingGrant {
@@ -204,6 +203,5 @@ pub(super) fn check_host_grants<'a>(
             grant: Some(Grant::Host(host.to_owned())),
             hint: None,
         });
-    let missing: BTreeSet<_> = missing.collect();
-    if missing.is_empty() { Ok(()) } else { Err(Denial::no_grant(team, &certificate.to_string(), &missing)) }
+    missing.collect()
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_raft_store::{Fleet, Role};
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
+use flotilla_spec::{AppName, AppSpec, Resource};
 
 use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
 use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
@@ -99,18 +99,57 @@ impl Scope {
             by_team.entry(team_of(spec)).or_default().push(*spec);
         }
         for (team, team_specs) in by_team {
-            let is_own =
-                |spec: &AppSpec| team_of(spec) == team && (team.is_some() || matches_any(spec, &self.apps));
+            let is_own = |spec: &AppSpec| {
+                team_of(spec) == team && (self.apps.is_empty() || matches_any(spec, &self.apps))
+            };
             match team {
                 Some(team) => team_specs.iter().try_for_each(|spec| check_grants(fleet, team, spec))?,
                 None if self.apps.is_empty() => continue,
                 None => {}
             }
             let conflicts = Conflicts::new(fleet, team, specs, is_own);
-            team_specs.iter().try_for_each(|spec| conflicts.check_spec(spec))?;
+            if let Some((_, denial)) = team_specs.iter().flat_map(|spec| conflicts.of_spec(spec)).next() {
+                return Err(denial);
+            }
         }
         Ok(())
     }
+
+    /// Checks that the caller may return an app to an earlier version.
+    pub fn check_rollback(&self, fleet: &Fleet, earlier: &HistoryEntry) -> Result<(), Denial> {
+        let name = &earlier.spec.name;
+        self.check_specs(fleet, &[&earlier.spec])?;
+        // The app of a team has a grant for what it uses.
+        check_new_owners(fleet, &earlier.spec, |object, owner| {
+            fleet.teams.team_of_app(name).is_some()
+                || owner.since < earlier.generation.0
+                || fleet.apps.get(name).is_some_and(|app| keys_of(&app.spec).any(|used| used == *object))
+        })
+    }
+}
+
+/// Rejects an old spec that names a secret or certificate which a team has taken since. `is_known` is true for an owner
+/// that is not new to the spec.
+pub fn check_new_owners(
+    fleet: &Fleet,
+    spec: &AppSpec,
+    is_known: impl Fn(&Object, &Owner) -> bool,
+) -> Result<(), Denial> {
+    keys_of(spec).try_for_each(|object| match fleet.teams.owner(&object) {
+        Some(owner) if !is_known(&object, owner) => Err(Denial::conflict(
+            format!("that version uses {object}, which now belongs to team {}", owner.team),
+            "apply the app if that is intended",
+        )),
+        Some(_) | None => Ok(()),
+    })
+}
+
+fn keys_of(spec: &AppSpec) -> impl Iterator<Item = Object> {
+    flotilla_spec::resources(spec).into_iter().filter_map(|reference| match reference.resource {
+        Resource::Secret(name, _) => Some(Object::Secret(name.to_owned())),
+        Resource::Certificate(name, _) => Some(Object::Certificate(name.to_owned())),
+        _ => None,
+    })
 }
 
 pub(super) fn matches_any(spec: &AppSpec, apps: &[String]) -> bool {

@@ -485,3 +485,63 @@ fn a_caller_outside_a_team_must_name_it_to_replace_what_only_it_has_written() {
         check(scope.check_import(&fixture.0.fleet, name, &[]), expected);
     }
 }
+
+#[test]
+fn no_earlier_violation_hides_that_of_a_revocation() {
+    let mut fixture = TestFleet::with_teams();
+    fixture.grant("shop", "target-net=10.9.0.0/16");
+    fixture.deploy(Some("shop"), spec("web", http_listener(80, &["www.shop.test"])));
+    fixture.deploy(None, spec("fallback", http_listener(80, &["*.shop.test"])));
+    let name = ResolvedName { name: "db:80".to_owned(), addresses: vec![[10, 9, 0, 1].into()] };
+    let names = BTreeMap::from([(app("web"), BTreeSet::from([name]))]);
+    let used = [
+        ("port", "80"),
+        ("host", "*.shop.test"),
+        ("target-net", "10.1.0.0/16"),
+        ("target-net", "10.9.0.0/16"),
+    ];
+    let used = used.map(|(kind, value)| Grant::parse(kind, value).unwrap());
+    for one in fixture.0.fleet.teams.get("shop").unwrap().grants.clone() {
+        let (before, (grant, quotas)) = (fixture.0.fleet.clone(), Default::default());
+        let change =
+            TeamChange::Update { name: "shop".to_owned(), grant, revoke: [one.clone()].into(), quotas };
+        fixture.write(None, Change::Team(change)).unwrap();
+        let found = new_violations(&before, &fixture.0.fleet, &names);
+        assert_eq!(found.contains_key(&Object::App(app("web"))), used.contains(&one), "{one}");
+    }
+}
+
+#[test]
+fn a_limit_to_apps_protects_the_hosts_of_the_other_apps_of_a_team() {
+    let (mut fixture, limited) =
+        (TestFleet::with_teams(), Scope { apps: vec!["shop-*".to_owned()], ..team("shop") });
+    fixture.deploy(Some("shop"), spec("web", http_listener(80, &["www.shop.test", "*.eu.shop.test"])));
+    for host in ["www.shop.test/login", "a.eu.shop.test"] {
+        fixture.check(&team("shop"), http_listener(80, &[host]), "");
+        fixture.check(&limited, http_listener(80, &[host]), "another app serves");
+    }
+    for (_, fields) in USES.iter().filter(|(kind, _)| *kind != "wildcard") {
+        fixture.check(&limited, fields("shop"), "");
+    }
+}
+
+#[test]
+fn no_rollback_gets_a_secret_or_certificate_that_a_team_has_taken_since() {
+    let mut checked = 0;
+    for (kind, fields) in USES.iter().filter(|(kind, fields)| {
+        fields("bank").to_string().contains("secret:") || kind.ends_with(" certificate")
+    }) {
+        let mut fixture = TestFleet::with_teams();
+        for fields in [fields("nobody"), fields("bank"), json!({})] {
+            fixture.deploy(None, spec("web", fields));
+        }
+        let objects = [Object::Secret("nobody".to_owned()), Object::Certificate("nobody".to_owned())].into();
+        fixture.write(None, Change::Team(TeamChange::Assign { name: "bank".to_owned(), objects })).unwrap();
+        for entry in &fixture.0.fleet.apps[&app("web")].history {
+            let result = Scope::default().check_rollback(&fixture.0.fleet, entry);
+            assert_eq!(result.is_err(), entry.version == 1, "{kind}: {result:?}");
+            checked += usize::from(result.is_err());
+        }
+    }
+    assert!(checked >= 9, "{checked}");
+}

@@ -117,12 +117,13 @@ pub(super) fn plan(
     };
     planner.plan.kept = live_apps(fleet).filter(|app| is_absent(backup, &app.spec.name)).map(name).collect();
     planner.restore_teams();
-    planner.restore_keys();
+    planner.with_saved_usage(RestorePlanner::restore_keys);
     planner.restore_users();
     planner.reserve_ports();
     let wanted = planner.apps_to_restore(place);
     planner.restore(wanted);
     planner.expedite();
+    planner.report_exports(fleet);
     planner.restore_balancers();
     planner.report_ports();
     planner.plan

@@ -1,12 +1,12 @@
 //! Plans the restore of teams. Restored objects keep the team that owned them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_raft_store::{Change, Grant, GrantKind, Object, TeamChange};
-use flotilla_spec::{AppSpec, Resource};
+use flotilla_raft_store::{Change, Grant, GrantKind, Object, Quota, TeamChange};
+use flotilla_spec::AppSpec;
 
 use super::{RestorePlanner, is_absent};
-use crate::security::teams::{Scope, lost_traffic, violations};
+use crate::security::teams::{Scope, check_new_owners, lost_traffic, new_violations};
 
 impl RestorePlanner<'_> {
     /// Restores those teams in a backup that do not exist in the cluster. An existing team keeps its current
@@ -30,12 +30,42 @@ impl RestorePlanner<'_> {
             }
         }
         if self.fleet.teams != before.teams {
-            let known = violations(&before);
-            let new = violations(&self.fleet).into_iter().filter(|(object, _)| !known.contains_key(object));
-            for reason in lost_traffic(&before, &self.fleet).into_iter().chain(new.map(|(_, it)| it.message))
-            {
+            let new = new_violations(&before, &self.fleet, &BTreeMap::new()).into_values();
+            for reason in lost_traffic(&before, &self.fleet).into_iter().chain(new.map(|it| it.message)) {
                 self.warn("the grants of a restored team", reason);
             }
+        }
+    }
+
+    /// Runs `restore` with room for the secrets of teams that were above their quota, unless that has changed since.
+    pub(super) fn with_saved_usage(&mut self, restore: impl FnOnce(&mut Self)) {
+        let (backup, mut raised) = (self.backup, Vec::new());
+        for (name, _) in backup.teams.iter() {
+            let [saved, current] = [backup, &self.fleet].map(|fleet| {
+                fleet
+                    .teams
+                    .get(name)?
+                    .quotas
+                    .get(&Quota::Secrets)
+                    .copied()
+                    .zip(fleet.team_usage(name, Quota::Secrets))
+            });
+            if let Some((limit, needed)) = saved
+                && current.is_some_and(|(current, used)| current == limit && needed > limit.max(used))
+            {
+                self.set_secret_quota(name, needed);
+                raised.push((name, limit));
+            }
+        }
+        restore(self);
+        raised.into_iter().for_each(|(name, limit)| self.set_secret_quota(name, limit));
+    }
+
+    fn set_secret_quota(&mut self, team: &str, limit: u64) {
+        let (name, quotas, (grant, revoke)) =
+            (team.to_owned(), [(Quota::Secrets, limit)].into(), Default::default());
+        if let Err(reason) = self.attempt(Change::Team(TeamChange::Update { name, grant, revoke, quotas })) {
+            self.add_missing(&format!("the quota of team {team}"), reason);
         }
     }
 
@@ -69,22 +99,21 @@ impl RestorePlanner<'_> {
     }
 
     /// Checks that an app restored from a backup stays within its team's permissions, as `app apply` would. Also
-    /// rejects the app if it refers to a secret or certificate by a name that has become the property of a team since
-    /// the backup was taken.
+    /// rejects the app if its own name, or that of a secret or certificate that it uses, has passed to another owner.
     pub(super) fn authorize(&self, spec: &AppSpec) -> Result<(), String> {
-        let checked = Scope::of_team(self.team_of(spec)).check_specs(&self.fleet, &[spec]);
-        checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))?;
-        let mut objects =
-            flotilla_spec::resources(spec).into_iter().filter_map(|reference| match reference.resource {
-                Resource::Secret(name, _) => Some(Object::Secret(name.to_owned())),
-                Resource::Certificate(name, _) => Some(Object::Certificate(name.to_owned())),
-                _ => None,
-            });
-        objects.try_for_each(|object| match self.fleet.teams.team_of(&object) {
-            Some(team) if self.backup.teams.team_of(&object) != Some(team) => Err(format!(
-                "it uses {object}, which now belongs to team {team}; apply the app if that is intended"
-            )),
-            Some(_) | None => Ok(()),
-        })
+        let (fleet, saved, team) = (&self.fleet, &self.backup.teams, self.team_of(spec));
+        // An app that was only handed over has the version in its history.
+        if team.as_deref() != saved.team_of_app(&spec.name)
+            && !fleet.apps[&spec.name].history.iter().any(|entry| *entry.spec == *spec)
+        {
+            let owner = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
+            return Err(format!(
+                "an app of this name now belongs to {owner}; delete it, or give it to its former owner"
+            ));
+        }
+        let checked = Scope::of_team(team).check_specs(fleet, &[spec]).and_then(|()| {
+            check_new_owners(fleet, spec, |object, owner| saved.team_of(object) == Some(owner.team.as_str()))
+        });
+        checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))
     }
 }

@@ -438,3 +438,27 @@ fn the_last_known_good_state_has_the_owners_of_secrets_for_a_stale_backup() {
     let view = crate::security::teams::fixture::TestFleet::with_teams().0.fleet.node_view(LOCAL_NODE);
     assert_eq!(view.teams.team_of(&flotilla_raft_store::Object::Secret("bank".to_owned())), Some("bank"));
 }
+
+#[test]
+fn a_restore_gives_no_owner_a_spec_of_another() {
+    use crate::security::teams::fixture::{TestFleet as Teams, spec};
+    let owners = [None, Some("shop"), Some("blog")];
+    let fleet = |owner, versions: &[&str]| {
+        let mut teams = Teams::with_teams();
+        teams.grant("blog", "target-net=10.1.0.0/16");
+        for version in versions {
+            teams.deploy(owner, spec("web", serde_json::json!({ "description": version })));
+        }
+        teams.0
+    };
+    for (old, new) in owners.into_iter().flat_map(|old| owners.map(|new| (old, new))) {
+        for versions in [&["new"][..], &["old", "new"]] {
+            let plan = TestCluster(fleet(new, versions)).plan(&fleet(old, &["old"]).fleet);
+            assert_eq!(
+                plan.missing.is_empty(),
+                old == new || versions.len() == 2,
+                "{old:?} {new:?} {versions:?}"
+            );
+        }
+    }
+}
