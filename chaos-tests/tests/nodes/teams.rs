@@ -70,7 +70,7 @@ async fn a_member_changes_and_sees_only_what_belongs_to_the_team() {
     admin(&fleet, "cluster user add ann --role deployer")
         .await
         .assert_exit(0)
-        .assert_contains("in team shop");
+        .assert_contains("updated existing user ann (deployer in team shop)");
     let viewer = User::add(&fleet, "viv", "--role viewer --team shop", follower).await;
 
     // The first version of `old` is outside the grants. The app can be assigned to the team only once another version
@@ -201,7 +201,16 @@ async fn nodes_enforce_the_target_networks_and_connection_quota_of_a_team() {
         .await
         .assert_exit(1)
         .assert_contains("nothing was changed");
-    admin(&fleet, "team revoke shop --target-net 127.0.0.1").await.assert_exit(0);
+    admin(&fleet, "team revoke shop --target-net 127.0.0.1")
+        .await
+        .assert_exit(1)
+        .assert_contains("127.0.0.1 of localhost");
+    admin(&fleet, "team add bank --port 9000 --target-net ::1").await.assert_exit(0);
+    admin(&fleet, "team assign bank --app one")
+        .await
+        .assert_exit(1)
+        .assert_contains("--target-net 127.0.0.1");
+    admin(&fleet, "team revoke shop --target-net 127.0.0.1 --force").await.assert_exit(0);
     wait_for_serving(one, false).await;
     wait_for_serving(two, false).await;
     assert!(fleet.node_mut(0).stop().await.success());
@@ -261,11 +270,17 @@ async fn a_name_passes_nothing_on_to_its_next_bearer() {
     bob.run(&format!("secret put db -f {file}")).await.assert_exit(0);
     assert!(!admin(&fleet, "team describe shop -o json").await.assert_exit(0).stdout.contains("\"db\""));
 
+    // A team that is above its quota gets all of its secrets back.
+    bob.run(&format!("secret put second -f {file}")).await.assert_exit(0);
+    admin(&fleet, "team grant bank --max-secrets 1").await.assert_exit(0);
     let backup = fleet.directory().join("backup").display().to_string();
     admin(&fleet, &format!("cluster backup {backup}")).await.assert_exit(0);
     bob.run("secret remove db").await.assert_exit(0);
     admin(&fleet, "team grant shop --secret db").await.assert_exit(0);
     admin(&fleet, &format!("cluster restore {backup} --yes")).await.assert_exit(0);
+    bob.run(&format!("secret put third -f {file}"))
+        .await
+        .assert_contains("max-secrets 1, and this change needs 3");
     assert!(!admin(&fleet, "team describe shop -o json").await.assert_exit(0).stdout.contains("\"db\""));
 
     for scope in ["node", "fleet"].repeat(2) {

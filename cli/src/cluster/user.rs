@@ -116,10 +116,15 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         }
         cluster(channel).put_user(request).await
     };
-    let reply = client.write(globals.request_timeout(), call).await?;
     // The token must be printed even if this fails.
-    let listed = client.read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await;
-    let user = listed.into_iter().flat_map(|reply| reply.users).find(|user| user.name == args.name);
+    let find_user = async || {
+        let listed =
+            client.read(async |channel| cluster(channel).list_users(ListUsersRequest {}).await).await;
+        listed.map(|reply| reply.users.into_iter().find(|user| user.name == args.name))
+    };
+    let verb = if matches!(find_user().await, Ok(Some(_))) { "updated existing" } else { "added" };
+    let reply = client.write(globals.request_timeout(), call).await?;
+    let user = find_user().await.ok().flatten();
     let apps = user.filter(|user| !user.apps.is_empty()).map(|user| format!(" of {}", user.apps.join(", ")));
     let role = format!("{role}{}", apps.unwrap_or_default());
     let in_team = if reply.team.is_empty() { String::new() } else { format!(" in team {}", reply.team) };
@@ -127,7 +132,7 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         globals,
         &reply.token,
         &format!(
-            "added user {} ({role}{in_team}). The token is {} and expires in {}. To log in:  flotilla --addr {} context add {} --token-file FILE",
+            "{verb} user {} ({role}{in_team}). The token is {} and expires in {}. To log in:  flotilla --addr {} context add {} --token-file FILE",
             args.name,
             if args.uses > 1 { "reusable" } else { "single-use" },
             super::token::format_granted_ttl(args.ttl, reply.ttl_ms),

@@ -3,7 +3,9 @@
 use std::{net::Ipv4Addr, time::Duration};
 
 use flotilla_api::{Token, v1};
-use flotilla_raft_store::{Change, Invitation, Invitee, KeyDigest, Role, TrustChange};
+use flotilla_raft_store::{
+    Change, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, Role, Timestamp, Trust, TrustChange,
+};
 use tonic::Status;
 
 use crate::{
@@ -23,6 +25,8 @@ use crate::{
 /// Maximum lifetime of an authentication token for a user or a joining node. A request for a longer lifetime is
 /// rejected.
 const TOKEN_TTL_MAX: Duration = Duration::from_secs(3_653 * 24 * 3600);
+/// Number of valid tokens from which users get no more. The rest is left for nodes that join.
+const USER_TOKENS_MAX: usize = INVITATIONS_MAX - 16;
 
 /// A newly issued token for a user or a joining node, and the Raft state change that registers it.
 pub struct IssuedToken {
@@ -58,6 +62,22 @@ pub fn issue_token(
         token: token.to_string(),
         change: Change::Trust(TrustChange::Invite { name, invitation }),
     })
+}
+
+/// Checks that `user` can be stored and get a token. These are two changes, so neither may fail after the other.
+pub fn check_put_user(trust: &Trust, user: &v1::User, now: Timestamp) -> Result<(), Status> {
+    let (name, code) = (&user.name, tonic::Code::FailedPrecondition);
+    let team = trust.users.get(name).and_then(|existing| existing.team.as_ref());
+    // The user's certificates and tokens would work in the other team.
+    if let Some(team) = team.filter(|team| !user.team.is_empty() && **team != user.team) {
+        let help = format!("choose another name, or first run: flotilla cluster user remove {name}");
+        return Err(status(code, &format!("user {name} already exists in team {team}"), "E0609", &help));
+    }
+    if trust.valid_invitations(now).count() >= USER_TOKENS_MAX {
+        let help = "end some with `flotilla cluster token revoke`";
+        return Err(status(code, &format!("{USER_TOKENS_MAX} tokens are valid already"), "E0610", help));
+    }
+    Ok(())
 }
 
 pub fn put_user(user: v1::User) -> Result<(String, Change), Status> {
@@ -202,5 +222,22 @@ impl Enrolment {
             addresses: fleet.members.values().map(|member| member.cluster_address.clone()).collect(),
             user: self.user,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tokens_of_users_leave_room_for_nodes() {
+        let mut trust = Trust::default();
+        while check_put_user(&trust, &v1::User::default(), Timestamp(0)).is_ok() {
+            let guest = Invitee::User { name: "ci".to_owned(), secret: KeyDigest([0; 32]) };
+            let token = Invitation { guest, until: Timestamp(5), uses: 1, by: String::new() };
+            trust.invitations.insert(trust.invitations.len().to_string(), token);
+            assert!(trust.invitations.len() < INVITATIONS_MAX);
+        }
+        assert!(check_put_user(&trust, &v1::User::default(), Timestamp(9)).is_ok());
     }
 }

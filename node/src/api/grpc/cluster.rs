@@ -337,6 +337,7 @@ impl Cluster for Service {
     ) -> Result<Response<v1::PutUserReply>, Status> {
         let has_all_apps = request.metadata().contains_key(flotilla_api::ALL_APPS_KEY);
         let (caller, request) = on_leader!(self, request, ClusterClient::new, put_user);
+        let _claims = caller.lock_claims().await;
         let (mut user, fleet) = (request.user.unwrap_or_default(), caller.fleet());
         // This command also issues new tokens for existing users, so what it omits must not widen their access.
         if let Some(existing) = fleet.trust.as_ref().and_then(|trust| trust.users.get(&user.name)) {
@@ -346,6 +347,9 @@ impl Cluster for Service {
             if user.apps.is_empty() && !has_all_apps && user.role == "deployer" {
                 user.apps.clone_from(&existing.apps);
             }
+        }
+        if let Some(trust) = &fleet.trust {
+            users::check_put_user(trust, &user, caller.now())?;
         }
         let team = user.team.clone();
         let (name, change) = users::put_user(user)?;
