@@ -553,7 +553,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0706",
         "too many streams are open",
-        "A node serves at most 256 concurrent event streams over HTTP. Close some, or use another node.",
+        "A node serves at most 256 concurrent event streams over HTTP, and 64 to one team. Close some, or use another node.",
     ),
     explanation(
         "E0707",

@@ -22,7 +22,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::{HeaderMap, header, request::Parts};
 use prost_reflect::{DynamicMessage, prost::Message as _};
 use serde_json::{Value, json};
-use tokio::sync::{OnceCell, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 use tower::Layer as _;
@@ -42,7 +42,10 @@ use crate::{
         grpc::{self, APPLY_BYTES_MAX},
     },
     error::percent_decode,
-    security::{Caller, Origin},
+    security::{
+        Caller, Origin,
+        teams::{TeamPermits, Visibility},
+    },
 };
 
 mod csrf;
@@ -59,6 +62,8 @@ mod sso;
 /// Maximum number of concurrent event streams. Each has a connection to the leader, and every change is sent to all of
 /// them.
 const STREAMS_MAX: usize = 256;
+/// How many of those the members of one team may have.
+const TEAM_STREAMS_MAX: usize = STREAMS_MAX / 4;
 /// Maximum number of paths in one `/v1/watch` request.
 const WATCH_PATHS_MAX: usize = 16;
 /// Maximum body size of an HTTP API request, in bytes, except for requests that apply or plan apps. The largest body
@@ -70,6 +75,7 @@ pub(crate) struct HttpApi {
     authz: AuthzLayer,
     services: Services,
     streams: Arc<Semaphore>,
+    team_streams: Arc<TeamPermits<TEAM_STREAMS_MAX>>,
     /// The OpenID Connect client for single sign-on; `None` unless `[admin.oidc]` is configured.
     login: Option<Arc<OidcLogin>>,
     /// A cancellation token that ends the HTTP API's server-sent event streams when the node stops.
@@ -94,7 +100,8 @@ pub(crate) fn router(shared: &NodeContext, stop: CancellationToken) -> Router {
     let authz = AuthzLayer { shared: shared.clone() };
     let services = authz.layer(grpc::api_routes(shared));
     let login = shared.config.admin_oidc.clone().map(|config| OidcLogin::start(config, shared.clone()));
-    let api = HttpApi { authz, services, streams: Arc::new(Semaphore::new(STREAMS_MAX)), login, stop };
+    let streams = Arc::new(Semaphore::new(STREAMS_MAX));
+    let api = HttpApi { authz, services, streams, team_streams: Arc::default(), login, stop };
     Router::new()
         .route("/v1/me", get(me))
         .route("/v1/regions", get(regions))
@@ -136,7 +143,7 @@ async fn regions(
     let caller = api.authenticate(addrs, &parts).await?;
     api.authz.authorize_http(&caller, find("GET", "/v1/apps")?.method)?;
     // This request holds outbound connections, so it counts against the stream limit.
-    let _permit = api.streams.try_acquire().map_err(|_| Problem::too_many_streams())?;
+    let _permit = api.admit_stream(&caller)?;
     Ok(Json(regions::query_all(&api.authz.shared.config.regions).await))
 }
 
@@ -252,6 +259,12 @@ fn query_pairs(query: &str) -> impl Iterator<Item = (String, String)> {
 }
 
 impl HttpApi {
+    fn admit_stream(&self, caller: &AuthenticatedCaller) -> Result<Vec<OwnedSemaphorePermit>, Problem> {
+        let of_team = Visibility::of(Some(&caller.0)).team().map(|team| self.team_streams.of(Some(team)));
+        let limits = of_team.into_iter().chain([Arc::clone(&self.streams)]);
+        limits.map(|limit| limit.try_acquire_owned().map_err(|_| Problem::too_many_streams())).collect()
+    }
+
     async fn authenticate(
         &self,
         addrs: ConnectionAddrs,

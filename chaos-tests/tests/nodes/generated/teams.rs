@@ -43,6 +43,10 @@ enum Step {
     RestartNode,
     /// An admin names a host within the wildcard, on another port.
     NameHost,
+    /// An admin adds a user with the name of one in the other team.
+    ReuseUserName,
+    HoldEventStreams,
+    HangProbes,
 }
 
 fn step(random: &Random) -> Step {
@@ -74,9 +78,13 @@ fn app(name: &str, ports: &str, hosts: &str, targets: [SocketAddr; 2], feature: 
 
 /// Returns the connection if the request has succeeded.
 async fn request(address: SocketAddr, padding: usize) -> Option<TcpStream> {
-    let (mut stream, mut start) = (TcpStream::connect(address).await.ok()?, [0; 12]);
     let padding = "x".repeat(padding);
     let head = format!("GET /of-blog HTTP/1.1\r\nhost: www.example.test\r\ncookie: a={padding}\r\n\r\n");
+    send(address, &head).await
+}
+
+async fn send(address: SocketAddr, head: &str) -> Option<TcpStream> {
+    let (mut stream, mut start) = (TcpStream::connect(address).await.ok()?, [0; 12]);
     stream.write_all(head.as_bytes()).await.ok()?;
     stream.read_exact(&mut start).await.ok()?;
     start.ends_with(b"200").then_some(stream)
@@ -112,7 +120,8 @@ async fn no_step_of_one_team_is_seen_by_another() {
     let ports = [8080, 8081].map(|port| fleet.node(0).port(port));
     let first = Step::Apply { hosts: "'*.example.test'", ports: "'http:8080', 'http:8081'", feature: MIRROR };
     let steps = [first, Step::NameHost, Step::HoldConnections, Step::SendOversizedHeads, Step::RestartNode];
-    for (number, step) in steps.into_iter().chain((0..16).map(|_| step(&random))).enumerate() {
+    let last = [Step::ReuseUserName, Step::HoldEventStreams, Step::HangProbes];
+    for (number, step) in steps.into_iter().chain((0..16).map(|_| step(&random))).chain(last).enumerate() {
         eprintln!("step {number}: {step:?}");
         held.clear();
         match step {
@@ -135,6 +144,40 @@ async fn no_step_of_one_team_is_seen_by_another() {
                     is_served().await.then_some(()).ok_or("not served")
                 })
                 .await;
+            }
+            Step::ReuseUserName => {
+                fleet.cli("cluster user add ann --role deployer --team blog".split(' ')).await.assert_exit(1);
+            }
+            Step::HoldEventStreams => {
+                for (team, count) in [("blog", 256), ("shop", 1)] {
+                    let add = format!("cluster user add {team} --role viewer --team {team}");
+                    let (token, address) =
+                        (fleet.cli(add.split(' ')).await.stdout, fleet.node(0).admin_address());
+                    let headers =
+                        format!("accept: text/event-stream\r\nauthorization: Bearer {}", token.trim());
+                    let head = format!("GET /v1/events HTTP/1.1\r\nhost: {address}\r\n{headers}\r\n\r\n");
+                    held.push(send(address, &head).await.expect(team));
+                    for _ in 1..count {
+                        held.extend(send(address, &head).await);
+                    }
+                }
+            }
+            Step::HangProbes => {
+                let hung = TcpListener::bind("127.0.0.1:0").await.unwrap();
+                let probe = |name| format!("{{ name = 'p{name}', interval = '10m', timeout = '10m' }},");
+                let probes = |count| format!("probe = [{}]", String::from_iter((0..count).map(probe)));
+                let silent = [hung.local_addr().unwrap(); 2];
+                let apps = ["a", "b", "c", "d"].map(|name| app(name, "'http:0'", "", silent, &probes(16)));
+                let file = fleet.file(
+                    "probes.toml",
+                    &apps.concat().replace("\"10s\"", "\"1h\"").replace("\"20s\"", "\"2h\""),
+                );
+                blog.run(&format!("app apply --no-wait -f {file}")).await.assert_exit(0);
+                for _ in 0..64 {
+                    held.push(tokio::time::timeout(SOON, hung.accept()).await.unwrap().unwrap().0);
+                }
+                let file = fleet.file("probed.toml", &app("probed", "'http:0'", "", targets, &probes(1)));
+                shop.run(&format!("app apply -f {file}")).await.assert_exit(0);
             }
             Step::Delete => drop(blog.run("app delete blog --yes").await),
             Step::HoldConnections => {

@@ -14,6 +14,7 @@ use std::{
 };
 
 use flotilla_proxy::{ProbeListener, Proxy, config::Protocol};
+use flotilla_raft_store::Teams;
 use flotilla_spec::{self as spec, AppName};
 use tokio::{
     sync::{Semaphore, watch},
@@ -27,12 +28,13 @@ use super::{
 };
 use crate::{
     cluster::observed::{ProbeKind, ProbeReport, ProbeState},
+    security::teams::TeamPermits,
     telemetry::metrics,
 };
 
 mod run;
 
-/// Maximum number of health probes that run concurrently on a node; the others wait for a permit.
+/// Maximum number of health probes of one team that run concurrently on a node; the others wait for a permit.
 const CONCURRENT_PROBES_MAX: usize = 64;
 /// How often a probe that has not run yet looks whether its targets have been checked.
 const FIRST_RUN_POLL: Duration = Duration::from_millis(50);
@@ -92,7 +94,7 @@ pub(super) struct Probes {
     settings: Arc<ProbeSettings>,
     running: BTreeMap<(GenerationKey, usize), DropGuard>,
     tasks: JoinSet<()>,
-    permits: Arc<Semaphore>,
+    permits: TeamPermits<CONCURRENT_PROBES_MAX>,
     results: Arc<Mutex<Results>>,
     changed: watch::Sender<()>,
 }
@@ -110,7 +112,7 @@ impl Probes {
             settings: Arc::new(settings),
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
-            permits: Arc::new(Semaphore::new(CONCURRENT_PROBES_MAX)),
+            permits: TeamPermits::default(),
             results: Arc::default(),
             changed: watch::Sender::new(()),
         }
@@ -130,6 +132,7 @@ impl Probes {
     /// running keep their state.
     pub(super) fn reconcile(
         &mut self,
+        teams: &Teams,
         apps: &BTreeSet<AppName>,
         wanted: BTreeMap<(GenerationKey, usize), &spec::Probe>,
     ) {
@@ -139,7 +142,8 @@ impl Probes {
         self.results().reports.retain(|id, _| !is_obsolete(id));
         for (id, probe) in wanted {
             if !self.running.contains_key(&id) {
-                self.start(id, probe.clone());
+                let permits = self.permits.of(teams.team_of_app(&id.0.0));
+                self.start(id, probe.clone(), permits);
             }
         }
     }
@@ -154,11 +158,11 @@ impl Probes {
         self.results.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn start(&mut self, id: (GenerationKey, usize), probe: spec::Probe) {
+    fn start(&mut self, id: (GenerationKey, usize), probe: spec::Probe, permits: Arc<Semaphore>) {
         let first = report(&probe, &ProbeHistory::new(&probe));
         self.results().reports.insert(id.clone(), first);
         let stop = CancellationToken::new();
-        let (results, changed, permits) = (self.results.clone(), self.changed.clone(), self.permits.clone());
+        let (results, changed) = (self.results.clone(), self.changed.clone());
         let (proxy, settings, stopped) = (self.proxy.clone(), self.settings.clone(), stop.clone());
         self.running.insert(id.clone(), stop.drop_guard());
         self.tasks.spawn(async move {

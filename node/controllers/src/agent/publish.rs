@@ -68,7 +68,7 @@ impl Agent {
         self.crash_journal.retain_assigned(apps, |key| assigned.contains_key(key) || key.1.0 > fleet.index);
         let phases = running.iter().map(|(key, status)| (key.clone(), status.phase)).collect();
         let spec = |key: &GenerationKey| fleet.generations.get(key).map(|generation| &*generation.spec);
-        self.probes.reconcile(apps, plan::probes(&assigned, &phases, spec));
+        self.probes.reconcile(&fleet.teams, apps, plan::probes(&assigned, &phases, spec));
         let previous = self.running.borrow().clone();
         let mut state = previous.clone();
         for app in apps {
@@ -116,7 +116,9 @@ impl Agent {
         self.standing.update((fleet, self.me), app, previous, &mut reports, Instant::now());
         self.moving.remove(app);
         self.moving.extend(super::drain::rollout_elsewhere(fleet, self.me, app).map(|_| app.clone()));
-        match reports.iter().any(|(_, report)| report.readiness == Readiness::Draining) {
+        // No event is raised when PROXY headers stop, either.
+        let is_held = |one: &GenerationReport| one.readiness == Readiness::Preparing && reports.len() > 1;
+        match reports.iter().any(|(_, report)| report.readiness == Readiness::Draining || is_held(report)) {
             true => self.draining.insert(app.clone()),
             false => self.draining.remove(app),
         };
@@ -187,6 +189,13 @@ impl Agent {
                 report.detail =
                     format!("port {port} stays closed until the other apps that share it are loaded");
             }
+        }
+        if (report.readiness, desired) == (Readiness::Ready, Some(flotilla_raft_store::Desired::Prepare))
+            && let Some(port) = self.proxy.port_with_proxy_headers(key.0.as_str(), key.1.0)
+        {
+            report.readiness = Readiness::Preparing;
+            report.detail =
+                format!("port {port} still gets PROXY headers: turn them off in the load balancer");
         }
         report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
         Some(report)

@@ -108,7 +108,7 @@ impl HttpApi {
         events: impl Stream<Item = Event> + Send + 'static,
         caller: &AuthenticatedCaller,
     ) -> Result<Response, Problem> {
-        let permit = self.streams.clone().try_acquire_owned().map_err(|_| Problem::too_many_streams())?;
+        let permit = self.admit_stream(caller)?;
         // Only a new request can refresh a session, because its new cookie must reach the browser.
         let until_refresh = caller.1.session().and_then(OidcSession::time_until_refresh);
         let lifetime = until_refresh.map_or(LIFETIME_MAX, |time| time.min(LIFETIME_MAX));
