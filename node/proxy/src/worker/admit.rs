@@ -177,10 +177,15 @@ fn admit_with_lease(
     leased: Option<Permit>,
     is_new_to_group: bool,
 ) -> Result<AdmittedConnection, RejectReason> {
+    // The limits are for clients: an app that has reached one is not unhealthy.
+    if worker_config.shared.is_probe_listener {
+        permit.unassigned.take();
+        return Ok(AdmittedConnection::new(worker_config, None));
+    }
     let generation = &worker_config.shared.generation;
     // An app that has used up its share with connections to its targets must not take the rest with clients.
     let held = worker_config.local.metrics.upstream_active.get();
-    if held > u64::from(permit.descriptors_left) * SHARE_FACTOR && !worker_config.shared.is_probe_listener {
+    if held > u64::from(permit.descriptors_left) * SHARE_FACTOR {
         return Err(RejectReason::Descriptors);
     }
     let mut source = leased.map(SourceLimitPermit::Fleet);
@@ -212,11 +217,11 @@ fn admit_with_lease(
     let in_group = in_group.map_err(|GroupFull| RejectReason::AppLimit)?;
     // The share of a group is larger than that of an app, so that the group's other apps find room in it.
     let held = app.others().max(in_group.as_ref().map_or(0, |group| group.others() / GROUP_SHARES));
-    if !permit.is_within_share(held) && !worker_config.shared.is_probe_listener {
+    if !permit.is_within_share(held) {
         return Err(RejectReason::NodeLimit);
     }
     permit.unassigned.take();
-    Ok(AdmittedConnection::new(worker_config, (app, on_port, in_group, source)))
+    Ok(AdmittedConnection::new(worker_config, Some((app, on_port, in_group, source))))
 }
 
 /// Rejects the connection of a banned client, and a TCP or UDP session of an app in maintenance.

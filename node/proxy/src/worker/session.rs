@@ -30,8 +30,8 @@ pub(crate) struct AdmittedConnection {
     node_permit: Option<ConnectionPermit>,
 }
 
-/// The permits for the connection limits of an app: in all, on the port, in its group, and per client.
-pub(crate) type ConnectionPermits = (Permit, Permit, Option<Permit>, Option<SourceLimitPermit>);
+/// The permits for the connection limits of an app: in all, on the port, in its group, and per client. A probe has none.
+pub(crate) type ConnectionPermits = Option<(Permit, Permit, Option<Permit>, Option<SourceLimitPermit>)>;
 
 /// A permit for one connection under an app's connection limit per client address.
 #[expect(dead_code, reason = "the permit is released on drop")]

@@ -192,3 +192,23 @@ async fn a_stalled_worker_is_detected() {
     }
     eventually("the worker resumes", || proxy.stalled_for() <= Duration::from_secs(1)).await;
 }
+
+#[tokio::test]
+async fn probes_and_clients_do_not_compete_for_connections() {
+    let origin = Origin::http("one").await;
+    for (of_app, of_group) in [(1, 0), (0, 1)] {
+        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+        let mut group = flotilla_proxy::GroupConfig { max_connections: of_group, ..Default::default() };
+        group.apps.insert("web".into());
+        group.networks.0.push("127.0.0.0/8".parse().unwrap());
+        proxy.set_groups([("shop".to_owned(), group)].into());
+        app.limits.max_connections = of_app;
+        serve(&proxy, &app).await;
+        let (probe, mut held) = (proxy.open_probe_listener("web", 1, None, None).unwrap(), Vec::new());
+        for address in [probe.address(), listen, probe.address()] {
+            let mut stream = connect(address).await;
+            assert_eq!(get(&mut stream, "/").await.0, 200);
+            held.push(stream);
+        }
+    }
+}
