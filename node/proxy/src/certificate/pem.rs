@@ -251,6 +251,12 @@ fn parse_item(label: Kind, line: usize, body: &[u8]) -> Result<Item, (usize, &'s
         let kind = if is_encrypted { Kind::EncryptedKey } else { label };
         return Ok(Item { kind, line, der: Secret::default() });
     }
+    let der = decode(body)?;
+    // Some objects have the wrong label, so the kind detected from the content takes precedence.
+    Ok(Item { kind: detect_kind(&der).unwrap_or(label), line, der: Secret::new(der) })
+}
+
+fn decode(body: &[u8]) -> Result<Vec<u8>, (usize, &'static str)> {
     let mut text = Vec::with_capacity(body.len());
     let mut bytes = body.iter().enumerate();
     while let Some((position, byte)) = bytes.next() {
@@ -270,8 +276,35 @@ fn parse_item(label: Kind, line: usize, body: &[u8]) -> Result<Item, (usize, &'s
         Some(length) if length <= der.len() => der.truncate(length),
         _ => return Err((0, INCOMPLETE)),
     }
-    // Some objects have the wrong label, so the kind detected from the content takes precedence.
-    Ok(Item { kind: detect_kind(&der).unwrap_or(label), line, der: Secret::new(der) })
+    Ok(der)
+}
+
+/// Returns the CRL blocks and the DER objects of a file, however they were joined. Skipping one would admit the clients
+/// that it revokes, so anything that may be a part of one is an error.
+pub(crate) fn crls(text: &[u8]) -> Result<Vec<Vec<u8>>, String> {
+    const FIRST: &[u8] = b"-----BEGIN X509 CRL-----";
+    const LAST: &[u8] = b"-----END X509 CRL";
+    let (mut found, mut rest) = (Vec::new(), text);
+    while !rest.is_empty() {
+        let position = text.len() - rest.len();
+        let error = || format!("line {}: the data is malformed or truncated", line_of(text, position));
+        rest = if let Some(body) = rest.strip_prefix(FIRST) {
+            let end = find(body, LAST).ok_or_else(error)?;
+            found.push(decode(&body[..end]).map_err(|_| error())?);
+            &body[end + LAST.len()..]
+        } else if let [0x30, 0x81..=0x84, ..] = rest {
+            // No UTF-8 text has the start of a long SEQUENCE.
+            let (der, after) = der_length(rest).and_then(|it| rest.split_at_checked(it)).ok_or_else(error)?;
+            found.push(der.to_vec());
+            after
+        } else if rest.starts_with(&LAST[DASHES.len()..]) || matches!(rest, [1..=8, ..] | [0, b'-', 0, ..]) {
+            // A block without its start, other binary data, or PEM in UTF-16.
+            return Err(error());
+        } else {
+            &rest[1..]
+        };
+    }
+    Ok(found)
 }
 
 /// Returns what a certificate or key file contains (certificate, private key and so on) if the whole file is a single

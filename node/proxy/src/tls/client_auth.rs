@@ -9,14 +9,16 @@ use std::{
 };
 
 use rustls::{
-    pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime, pem::PemObject as _},
+    pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime},
     server::danger::ClientCertVerifier,
 };
-use x509_parser::{prelude::FromDer as _, revocation_list::CertificateRevocationList};
+use x509_parser::{
+    certificate::X509Certificate, prelude::FromDer as _, revocation_list::CertificateRevocationList,
+};
 
 use super::{client_verifier, files};
 use crate::{
-    certificate::pem::Pem,
+    certificate::pem::{self, Pem},
     config::{ClientAuth, TlsConfig},
     filesystem::watch::{self, DisplayPath},
     secret::Secret,
@@ -70,7 +72,7 @@ impl Policy {
         let build = |source: &ClientPolicy| {
             let crls = source.crls.as_deref().map(|content| parse_crls(crl_path, content)).transpose()?;
             let bundle = Pem::parse(ca_path, &Secret::new(source.ca.clone()))?;
-            if crls.is_none() && CertificateRevocationListDer::pem_slice_iter(&source.ca).next().is_some() {
+            if crls.is_none() && !find_crls(&source.ca).is_ok_and(|found| found.is_empty()) {
                 // An app whose bundle has an unusable CRL was accepted by version 0.4, and must still start.
                 match parse_crls(ca_path, &source.ca)
                     .and_then(|crls| client_verifier::build(&bundle, &crls, source.mode))
@@ -121,13 +123,15 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     watch::read_raw(path).map(watch::strip_bom).map_err(|error| format!("{}: {error}", DisplayPath(path)))
 }
 
-/// Parses one CRL in DER, or any number in PEM. Sorts them newest first, because the verifier uses the first CRL of
-/// each CA.
+fn find_crls(content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
+    let found = pem::crls(content)?.into_iter();
+    Ok(found.filter(|der| X509Certificate::from_der(der).is_err()).map(Into::into).collect())
+}
+
+/// Parses CRLs in PEM or DER. Sorts them newest first, because the verifier uses the first CRL of each CA.
 fn parse_crls(path: &Path, content: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, String> {
     let invalid = |reason: &str| format!("{}: {reason}", DisplayPath(path));
-    let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(content)
-        .collect::<Result<_, _>>()
-        .map_err(|_| invalid("the PEM data is malformed or truncated"))?;
+    let mut lists = find_crls(content).map_err(|reason| invalid(&reason))?;
     if lists.is_empty() {
         lists.push(content.to_vec().into());
     }

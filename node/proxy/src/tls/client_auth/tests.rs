@@ -1,5 +1,6 @@
 use flotilla_test_tls::{Cert, Params};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, date_time_ymd};
+use rustls::pki_types::pem::PemObject as _;
 
 use super::*;
 use crate::{AppConfig, files::validate};
@@ -129,5 +130,37 @@ fn a_crl_in_the_file_of_the_ca_is_applied() {
     let policy = Policy::new(Some(Arc::new(source)), Path::new("ca"), Path::new("")).unwrap();
     for (serial, expected) in [(1, ""), (2, "Revoked")] {
         check("client", policy.verify(&[client(serial, &staff)]), expected);
+    }
+}
+
+#[test]
+fn no_way_of_joining_files_loses_a_crl() {
+    let forms: [fn(&str) -> Vec<u8>; 6] = [
+        |pem| pem.into(),
+        |pem| pem.trim().into(),
+        |pem| format!("\u{feff}{pem}").into(),
+        |pem| pem.replace('\n', "").into(),
+        |pem| pem.replace('\n', "\r\n  ").into(),
+        |pem| CertificateRevocationListDer::from_pem_slice(pem.as_bytes()).unwrap().to_vec(),
+    ];
+    let cas = [root("staff"), root("other")];
+    let (bundle, lists) = (cas[0].pem() + cas[1].pem().trim(), cas.each_ref().map(|ca| ca.crl(1, &[2])));
+    for (one, other) in (0..forms.len()).flat_map(|one| (0..forms.len()).map(move |other| (one, other))) {
+        let (first, second) = (forms[one](&lists[0]), forms[other](&lists[1]));
+        let (joined, case) = ([&first[..], &second].concat(), format!("forms {one} and {other}"));
+        for (ca, crls) in
+            [([bundle.as_bytes(), &joined].concat(), None), (bundle.clone().into(), Some(joined))]
+        {
+            let source = Some(Arc::new(ClientPolicy { mode: ClientAuth::Required, ca, crls }));
+            let policy = Policy::new(source, Path::new("ca"), Path::new("crl")).expect(&case);
+            for ca in &cas {
+                check(&case, policy.verify(&[client(1, ca)]), "");
+                check(&case, policy.verify(&[client(2, ca)]), "Revoked");
+            }
+        }
+        let utf16: Vec<u8> = lists[1].encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for damaged in [&second[..60], &second[10..], &utf16[..]] {
+            check(&case, find_crls(&[&first[..], damaged].concat()), "malformed or truncated");
+        }
     }
 }
