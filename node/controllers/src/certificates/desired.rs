@@ -13,12 +13,15 @@ use flotilla_proxy::certificate::{
     store::wildcard_of,
 };
 use flotilla_raft_store::{App, Certificate, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
-use flotilla_spec::{AppName, AppSpec, Listen, Resource};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, Resource};
 use imbl::ordmap::DiffItem;
 
-use crate::security::app_certificates::{
-    ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, hosts_of, is_foreign, kind_of,
-    origin_of, required_hosts, served_hosts, targets_need_identity,
+use crate::security::{
+    app_certificates::{
+        ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, hosts_of, is_foreign,
+        kind_of, origin_of, required_hosts, served_hosts, targets_need_identity,
+    },
+    teams::has_certificate_for,
 };
 
 /// The TLS certificates that apps need: lower-case host names, each with the kind of certificate requested for it.
@@ -231,32 +234,53 @@ pub(crate) fn without_certificate<'a>(
 ///
 /// A host without a certificate blocks the rollout until one is issued. The exception is a host whose issuance has
 /// failed while another host of the same listener has a certificate, so that one failing host does not block the
-/// others, unless it would lose the certificate that it has now.
+/// others, unless it would lose the certificate that it has now, in this app or another.
 pub(crate) fn first_missing(fleet: &Fleet, spec: &AppSpec) -> Option<(String, Origin)> {
+    let own = LazyCell::new(|| served_origins(fleet, fleet.apps.get(&spec.name), |_| true));
+    let on_ports = LazyCell::new(|| {
+        served_origins(fleet, fleet.apps.values(), |port| {
+            port != 0 && spec.listen.iter().any(|it| it.port == port)
+        })
+    });
+    let is_served_without_acme = |host: &str| {
+        let names = [Some(host.to_owned()), wildcard_of(host)];
+        let find = |served: &BTreeMap<String, bool>| {
+            names.iter().flatten().find_map(|name| served.get(name).copied())
+        };
+        // Another app's catch-all may have only a placeholder certificate.
+        let is_ordered = find(&own).or_else(|| find(&on_ports)).or_else(|| {
+            own.get(ANY_HOST)
+                .or(on_ports.get(ANY_HOST).filter(|_| has_certificate_for(fleet, &[host.to_owned()])))
+                .copied()
+        });
+        is_ordered == Some(false)
+    };
     host_groups(spec).find_map(|(hosts, origin)| {
         let has_certificate = |host: &&String| certificate(fleet, &spec.name, host, origin).is_some();
         let has_any = hosts.iter().any(|host| has_certificate(&host));
-        let can_skip = |host: &str| {
-            has_any
-                && failed_at(fleet, host, origin).is_some()
-                && !is_served_without_acme(fleet, &spec.name, host)
-        };
+        let can_skip =
+            |host: &str| has_any && failed_at(fleet, host, origin).is_some() && !is_served_without_acme(host);
         let first = hosts.iter().find(|host| !has_certificate(host) && !can_skip(host))?;
         Some((first.clone(), origin))
     })
 }
 
-/// Whether the serving version of an app terminates TLS for `host`, and orders no certificate for it.
-fn is_served_without_acme(fleet: &Fleet, app: &AppName, host: &str) -> bool {
-    let Some(spec) = fleet.apps.get(app).and_then(|app| fleet.serving_spec(app)) else { return false };
-    let wildcard = wildcard_of(host);
-    let serves = |listen: &&Listen| {
-        let hosts = served_hosts(spec, listen);
-        listen.tls.is_some()
-            && (hosts.is_empty() || hosts.iter().any(|own| own == host || Some(own) == wildcard.as_ref()))
-    };
-    let origins: Vec<_> = spec.listen.iter().filter(serves).map(origin_of).collect();
-    !origins.is_empty() && !origins.contains(&Some(Origin::Ordered))
+/// Returns the hosts for which the serving versions of `apps` terminate TLS, each with whether it uses ACME.
+fn served_origins<'a>(
+    fleet: &Fleet,
+    apps: impl IntoIterator<Item = &'a Arc<App>>,
+    has_port: impl Fn(u16) -> bool,
+) -> BTreeMap<String, bool> {
+    let mut served = BTreeMap::<String, bool>::new();
+    for spec in apps.into_iter().filter(|app| !app.deleted).filter_map(|app| fleet.serving_spec(app)) {
+        for listen in spec.listen.iter().filter(|listen| listen.tls.is_some() && has_port(listen.port)) {
+            let hosts = served_hosts(spec, listen);
+            for host in hosts.is_empty().then(|| ANY_HOST.to_owned()).into_iter().chain(hosts) {
+                *served.entry(host).or_default() |= origin_of(listen) == Some(Origin::Ordered);
+            }
+        }
+    }
+    served
 }
 
 /// Returns the host name whose missing TLS certificate keeps `node` from loading a version (generation) of an app's
@@ -427,27 +451,32 @@ pub(super) mod tests {
 
     #[test]
     fn a_failed_order_blocks_a_rollout_that_would_take_the_certificate_from_a_host() {
-        for (serving, is_blocked) in [
+        let cases = [
             ("hosts = ['b.test']\ntls.certificate = 'bought'", true),
             ("hosts = ['*.test']\ntls.internal = true", true),
             ("", true),
             ("hosts = ['a.test']\ntls.certificate = 'bought'", false),
             ("hosts = ['a.test', 'b.test']\ntls.acme = true", false),
-        ] {
+        ];
+        let owners = [("web", 443), ("old", 443), ("old", 8443)];
+        for ((serving, has_host), (name, port)) in
+            cases.into_iter().flat_map(|case| owners.map(|it| (case, it)))
+        {
+            let is_blocked = has_host && port == 443 && (name == "web" || !serving.is_empty());
             let mut fleet = fleet(&["a.test", "b.test"]);
             add_certificate(&mut fleet, "a.test", Origin::Ordered);
             let failed = Order { first_failed_at: Some(Timestamp(9)), ..Order::default() };
             fleet.orders.insert("b.test".to_owned(), Arc::new(failed));
-            let text = format!("[[app]]\nname = 'web'\nlisten = ['https:443']\ntargets = ['a:1']\n{serving}");
+            let text =
+                format!("[[app]]\nname = '{name}'\nlisten = ['https:{port}']\ntargets = ['a:1']\n{serving}");
+            if name != "web" {
+                add_app(&mut fleet, &text);
+            }
             let spec = Arc::new(parse(&text, Format::Toml).unwrap().remove(0));
             let generation = Generation { spec, digest: [0; 32], state: GenerationState::Serving };
-            fleet.generations.insert((app("web"), GenerationId(0)), Arc::new(generation));
-            Arc::make_mut(fleet.apps.get_mut(&app("web")).unwrap()).serving = Some(GenerationId(0));
-            assert_eq!(
-                first_missing(&fleet, &fleet.apps[&app("web")].spec).is_some(),
-                is_blocked,
-                "{serving}"
-            );
+            fleet.generations.insert((app(name), GenerationId(0)), Arc::new(generation));
+            Arc::make_mut(fleet.apps.get_mut(&app(name)).unwrap()).serving = Some(GenerationId(0));
+            assert_eq!(first_missing(&fleet, &fleet.apps[&app("web")].spec).is_some(), is_blocked, "{text}");
         }
     }
 }
