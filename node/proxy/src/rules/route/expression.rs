@@ -9,7 +9,7 @@ use std::{
 };
 
 use cel::{
-    Context, Env, ExecutionError, Program, Value,
+    Context, Env, ExecutionError, IdedExpr, Value,
     common::{
         traits::{Container, Indexer, Iterable, Sizer},
         types::{CelMap, CelMapKey, CelString, Type},
@@ -26,6 +26,8 @@ use super::{
     matcher::{Role, has_escapes, query_parameters},
 };
 use crate::config::RouteConfig;
+
+mod patterns;
 
 /// Maximum length of a route's CEL expression, in bytes. Together with the limit on request headers, this bounds the
 /// cost of one evaluation.
@@ -79,7 +81,8 @@ fn has_other_readings(head: &Head) -> bool {
 /// A compiled CEL expression.
 #[derive(Debug)]
 pub(super) struct Expression {
-    program: Program,
+    program: IdedExpr,
+    patterns: Option<Arc<patterns::Patterns>>,
     spellings: Spellings,
     has_escapes: bool,
 }
@@ -98,12 +101,14 @@ impl Expression {
             Env::stdlib().with_optional_support(false).compile(&without_has(text)).map_err(|errors| {
                 compile_error(errors.errors.first().map_or_else(String::new, |error| error.msg.clone()))
             })?;
+        let mut program = program.expression().clone();
+        let patterns = patterns::Patterns::extract(&mut program).map(Arc::new);
         let spellings = if text.contains("request.path") {
             Spellings::for_condition(text, form)
         } else {
             Spellings::None
         };
-        Ok(Expression { program, spellings, has_escapes: text.contains('%') })
+        Ok(Expression { program, patterns, spellings, has_escapes: text.contains('%') })
     }
 
     /// Whether the expression is true for the request, in the readings that `role` requires.
@@ -142,7 +147,10 @@ impl Expression {
         let variables = Variables { host: request.host_name(), path, method, client, head, repeats, decodes };
         let mut context = Context::with_env(CEL_ENV.with(Arc::clone));
         context.set_variable_resolver(&variables);
-        match self.program.execute(&context)? {
+        if let Some(patterns) = &self.patterns {
+            Arc::clone(patterns).add_to(&mut context);
+        }
+        match context.resolve(&self.program)? {
             Value::Bool(is_match) => Ok(is_match),
             other => Err(ExecutionError::UnexpectedType {
                 got: format!("{:?}", other.type_of()),
