@@ -22,7 +22,8 @@ pub(super) struct Handshakes<'a> {
 struct Candidate<'a> {
     has_prefix: bool,
     verifies_clients: bool,
-    strictness: Strictness,
+    /// With whether clients must trust the internal CA.
+    strictness: (Strictness, bool),
     prefix: String,
     app: &'a str,
     team: Option<&'a str>,
@@ -37,7 +38,8 @@ impl<'a> Handshakes<'a> {
                 let ((host, prefix), app) = (split_claim(&claim), spec.name.as_str());
                 let (has_prefix, verifies_clients) = (!prefix.is_empty(), tls.client_ca.is_some());
                 let requires_certificate = verifies_clients && tls.client_auth == ClientAuth::Require;
-                let strictness = Strictness::new(requires_certificate, tls.min_version, &tls.alpn);
+                let strictness =
+                    (Strictness::new(requires_certificate, tls.min_version, &tls.alpn), tls.internal);
                 let (prefix, team) = (prefix.to_owned(), teams.team_of_app(&spec.name));
                 let candidate = Candidate { has_prefix, verifies_clients, strictness, prefix, app, team };
                 handshakes.prefixes.extend(has_prefix.then(|| ((app, host.to_owned()), listen.port)));
@@ -93,6 +95,7 @@ mod tests {
             ("admin", 443, "b.example/admin", "tls.client_ca = 'staff'"),
             ("blog", 443, "b.example/blog", ""),
             ("wiki", 443, "b.example/wiki", ""),
+            ("about", 443, "b.example/about", "tls.internal = true"),
         ];
         let table = |(name, port, claim, more)| {
             format!(
@@ -106,6 +109,6 @@ mod tests {
         let other = |(name, _, claim, _)| {
             handshakes.other_app(name, split_claim(claim).0, |_, _| true).map_or("", |(app, _)| app)
         };
-        assert_eq!(apps.map(other), ["", "front", "", "", "previews", "blog", "", "blog"]);
+        assert_eq!(apps.map(other), ["", "front", "", "", "previews", "blog", "", "blog", "blog"]);
     }
 }

@@ -10,6 +10,8 @@ use super::{
     ownership::Ownership,
 };
 use crate::{
+    certificate::select::{Request, Strictness},
+    config::CertificateSource,
     rules::{
         headers::without_port,
         path,
@@ -53,13 +55,14 @@ impl HostRouter {
         let ownership = self.ownership.load();
         let whole = self.find(&ownership, host, None);
         let prefixes = self.apps.path_prefixes(host).filter(|_| self.apps.get(Key::Exact(host)).is_none());
-        let order =
-            |app: &&Arc<PortBinding>| with_tls(app, |tls| (tls.config.client_ca.is_some(), tls.strictness()));
+        let order = |app: &&Arc<PortBinding>| {
+            with_tls(app, |tls| (tls.config.client_ca.is_some(), requirements(tls)))
+        };
         let Some(prefix) = prefixes.and_then(|apps| apps.values().min_by_key(order)) else { return whole };
         let covers = |app: &PortBinding| with_tls(app, |tls| tls.has_certificate_for(host));
         let wildcard = whole.ok().flatten().filter(|wide| {
             let imposes = ownership.is_foreign_to(&wide.app, &prefix.app)
-                && with_tls(wide, Tls::strictness) > with_tls(prefix, Tls::strictness);
+                && with_tls(wide, requirements) > with_tls(prefix, requirements);
             let is_unsuitable = imposes || !covers(wide);
             self.catch_all.as_ref().is_none_or(|other| other.id != wide.id)
                 && !(is_unsuitable && covers(prefix))
@@ -115,6 +118,12 @@ impl HostRouter {
             .as_ref()
             .filter(|app| owners.is_none_or(|owners| ownership.admits(owners, &app.app))))
     }
+}
+
+/// What a handshake requires of clients: its settings, and whether they must trust the internal CA.
+fn requirements(tls: &Tls) -> (Strictness, bool) {
+    let source = tls.config.certificates.first();
+    (tls.strictness(), matches!(source, Some(CertificateSource::ByHost { request: Request::Internal, .. })))
 }
 
 fn with_tls<T: Default>(app: &PortBinding, read: impl FnOnce(&Tls) -> T) -> T {
