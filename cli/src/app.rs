@@ -114,7 +114,7 @@ fn suggestion(app: &str, names: &[&str]) -> Option<String> {
         return None;
     }
     if names.is_empty() {
-        return Some("the fleet has no apps yet: create one with `flotilla app apply -f FILE`".to_owned());
+        return Some("no apps yet: create one with `flotilla app apply -f FILE`".to_owned());
     }
     let nearest = names.iter().map(|name| (strsim::damerau_levenshtein(app, name), name)).min()?;
     // Allow one typo per three characters.
@@ -142,7 +142,7 @@ mod tests {
             ("wbe", &["mail", "web"][..], Some("did you mean `web`?")),
             ("shop", &["mail", "web"], Some("existing apps: mail, web")),
             ("web", &["mail", "web"], None),
-            ("web", &[], Some("the fleet has no apps yet: create one with `flotilla app apply -f FILE`")),
+            ("web", &[], Some("no apps yet: create one with `flotilla app apply -f FILE`")),
         ] {
             assert_eq!(suggestion(input, names).as_deref(), help, "{input} in {names:?}");
         }

@@ -19,10 +19,11 @@ pub(super) fn collect(mut arguments: Vec<String>, file: Option<&Path>) -> Result
         let mut bytes = Vec::new();
         let read =
             if file == "-" { io::stdin().read_to_end(&mut bytes).map(|_| bytes) } else { fs::read(file) };
-        let text = read.map_err(|error| error.to_string());
-        let text = text.and_then(|bytes| flotilla_spec::decode_text(&bytes).map_err(|error| error.message));
+        let bytes =
+            read.map_err(|error| Failure::usage(format!("failed to read {}: {error}", file.display())))?;
+        // Addresses are ASCII, and comments may have any encoding.
         let text =
-            text.map_err(|error| Failure::usage(format!("failed to read {}: {error}", file.display())))?;
+            flotilla_spec::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
         arguments.extend(
             parse_list(&text).map_err(|error| Failure::usage(format!("{}:{error}", file.display())))?,
         );
@@ -48,7 +49,7 @@ fn check(text: &str) -> Result<(), String> {
     if text.parse::<IpNet>().is_ok() || text.parse::<IpAddr>().is_ok() {
         return Ok(());
     }
-    let text: String = text.chars().take(60).collect();
+    let text: String = text.replace('\t', " ").chars().take(60).collect();
     Err(format!("`{}` is not an IP address or a network such as 192.0.2.0/24", printable(&text)))
 }
 
@@ -63,5 +64,12 @@ mod tests {
         assert_eq!(parse_list(&list.replace("\r\n", "\n").replace('\n', "\r")), parse_list(list));
         let error = parse_list(&format!("{list}192.0.2.1 192.0.2.2")).unwrap_err();
         assert!(error.starts_with("5: `192.0.2.1 192.0.2.2` is not"), "{error}");
+    }
+
+    #[test]
+    fn a_comment_may_be_in_latin_1() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, b"192.0.2.1 # caf\xe9\n").unwrap();
+        assert_eq!(collect(Vec::new(), Some(file.path())).ok().unwrap(), ["192.0.2.1"]);
     }
 }

@@ -152,7 +152,7 @@ pub fn remove(fleet: &Fleet, name: &str, force: bool) -> Result<Change, Status> 
             Code::FailedPrecondition,
             &format!("certificate {name} is used by {}", apps.join(", ")),
             "E0613",
-            "import a replacement under the same name, or use --force to remove it anyway",
+            "import a replacement under the same name, or have an operator of the fleet remove it with --force",
         ));
     }
     Ok(Change::Certificate(CertificateChange::Remove { name: name.to_owned() }))
@@ -181,8 +181,8 @@ pub fn renew(fleet: &Fleet, name: &str) -> Result<Change, Status> {
             Code::FailedPrecondition,
             &format!("certificate {name} was imported, so the fleet cannot renew it"),
             "E0613",
-            "import a replacement with `flotilla cert import`, or run `flotilla cert remove --force` so that the \
-             fleet orders one",
+            "import a replacement with `flotilla cert import`, or have an operator of the fleet run \
+             `flotilla cert remove --force` so that the fleet orders one",
         )),
         _ if is_desired => {
             let renewal = OrderChange::Ask { host: host.to_owned() };
