@@ -102,7 +102,8 @@ impl Conditions {
     /// served. It requires a strong validator (RFC 9110 §13.1.5).
     fn allows_range(&self, response: &Head) -> bool {
         match self.if_range.as_deref() {
-            None => true,
+            // A client would try to decode the part, and a target that compresses on the fly ignores the range.
+            None => response.get_all_named(b"content-encoding").next().is_none(),
             Some(tag @ [b'"', ..]) => response.get_all_named(b"etag").next() == Some(tag),
             Some(date) => {
                 parse_date(date).is_some_and(|date| first_date(response, b"last-modified") == Some(date))

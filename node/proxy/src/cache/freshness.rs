@@ -196,6 +196,7 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         || matches!(status, 401 | 407 | 428 | 429 | 431 | 511)
         // Long polls carry their position in the conditions, which the cache evaluates and replaces.
         || directives::list(response, b"vary").any(|name| name == b"*" || matches_pattern(b"if-*", name))
+        || directives::list(response, b"vary").any(|name| http::HeaderName::from_bytes(name).is_err())
 }
 
 /// Returns the freshness lifetime that a response specifies with `s-maxage`, `max-age` or `Expires`, in seconds (RFC
@@ -303,6 +304,7 @@ mod tests {
             "200|cache-control: max-age=5, private=\"x\"",
             "200|cache-control: max-age=5|cache-control: No-Store",
             "200|cache-control: max-age=5|cdn-cache-control: no-store",
+            "200|cache-control: max-age=5|vary: accept cookie",
             "200|cache-control: max-age=5|vary: a, *",
             "200|cache-control: max-age=5|content-type: text/event-stream; charset=utf-8",
             "200|cache-control: max-age=5; private",

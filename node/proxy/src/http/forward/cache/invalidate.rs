@@ -22,6 +22,8 @@ pub(super) fn after_unsafe_request(app: &AppCache, key: &[u8], request: &Head, r
     let is_own =
         |other: &String| other == host || other.eq_ignore_ascii_case(key::host_of(headers::host_of(request)));
     let locations = response.get_all_named(b"location").chain(response.get_all_named(b"content-location"));
+    // The target of WebDAV's COPY and MOVE (RFC 4918 §10.3).
+    let locations = locations.chain(request.get_all_named(b"destination"));
     for url in locations.filter_map(|url| resolve(base, std::str::from_utf8(url).ok()?)) {
         if url.host.as_ref().is_none_or(is_own) {
             let ([path, query], mut key) = (url.path_and_query(), Vec::new());
