@@ -19,10 +19,11 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     app_group::GroupConfig,
     config::{CacheConfig, CacheScope},
+    limit::semaphore::Semaphore,
     runtime::clock::millis,
 };
 
-mod backoff;
+pub(crate) mod backoff;
 pub(crate) mod complete_body;
 pub(crate) mod conditional;
 mod directives;
@@ -141,6 +142,8 @@ pub(crate) struct AppCache {
     /// partition.
     pub(crate) id: u64,
     pub(crate) partition: ArcSwap<Partition>,
+    /// Counts the fetches that have no client.
+    pub(crate) background: Arc<Semaphore>,
     policies: Mutex<Vec<Weak<CachePolicy>>>,
     shared: Arc<Shared>,
 }
@@ -240,7 +243,8 @@ impl Caches {
         }
         let partition = ArcSwap::new(state.partition_of(name, self.capacity()));
         let shared = Arc::clone(&self.shared);
-        let app = Arc::new(AppCache { id: shared.next_id(), partition, policies: Mutex::default(), shared });
+        let (background, policies) = Default::default();
+        let app = Arc::new(AppCache { id: shared.next_id(), partition, background, policies, shared });
         state.apps.insert(Arc::clone(name), Arc::downgrade(&app));
         state.resize(self.capacity());
         self.shared.has_apps.notify_one();

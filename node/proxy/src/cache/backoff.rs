@@ -1,8 +1,14 @@
-//! The backoff between failed background refreshes of one stored response. Pure; times are in milliseconds.
+//! When one stored response may be refreshed in the background, and for how long. Pure; times are in milliseconds.
 //!
-//! Each config generation has its own, because generations can share a response: the failures of a canary must neither
+//! Each config generation has its own backoff, because generations can share a response: the failures of a canary must neither
 //! delay the refreshes of the stable generation nor count against it.
 
+use std::sync::Weak;
+
+use crate::limit::semaphore::Permit;
+
+/// The time after which a refresh is given up. It grows with the delay, so that a slower response still arrives.
+const TIMEOUT_MIN: u64 = 60_000;
 /// The delay after the first failure. Each further one doubles it, up to `DELAY_MAX`.
 const DELAY_MIN: u64 = 1_000;
 const DELAY_MAX: u64 = 10_000;
@@ -10,7 +16,11 @@ const DELAY_MAX: u64 = 10_000;
 const GENERATIONS_MAX: usize = 2;
 
 #[derive(Default)]
-pub(crate) struct Backoff(Vec<Failure>);
+pub(crate) struct Backoff {
+    failures: Vec<Failure>,
+    /// The slot of the refresh in progress.
+    pub(crate) running: Weak<Permit>,
+}
 
 #[derive(Clone, Copy)]
 struct Failure {
@@ -23,13 +33,16 @@ struct Failure {
 impl Backoff {
     pub(crate) fn record_failure(&mut self, generation: u64, status: u16, now: u64) {
         let delay = self.last(generation).map_or(DELAY_MIN, |last| DELAY_MAX.min(last.delay * 2));
-        self.0.retain(|failure| failure.generation != generation);
-        self.0.insert(0, Failure { generation, status, at: now, delay });
-        self.0.truncate(GENERATIONS_MAX);
+        self.failures.retain(|failure| failure.generation != generation);
+        self.failures.insert(0, Failure { generation, status, at: now, delay });
+        self.failures.truncate(GENERATIONS_MAX);
     }
 
-    pub(crate) fn allows_refresh(&self, generation: u64, now: u64) -> bool {
-        self.last(generation).is_none_or(|last| now >= last.at + last.delay)
+    /// Returns the timeout of a refresh that starts now; `None` while another runs, or too soon after a failure.
+    pub(crate) fn next_timeout(&self, generation: u64, now: u64) -> Option<u64> {
+        let (at, delay) = self.last(generation).map_or((0, 0), |last| (last.at, last.delay));
+        (self.running.strong_count() == 0 && now >= at + delay)
+            .then_some(TIMEOUT_MIN * (1 + delay / DELAY_MIN))
     }
 
     /// Whether the stale response is served in place of a server error. That takes a second failure, or a single one
@@ -39,7 +52,7 @@ impl Backoff {
     }
 
     fn last(&self, generation: u64) -> Option<&Failure> {
-        self.0.iter().find(|failure| failure.generation == generation)
+        self.failures.iter().find(|failure| failure.generation == generation)
     }
 }
 
@@ -59,9 +72,12 @@ mod tests {
         ] {
             backoff.record_failure(1, status, now);
             backoff.record_failure(2, status, now);
-            assert!(backoff.allows_refresh(3, now) && !backoff.hides_failure(3));
+            assert!(backoff.next_timeout(3, now) == Some(60_000) && !backoff.hides_failure(3));
             now += delay;
-            assert!(!backoff.allows_refresh(1, now - 1) && backoff.allows_refresh(1, now), "{delay}");
+            assert_eq!(
+                [now - 1, now].map(|at| backoff.next_timeout(1, at)),
+                [None, Some(60_000 + 60 * delay)]
+            );
             assert_eq!(backoff.hides_failure(1), hides_failure, "{delay}");
         }
     }

@@ -117,7 +117,7 @@ impl CachedResponse {
         by_age.max(expired_at.map(|at| now.saturating_sub(at)))
     }
 
-    /// The failed background refreshes of this response. A successful one replaces the response.
+    /// The background refreshes of this response. A successful one replaces the response.
     pub(crate) fn backoff(&self) -> MutexGuard<'_, Backoff> {
         self.backoff.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -57,6 +57,15 @@ impl Deadline {
         self.hard_deadline = hard_deadline;
     }
 
+    /// Lifts the absolute deadline during a wait for work that is shared with other requests, and has its own timeout.
+    /// Returns the milliseconds that were left, from which the caller sets it again afterwards.
+    pub(crate) fn suspend(&mut self, clock: &Clock) -> u64 {
+        match std::mem::replace(&mut self.hard_deadline, NEVER) {
+            NEVER => NEVER,
+            deadline => deadline.saturating_sub(clock.after_millis(0)),
+        }
+    }
+
     /// Starts an inactivity timeout on the connection, which expires after `timeout` without progress; zero = no limit.
     #[inline]
     pub(crate) fn start(&mut self, clock: &Clock, kind: TimeoutKind, timeout: Duration) {

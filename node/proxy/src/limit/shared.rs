@@ -72,7 +72,7 @@ pub struct SharedLimits {
     hash_key: AtomicU64,
     /// The number of proxies that are assumed to share a fleet-wide limit, until the node that aggregates their usage
     /// reports the exact number.
-    nodes: AtomicU32,
+    pub(crate) nodes: AtomicU32,
     /// The creation time of this proxy's oldest usage report that the node coordinating fleet-wide limits has not
     /// replied to, in nanoseconds since the instant `epoch`; `u64::MAX` if all reports have a reply.
     unanswered_since: AtomicU64,

@@ -521,6 +521,8 @@ async fn an_unsafe_request_invalidates_its_url_and_the_location_on_its_host() {
     read_response(&mut site.begin("DELETE /%61", locations).await).await;
     let hits = [site.is_hit("/a", "").await, site.is_hit("/b", "").await, site.is_hit("/c", "").await];
     assert_eq!(hits, [false, false, true]);
+    read_response(&mut site.begin("MOVE /a", "destination: http://web.test/c\r\n").await).await;
+    assert!(!site.is_hit("/c", "").await);
 }
 
 #[tokio::test]
@@ -956,6 +958,26 @@ async fn an_unsafe_request_invalidates_its_location_as_the_client_resolves_it() 
 }
 
 #[tokio::test]
+async fn a_location_is_mapped_to_the_host_of_each_client_although_the_target_does_not_get_it() {
+    for is_cached in [false, true] {
+        let site = Cached::new(|app| {
+            let mut all = route("all", "/");
+            all.rewrite.reverse = true;
+            all.request_headers.remove.push("x-forwarded-host".into());
+            app.routes = vec![all];
+            app.pools.get_mut("default").unwrap().host = Some("internal".into());
+            app.cache.take_if(|_| !is_cached);
+        })
+        .await;
+        for host in ["web.test:81", "web.test"] {
+            let headers = format!("{FRESH}x-respond: location: http://internal/a\r\nhost: {host}\r\n");
+            let (head, _) = read_response(&mut site.begin("GET /", &headers).await).await;
+            assert_eq!(header_value(&head, "location"), Some(&*format!("http://{host}/a")));
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_purge_matches_the_forwarded_host_and_an_encoded_query() {
     let site = Cached::new(|app| {
         trust_loopback(app);
@@ -1040,21 +1062,4 @@ async fn a_compressed_response_varies_on_accept_encoding_without_saying_so() {
     let compressed = site.get("/", &format!("{FRESH}x-respond: content-encoding: gzip\r\n{gzip}")).await;
     assert!(site.is_hit("/", gzip).await);
     assert_ne!(site.get("/", "").await, compressed);
-}
-
-#[tokio::test]
-async fn waiting_for_a_private_response_does_not_use_up_the_timeout() {
-    let site = Cached::new(|app| {
-        app.cache.as_mut().unwrap().lock_timeout = HOUR;
-        app.routes = vec![RouteConfig { timeout: Some(Duration::from_secs(5)), ..route("all", "/") }];
-    })
-    .await;
-    let clients = [site.begin("GET /", MANUAL).await, site.begin("GET /", MANUAL).await];
-    for _ in &clients {
-        tokio::time::sleep(Duration::from_secs(3)).await;
-        site.target.respond("200 OK\r\ncache-control: private", "page").await;
-    }
-    for mut client in clients {
-        assert_eq!(read_response(&mut client).await.1, "page");
-    }
 }

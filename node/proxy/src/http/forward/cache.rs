@@ -18,6 +18,7 @@ use super::{Exchange, RequestBuffers, admit::RoutedRequest};
 use crate::{
     cache::{
         CachePolicy, CacheResult,
+        backoff::Backoff,
         conditional::Conditions,
         fetch::{Collapse, Lookup, Outcome, Start},
         fill::BodyCursor,
@@ -34,13 +35,13 @@ use crate::{
         filter::Direction,
         upstream::{ConnectionOwner, UpstreamResponse},
     },
-    net::address::Address,
     rules::{
         error::ProxyError,
         headers::{self, ClientInfo},
         path,
     },
     runtime::clock::Expiry,
+    upstream::conn_pool::LocalEndpoint,
 };
 
 mod background;
@@ -97,7 +98,7 @@ pub(super) struct CacheExchange {
     /// The response that `body` belongs to, if that was still being received.
     streamed: Option<Arc<CachedResponse>>,
     /// The upstream endpoint that responded to the request; `None` if no endpoint has responded.
-    pub(super) endpoint: Option<Address>,
+    pub(super) endpoint: Option<Rc<LocalEndpoint>>,
     /// The cache status of the request, such as hit or miss; `None` if the cache has not handled the request.
     pub(super) result: Option<CacheResult>,
     /// Whether a stale response was served in place of an error.
@@ -198,6 +199,10 @@ pub(super) fn look_up<C: Downstream>(
         is_secure: client_info.is_secure(),
     };
     selector.write(request, &mut cache.identity);
+    // A stored response may contain it, even if the target does not get it.
+    if let Some(host) = &exchange.client_host {
+        cache.identity.extend(b"\n:".iter().chain(host.as_bytes()));
+    }
     cache.destination = Destination { pool: routed.pool, hash_key: routed.hash_key };
 
     // A request may have waited for an access check, and a purge may have been missed meanwhile.
@@ -213,8 +218,9 @@ pub(super) fn look_up<C: Downstream>(
         Some((stored, None)) => return cache.respond(stored, CacheResult::Hit, now, bufs),
         Some((stored, Some(staleness))) if staleness < stored.metadata.freshness.while_revalidating => {
             let number = generation.config.generation;
-            if stored.backoff().allows_refresh(number, now) {
-                let context = FetchContext::new(connection, &worker_config, route);
+            let context = FetchContext::new(connection, &worker_config, route, exchange.client_host.clone());
+            let context = context.into_background(routed.pool, &mut stored.backoff(), now);
+            if let Some(context) = context {
                 RepeatedRequest::new(request, *client_info, cache.destination)
                     .revalidate(context, &lookup, stored);
             }
@@ -254,9 +260,9 @@ pub(super) async fn wait<C: Downstream>(
         return Ok(false);
     };
     let Connection { io, read_buf, worker, deadline, .. } = connection;
+    let left = deadline.suspend(&worker.clock);
     deadline.start(&worker.clock, TimeoutKind::Upstream, policy.config.lock_timeout);
     for waits in 1.. {
-        let since = worker.clock.now();
         let received = &worker_config.local.metrics.received_client;
         let mut client =
             BodyReader { io, read_buf, decoder: &mut bufs.upload, buffers: &worker.buffers, received };
@@ -265,33 +271,22 @@ pub(super) async fn wait<C: Downstream>(
             published.map_or(Outcome::Abandoned, |outcome| outcome.clone())
         });
         let result = poll_fn(|cx| match published.as_mut().poll(cx) {
-            Poll::Ready(outcome) => {
-                // The time that another user's response took must not make this one time out.
-                if matches!(outcome, Outcome::Private) {
-                    deadline.set_hard_deadline(
-                        deadline.hard_deadline().saturating_add(worker.clock.after_millis(0) - since),
-                    );
-                }
-                Poll::Ready(Ok(outcome))
-            }
+            Poll::Ready(outcome) => Poll::Ready(Ok(outcome)),
             Poll::Pending if client.poll_disconnected(cx).is_ready() => {
                 Poll::Ready(Err(ProxyError::ClientDisconnected))
             }
             Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expiry| match expiry {
-                Expiry::Deadline if worker.clock.now() < deadline.hard_deadline() => Ok(Outcome::Private),
-                Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+                Expiry::Deadline => Ok(Outcome::Private),
                 Expiry::Aborted => Err(ProxyError::Aborted),
             }),
         })
         .await;
+        deadline.set_hard_deadline(worker.clock.after_millis(left));
         let now = policy.app.millis_at(Instant::now());
-        let collapse = match result {
-            Err(error) => return cache.recover(policy, error, now, bufs).map(|()| true),
-            Ok(outcome) => match cache.use_outcome(policy, outcome, now, bufs) {
-                None => return Ok(true),
-                Some(collapse) if waits < WAITS_MAX => collapse,
-                Some(_) => Collapse::Never,
-            },
+        let collapse = match cache.use_outcome(policy, result?, now, bufs) {
+            None => return Ok(true),
+            Some(collapse) if waits < WAITS_MAX => collapse,
+            Some(_) => Collapse::Never,
         };
         outcome = match cache.start(policy, collapse, now, bufs) {
             Next::Respond => return Ok(true),
@@ -314,7 +309,7 @@ pub(super) fn handle_response<C: Downstream>(
     let policies = &worker_config.local.generation.policies;
     let Some(cache) = exchange.cache.as_deref_mut() else { return result.map(Some) };
     let route = exchange.route;
-    let context = || FetchContext::new(connection, &worker_config, route);
+    let context = || FetchContext::new(connection, &worker_config, route, exchange.client_host.clone());
     if let (Some(app), true, Ok(upstream)) = (&policies.app_cache, cache.is_unsafe, &result) {
         let mut head = bufs.response.clone();
         context().prepare(&bufs.request, &mut head, upstream);
@@ -326,18 +321,21 @@ pub(super) fn handle_response<C: Downstream>(
         Ok(upstream) => upstream,
         Err(error) => {
             cache.fetch.take().into_iter().for_each(|fetch| fetch.fail(&error));
-            return cache.recover(policy, error, now, bufs).map(|()| None);
+            let is_served =
+                store::is_unreachable(&error) && cache.serve_stale(policy, |it| it.if_unreachable, now, bufs);
+            return if is_served { Ok(None) } else { Err(error) };
         }
     };
-    cache.endpoint = Some(upstream.in_flight.0.address.clone());
+    cache.endpoint = Some(upstream.in_flight.0.clone());
     let status = bufs.response.status();
     let fetched = match cache.fetch.take() {
         Some(fetch) if !upstream.is_private() && fetch.lacks_only_body(&bufs.response, now) => {
-            RepeatedRequest::new(&bufs.request, connection.client_info, cache.destination).fill(
-                context(),
-                policy,
-                fetch,
-            );
+            if let Some(context) =
+                context().into_background(cache.destination.pool, &mut Backoff::default(), now)
+            {
+                RepeatedRequest::new(&bufs.request, connection.client_info, cache.destination)
+                    .fill(context, policy, fetch);
+            }
             Fetched::Unstored(upstream)
         }
         Some(fetch) => fetch.complete(
@@ -490,20 +488,6 @@ impl CacheExchange {
             Outcome::Pending | Outcome::Abandoned => return Some(self.collapse_by(Vary::default())),
         };
         (!is_served).then_some(Collapse::Never)
-    }
-
-    /// Serves a stale cached response in place of `error`, if no upstream target was reachable and that response may
-    /// still be served stale. Otherwise returns the error.
-    fn recover(
-        &mut self,
-        policy: &Arc<CachePolicy>,
-        error: ProxyError,
-        now: u64,
-        bufs: &mut RequestBuffers,
-    ) -> Result<(), ProxyError> {
-        let is_served =
-            store::is_unreachable(&error) && self.serve_stale(policy, |it| it.if_unreachable, now, bufs);
-        if is_served { Ok(()) } else { Err(error) }
     }
 
     /// Serves a stale cached response if it is still within the period that `window` selects, such as `stale-if-error`.

@@ -63,3 +63,51 @@ async fn failed_background_refreshes_count_as_errors_and_back_off() {
     });
     futures_util::future::join_all(checks).await;
 }
+
+/// Views stale pages in a random order, under random limits, while all their refreshes hang.
+#[tokio::test]
+async fn refreshes_shed_no_client_and_each_page_has_at_most_one() {
+    let stale = "x-respond: age: 20\r\nx-respond: cache-control: max-age=10, stale-while-revalidate=600\r\n";
+    for seed in 0..12 {
+        let mut random = Random(seed);
+        let (limits, pages) =
+            ([random.pick(&[0_usize, 3, 8]), random.pick(&[0, 4, 12])], random.pick(&[1, 5, 16]));
+        let site = Cached::new(|app| {
+            [app.limits.max_in_flight, app.limits.target_hard] = limits;
+            app.cache.as_mut().unwrap().lock_timeout = random.pick(&[Duration::from_millis(1), HOUR]);
+        })
+        .await;
+        for page in 0..pages {
+            site.get(&format!("/{page}"), stale).await;
+        }
+        let views: Vec<_> = (0..32).map(|_| format!("/{}", random.below(pages))).collect();
+        for path in &views {
+            assert!(site.is_hit(path, MANUAL).await, "seed {seed}");
+        }
+        let shares = limits.into_iter().filter(|limit| *limit > 0).map(|limit| (limit / 4).max(1));
+        let mut refreshes = BTreeMap::new();
+        for _ in 0..shares.fold(BTreeSet::from_iter(&views).len(), usize::min) {
+            let (head, upstream) = site.target.next_request().await;
+            assert!(
+                refreshes.insert(head.lines().next().unwrap().to_owned(), upstream).is_none(),
+                "seed {seed}"
+            );
+        }
+        assert_eq!(site.get("/cart", "").await, (pages + 1).to_string(), "seed {seed}");
+        assert!(site.target.manual.lock().await.is_empty(), "seed {seed}");
+    }
+}
+
+#[tokio::test]
+async fn a_refresh_may_stream_for_longer_than_the_lock_timeout() {
+    let lock_timeout = Duration::from_millis(100);
+    let site = Cached::new(|app| app.cache.as_mut().unwrap().lock_timeout = lock_timeout).await;
+    site.store_stale("stale-while-revalidate=600").await;
+    site.get("/", MANUAL).await;
+    let (_, mut upstream) = site.target.next_request().await;
+    send(&mut upstream, CHUNKED_HEAD).await;
+    tokio::time::sleep(lock_timeout * 5).await;
+    send(&mut upstream, "3\r\nnew\r\n0\r\n\r\n").await;
+    hold(upstream).await;
+    assert_eq!(site.get("/", MANUAL).await, "new");
+}

@@ -132,3 +132,53 @@ async fn a_credential_that_a_layer_sets_counts_although_the_route_has_removed_th
     .await;
     assert_ne!(site.get("/", "x-name: ann\r\n").await, site.get("/", "x-name: bob\r\n").await);
 }
+
+#[tokio::test]
+async fn a_request_has_its_whole_timeout_however_its_wait_for_another_ends() {
+    let (timeout, delay) = (Duration::from_secs(5), Duration::from_secs(3));
+    let responses = [
+        Some("200 OK\r\ncache-control: private"),
+        Some("200 OK\r\ncache-control: max-age=600\r\nvary: cookie"),
+        Some("200 OK\r\nlast-modified: Sun, 06 Nov 1994 08:49:37 GMT"),
+        Some("503 Unavailable"),
+        Some("garbage"),
+        None,
+    ];
+    let check = async |first: Option<&str>, lock_timeout: Duration, is_answered: bool| {
+        let site = Cached::new(|app| {
+            app.cache.as_mut().unwrap().lock_timeout = lock_timeout;
+            app.routes = vec![RouteConfig { timeout: Some(timeout), ..route("all", "/") }];
+        })
+        .await;
+        let (_first, (_, mut upstream)) =
+            (site.begin("GET /", MANUAL).await, site.target.next_request().await);
+        let mut second = site.begin("GET /", &format!("{MANUAL}cookie: id=bob\r\n")).await;
+        if let Some(head) = first {
+            tokio::time::sleep(delay).await;
+            send(&mut upstream, response(head, "")).await;
+        }
+        let (_, mut own) = site.target.next_request().await;
+        if is_answered {
+            tokio::time::sleep(delay).await;
+            send(&mut own, response("200 OK", "")).await;
+        }
+        let received = status(&read_head(&mut second).await.unwrap());
+        assert_eq!(received, if is_answered { 200 } else { 504 }, "{first:?} {lock_timeout:?}");
+    };
+    let cases = responses
+        .map(|first| (first, HOUR, true))
+        .into_iter()
+        .chain([(None, delay, true), (None, delay, false)]);
+    futures_util::future::join_all(cases.map(|(first, wait, is_answered)| check(first, wait, is_answered)))
+        .await;
+}
+
+#[tokio::test]
+async fn a_compressed_response_is_cut_only_for_a_client_that_names_it() {
+    let site = Cached::new(default_ttl).await;
+    site.get("/", "x-respond: content-encoding: gzip\r\nx-respond: etag: \"a\"\r\nx-length: 9\r\n").await;
+    for (range, expected) in [("1-2", 200), ("20-", 200), ("1-2\r\nif-range: \"a\"", 206)] {
+        let mut client = site.begin("GET /", &format!("range: bytes={range}\r\n")).await;
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), expected, "{range}");
+    }
+}

@@ -52,7 +52,9 @@ impl Download {
         let (worker, local, mut deadline) =
             (&context.worker, &context.worker_config.local, context.deadline());
         let policy = local.generation.policies.of(context.route);
-        let lock_timeout = policy.cache.as_ref().map(|cache| cache.config.lock_timeout).unwrap_or_default();
+        // A background fetch has its own deadline instead.
+        let cache = policy.cache.as_ref().filter(|_| context.slot.is_none());
+        let unread_timeout = cache.map(|cache| cache.config.lock_timeout).unwrap_or_default();
         let mut decoder = BodyDecoder::default();
         decoder.begin_response(framing, 0);
         let mut reader = BodyReader {
@@ -70,7 +72,7 @@ impl Download {
                 let (timeout, hard_deadline) = match demand {
                     Demand::None => return Poll::Ready(false),
                     Demand::Readers => (policy.timeouts.stream_idle, NEVER),
-                    Demand::OnlyCache => (lock_timeout, context.hard_deadline),
+                    Demand::OnlyCache => (unread_timeout, context.hard_deadline),
                     Demand::Blocked => {
                         last_demand = demand;
                         return Poll::Pending;

@@ -1,6 +1,10 @@
 //! Stores the response to a request that missed the cache, or refreshes a stale cached response.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use flotilla_http::{h1::Framing, head::Head};
 use tokio::time::Instant;
@@ -8,12 +12,14 @@ use tokio::time::Instant;
 use super::download::{Download, Storing};
 use crate::{
     cache::{
+        backoff::Backoff,
         conditional::is_whole_range,
         fetch::{Fetch, Outcome},
         fill::{BodyCursor, WINDOW_BYTES},
         freshness::{self, Arrival, Freshness, RequestTraits},
         response::{Body, CachedResponse},
     },
+    config::LimitScope,
     http::{connection::Connection, deadline::Deadline, upstream::UpstreamResponse},
     limit::memory::Need,
     rules::{
@@ -25,6 +31,9 @@ use crate::{
     worker::{Worker, generation::WorkerConfig},
 };
 
+/// Background fetches get this fraction of a concurrency limit, so that they shed no clients. Further ones are skipped.
+const BACKGROUND_DIVISOR: usize = 4;
+
 /// The context that the cache's upstream fetch copies from the request that started it, so that the fetch can continue
 /// after that request has ended.
 #[derive(Clone)]
@@ -33,10 +42,13 @@ pub(super) struct FetchContext {
     pub(super) worker_config: Rc<WorkerConfig>,
     pub(super) route: Option<usize>,
     is_secure: bool,
+    client_host: Option<Rc<str>>,
     /// The absolute deadline of the request, in milliseconds of the worker's clock.
     pub(super) hard_deadline: u64,
     /// The stale response that this fetch refreshes in the background; `None` if the fetch has a client.
     pub(super) refreshed: Option<Arc<CachedResponse>>,
+    /// The slot of a background fetch; `None` if the fetch has a client.
+    pub(super) slot: Option<Arc<Permit>>,
 }
 
 /// A request that the HTTP cache forwards upstream, and whose response may be cached.
@@ -68,15 +80,37 @@ impl FetchContext {
         connection: &Connection<C>,
         worker_config: &Rc<WorkerConfig>,
         route: Option<usize>,
+        client_host: Option<Rc<str>>,
     ) -> Self {
         FetchContext {
             worker: Rc::clone(&connection.worker),
             worker_config: Rc::clone(worker_config),
             route,
             is_secure: connection.client_info.is_secure(),
+            client_host,
             hard_deadline: connection.deadline.hard_deadline(),
             refreshed: None,
+            slot: None,
         }
+    }
+
+    /// Gives a fetch without a client a slot and a deadline of its own; `None` if it must be skipped.
+    pub(super) fn into_background(mut self, pool: usize, backoff: &mut Backoff, now: u64) -> Option<Self> {
+        let (generation, pool) =
+            (&self.worker_config.local.generation, &self.worker_config.local.pools[pool].config);
+        let (timeout, app) =
+            (backoff.next_timeout(generation.config.generation, now)?, &generation.config.limits);
+        let nodes = generation.concurrency_limits.as_ref().map_or(1, |it| it.shared().nodes.load(Relaxed));
+        let max = [(app.max_in_flight, app.scope), (pool.target_limits(app).1, pool.target_limit_scope(app))]
+            .into_iter()
+            .filter(|(limit, _)| *limit > 0)
+            .map(|(limit, scope)| if scope == LimitScope::Fleet { limit / nodes as usize } else { limit })
+            .min()
+            .map_or(usize::MAX, |limit| (limit / BACKGROUND_DIVISOR).max(1));
+        let slot = generation.policies.app_cache.as_ref()?.background.try_acquire(max)?;
+        backoff.running = Arc::downgrade(self.slot.insert(Arc::new(slot)));
+        self.hard_deadline = self.hard_deadline.min(self.worker.clock.after_millis(timeout));
+        Some(self)
     }
 
     /// Counts a background refresh for the rollout gate, without latency because no client waits for it. Successes
@@ -128,7 +162,13 @@ impl FetchContext {
         let route_filters =
             self.route.and_then(|route| self.worker_config.local.generation.router.route_filters(route));
         if let Some(route_filters) = route_filters.filter(|route_filters| route_filters.rewrite.is_reversed) {
-            route_filters.rewrite.reverse(request, &upstream.in_flight.0, self.is_secure, response);
+            route_filters.rewrite.reverse(
+                request,
+                self.client_host.as_deref(),
+                &upstream.in_flight.0,
+                self.is_secure,
+                response,
+            );
         }
     }
 }
