@@ -55,7 +55,9 @@ impl Claims {
         // The target would read the group `a,admin` as two groups.
         let escape =
             |value: Cow<'_, str>| if is_list { value.replace(',', "%2C") } else { value.into_owned() };
-        let value = self.values(name).map(escape).collect::<Vec<_>>().join(",");
+        // It would also read `admin ` as `admin`.
+        let exact = self.values(name).filter(|value| value.trim_ascii().len() == value.len());
+        let value = exact.map(escape).collect::<Vec<_>>().join(",");
         if value.chars().any(char::is_control) { String::new() } else { value }
     }
 
@@ -75,6 +77,8 @@ impl Claims {
             .map_or(&[][..], |claim| claim.as_array().map_or(std::slice::from_ref(claim), Vec::as_slice));
         items.iter().filter_map(|item| match item {
             Value::String(text) => Some(text.as_str().into()),
+            // An integer beyond 64 bits has been rounded, and may now equal that of another user.
+            Value::Number(number) if number.is_f64() && number.as_f64()?.abs() >= 2_f64.powi(53) => None,
             Value::Bool(_) | Value::Number(_) => Some(item.to_string().into()),
             Value::Null | Value::Array(_) | Value::Object(_) => None,
         })
@@ -111,6 +115,19 @@ mod tests {
                 BTreeMap::from([(name.to_owned(), accepted.split(',').map(str::to_owned).collect())]);
             assert_eq!(claims().satisfy(&required), is_satisfied, "{name} = {accepted}");
         }
+    }
+
+    #[test]
+    fn different_claims_never_reach_a_target_as_the_same_value() {
+        let numbers = (50..80).flat_map(|bits| [0, 1, -1].map(|step| (1_i128 << bits) + step));
+        let numbers = numbers.flat_map(|number| [number, -number]).map(|number| number.to_string());
+        let texts = ["a", "a ", " a", "a\t", "a b"].map(|text| format!("{text:?}"));
+        let mut received = std::collections::BTreeSet::new();
+        for sub in numbers.chain(texts) {
+            let value = Claims::of_login(format!(r#"{{"sub": {sub}}}"#).parse().unwrap()).header_value("sub");
+            assert!(value.is_empty() || received.insert(value.trim().to_owned()), "{sub}");
+        }
+        assert!(received.contains("a b") && received.contains(&u64::MAX.to_string()));
     }
 
     #[test]
