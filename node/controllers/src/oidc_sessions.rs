@@ -34,8 +34,9 @@ use crate::{
 /// leases keep other nodes from running the same refresh. The granting nodes also store the outcome of the refresh.
 const LEASE_NODES: usize = 3;
 /// Timeout for a call to another node to coordinate an OpenID Connect token refresh: either to acquire the exclusive
-/// right (lease) to run the refresh, or to publish its result. A node that does not respond in time is skipped.
-const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// right (lease) to run the refresh, or to publish its result. A node that does not respond in time is skipped. The calls
+/// to all lease holders must fit into the 3 s for which a request waits for the leases.
+const CALL_TIMEOUT: Duration = Duration::from_millis(900);
 /// How often a node polls for the result of an OpenID Connect token refresh that another node is performing.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of OpenID Connect token refreshes and logouts that a node coordinates with other nodes concurrently.

@@ -6,6 +6,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Delay after the first failed fetch. It doubles with each failure, up to the refresh interval.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// The longest delay while there are no keys. The node may then be unready, so that no request causes a fetch.
+const BACKOFF_WITHOUT_KEYS_MAX: Duration = Duration::from_secs(5);
 /// Maximum time between two fetches, regardless of the server's `Cache-Control`.
 const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -44,7 +46,7 @@ impl KeyRefresh {
                     (floor, wait.min(AGE_MAX).max(floor))
                 }
                 FetchOutcome::Failed { has_keys } => {
-                    let wait = backoff;
+                    let wait = if has_keys { backoff } else { backoff.min(BACKOFF_WITHOUT_KEYS_MAX) };
                     backoff = (backoff * 2).min(interval.max(INITIAL_BACKOFF));
                     (if has_keys { floor } else { floor.min(INITIAL_BACKOFF) }, wait)
                 }

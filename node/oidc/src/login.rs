@@ -7,9 +7,9 @@ use url::{Url, form_urlencoded};
 use crate::{
     Endpoint, Event, NoSession, RelyingParty, Request, Response,
     cookie::{LOGIN_SECONDS, LoginCookie},
-    provider::{Authorization, ProviderError},
+    provider::{Authorization, LEEWAY_SECONDS, ProviderError},
     seal::random_token,
-    session::{Session, Validity},
+    session::{Session, Validity, seconds},
 };
 
 /// Time window for detecting OpenID Connect login loops, in seconds. A request without a session cookie this soon after
@@ -189,6 +189,15 @@ impl RelyingParty {
                 "the UserInfo response is unusable, and the ID token lacks the required claim `{name}`"
             )));
         }
+        // The user can remove the parameter from the URL (OpenID Connect Core §3.1.3.7).
+        if let Some(max_age) = self.settings.params.get("max_age").and_then(|age| age.parse::<u64>().ok())
+            && seconds(&session.claims(), "auth_time")
+                < Some(state.started_at.saturating_sub(max_age).saturating_sub(LEEWAY_SECONDS))
+        {
+            return Err(ProviderError::InvalidToken(
+                "`auth_time` is missing or exceeds `max_age`".to_owned(),
+            ));
+        }
         // The next request would start another login, without end.
         if session.validity(&self.settings, request.now) == Validity::Expired {
             return Err(ProviderError::InvalidToken(
@@ -272,8 +281,19 @@ mod tests {
 
     use crate::{
         message::tests::request,
-        relying_party::tests::{renewal, start_requiring},
+        relying_party::tests::{renewal, start_requiring, start_with},
     };
+
+    #[tokio::test]
+    async fn max_age_is_verified() {
+        for (time, is_accepted) in [(Some(840), true), (Some(839), false), (None, false)] {
+            let mut settings = crate::seal::tests::settings();
+            settings.params.insert("max_age".to_owned(), "100".to_owned());
+            let party = start_with(settings, vec![renewal(json!({ "auth_time": time, "nonce": "" }))]);
+            let state = super::LoginState { started_at: 1_000, ..Default::default() };
+            assert_eq!(party.create_session(&request(&[]), &state).await.is_ok(), is_accepted, "{time:?}");
+        }
+    }
 
     #[tokio::test]
     async fn a_login_in_the_second_of_a_logout_is_repeated() {

@@ -47,7 +47,7 @@ const DISCOVERY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two log lines about failed token refreshes, for each OIDC client (relying party).
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Allowed clock skew between the OpenID provider and this process, in seconds.
-const LEEWAY_SECONDS: u64 = 60;
+pub(crate) const LEEWAY_SECONDS: u64 = 60;
 
 /// An OpenID Connect relying party's access to its provider, with the cached results of provider discovery.
 pub(crate) struct Provider {
@@ -66,7 +66,7 @@ pub(crate) struct Provider {
     /// for the duration of a fetch.
     last_discovery: Mutex<Option<Instant>>,
     /// Why the last fetch failed; empty if it did not.
-    pub(crate) discovery_error: watch::Sender<String>,
+    discovery_error: watch::Sender<String>,
     /// When a failed token refresh or UserInfo call was last logged.
     last_logged: Mutex<Option<Instant>>,
 }
@@ -130,10 +130,11 @@ impl Provider {
     }
 
     /// Fetches the discovery document and signing keys before they become stale, until the future is dropped.
-    pub(crate) async fn keep_metadata_fresh(self: Arc<Self>) {
-        let this = &*self;
+    pub(crate) async fn keep_metadata_fresh(self: Arc<Self>, report: impl Fn(Option<String>)) {
+        let (this, report) = (&*self, &report);
         let fetch = move || async move {
             let has_keys = this.discover().await.is_ok();
+            report((!has_keys).then(|| this.discovery_error.borrow().clone()));
             match this.discovery_error.borrow().is_empty() {
                 true => FetchOutcome::Fetched { max_age: Some(METADATA_MAX_AGE) },
                 false => FetchOutcome::Failed { has_keys },

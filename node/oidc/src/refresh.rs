@@ -73,9 +73,11 @@ impl RelyingParty {
                 }
             };
             let wait = if self.provider.transport.is_failing() { WAIT_WHILE_FAILING } else { WAIT };
-            if timeout_at(started + wait, finished).await.is_err() {
+            if started.elapsed() >= wait {
                 return RefreshOutcome::Unavailable;
             }
+            // The start moves once the other nodes have granted their leases.
+            let _elapsed = timeout_at(started + wait, finished).await;
         }
     }
 

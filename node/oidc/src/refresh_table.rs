@@ -104,7 +104,8 @@ impl RefreshTable {
         })
     }
 
-    fn insert(&mut self, key: Digest, outcome: Option<RefreshOutcome>, now: Instant) {
+    /// Without an outcome, starts or renews the lease.
+    pub(crate) fn insert(&mut self, key: Digest, outcome: Option<RefreshOutcome>, now: Instant) {
         self.remove(key);
         let entry = Entry { serial: self.next_serial, written: now, outcome };
         (self.next_serial, self.bytes) = (self.next_serial + 1, self.bytes + entry.bytes());

@@ -110,12 +110,22 @@ impl RelyingParty {
     /// Creates an OpenID Connect client (relying party), and keeps the provider's discovery document fresh in the
     /// background, so that a wrong issuer URL is logged immediately. Existing user sessions work without that document.
     pub fn start(settings: Settings, environment: Environment) -> Arc<RelyingParty> {
+        Self::start_reporting(settings, environment, drop)
+    }
+
+    /// Like [`Self::start`]. After each background fetch, `report` gets its error if there is still no document.
+    pub fn start_reporting(
+        settings: Settings,
+        environment: Environment,
+        report: impl Fn(Option<String>) + Send + Sync + 'static,
+    ) -> Arc<RelyingParty> {
         let Environment { secrets, http, store, tasks, runtime, on_event } = environment;
         let cookie_id = format!("{:08x}", Digest::of(&settings, &["cookie", &settings.path]).0 & 0xffff_ffff);
         store.record_lifetime(&settings.realm, settings.session_lifetime);
         let settings = Arc::new(settings);
         let provider = Arc::new(Provider::new(Arc::clone(&settings), http));
-        let _key_refresh = AbortOnDropHandle::new(runtime.spawn(Arc::clone(&provider).keep_metadata_fresh()));
+        let _key_refresh =
+            AbortOnDropHandle::new(runtime.spawn(Arc::clone(&provider).keep_metadata_fresh(report)));
         Arc::new(Self {
             settings,
             provider,
@@ -127,11 +137,6 @@ impl RelyingParty {
             runtime,
             cookie_id,
         })
-    }
-
-    /// Fetches the provider's discovery document, unless it is known. Nobody can log in without it.
-    pub async fn discover(&self) -> Result<(), String> {
-        self.provider.metadata().await.map(drop).map_err(|_| self.provider.discovery_error.borrow().clone())
     }
 
     /// Returns the provider's last known discovery document and keys, for [`RelyingParty::import_metadata`].

@@ -236,7 +236,10 @@ impl SessionStore {
         let elsewhere = self.call(|reply| ClusterRequest::Claim { key, reply }).await;
         let (outcome, is_own) = match elsewhere {
             Some(Some(outcome)) => (outcome, false),
-            Some(None) => (refresh.await, true),
+            Some(None) => {
+                self.refreshes().insert(key, None, Instant::now());
+                (refresh.await, true)
+            }
             // Without the cluster's lease, the refresh token could be used twice.
             None => (RefreshOutcome::Unavailable, false),
         };

@@ -27,7 +27,7 @@ pub(crate) use api_key::validate_api_keys;
 pub(crate) use basic::validate_passwords;
 pub(crate) use claims::Claims;
 pub(crate) use jwks::validate_key_set;
-pub(crate) use oidc::{LoginRule, Logins, PathPrefixes, load_client_secret};
+pub(crate) use oidc::{LoginHeader, LoginRule, Logins, PathPrefixes, load_client_secret};
 
 use api_key::ApiKeyAuth;
 use basic::BasicAuth;
@@ -79,15 +79,19 @@ struct FetchStatus {
     app: Arc<str>,
     on_change: OnChange,
     result: arc_swap::ArcSwap<Resolution>,
+    concern: crate::Concern,
 }
 
 impl FetchStatus {
     fn new(context: &AuthContext<'_>) -> Self {
-        let result = Arc::new(Resolution::Pending).into();
-        Self { app: Arc::clone(context.app), on_change: Arc::clone(context.on_change), result }
+        let (result, concern) = (Arc::new(Resolution::Pending).into(), crate::Concern::default());
+        Self { app: Arc::clone(context.app), on_change: Arc::clone(context.on_change), result, concern }
     }
 
-    fn set(&self, result: Resolution) {
+    /// `describe` says what an error means for the app that it is given.
+    fn set(&self, error: Option<String>, describe: fn(&str) -> String) {
+        self.concern.set(error.as_ref().map(|error| format!("{}: {error}", describe(&self.app))));
+        let result = error.map_or(Resolution::Resolved, Resolution::Failed);
         if *self.result.swap(Arc::new(result.clone())) != result {
             (self.on_change)(&self.app, &[]);
         }
@@ -151,6 +155,12 @@ impl Auth {
     /// lists.
     pub(crate) fn has_config(&self, config: &AccessConfig) -> bool {
         self.config == without_address_rules(config)
+    }
+
+    /// Whether a header must have the client's own password or API key.
+    pub(crate) fn reads_secret_from(&self, header: &str) -> bool {
+        self.basic.is_some() && header.eq_ignore_ascii_case("authorization")
+            || self.api_key.as_ref().is_some_and(|key| key.config.header.eq_ignore_ascii_case(header))
     }
 
     /// Returns the access rule for users who have logged in with OpenID Connect, if there is one. It is checked before

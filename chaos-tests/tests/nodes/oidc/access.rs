@@ -59,23 +59,28 @@ async fn a_login_admits_only_the_users_that_its_rules_allow() {
     check_login_beside_jwt(&site).await;
 }
 
-/// The headers of an app and of its route each get the claims of their own check.
+/// The headers of an app and of its route each get the claims of their own check, and Basic auth gets the client's password.
 async fn check_login_beside_jwt(site: &Site) {
     let keys = json!({ "keys": [{ "kty": "oct", "k": "YWFh".repeat(11) }] });
     let tables = format!(
         "access.jwt = {{ jwks = '{}', algorithms = ['hs256'], header = 'x-token' }}
         request_headers.set.x-caller = '{{claim.sub}}'
+        access.basic.users.ann = '{}'
         [[app.route]]
         request_headers.set.x-user = '{{claim.sub}}'
         [app.route.access.oidc]
+        headers.authorization = 'User {{claim.sub}}'
         {}",
         site.fleet.file("keys.json", &keys.to_string()),
+        bcrypt::hash("pw", 4).unwrap(),
         site.client_settings("wiki")
     );
     site.fleet.apply(&site.app("wiki", 8080, &tables)).await.assert_exit(0);
     let claims = json!({ "sub": "gateway", "exp": u32::MAX });
     let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(&[b'a'; 33])).unwrap();
-    let page = site.log_in(0, "ann").await.get(FIELDS, &[("x-token", &token)]).await;
+    let credentials = [("x-token", &*token), ("authorization", "Basic YW5uOnB3")];
+    let page = site.log_in(0, "ann").await.get(FIELDS, &credentials).await;
+    assert_eq!(received(&page, "authorization"), ["User ann"]);
     assert_eq!([received(&page, "x-caller"), received(&page, "x-user")], [["gateway"], ["ann"]]);
 }
 

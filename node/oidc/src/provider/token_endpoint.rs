@@ -102,14 +102,15 @@ impl From<String> for TokenError {
 /// Parses a token response. Its ID token is not verified here.
 pub(super) fn parse_response(response: &Response<Vec<u8>>) -> Result<Tokens, TokenError> {
     let text = |fields: &Value, name: &str| fields[name].as_str().map(str::to_owned);
-    if response.status() != StatusCode::OK {
-        let fields = serde_json::from_slice(response.body()).unwrap_or_default();
+    let fields: Value = serde_json::from_slice(response.body()).unwrap_or_default();
+    if response.status() != StatusCode::OK || fields["error"].is_string() && fields["access_token"].is_null()
+    {
         let (code, status) = (text(&fields, "error"), format!("the provider returned {}", response.status()));
         let parts = [Some(status), code.clone(), text(&fields, "error_description")];
         let is_client_error =
             response.status().is_client_error() && !matches!(response.status().as_u16(), 408 | 429);
         return Err(TokenError {
-            is_rejection: is_client_error && is_rejection(response, code.as_deref()),
+            is_rejection: is_rejection(response, code.as_deref()),
             code,
             is_client_error,
             message: parts.into_iter().flatten().collect::<Vec<_>>().join(": "),
@@ -127,13 +128,15 @@ pub(super) fn parse_response(response: &Response<Vec<u8>>) -> Result<Tokens, Tok
     })
 }
 
-/// Whether a 4xx is an error response of the token endpoint (RFC 6749 §5.2). The error page of a proxy or firewall in
+/// Whether this is an error response of the token endpoint (RFC 6749 §5.2). The error page of a proxy or firewall in
 /// front of it says nothing about the grant.
 fn is_rejection(response: &Response<Vec<u8>>, code: Option<&str>) -> bool {
     let body = response.body().trim_ascii();
     match (response.status().as_u16(), code) {
-        (_, Some("temporarily_unavailable" | "server_error")) => false,
+        (408 | 429, _) | (_, Some("temporarily_unavailable" | "server_error")) => false,
         (_, Some("invalid_grant")) | (400 | 401 | 403, Some(_)) => true,
+        // Dex reports in this way that its connector has refused the user.
+        (500, Some("invalid_request")) => true,
         // Some providers send no error code.
         (400, None) => !body.starts_with(b"<"),
         (401 | 403, None) => body.is_empty(),
@@ -155,6 +158,10 @@ mod tests {
             (403, "", true),
             (403, r#"{"error":"access_denied"}"#, true),
             (404, r#"{"error":"invalid_grant"}"#, true),
+            (200, r#"{"error":"invalid_grant"}"#, true),
+            (500, r#"{"error":"invalid_grant"}"#, true),
+            (500, r#"{"error":"unknown_error"}"#, false),
+            (429, r#"{"error":"invalid_grant"}"#, false),
             (302, "", false),
             (400, "<html>", false),
             (400, r#"{"error":"temporarily_unavailable"}"#, false),
@@ -196,7 +203,7 @@ mod tests {
             (200, json, r#"{"access_token":"a","expires_in":3599}"#, Ok(Some(3599))),
             (200, json, r#"{"access_token":"a","expires_in":"3599"}"#, Ok(Some(3599))),
             (200, json, r#"{"access_token":"a","scope":["openid"]}"#, Ok(None)),
-            (200, json, r#"{"error":"invalid_grant"}"#, Err(None)),
+            (200, json, r#"{"error":"invalid_grant"}"#, Err(Some("invalid_grant"))),
             (200, json, "", Err(None)),
             (200, "text/html", r#"{"access_token":"a"}"#, Err(None)),
             (302, json, r#"{"access_token":"a"}"#, Err(None)),

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, header};
 use serde::de::DeserializeOwned;
 use tokio::{
     sync::Semaphore,
@@ -52,19 +52,14 @@ impl Transport {
             let _slot = self.calls.acquire().await;
             (self.http)(request).await
         };
-        let response = timeout(limit, call).await.map_err(|_| format!("no response within {limit:?}"))??;
-        match response.status() {
-            status if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                Err(format!("the provider returned {status}"))
-            }
-            _ => Ok(response),
-        }
+        timeout(limit, call).await.map_err(|_| format!("no response within {limit:?}"))?
     }
 
     /// Sends a discovery or token request, and records whether it failed.
     pub(super) async fn send_tracked(&self, request: Request<Vec<u8>>) -> Result<Response<Vec<u8>>, String> {
         let result = self.send(request).await;
-        *self.failed_at() = result.is_err().then(Instant::now);
+        let is_up = result.as_ref().is_ok_and(|response| !matches!(response.status().as_u16(), 429 | 500..));
+        *self.failed_at() = (!is_up).then(Instant::now);
         result
     }
 

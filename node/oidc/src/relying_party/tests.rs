@@ -18,7 +18,7 @@ pub(crate) fn start_requiring(claim: &str, responses: Vec<(u16, Value)>) -> Arc<
     )
 }
 
-fn start_with(settings: Settings, responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
+pub(crate) fn start_with(settings: Settings, responses: Vec<(u16, Value)>) -> Arc<RelyingParty> {
     let responses = Mutex::new(responses.into_iter());
     let discovery = json!({
         "issuer": "https://id.example",
@@ -201,4 +201,21 @@ async fn a_new_process_does_not_repeat_a_refresh() {
     assert!(authenticate_due(&old, "a").await.is_ok());
     new.store.import_refreshes(&old.store.export_refreshes());
     assert!(authenticate_due(&new, "a").await.unwrap().renewed_cookies.is_some());
+}
+
+#[tokio::test]
+async fn a_refusal_by_dex_ends_the_session() {
+    let party = start(vec![(500, json!({ "error": "invalid_request" }))]);
+    assert_eq!(authenticate_due(&party, "a").await.err(), Some(NoSession::Ended));
+}
+
+#[tokio::test]
+async fn the_wait_for_the_provider_starts_when_the_leases_are_granted() {
+    let (store, key, now) = (SessionStore::default(), Digest(1), tokio::time::Instant::now());
+    store.refreshes().claim(key, now - Duration::from_secs(2));
+    let refresh = async {
+        assert!(matches!(store.claim_locally(key), crate::Claim::Busy(since) if since >= now));
+        crate::RefreshOutcome::Rejected
+    };
+    assert!(store.refresh_once(key, refresh).await.is_some());
 }

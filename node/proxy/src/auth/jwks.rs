@@ -14,7 +14,7 @@ use http::{Request, Uri, header};
 use serde_json::Value;
 use tokio::{
     sync::{Notify, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
 
@@ -30,7 +30,7 @@ use crate::{
         self,
         watch::{DisplayPath, strip_bom},
     },
-    upstream::{Resolution, TargetStatus},
+    upstream::TargetStatus,
 };
 
 /// Total timeout of one JWKS fetch.
@@ -61,6 +61,7 @@ struct Remote {
 struct Document {
     text: String,
     keys: Arc<KeySet>,
+    received_at: Instant,
 }
 
 impl Jwks {
@@ -107,6 +108,12 @@ impl Jwks {
         }
     }
 
+    /// Whether the keys are from at most `floor` before `at`. Older ones do not prove that a token's key is unknown.
+    pub(crate) fn is_current(&self, at: Instant, floor: Duration) -> bool {
+        let Jwks::Url(fetcher) = self else { return true };
+        fetcher.remote.latest.load().as_ref().is_some_and(|it| at - it.received_at <= floor)
+    }
+
     /// Returns the status of the server while there are no keys from it.
     pub(crate) fn missing(&self) -> Option<TargetStatus> {
         let (Jwks::Url(fetcher), None) = (self, self.key_set()) else { return None };
@@ -146,26 +153,17 @@ impl Retained for Fetcher {
 
 impl Remote {
     async fn run(self: Arc<Self>, schedule: KeyRefresh) {
-        let concern = crate::Concern::default();
-        schedule.run(|| self.fetch_and_report(&concern), || self.wait_for_request()).await;
+        schedule.run(|| self.fetch_and_report(), || self.wait_for_request()).await;
     }
 
-    async fn fetch_and_report(&self, concern: &crate::Concern) -> FetchOutcome {
-        let outcome = match self.fetch().await {
-            Ok(max_age) => {
-                concern.clear();
-                self.status.set(Resolution::Resolved);
-                FetchOutcome::Fetched { max_age }
-            }
-            Err(error) => {
-                concern.raise(&format!("failed to fetch the JWKS of app {}: {error}", self.status.app));
-                crate::metrics::jwks_fetch_failed(&self.status.app);
-                self.status.set(Resolution::Failed(error));
-                FetchOutcome::Failed { has_keys: self.latest.load().is_some() }
-            }
-        };
+    async fn fetch_and_report(&self) -> FetchOutcome {
+        let result = self.fetch().await.inspect_err(|_| crate::metrics::jwks_fetch_failed(&self.status.app));
+        self.status.set(result.clone().err(), |app| format!("failed to fetch the JWKS of app {app}"));
         self.fetched.send_replace(());
-        outcome
+        match result {
+            Ok(max_age) => FetchOutcome::Fetched { max_age },
+            Err(_) => FetchOutcome::Failed { has_keys: self.latest.load().is_some() },
+        }
     }
 
     async fn wait_for_request(&self) {
@@ -202,7 +200,11 @@ impl Remote {
 impl Document {
     fn parse(json: &[u8]) -> Result<Arc<Document>, String> {
         let keys = Arc::new(KeySet::parse(json)?);
-        Ok(Arc::new(Document { text: String::from_utf8_lossy(json).into_owned(), keys }))
+        Ok(Arc::new(Document {
+            text: String::from_utf8_lossy(json).into_owned(),
+            keys,
+            received_at: Instant::now(),
+        }))
     }
 }
 

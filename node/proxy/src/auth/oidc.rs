@@ -5,7 +5,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
     sync::Arc,
-    time::Duration,
 };
 
 use flotilla_http::head::Head;
@@ -24,16 +23,14 @@ use crate::{
         SecretValue,
         watch::{self, DisplayPath},
     },
-    upstream::{Resolution, TargetStatus},
+    upstream::TargetStatus,
 };
-
-const DISCOVERY_RETRY: Duration = Duration::from_secs(5);
 
 /// The OpenID Connect clients of one config generation of an app. Routes with the same client settings share one.
 pub(crate) struct Logins {
     pub(crate) clients: Vec<Arc<RelyingParty>>,
     pub(crate) prefixes: PathPrefixes,
-    discoveries: Vec<(Arc<FetchStatus>, AbortOnDropHandle<()>)>,
+    discoveries: Vec<Arc<FetchStatus>>,
 }
 
 /// The (host name, path prefix) pairs of an app that serves only certain paths of a host, such as `shop.example/api`;
@@ -50,19 +47,8 @@ pub(crate) struct LoginRule {
     headers: Vec<(String, Vec<OidcHeaderPart>)>,
 }
 
-/// Reports a provider that has never been reached, until it is.
-async fn discover(client: Arc<RelyingParty>, status: Arc<FetchStatus>) {
-    let concern = crate::Concern::default();
-    while let Err(error) = client.discover().await {
-        concern.raise(&format!(
-            "nobody can log in to app {}: OIDC discovery failed: {error}",
-            client.settings().realm
-        ));
-        status.set(Resolution::Failed(error));
-        tokio::time::sleep(DISCOVERY_RETRY).await;
-    }
-    status.set(Resolution::Resolved);
-}
+/// The name and value of a header that identifies the user. It has no value if a claim is missing.
+pub(crate) struct LoginHeader<'a>(pub(crate) &'a str, Option<String>);
 
 impl Logins {
     /// Starts the OpenID Connect clients of an app and of its routes. Returns `None` if there are none.
@@ -107,28 +93,21 @@ impl Logins {
             let environment =
                 environment(client, context).map_err(|error| format!("access: oidc: {error}"))?;
             let key = Key::fetched("oidc", &client.issuer, client.ca.as_deref(), client.path.clone());
-            Ok::<_, String>(context.state.retain(
-                context.app,
-                key,
-                RelyingParty::start(settings, environment),
-            ))
-        };
-        let clients: Vec<_> = by_path.into_values().map(start).collect::<Result<_, _>>()?;
-        let discover = |client: &Arc<_>| {
             let status = Arc::new(FetchStatus::new(context));
-            let task = context.runtime.spawn(discover(Arc::clone(client), Arc::clone(&status)));
-            (status, AbortOnDropHandle::new(task))
+            let reported = Arc::clone(&status);
+            let report = move |error| {
+                reported.set(error, |app| format!("nobody can log in to app {app}: OIDC discovery failed"))
+            };
+            let client = RelyingParty::start_reporting(settings, environment, report);
+            Ok::<_, String>((context.state.retain(context.app, key, client), status))
         };
-        Ok(Some(Logins {
-            discoveries: clients.iter().map(discover).collect(),
-            clients,
-            prefixes: PathPrefixes::of(&config.ports),
-        }))
+        let (clients, discoveries) = by_path.into_values().map(start).collect::<Result<_, String>>()?;
+        Ok(Some(Logins { clients, discoveries, prefixes: PathPrefixes::of(&config.ports) }))
     }
 
     /// Returns the status of the providers whose discovery document is neither fetched nor inherited.
     pub(crate) fn missing(&self) -> impl Iterator<Item = TargetStatus> {
-        self.clients.iter().zip(&self.discoveries).filter_map(|(client, (status, _))| {
+        self.clients.iter().zip(&self.discoveries).filter_map(|(client, status)| {
             let provider = status
                 .to_target(format!("access:oidc:{}", client.settings().path), &client.settings().issuer)?;
             client.export_metadata().is_none().then_some(provider)
@@ -209,10 +188,8 @@ impl LoginRule {
         claims.satisfy(&self.require)
     }
 
-    /// Sets the configured request headers that pass the signed-in OpenID Connect user's claims and tokens to the
-    /// upstream target. Headers of the same names that the client sent are always removed, even if the claim for a
-    /// header is missing.
-    pub(crate) fn set_headers(&self, user: &User, claims: &Claims, request: &mut Head) {
+    /// Returns the request headers that pass the user's claims and tokens to the upstream target.
+    pub(crate) fn headers(&self, user: &User, claims: &Claims) -> Vec<LoginHeader<'_>> {
         let expand = |part: &OidcHeaderPart| {
             let text = match part {
                 OidcHeaderPart::Text(text) => text.clone(),
@@ -222,12 +199,18 @@ impl LoginRule {
             };
             (!text.is_empty() && !text.contains(char::is_control)).then_some(text)
         };
-        for (name, parts) in &self.headers {
-            request.remove(name.as_bytes());
-            if let Some(value) = parts.iter().map(expand).collect::<Option<String>>() {
-                request.add(name, &[value.as_bytes()]);
-            }
-        }
+        self.headers
+            .iter()
+            .map(|(name, parts)| LoginHeader(name, parts.iter().map(expand).collect()))
+            .collect()
+    }
+}
+
+impl LoginHeader<'_> {
+    /// Removes the client's header of this name, even if there is no value to replace it.
+    pub(crate) fn set(self, request: &mut Head) {
+        request.remove(self.0.as_bytes());
+        self.1.iter().for_each(|value| request.add(self.0, &[value.as_bytes()]));
     }
 }
 
@@ -296,6 +279,8 @@ fn provider_client(config: &OidcClientConfig, context: &AuthContext<'_>) -> Resu
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use serde_json::json;
     use tokio::time::{Instant, timeout};
 

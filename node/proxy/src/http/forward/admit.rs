@@ -228,11 +228,14 @@ pub(super) async fn authorize<C: Downstream>(
         Box::pin(login::serve_endpoint(connection, exchange, bufs, logins)).await?;
     }
     let checks = async {
-        let mut sessions = match &policies.logins {
-            Some(logins) => Box::pin(login::require_session(connection, exchange, bufs, logins)).await?,
-            None => Vec::new(),
+        let policy = policies.of(exchange.route);
+        let (mut sessions, deferred) = match &policies.logins {
+            Some(logins) => {
+                Box::pin(login::require_session(connection, exchange, policy, bufs, logins)).await?
+            }
+            None => Default::default(),
         };
-        for (auth, options) in &policies.of(exchange.route).auth {
+        for (auth, options) in &policy.auth {
             // All logins run first, but the claims of a route's must replace those of the app's JWT.
             if auth.login_rule().is_some() {
                 bufs.add_claims(sessions.remove(0), options);
@@ -246,6 +249,7 @@ pub(super) async fn authorize<C: Downstream>(
             }
             auth.check_access(connection, &worker_config, bufs, options, exchange.route_filters()).await?;
         }
+        deferred.into_iter().for_each(|header| header.set(&mut bufs.request));
         Ok(())
     };
     let result = checks.await;
@@ -358,6 +362,9 @@ pub(super) fn rewrite<C: Downstream>(
     let input =
         template_input(connection, &exchange.worker_config, policy_state.as_deref(), request_id.as_deref());
     let rules = exchange.worker_config.shared.rules();
+    if route_filters.rewrite.is_reversed {
+        exchange.client_host = Some(headers::original_host(request, &connection.client_info).into());
+    }
     phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)?;
     exchange.log_record.iter_mut().for_each(|log_record| log_record.capture_identity(request));
     Ok(())

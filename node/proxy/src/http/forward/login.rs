@@ -8,7 +8,7 @@ use flotilla_oidc::{Endpoint, RelyingParty, Request, Response, User};
 
 use super::{Exchange, RequestBuffers, buffer::read_body};
 use crate::{
-    auth::{Claims, Logins, unix_time},
+    auth::{Claims, LoginHeader, Logins, unix_time},
     http::{
         auth::with_timeout,
         connection::{Connection, Downstream},
@@ -19,6 +19,7 @@ use crate::{
         error::ProxyError,
         error_page,
         headers::{self, BadRequest, ClientInfo},
+        policy::Policy,
     },
 };
 
@@ -68,17 +69,19 @@ pub(super) fn is_logout(exchange: &Exchange, request: &Head) -> bool {
 
 /// Checks that a request has OpenID Connect sessions that satisfy the login rules of its app and route, and sets the
 /// headers that identify the user to the upstream target. The proxy's OpenID Connect cookies are removed from the
-/// request, even on routes that require no login. Returns the claims for each rule.
-pub(super) async fn require_session<C: Downstream>(
+/// request, even on routes that require no login. Returns the claims for each rule, and the headers that must wait
+/// until the other checks have read the client's.
+pub(super) async fn require_session<'a, C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
+    policy: &'a Policy,
     RequestBuffers { request: head, auth_headers, .. }: &mut RequestBuffers,
     logins: &Logins,
-) -> Result<Vec<Claims>, ProxyError> {
+) -> Result<(Vec<Claims>, Vec<LoginHeader<'a>>), ProxyError> {
     // The app and its route often share a client, whose session is then read once.
-    let mut sessions: Vec<Claims> = Vec::new();
+    let (mut sessions, mut deferred) = (Vec::<Claims>::new(), Vec::new());
     let mut previous: Option<(usize, User)> = None;
-    for rule in exchange.policy().auth.iter().filter_map(|(auth, _)| auth.login_rule()) {
+    for rule in policy.auth.iter().filter_map(|(auth, _)| auth.login_rule()) {
         let index = logins.index_of(rule);
         let (claims, user) = match previous.take().zip(sessions.last()) {
             Some(((client, user), claims)) if client == index => (claims.clone(), user),
@@ -90,7 +93,12 @@ pub(super) async fn require_session<C: Downstream>(
             }
         };
         // The access log also shows who was rejected.
-        rule.set_headers(&user, &claims, head);
+        for header in rule.headers(&user, &claims) {
+            match policy.auth.iter().any(|(auth, _)| auth.reads_secret_from(header.0)) {
+                true => deferred.push(header),
+                false => header.set(head),
+            }
+        }
         if !rule.allows(&claims) {
             count_denial(exchange);
             return Err(deny(connection, exchange, head, logins, &logins.clients[index]));
@@ -99,7 +107,7 @@ pub(super) async fn require_session<C: Downstream>(
         previous = Some((index, user));
     }
     headers::remove_login_cookies(head);
-    Ok(sessions)
+    Ok((sessions, deferred))
 }
 
 /// Returns the signed-in user from a request's OpenID Connect session. If there is no session, a browser is redirected
