@@ -239,6 +239,13 @@ impl Agent {
                 probes.borrow_and_update();
                 let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
                 self.secrets.update(&fleet);
+                // The node must not become ready with credentials that were revoked while it was down.
+                if self.readiness.as_ref().is_some_and(|readiness| readiness.is_catching_up())
+                    && let (Some(new), Some(old)) = (&fleet.trust, &self.applied_fleet.trust)
+                    && new.secrets != old.secrets
+                {
+                    self.proxy.reload_files().await;
+                }
                 let is_first = self.running.borrow().applied == 0;
                 if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
@@ -488,6 +495,7 @@ impl Agent {
             .into_iter()
             .filter(|action| self.records.rejection(action.key()).is_none())
             .filter(|action| !self.inherited.contains(&action.key().0))
+            .filter_map(|action| drain::defer_removal(fleet, self.me, &status, action))
             .collect();
             if actions.is_empty() {
                 return acted;

@@ -52,6 +52,7 @@ use crate::{
     worker::{HandshakeLimits, WorkerShared, overload::Overload, watchdog::Watchdog},
 };
 
+mod reload;
 mod restrictions;
 mod targets;
 
@@ -177,6 +178,8 @@ struct Inner {
     stop: CancellationToken,
     /// Wakes the proxy's control loop, so that it rechecks which ports and sessions are due to be closed.
     control_wakeup: Notify,
+    /// Held while files are reloaded, so that older content cannot replace newer.
+    reloading: Arc<tokio::sync::Mutex<()>>,
     changed: watch::Sender<u64>,
     /// For each live [`Changes`] subscription, the apps whose status has changed since the subscriber last read them.
     /// [`Inner::notify_changed`] adds apps to these sets.
@@ -281,6 +284,7 @@ impl Proxy {
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
             control_wakeup: Notify::new(),
+            reloading: Arc::default(),
             changed: watch::Sender::new(0),
             subscribers: Mutex::default(),
             stalled_millis: AtomicU64::new(0),
@@ -339,6 +343,11 @@ impl Proxy {
             parse(&content.map_err(|error| format!("failed to read its file: {error}"))?)
         })?;
         Ok(Box::new(move || String::clone(&file.value.load())))
+    }
+
+    /// Reloads the certificates, CAs and credentials whose files have changed, ahead of the next periodic check.
+    pub fn reload_files(&self) -> std::pin::Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(reload_files(Arc::clone(&*self.0)))
     }
 
     /// Returns the HTTP caches of all apps.
@@ -636,9 +645,9 @@ impl Proxy {
                 Effect::Listen { listener, sockets } => {
                     self.0.command(worker, WorkerCommand::Listen { listener, sockets });
                 }
-                Effect::StartFilters { .. }
-                | Effect::Close { .. }
+                Effect::Close { .. }
                 | Effect::ForceClose { .. }
+                | Effect::AbortBinding { .. }
                 | Effect::AbortUdpSessions { .. } => {}
             }
         }
@@ -651,6 +660,12 @@ impl Proxy {
     /// Returns the status of the config generations of the given apps.
     pub fn status_of<'a>(&self, apps: impl IntoIterator<Item = &'a str>) -> Vec<GenerationStatus> {
         self.0.state().status_of(apps, Instant::now())
+    }
+
+    /// Returns a port that gets optional PROXY headers, which this generation would read as the clients' data.
+    #[doc(hidden)]
+    pub fn port_with_proxy_headers(&self, app: &str, generation: u64) -> Option<u16> {
+        self.0.state().port_with_proxy_headers(app, generation)
     }
 
     /// Whether the proxy accepts TCP connections on this port number, for any app and at any address.
@@ -874,6 +889,11 @@ impl Inner {
     fn reconcile(self: &Arc<Self>, mut state: MutexGuard<'_, ControlState>) {
         let effects = state.reconcile(Instant::now(), self.close_horizon);
         let changed = state.take_changed();
+        for app in &changed {
+            if self.shared.filters.set_running(app, state.running_filters(app)) {
+                self.command_all(|| WorkerCommand::RunFilters { app: Arc::clone(app) });
+            }
+        }
         self.shared.admission.set_contended(state.has_several_apps());
         drop(state);
         self.apply_effects(effects);
@@ -898,14 +918,11 @@ impl Inner {
                     listener: Arc::clone(&listener),
                     sockets: Arc::clone(&sockets),
                 }),
-                Effect::StartFilters { listener_id: listener, binding } => {
-                    self.command_all(|| WorkerCommand::StartFilters {
-                        listener_id: listener,
-                        binding: Arc::clone(&binding),
-                    });
-                }
                 Effect::ForceClose { generation } => {
                     self.command_all(|| WorkerCommand::AbortGeneration { generation })
+                }
+                Effect::AbortBinding { binding } => {
+                    self.command_all(|| WorkerCommand::AbortBinding { binding })
                 }
                 Effect::AbortUdpSessions { listener_id: listener } => {
                     self.command_all(|| WorkerCommand::AbortUdpSessions { listener_id: listener })
@@ -1064,14 +1081,18 @@ async fn watch_files(inner: Weak<Inner>) {
     loop {
         tokio::time::sleep(FILE_POLL_INTERVAL).await;
         let Some(strong) = inner.upgrade() else { return };
-        let with_files = strong.state().reloadables();
-        drop(strong);
-        if with_files.is_empty() {
-            continue;
-        }
-        // Disks can be slow, and health checks run on this thread.
-        if let Err(error) = crate::filesystem::disk::batch(move || with_files.refresh()).await {
-            tracing::warn!(%error, "failed to check files for changes");
-        }
+        reload_files(strong).await;
+    }
+}
+
+async fn reload_files(inner: Arc<Inner>) {
+    let (with_files, reloading) = (inner.state().reloadables(), Arc::clone(&inner.reloading));
+    drop(inner);
+    let _turn = reloading.lock().await;
+    // Disks can be slow, and health checks run on this thread.
+    if !with_files.is_empty()
+        && let Err(error) = crate::filesystem::disk::batch(move || with_files.refresh()).await
+    {
+        tracing::warn!(%error, "failed to check files for changes");
     }
 }
