@@ -106,11 +106,13 @@ pub(crate) fn verify_token(
     {
         return Err(JwtError::Algorithm);
     }
-    keys.verify(&jwt).map_err(|error| match error {
-        SignatureError::UnknownKey => JwtError::UnknownKey,
-        SignatureError::Invalid => JwtError::Signature,
-    })?;
-    check_claims(&jwt.claims().ok_or(JwtError::Malformed)?, config, now)
+    let claims = || check_claims(&jwt.claims().ok_or(JwtError::Malformed)?, config, now);
+    match keys.verify(&jwt) {
+        Ok(()) => claims(),
+        // Fetches are rate-limited, so none is spent on a token that no key would make valid.
+        Err(SignatureError::UnknownKey) => claims().and(Err(JwtError::UnknownKey)),
+        Err(SignatureError::Invalid) => Err(JwtError::Signature),
+    }
 }
 
 /// Returns the JWTs that a request may carry in cookies: the non-empty values of all cookies with this name (RFC 6265

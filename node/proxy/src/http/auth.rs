@@ -175,23 +175,27 @@ impl JwtAuth {
         options: &AuthOptions,
         metrics: &AuthMetrics,
     ) -> Result<(), ProxyError> {
-        let mut has_waited = false;
+        let mut waited_since = None;
         loop {
             let watch = self.keys.subscribe();
+            let is_current =
+                waited_since.is_some_and(|at| self.keys.is_current(at, self.config.refresh_floor));
             let set = self.keys.key_set();
             let checked = set
                 .as_ref()
                 .map(|set| jwt::verify_token(token, set, &self.config, &options.jwt_algorithms, unix_time()));
             match checked {
                 Some(Ok(())) => return Ok(()),
-                Some(Err(JwtError::UnknownKey)) | None if !has_waited => {}
-                Some(Err(reason)) => return Err(reject_token(reason, metrics)),
-                None => {
+                Some(Err(JwtError::UnknownKey)) | None if waited_since.is_none() => {}
+                Some(Err(reason)) if reason != JwtError::UnknownKey || is_current => {
+                    return Err(reject_token(reason, metrics));
+                }
+                Some(Err(_)) | None => {
                     metrics.jwt_failed.inc();
                     return Err(ProxyError::AuthUnavailable);
                 }
             }
-            has_waited = true;
+            waited_since = Some(tokio::time::Instant::now());
             with_timeout(connection, self.config.timeout, self.keys.refetch(watch)).await?;
         }
     }
@@ -270,18 +274,19 @@ fn tighten_deadline<C: Downstream>(connection: &mut Connection<C>, timeout: Dura
     previous
 }
 
-/// Waits at most `timeout` for an auth check to finish. Returns `None` if it timed out.
+/// Waits at most `timeout` for an auth check to finish, beside the request's own timeout. Returns `None` if it timed out.
 pub(super) async fn with_timeout<C: Downstream, F: Future>(
     connection: &mut Connection<C>,
     timeout: Duration,
     check: F,
 ) -> Result<Option<F::Output>, ProxyError> {
-    let previous = tighten_deadline(connection, timeout);
+    let left = connection.deadline.suspend(&connection.worker.clock);
+    tighten_deadline(connection, timeout);
     let Connection { deadline, worker, .. } = &mut *connection;
     deadline.start(&worker.clock, TimeoutKind::Upstream, timeout);
     let until = deadline.timer.deadline();
     let result = worker.clock.timeout_at(&deadline.timer, until, check).await;
-    deadline.set_hard_deadline(previous);
+    deadline.set_hard_deadline(worker.clock.after_millis(left));
     match result {
         Ok(output) => Ok(Some(output)),
         Err(Expiry::Deadline) => Ok(None),

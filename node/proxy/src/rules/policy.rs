@@ -71,7 +71,7 @@ pub(crate) struct AuthOptions {
 /// its routes.
 pub(crate) struct Policies {
     pub(crate) app: Policy,
-    /// For the requests to authorization services, which have their own timeouts.
+    /// For the requests to authorization services and the calls of filters, which have their own timeouts.
     pub(crate) auth_service: Option<Box<Policy>>,
     /// The request policy (such as access rules, rate limits and auth) of each route, by route index, with `None` where
     /// the app's policy applies. Empty if no route has its own.
@@ -170,7 +170,9 @@ impl Policies {
         let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
         let gets_foreign_logins = logins.is_none() && has_path_prefix(config);
         let timeouts = Timeouts { response_header: Duration::ZERO, ..app.timeouts.clone() };
-        let auth_service = config.has_auth_service.then(|| Box::new(Policy { timeouts, ..app.clone() }));
+        let retry = RetryConfig { per_try_timeout: Duration::ZERO, ..app.retry.clone() };
+        let auth_service = (config.has_auth_service || !config.filters.is_empty())
+            .then(|| Box::new(Policy { timeouts, retry, ..app.clone() }));
         let Builder { app_cache, state, .. } = builder;
         Ok((Policies { app, auth_service, routes, logins, gets_foreign_logins, has_cors, app_cache }, state))
     }

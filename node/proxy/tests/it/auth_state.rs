@@ -156,3 +156,59 @@ async fn the_target_gets_only_verified_tokens_and_each_header_the_claims_of_its_
         assert!(expected != 200 || names == [Some("ann"), Some("phone")], "{forwarded}");
     }
 }
+
+#[tokio::test]
+async fn a_token_with_a_new_key_is_rejected_only_by_a_current_key_set() {
+    let (short, long) = (Duration::from_millis(100), Duration::from_secs(3));
+    let check = async |(second, delay, timeout, refresh_floor, expected): (
+        &'static str,
+        Duration,
+        Duration,
+        Duration,
+        u16,
+    )| {
+        let first = Mutex::new(Some(r#"{"keys": [{"kty": "oct", "k": "b2xk"}]}"#));
+        let server = Origin::new(move |mut stream| {
+            let (body, delay) =
+                first.lock().unwrap().take().map_or((second, delay), |body| (body, Duration::ZERO));
+            Box::pin(async move {
+                let Ok(_) = read_head(&mut stream).await else { return };
+                tokio::time::sleep(delay).await;
+                send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
+                    .await;
+            })
+        })
+        .await;
+        let (proxy, origin) = (proxy(), Origin::http("ok").await);
+        let ((mut config, listen), jwks) =
+            (app(Http, &[origin.address]), format!("http://{}/", server.address));
+        config.access.jwt = Some(JwtConfig { timeout, refresh: HOUR, refresh_floor, ..jwt(jwks) });
+        // The wait for keys does not count towards this.
+        config.timeouts.request = long - short;
+        serve(&proxy, &config).await;
+        let has_keys = || proxy.status()[0].targets.iter().all(|target| target.pool != "access:jwks");
+        eventually("the first keys are fetched", has_keys).await;
+        tokio::time::sleep(2 * short).await;
+        assert_eq!(status_for(listen, &token()).await, expected, "{second} after {delay:?}");
+    };
+    let cases = [
+        (KEYS, long, TIMEOUT, short, 200),
+        (KEYS, HOUR, short, short, 503),
+        ("down", short, TIMEOUT, short, 503),
+        (NO_KEYS, short, TIMEOUT, short, 401),
+        (NO_KEYS, short, short, HOUR, 401),
+    ];
+    futures_util::future::join_all(cases.map(check)).await;
+}
+
+#[tokio::test]
+async fn a_secret_is_in_use_once_a_reload_has_returned() {
+    let secrets = flotilla_proxy::files::MemoryDirectory::create("secret:reloaded").unwrap();
+    let (proxy, origin) = (proxy(), Origin::http("ok").await);
+    let ((mut config, listen), file) = (app(Http, &[origin.address]), secrets.write("keys", "old".into()));
+    config.access.api_key = Some(ApiKeyConfig { file, header: "authorization".into() });
+    serve(&proxy, &config).await;
+    secrets.write("keys", "new".into());
+    proxy.reload_files().await;
+    assert_eq!([status_for(listen, "Bearer old").await, status_for(listen, "Bearer new").await], [401, 200]);
+}

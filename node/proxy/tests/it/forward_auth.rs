@@ -186,6 +186,7 @@ async fn the_service_may_take_longer_than_the_targets() {
     let (pool, path) = ("default".to_owned(), "/".to_owned());
     app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
     app.timeouts.response_header = Duration::from_millis(100);
+    app.retry.per_try_timeout = app.timeouts.response_header;
     serve(&proxy, &app).await;
     assert_eq!(status(&exchange(listen, "").await.0), 403);
 }

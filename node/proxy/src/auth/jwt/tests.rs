@@ -86,6 +86,11 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
         ("kid of another key", hs256(Some("a"), &t), Err(JwtError::Signature)),
         ("no kid", hs256(None, &t), Ok(())),
         ("no kid, unknown key", hs256(None, &u), Err(JwtError::UnknownKey)),
+        (
+            "unknown kid, expired",
+            token(Algorithm::HS256, Some("c"), &json!({"exp": 1}), &s),
+            Err(JwtError::Expired),
+        ),
         ("unknown kid", hs256(Some("c"), &s), Err(JwtError::UnknownKey)),
         (
             "algorithm not allowed",
@@ -359,4 +364,20 @@ async fn scheduled_fetches_do_not_delay_a_requested_one() {
         .run(fetch, || sleep_until(start + second * 12));
     timeout(second * 35, run).await.unwrap_err();
     assert_eq!(times.take(), [0, 10, 12, 22, 32]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_backoff_stays_short_while_there_are_no_keys() {
+    use flotilla_oidc::key_refresh::{FetchOutcome, KeyRefresh};
+    for (has_keys, expected) in [(true, vec![0, 1, 3, 7, 15]), (false, vec![0, 1, 3, 7, 12, 17])] {
+        let (start, second, times) =
+            (tokio::time::Instant::now(), Duration::from_secs(1), std::cell::RefCell::new(Vec::new()));
+        let fetch = || {
+            times.borrow_mut().push(start.elapsed().as_secs());
+            std::future::ready(FetchOutcome::Failed { has_keys })
+        };
+        let run = KeyRefresh { interval: second * 99, floor: second }.run(fetch, std::future::pending::<()>);
+        tokio::time::timeout(second * 20, run).await.unwrap_err();
+        assert_eq!(times.take(), expected);
+    }
 }
