@@ -1,11 +1,13 @@
 //! Access log sinks: stdout, files, the systemd journal, and syslog over UDP, TCP or a Unix socket.
 
 use std::{
+    collections::VecDeque,
     fs::{File, OpenOptions},
     io::{self, Write as _},
     net::SocketAddr,
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -22,6 +24,7 @@ use super::{Record, format};
 use crate::{
     config::{LogConfig, LogTo},
     filesystem::disk,
+    limit::lock,
     metrics,
 };
 
@@ -37,6 +40,37 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the name of a UDP syslog server is resolved. Its old address need not report an error.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+/// Queued lines are joined into one write until it has this size.
+const WRITE_BYTES: usize = 64 << 10;
+/// How many writes may be queued for one sink. Further lines are dropped.
+const QUEUE_MAX: usize = 64;
+
+/// The lines that wait for a sink. The sink writes the rest and ends when this is dropped.
+pub(super) struct Queue {
+    writes: Arc<Mutex<VecDeque<Lines>>>,
+    wake: mpsc::Sender<()>,
+}
+
+impl Queue {
+    /// Returns a queue, and the task that writes its lines.
+    pub(super) fn new(to: LogTo) -> (Queue, impl Future<Output = ()>) {
+        let (writes, (wake, woken)) = (Arc::default(), mpsc::channel(1));
+        (Queue { writes: Arc::clone(&writes), wake }, run(to, writes, woken))
+    }
+
+    pub(super) fn push(&self, lines: Lines) {
+        let mut writes = lock(&self.writes);
+        if let Some(last) = writes.back_mut().filter(|last| last.text.len() < WRITE_BYTES) {
+            last.ends.extend(lines.ends.iter().map(|end| last.text.len() + end));
+            last.text.extend(lines.text);
+        } else if writes.len() < QUEUE_MAX {
+            writes.push_back(lines);
+        } else {
+            metrics::log_lines("receiver", lines.len());
+        }
+        let _already_woken = self.wake.try_send(());
+    }
+}
 
 /// A batch of newline-terminated access log lines for one sink.
 #[derive(Default)]
@@ -107,11 +141,12 @@ fn is_syslog_hostname(text: &str) -> bool {
 }
 
 /// Writes queued access log lines to their sink until the queue is closed.
-pub(super) async fn run(to: LogTo, mut queue: mpsc::Receiver<Lines>) {
+async fn run(to: LogTo, writes: Arc<Mutex<VecDeque<Lines>>>, mut woken: mpsc::Receiver<()>) {
     let (mut sink, mut peer) = (None, None);
     let mut failed_at: Option<Instant> = None;
     let concern = crate::Concern::default();
-    while let Some(lines) = queue.recv().await {
+    while !lock(&writes).is_empty() || woken.recv().await.is_some() {
+        let Some(lines) = lock(&writes).pop_front() else { continue };
         if failed_at.is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY) {
             metrics::log_lines("receiver", lines.len());
             continue;
@@ -317,11 +352,11 @@ mod tests {
     #[tokio::test]
     async fn one_datagram_does_not_prove_that_a_syslog_server_is_back() {
         let address = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
-        let (sender, queue) = mpsc::channel(1);
+        let (queue, task) = Queue::new(LogTo::SyslogUdp(address.clone()));
         let send = async || {
             let mut lines = Lines::default();
             lines.add(|text| text.push(b'x'));
-            assert!(sender.send(lines).await.is_ok());
+            queue.push(lines);
             tokio::task::yield_now().await;
         };
         let is_raised = || crate::Concern::all().iter().any(|concern| concern.contains(&address));
@@ -339,7 +374,7 @@ mod tests {
             assert!(arrives().await && !is_raised());
         };
         tokio::select! {
-            () = run(LogTo::SyslogUdp(address.clone()), queue) => unreachable!("the queue is open"),
+            () = task => unreachable!("the queue is open"),
             () = test => {}
         }
     }
@@ -354,6 +389,21 @@ mod tests {
         let sink = write(&new, Some(due), &mut peer, Lines::default()).await;
         let Ok(OpenSink::Udp(socket, _)) = sink else { panic!("a UDP sink") };
         assert_eq!(socket.peer_addr().unwrap(), addresses[1]);
+    }
+
+    #[test]
+    fn the_capacity_of_a_queue_does_not_depend_on_how_its_lines_are_grouped() {
+        for group in [1, 7, 256] {
+            let (queue, _stalled) = Queue::new(LogTo::Stdout);
+            for _ in 0..40_000 / group {
+                let mut lines = Lines::default();
+                (0..group).for_each(|_| lines.add(|text| text.extend([b'x'; 255])));
+                queue.push(lines);
+            }
+            let writes = lock(&queue.writes);
+            let intact = writes.iter().flat_map(|lines| lines.iter(1)).filter(|line| **line == [b'x'; 255]);
+            assert!((16_384..17_000).contains(&intact.count()), "{group}");
+        }
     }
 
     #[test]

@@ -20,15 +20,13 @@ use crate::{
     metrics,
 };
 
-/// Maximum number of groups of up to 256 access log lines that may be queued for one log sink.
-const QUEUE_MAX: usize = 64;
 /// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the access log destinations may take to write the remaining lines at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SinkHandle {
-    lines: mpsc::Sender<Lines>,
+    queue: sink::Queue,
     last_used: Instant,
 }
 
@@ -115,15 +113,13 @@ impl Writer {
 
     fn send(&mut self, to: &LogTo, lines: Lines) {
         if !self.sinks.contains_key(to) {
-            let (sender, queue) = mpsc::channel(QUEUE_MAX);
-            self.tasks.spawn(sink::run(to.clone(), queue));
-            self.sinks.insert(to.clone(), SinkHandle { lines: sender, last_used: Instant::now() });
+            let (queue, task) = sink::Queue::new(to.clone());
+            self.tasks.spawn(task);
+            self.sinks.insert(to.clone(), SinkHandle { queue, last_used: Instant::now() });
         }
         let handle = self.sinks.get_mut(to).expect("the sink was just inserted");
         handle.last_used = Instant::now();
-        if let Err(full) = handle.lines.try_send(lines) {
-            metrics::log_lines("receiver", full.into_inner().len());
-        }
+        handle.queue.push(lines);
     }
 
     /// Closes all access log sinks, and gives them time to write their queued lines.
