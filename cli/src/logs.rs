@@ -137,8 +137,8 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
 }
 
 fn print_batch(reply: &LogsReply, log_table: &mut LogTable, globals: &GlobalArgs) -> Result<(), Failure> {
-    for node in &reply.silent {
-        globals.output.note(format!("no data from {node}"));
+    for reason in &reply.silent {
+        globals.output.note(format!("records may be missing: {reason}"));
     }
     if reply.lost > 0 {
         let lost = usize::try_from(reply.lost).unwrap_or(usize::MAX);

@@ -132,7 +132,7 @@ async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
 #[tokio::test]
 #[ignore = "long scenario"]
 async fn an_app_without_an_access_log_is_recorded_while_its_logs_are_followed() {
-    let fleet = TestFleet::start(PROGRAM, 2).await;
+    let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let origin = Http::start("origin");
     fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], "")).await.assert_exit(0);
     let cli = fleet.cli_with_program(Path::new(PROGRAM), &[0]);
@@ -156,4 +156,16 @@ async fn an_app_without_an_access_log_is_recorded_while_its_logs_are_followed() 
             }
         }
     }
+    fleet.node_mut(1).kill();
+    fleet.node_mut(1).start().await;
+    let is_listed = std::cell::Cell::new(false);
+    let read = async {
+        while !lines.next_line().await.unwrap().unwrap().contains("/again") {}
+        is_listed.set(true);
+    };
+    let request = eventually("the restarted node is followed again", SOON, async || {
+        let response = get(fleet.node(1).port(8080), "/again").await;
+        if is_listed.get() { Ok(()) } else { Err(format!("{response:?}")) }
+    });
+    tokio::join!(read, request);
 }

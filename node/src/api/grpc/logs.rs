@@ -4,8 +4,9 @@
 //! [`REORDER_WINDOW`]. Fleet events about the app are interleaved with them.
 
 use std::{
+    collections::BTreeSet,
     mem,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -16,7 +17,7 @@ use futures_util::{Stream, StreamExt as _};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
-    time::{Instant, Interval, MissedTickBehavior, interval, timeout, timeout_at},
+    time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
 use tonic::{Code, Request, Status};
 
@@ -33,6 +34,8 @@ const REORDER_WINDOW: Duration = Duration::from_millis(300);
 /// How long a node may take to respond and send its past log records. After that, the merged log stream continues
 /// without waiting for it.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often a followed stream looks for new nodes, and reconnects to those that it has lost.
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 /// For a request to read the access log without `follow` (continuous streaming): how long the node waits for further
 /// records after it has sent the stored ones. The wait picks up the newest records, which a worker thread may buffer
 /// for up to one timer tick.
@@ -202,38 +205,23 @@ pub(super) fn merged(
             }
         }
     });
-    let members = replica.fleet();
-    let present = members.members.iter().filter(|(_, member)| member.availability != Availability::Left);
-    let wanted: Vec<_> =
-        present.filter(|(_, member)| query.node.is_empty() || member.name == query.node).collect();
+    let wanted = wanted_nodes(replica, query);
     if wanted.is_empty() {
         return Err(Status::not_found(format!("there is no node `{}`", query.node)));
     }
     let sources = wanted.len() + 1;
-    for (node, member) in wanted {
-        if *node == replica.me() {
-            let stream = local(shared, visibility.clone(), query.clone());
-            let sender = out.clone();
-            tasks.spawn(async move {
-                let mut stream = std::pin::pin!(stream);
-                while let Some(reply) = stream.next().await {
-                    if sender.send(reply).await.is_err() {
-                        return;
-                    }
-                }
-            });
-        } else {
-            let mut forwarded = forward::mark(fleet::clone_request(request));
-            forwarded.get_mut().since_ms = since_ms;
-            tasks.spawn(stream_from_node(
-                replica.clone(),
-                *node,
-                Member::clone(member),
-                forwarded,
-                out.clone(),
-            ));
-        }
+    if wanted.contains(&replica.me()) {
+        let (stream, sender) = (local(shared, visibility, query.clone()), out.clone());
+        tasks.spawn(async move {
+            let mut stream = std::pin::pin!(stream);
+            while let Some(reply) = stream.next().await
+                && sender.send(reply).await.is_ok()
+            {}
+        });
     }
+    let mut forwarded = forward::mark(fleet::clone_request(request));
+    forwarded.get_mut().since_ms = since_ms;
+    tasks.spawn(stream_from_peers(Arc::downgrade(replica), forwarded, out));
     let mut tick = interval(REORDER_WINDOW);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let merging = MergedLogStream {
@@ -262,46 +250,87 @@ fn since_after(request: &WatchLogsRequest, now_us: u64) -> WatchLogsRequest {
     WatchLogsRequest { since_ms, ..request.clone() }
 }
 
-/// Relays another node's log records to `sender`, or the reason why they are unavailable.
-async fn stream_from_node(
-    replica: Arc<Replica>,
-    node: NodeId,
-    member: Member,
+fn wanted_nodes(replica: &Replica, query: &WatchLogsRequest) -> Vec<NodeId> {
+    let fleet = replica.fleet();
+    let present = fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left);
+    present
+        .filter(|(_, member)| query.node.is_empty() || member.name == query.node)
+        .map(|(node, _)| *node)
+        .collect()
+}
+
+/// Relays the log records of the other nodes to `sender`; with `follow`, also of those that join later.
+async fn stream_from_peers(
+    replica: Weak<Replica>,
     request: Request<WatchLogsRequest>,
     sender: mpsc::Sender<LogsReply>,
 ) {
-    let unavailable =
-        |reason: String| LogsReply { silent: vec![reason], is_live: true, ..LogsReply::default() };
-    let Member { name, binary_version, .. } = member;
-    let call = async {
+    let (mut tasks, mut known) = (JoinSet::new(), BTreeSet::new());
+    while let Some((me, wanted)) = replica.upgrade().map(|it| (it.me(), wanted_nodes(&it, request.get_ref())))
+    {
+        for node in wanted.into_iter().filter(|node| *node != me && known.insert(*node)) {
+            tasks.spawn(stream_from_node(
+                replica.clone(),
+                node,
+                fleet::clone_request(&request),
+                sender.clone(),
+            ));
+        }
+        if !request.get_ref().follow {
+            break;
+        }
+        sleep(RECONNECT_INTERVAL).await;
+    }
+    while tasks.join_next().await.is_some() {}
+}
+
+/// Relays another node's log records to `sender`, or the reason why they are unavailable. With `follow`, it reconnects
+/// until the node has left, and reports each outage once.
+async fn stream_from_node(
+    replica: Weak<Replica>,
+    node: NodeId,
+    request: Request<WatchLogsRequest>,
+    sender: mpsc::Sender<LogsReply>,
+) -> Option<()> {
+    let (mut since_ms, mut since, mut is_reported) = (request.get_ref().since_ms, Instant::now(), false);
+    loop {
+        let member = Member::clone(replica.upgrade()?.fleet().members.get(&node)?);
+        let Member { name, binary_version, .. } =
+            Some(member).filter(|it| it.availability != Availability::Left)?;
         let channel = replica
+            .upgrade()?
             .peers
             .channel(node, PeerChannel::for_watch())
-            .map_err(|err| Status::unavailable(err.to_string()))?;
-        fleet::client(channel).watch_logs(request).await
-    };
-    let reply = match timeout(NODE_TIMEOUT, call).await {
-        Ok(Ok(stream)) => {
-            let mut stream = stream.into_inner();
-            loop {
-                match stream.message().await {
-                    Ok(Some(reply)) => {
-                        if sender.send(reply).await.is_err() {
-                            return;
-                        }
-                    }
-                    Ok(None) => return,
-                    Err(_) => break unavailable(format!("{name} disconnected")),
+            .map_err(|err| Status::unavailable(err.to_string()));
+        let mut attempt = fleet::clone_request(&request);
+        let elapsed_ms = u64::try_from(since.elapsed().as_millis()).ok()?;
+        attempt.get_mut().since_ms = since_ms.map(|ms| ms.saturating_add(elapsed_ms));
+        let call = async { fleet::client(channel?).watch_logs(attempt).await };
+        let reason = match timeout(NODE_TIMEOUT, call).await {
+            Ok(Ok(mut stream)) => loop {
+                match stream.get_mut().message().await {
+                    Ok(Some(reply)) => sender.send(reply).await.ok()?,
+                    Ok(None) if !request.get_ref().follow => return None,
+                    Ok(None) | Err(_) => break format!("{name} disconnected"),
                 }
+                (since_ms, since, is_reported) = (Some(0), Instant::now(), false);
+            },
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                format!("{name} runs {binary_version}, which does not support log streaming")
             }
+            Ok(Err(_)) | Err(_) => format!("{name} did not respond"),
+        };
+        if !mem::replace(&mut is_reported, true) {
+            sender
+                .send(LogsReply { silent: vec![reason], is_live: true, ..LogsReply::default() })
+                .await
+                .ok()?;
         }
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            unavailable(format!("{name} runs {binary_version}, which does not support log streaming"))
+        if !request.get_ref().follow {
+            return None;
         }
-        Ok(Err(_)) | Err(_) => unavailable(format!("{name} did not respond")),
-    };
-    // The caller may have disconnected.
-    let _result = sender.send(reply).await;
+        sleep(RECONNECT_INTERVAL).await;
+    }
 }
 
 struct MergedLogStream {

@@ -59,7 +59,9 @@ function requests({ app, params, signal }, frame) {
   const onMessage = (value) => {
     if (!value) return;
     const received = value.records.slice(-REQUESTS_MAX).map(requestEntry).reverse();
-    if (value.lost) received.push({ id: ++lastRequestId, timeMs: Date.now(), app: "", node: "", text: `${value.lost} requests were not received`, tone: "warning" });
+    const warn = (text) => received.push({ id: ++lastRequestId, timeMs: Date.now(), app: "", node: "", text, tone: "warning" });
+    if (value.lost) warn(`${value.lost} requests were not received`);
+    for (const reason of value.silent) warn(`Requests may be missing: ${reason}`);
     entries = [...received, ...entries].slice(0, REQUESTS_MAX);
     render();
   };
