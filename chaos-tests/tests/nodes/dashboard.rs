@@ -118,7 +118,20 @@ async fn an_app_whose_only_target_refuses_connections_is_critical() {
     browser.click("#target-health [data-key=all]").await;
     browser.wait_for_count("#target-health .cell[data-tone=good]", 3).await;
     browser.click("#target-health [data-key=failing]").await;
+    // A hidden tab ends its stream, which the browser then lists as a loaded resource, and still updates its title.
+    let set_hidden = |is_hidden: bool| {
+        format!(
+            "performance.clearResourceTimings();
+            Object.defineProperty(document, 'hidden', {{ value: {is_hidden}, configurable: true }});
+            document.dispatchEvent(new Event('visibilitychange'))"
+        )
+    };
+    browser.evaluate(&set_hidden(true)).await;
+    let has_ended = "performance.getEntriesByType('resource').some(({ name }) => name.includes('/v1/watch'))";
+    browser.wait_until("the stream has ended", has_ended).await;
     drop(target);
+    browser.wait_until("the title has the health", "document.title.startsWith('Critical')").await;
+    browser.evaluate(&set_hidden(false)).await;
     browser.wait_for_count("#target-health .cell[data-tone=bad]", 3).await;
     go_to(&mut browser, "").await;
     browser.wait_for_text("#headline", "Critical").await;

@@ -59,13 +59,15 @@ export function subscribe(path, signal, onMessage) {
   connect();
 }
 
-/** Reconnects with the current subscriptions. */
+document.addEventListener("visibilitychange", connect);
+
+/** Reconnects with the current subscriptions. A hidden tab holds no connection, because all tabs together get only six. */
 function connect() {
   connection.abort();
   connection = new AbortController();
   const { signal } = connection;
   // Subscriptions that are added in the same tick share one request.
-  queueMicrotask(() => !signal.aborted && subscriptions.size && listen(signal));
+  queueMicrotask(() => !signal.aborted && !document.hidden && subscriptions.size && listen(signal));
 }
 
 async function listen(signal) {

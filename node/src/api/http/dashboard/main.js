@@ -22,6 +22,7 @@ import { SUBSCRIPTIONS, render, setRenderer, state } from "./state.js";
 
 const RETRY_MS = 1000;
 const REGIONS_REFRESH_MS = 5000;
+const TITLE_REFRESH_MS = 5000;
 
 /** The pages by the first segment of their URL. `detail` is the page for URLs with further segments. Members of a team have no access to a fleet-wide page. */
 const PAGES = new Map([
@@ -200,6 +201,8 @@ addEventListener("keydown", (event) => {
   shouldFocusSearch = true;
   render();
 });
+// A hidden tab has no subscriptions, but its title shows the fleet's health.
+setInterval(() => session && document.hidden && request("GET", "/v1/health").then((health) => handleMessage("/v1/health", health), handleDisconnect), TITLE_REFRESH_MS);
 setRenderer(renderPage);
 onDisconnect(handleDisconnect);
 render();
