@@ -273,7 +273,9 @@ impl<S: HttpContext> Instance<S> {
     /// Moves the body data that is buffered for the WebAssembly filter to the end of the output buffer `to`.
     pub fn take_body(&mut self, id: i32, direction: Direction, to: &mut Vec<u8>) {
         if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
-            to.append(context.body(direction));
+            // An idle stream keeps no buffer.
+            let body = std::mem::take(context.body(direction));
+            if to.is_empty() { *to = body } else { to.extend(body) }
         }
     }
 
@@ -385,6 +387,13 @@ impl<S: HttpContext> Instance<S> {
     /// send.
     pub fn take_calls(&mut self) -> Vec<Call> {
         std::mem::take(&mut self.store.data_mut().queued_calls)
+    }
+
+    /// Whether a pending call was made for a request that has not ended.
+    pub fn is_call_of_request(&self, call: u32) -> bool {
+        let state = self.store.data();
+        let is_open = |id: i32| state.contexts.contains_key(&id) && !state.awaiting_done.contains(&id);
+        state.pending_calls.get(&call).is_some_and(|call| is_open(call.context))
     }
 
     /// Delivers the response to an outbound HTTP or gRPC call to the WebAssembly filter that made the call.

@@ -56,6 +56,7 @@ mod limit_usage;
 mod port_owners;
 mod preflight;
 mod probe_listener;
+mod removed_ports;
 mod shutdown;
 mod status;
 #[cfg(test)]
@@ -76,8 +77,6 @@ pub use status::{GenerationStatus, Phase, PortState, PortStatus, PrepareError, U
 pub(crate) enum Effect {
     /// Instructs the worker threads to start accepting connections on a listener.
     Listen { listener: Arc<ListenerState>, sockets: Arc<PortSockets> },
-    /// Instructs the worker threads to start an app's WebAssembly filters for a listening port.
-    StartFilters { listener_id: u64, binding: Arc<PortBinding> },
     /// The port is closing: the worker threads must release its listener, and then [`ControlState::remove_closed_port`]
     /// must be called.
     Close { key: PortKey, listener_id: u64 },
@@ -85,6 +84,8 @@ pub(crate) enum Effect {
     AbortUdpSessions { listener_id: u64 },
     /// The remaining sessions of this config generation must be force-closed.
     ForceClose { generation: u64 },
+    /// The remaining sessions of an app on a port that it has left must be force-closed.
+    AbortBinding { binding: u64 },
 }
 
 #[derive(Default)]
@@ -94,6 +95,7 @@ pub(crate) struct ControlState {
     /// leaves half of the slots in its tree nodes unused.
     ports: BTreeMap<PortKey, Box<Port>>,
     force_closes: Vec<ScheduledClose>,
+    removed_ports: removed_ports::RemovedPorts,
     /// The apps whose ports and config generations the proxy must re-examine in its next reconciliation pass.
     dirty: BTreeSet<Arc<str>>,
     /// Ports that were bound while preparing an app's config generation, even if the preparation failed. The proxy's
@@ -129,7 +131,7 @@ pub(crate) struct ControlState {
 
 /// The TLS and authentication settings that were loaded from files, and must be reloaded when those change.
 pub(crate) struct Reloadables {
-    tls: Vec<Arc<Tls>>,
+    pub(crate) tls: Vec<Arc<Tls>>,
     transports: Vec<Arc<UpstreamTransport>>,
     auth: Vec<Arc<dyn Reload>>,
 }
@@ -463,6 +465,26 @@ impl ControlState {
             .chain(removed.filter(move |removed| *removed.config.app == *app))
     }
 
+    /// Returns the generations of an app whose filters run without requests: those that a port routes to, the stable one
+    /// first, and then those that wait to serve, the newest first.
+    pub(crate) fn running_filters(&self, name: &str) -> Vec<Arc<Generation>> {
+        let Some(app) = self.apps.get(name) else { return Vec::new() };
+        let mut running = Vec::new();
+        for (number, entry) in
+            app.generations.iter().rev().filter(|(_, entry)| !entry.generation.filters.is_empty())
+        {
+            let owners =
+                || port_keys(&entry.generation.config).filter_map(|key| self.ports.get(&key)?.owner(name));
+            let is_routed = owners().any(|owner| owner.serves(&entry.generation));
+            if is_routed || entry.holds_ports() && owners().next().is_some() {
+                let is_canary = app.shares.is_some_and(|shares| shares.newer == *number);
+                running.push(((entry.phase != Phase::Serving, is_canary, !is_routed), &entry.generation));
+            }
+        }
+        running.sort_by_key(|(rank, _)| *rank);
+        running.into_iter().map(|(_, generation)| Arc::clone(generation)).collect()
+    }
+
     /// Overrides the load balancing weights of targets in all config generations of an app, including those that are
     /// prepared later.
     pub(crate) fn set_weights(&mut self, app: &str, weights: &Weights, compiler: &Compiler<'_>) {
@@ -560,12 +582,7 @@ impl ControlState {
         if let Some(entry) = app_state.generations.get(&numbers[0]) {
             metrics::set_serving_generation(&entry.generation.config.app, numbers[0]);
         }
-        let mut effects = Vec::new();
-        for key in ports {
-            effects.extend(self.switch_port(app, key));
-            effects.extend(self.ports.get(&key).and_then(|port| port.start_filters(app)));
-        }
-        Ok(effects)
+        Ok(ports.into_iter().filter_map(|key| self.switch_port(app, key)).collect())
     }
 
     /// Switches a port to the app's desired configuration, with one atomic store.
@@ -608,7 +625,6 @@ impl ControlState {
         if !released.is_empty() {
             for (_, port) in self.ports.iter_mut().filter(|(key, _)| released.contains(&key.port)) {
                 effects.extend(port.listen());
-                effects.extend(port.owners.keys().filter_map(|app| port.start_filters(app)));
                 self.changed.extend(port.owners.keys().cloned());
             }
         }
@@ -697,6 +713,7 @@ impl ControlState {
                 .into_iter()
                 .map(|listener_id| Effect::AbortUdpSessions { listener_id }),
         );
+        self.removed_ports.abort_due(now, &mut effects);
         self.release_unreachable(now);
         self.changed.append(&mut self.dirty);
         self.bound.clear();
@@ -808,7 +825,23 @@ impl ControlState {
         } else {
             Departure::Graceful(horizon)
         };
+        let binding = port.owner(app).map(|owner| Arc::clone(&owner.binding));
         let closes = port.reconcile(app, now, departure);
+        // Without a successor or an eviction, the app may only have moved to another node.
+        let has_left = |binding: &&Arc<PortBinding>| {
+            let state = self.apps.get(&binding.app);
+            state.is_some_and(|state| state.is_evicted || state.successor(key).is_some())
+        };
+        if closes {
+            let bindings = port.owners.values().map(|owner| &owner.binding).filter(has_left);
+            let udp = (key.transport == TransportProtocol::Udp && port.owners.len() == 1)
+                .then_some(port.listener.id);
+            bindings.for_each(|binding| self.removed_ports.add(binding, udp, now));
+        } else if port.owner(app).is_none()
+            && let Some(binding) = binding.as_ref().filter(has_left)
+        {
+            self.removed_ports.add(binding, None, now);
+        }
         update_closing_set(&mut self.closing, key, port);
         let listener_id = port.listener.id;
         if port.owners.is_empty() && port.stage == PortStage::Bound {
@@ -881,7 +914,11 @@ impl ControlState {
         let open = ports.filter(|port| port.stage != PortStage::Releasing);
         let closes = open.flat_map(|port| port.closing().map(|(_, _, until)| until));
         let last = self.udp_session_deadlines().filter_map(|(_, at)| at);
-        closes.chain(last).chain(self.force_closes.iter().map(|scheduled| scheduled.at)).min()
+        closes
+            .chain(last)
+            .chain(self.removed_ports.next_due())
+            .chain(self.force_closes.iter().map(|scheduled| scheduled.at))
+            .min()
     }
 
     pub(crate) fn take_changed(&mut self) -> BTreeSet<Arc<str>> {

@@ -27,7 +27,7 @@ use crate::{
     config::ProxyConfig,
     http::worker::HttpWorker,
     net::{batch, socket::PortSockets},
-    port::{ListenerState, PortBinding},
+    port::ListenerState,
     runtime::{clock::TICK, heavy, task::catch_panic, time_slice},
     upstream::pool::RunningPool,
     worker::{MAINTENANCE_INTERVAL, Worker, WorkerShared, handoff::Handoff},
@@ -48,12 +48,14 @@ pub(crate) enum WorkerCommand {
     /// Command for a worker thread to close a listener: accept the connections left in its backlog, drop its socket,
     /// and then signal completion on `done`.
     Close { listener_id: u64, done: oneshot::Sender<()> },
-    /// Command for a worker to start the WebAssembly filters of an app that serves a port.
-    StartFilters { listener_id: u64, binding: Arc<PortBinding> },
+    /// Command for a worker to start and stop an app's WebAssembly filters, after a change of its generations.
+    RunFilters { app: Arc<str> },
     /// Command for a worker thread to abort the sessions of a closing UDP port.
     AbortUdpSessions { listener_id: u64 },
     /// Command for a worker to abort all connections and requests that still use the given config generation.
     AbortGeneration { generation: u64 },
+    /// Command for a worker to abort the sessions and requests of an app on a port that it has left.
+    AbortBinding { binding: u64 },
     /// Makes a worker thread close its client connections gracefully, staggered over `period`; `None` = stop draining.
     Drain { period: Option<Duration> },
     /// Makes a worker thread wake all waiting tasks when the node shuts down, so that they recheck their state.
@@ -182,15 +184,11 @@ async fn run_supervised(
     ControlFlow::Continue(())
 }
 
-/// Returns the commands that give a new worker the ports, filters, preconnected pools and drain of a failed one.
+/// Returns the commands that give a new worker the ports, preconnected pools and drain of a failed one.
 fn restoring_commands(worker: &Worker, listeners: Listeners) -> impl Iterator<Item = WorkerCommand> {
     let mut commands = vec![WorkerCommand::Drain { period: worker.drain_time_left() }];
-    for OpenPort { listener, sockets, with_filters } in listeners.into_open_ports() {
-        let listener_id = listener.id;
+    for OpenPort { listener, sockets } in listeners.into_open_ports() {
         commands.push(WorkerCommand::Listen { listener, sockets });
-        commands.extend(
-            with_filters.into_iter().map(|binding| WorkerCommand::StartFilters { listener_id, binding }),
-        );
     }
     commands
         .into_iter()
@@ -216,9 +214,10 @@ async fn run(
                     yield_now().await;
                 }
                 Some(WorkerCommand::Close { listener_id: listener, done }) => listeners.close(listener, done),
-                Some(WorkerCommand::StartFilters { listener_id: listener, binding }) => listeners.start_filters(listener, &binding),
+                Some(WorkerCommand::RunFilters { app }) => worker.run_filters(app),
                 Some(WorkerCommand::AbortUdpSessions { listener_id: listener }) => listeners.abort_sessions(listener),
                 Some(WorkerCommand::AbortGeneration { generation }) => worker.clock.abort_generation(generation),
+                Some(WorkerCommand::AbortBinding { binding }) => worker.clock.abort_binding(binding),
                 Some(WorkerCommand::Drain { period }) => {
                     worker.set_drain(period);
                     worker.parking.wake_due(worker);

@@ -22,7 +22,7 @@ use std::{
 use tokio::{sync::mpsc, time::Instant};
 
 use self::{
-    filter::{LocalFilter, StartFilters},
+    filter::LocalFilter,
     generation::LocalGeneration,
     port::{KnownBindings, LocalPort},
     tls_client::TlsClient,
@@ -314,7 +314,7 @@ impl Worker {
         self.shared.heartbeats[self.index].store(self.clock.now(), Relaxed);
     }
 
-    pub(crate) async fn maintain(&self, start_filters: StartFilters<'_>) {
+    pub(crate) async fn maintain(&self) {
         // Wake idle connections, because some have become due for draining since the last pass.
         if let Some(DrainWindow { since, period }) = self.drain_window.get()
             && self.clock.now()
@@ -335,15 +335,15 @@ impl Worker {
         let may_skip = self.clock.is_idle() && self.apps.count() >= IDLE_SWEEP_APPS_MIN;
         if !may_skip || self.clock.now() >= self.sweep_lists.apps_due_at.get() {
             self.sweep_lists.apps_due_at.set(self.clock.after(IDLE_SWEEP_INTERVAL));
-            self.sweep_apps(start_filters).await;
+            self.sweep_apps().await;
         }
     }
 
     /// Flushes the metrics of all apps that this worker has served, and frees the state that they no longer use.
-    async fn sweep_apps(&self, start_filters: StartFilters<'_>) {
+    async fn sweep_apps(&self) {
         self.registry.flush().await;
         let forget_old = |(port, binding_id): &(Weak<LocalPort>, u64)| {
-            port.upgrade().is_some_and(|port| port.release_stale_binding(self, *binding_id, start_filters))
+            port.upgrade().is_some_and(|port| port.release_stale_binding(*binding_id))
         };
         self.sweep_lists.bindings.sweep(forget_old).await;
         TlsClient::revalidate_all(self).await;

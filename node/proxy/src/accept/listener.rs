@@ -10,7 +10,7 @@ use std::{
     io,
     net::SocketAddr,
     rc::Rc,
-    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     task::{Poll, ready},
     time::Duration,
 };
@@ -29,7 +29,7 @@ use crate::{
     http::{self, worker::HttpWorker},
     metrics,
     net::socket::PortSockets,
-    port::{ListenerState, PortBinding},
+    port::ListenerState,
     quic::hot_restart::OldProcesses,
     rules::headers::ClientInfo,
     runtime::task::spawn_detached,
@@ -75,15 +75,12 @@ struct AcceptLoop {
     done: Option<oneshot::Sender<()>>,
     /// The listener's QUIC endpoint, if its port serves HTTP/3.
     quic: Option<Rc<quic::Endpoint>>,
-    /// The apps on the port whose WebAssembly filters were started.
-    with_filters: Vec<Weak<PortBinding>>,
 }
 
 /// What a worker needs to accept connections on a port again after its restart.
 pub(crate) struct OpenPort {
     pub(crate) listener: Arc<ListenerState>,
     pub(crate) sockets: Arc<PortSockets>,
-    pub(crate) with_filters: Vec<Arc<PortBinding>>,
 }
 
 impl AcceptLoop {
@@ -110,18 +107,7 @@ impl Listeners {
         let id = listener.id;
         let port = self.worker.port(listener);
         let (close, abort_sessions) = (CancellationToken::new(), CancellationToken::new());
-        self.ports.insert(
-            id,
-            AcceptLoop {
-                port,
-                sockets,
-                close,
-                abort_sessions,
-                done: None,
-                quic: None,
-                with_filters: Vec::new(),
-            },
-        );
+        self.ports.insert(id, AcceptLoop { port, sockets, close, abort_sessions, done: None, quic: None });
         self.spawn(id);
     }
 
@@ -142,17 +128,6 @@ impl Listeners {
         spawn_connection(&self.worker, &port, handoff.stream, handoff.peer);
     }
 
-    pub(crate) fn start_filters(&mut self, listener_id: u64, binding: &Arc<PortBinding>) {
-        if let Some(accept_loop) = self.ports.get_mut(&listener_id) {
-            accept_loop
-                .with_filters
-                .retain(|old| old.strong_count() > 0 && old.as_ptr() != Arc::as_ptr(binding));
-            accept_loop.with_filters.push(Arc::downgrade(binding));
-            let config = accept_loop.port.config_with_filters(&self.worker, binding);
-            config.inspect(|config| http::filter::start_all(&self.worker, config));
-        }
-    }
-
     /// Aborts this worker's remaining sessions on a UDP port, so that the port can close.
     pub(crate) fn abort_sessions(&self, listener_id: u64) {
         if let Some(accept_loop) = self.ports.get(&listener_id) {
@@ -167,10 +142,9 @@ impl Listeners {
     /// Ends all accept loops, and returns the ports that are not closing.
     pub(crate) fn into_open_ports(self) -> Vec<OpenPort> {
         let open = self.ports.into_values().filter(|accept_loop| !accept_loop.close.is_cancelled());
-        open.map(|AcceptLoop { port, sockets, with_filters, .. }| OpenPort {
+        open.map(|AcceptLoop { port, sockets, .. }| OpenPort {
             listener: Arc::clone(&port.listener),
             sockets,
-            with_filters: with_filters.iter().filter_map(Weak::upgrade).collect(),
         })
         .collect()
     }

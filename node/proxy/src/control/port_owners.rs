@@ -411,14 +411,6 @@ impl Port {
         Some(Effect::Listen { listener: Arc::clone(&self.listener), sockets: Arc::clone(&self.sockets) })
     }
 
-    /// Returns the command that makes the workers start an app's WebAssembly filters, if it has any.
-    pub(super) fn start_filters(&self, app: &str) -> Option<Effect> {
-        let binding = &self.owner(app)?.binding;
-        let has_filters = binding.active.load().as_ref()?.has_filters();
-        has_filters
-            .then(|| Effect::StartFilters { listener_id: self.listener.id, binding: Arc::clone(binding) })
-    }
-
     /// Sets the options of the port's listening sockets. A change applies to connections that are accepted from then
     /// on.
     pub(super) fn set_options(&mut self, options: &SocketOptions) {

@@ -65,8 +65,8 @@ impl Fixture {
         let closes = effects.into_iter().filter_map(|effect| match effect {
             Effect::Close { key, .. } => Some(key),
             Effect::Listen { .. }
-            | Effect::StartFilters { .. }
             | Effect::ForceClose { .. }
+            | Effect::AbortBinding { .. }
             | Effect::AbortUdpSessions { .. } => None,
         });
         closes.collect()

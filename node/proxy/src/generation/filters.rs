@@ -2,6 +2,7 @@
 //! worker threads.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, Weak},
     time::Duration,
 };
@@ -10,6 +11,7 @@ use flotilla_filter::{Program, Setup, Shared, Stores};
 use tokio::sync::watch;
 
 use self::context::FilterContext;
+use super::state::Generation;
 use crate::{
     config::{AppConfig, FilterConfig},
     limit::lock,
@@ -28,6 +30,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Default)]
 pub(crate) struct Filters {
     chains: Mutex<Vec<Weak<[Arc<Filter>]>>>,
+    /// For each app, the generations whose filters run without requests. A filter calls the pools of the first that has it.
+    pub(crate) running: Mutex<BTreeMap<Arc<str>, Vec<Arc<Generation>>>>,
     pub(crate) stores: Stores,
 }
 
@@ -88,6 +92,15 @@ impl Filters {
         let chain: Arc<[Arc<Filter>]> = chain.into();
         lock(&self.chains).push(Arc::downgrade(&chain));
         Ok(chain)
+    }
+
+    /// Returns whether the app has or had running filters.
+    pub(crate) fn set_running(&self, app: &Arc<str>, generations: Vec<Arc<Generation>>) -> bool {
+        if generations.is_empty() {
+            return lock(&self.running).remove(app).is_some();
+        }
+        lock(&self.running).insert(Arc::clone(app), generations);
+        true
     }
 
     /// Makes later generations of the app inherit nothing.

@@ -34,7 +34,7 @@ use crate::{
     runtime::clock::Expiry,
     worker::{
         Worker,
-        filter::{InstanceHandle, LocalFilter},
+        filter::{InstanceHandle, LocalFilter, RootConfig},
         generation::WorkerConfig,
     },
 };
@@ -52,6 +52,8 @@ pub(crate) use instance::start_all;
 const BUFFERED_BYTES_MAX: usize = 16 << 20;
 /// The most that one callback gets of a body, also of a cached or buffered one.
 const PIECE_BYTES: usize = crate::runtime::buffers::BUFFER_BYTES;
+/// What the filters hold of a request while no body data passes: its heads and contexts.
+const IDLE_BYTES: u64 = 4 << 10;
 
 /// The WebAssembly filter state of one request and its response. Dropping it notifies the filters that the request is
 /// complete.
@@ -73,6 +75,7 @@ pub(crate) struct FilterChain {
 /// The state of one WebAssembly filter for one request.
 struct ChainEntry {
     local: Rc<LocalFilter>,
+    _root: Rc<RootConfig>,
     instance: InstanceHandle,
     /// The context id by which the WebAssembly filter identifies the request.
     id: i32,
@@ -143,12 +146,10 @@ impl FilterChain {
         };
         chain.memory.resize(PIECE_BYTES as u64);
         for local in filters {
-            let instance = match local.current_instance(worker, worker_config) {
+            let root = local.keep_running(worker_config);
+            let instance = match local.current_instance(worker) {
                 Some(instance) => Some(instance),
-                None => {
-                    Box::pin(with_deadline(worker, deadline, local.wait_for_instance(worker, worker_config)))
-                        .await?
-                }
+                None => Box::pin(with_deadline(worker, deadline, local.wait_for_instance(worker))).await?,
             };
             let opened = instance.map(|instance| {
                 let opened = instance.borrow_mut().open(Arc::clone(&chain.context));
@@ -159,6 +160,7 @@ impl FilterChain {
                     let (local, paused) = (Rc::clone(local), [None; 2]);
                     chain.entries.push(ChainEntry {
                         local,
+                        _root: root,
                         instance,
                         id,
                         is_bypassed: false,
@@ -286,6 +288,22 @@ impl FilterChain {
         self.error.take()
     }
 
+    pub(super) fn has_error(&self) -> bool {
+        self.error.is_some()
+    }
+
+    /// Frees the buffers and their reservation, unless the filters hold or expect to hold body data.
+    pub(super) fn release_if_idle(&mut self) -> bool {
+        let is_idle = self.memory.bytes() <= PIECE_BYTES as u64
+            && self.entries.iter().all(|entry| entry.paused == [None; 2])
+            && self.bodies.iter().all(|body| body.consumed == body.output.len());
+        if is_idle {
+            self.bodies.iter_mut().for_each(|body| (body.output, body.consumed) = (Vec::new(), 0));
+            self.memory.resize(IDLE_BYTES);
+        }
+        is_idle
+    }
+
     /// Ready once a WebAssembly filter has sent a response or closed the stream asynchronously, such as after an HTTP
     /// call that did not pause the request. [`FilterChain::take_error`] then returns the outcome.
     pub(super) fn poll_interrupt(&mut self, cx: &Context<'_>) -> Poll<()> {
@@ -361,7 +379,7 @@ impl FilterChain {
         let has_crashed = entry.instance.borrow().has_crashed();
         let result = event(&mut entry.instance.borrow_mut(), entry.id);
         if result.is_ok() {
-            entry.local.dispatch_pending(&self.worker, &self.worker_config, &entry.instance);
+            entry.local.dispatch_pending(&self.worker, Some(&self.worker_config), &entry.instance);
         } else if !has_crashed && let Err(crash) = &result {
             entry.local.record_failure(crash);
         }
@@ -529,6 +547,8 @@ impl FilterChain {
                     entry.paused[direction as usize] = None;
                     entry.instance.borrow_mut().take_body(entry.id, direction, &mut bytes);
                     self.run_body(direction, position + 1, bytes, next)?;
+                    // A later filter may have paused just now, and has no waker until it is polled.
+                    return self.resume(direction, cx);
                 }
                 Verdict::Wait => {}
                 Verdict::Reply(reply) => return Err(self.local_reply(reply)),
@@ -667,7 +687,9 @@ impl Drop for FilterChain {
             }
             let closed = entry.instance.borrow_mut().close(entry.id);
             match closed {
-                Ok(()) => entry.local.dispatch_pending(&self.worker, &self.worker_config, &entry.instance),
+                Ok(()) => {
+                    entry.local.dispatch_pending(&self.worker, Some(&self.worker_config), &entry.instance)
+                }
                 Err(crash) => entry.local.record_failure(&crash),
             }
         }

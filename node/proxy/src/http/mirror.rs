@@ -136,6 +136,7 @@ async fn exchange(mirror_request: MirrorRequest) -> Option<()> {
         mirror_request;
     let subrequest = Subrequest {
         pool,
+        policy: &worker_config.local.generation.policies.app,
         request: &head,
         writer,
         body: &body,

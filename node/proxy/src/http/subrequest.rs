@@ -17,7 +17,7 @@ use super::{
     upstream::{RequestSource, UpstreamRequest, send_upstream},
 };
 use crate::{
-    rules::{error::ProxyError, headers},
+    rules::{error::ProxyError, headers, policy::Policy},
     worker::{Worker, generation::WorkerConfig},
 };
 
@@ -76,6 +76,7 @@ impl<G: FnMut(&mut Context<'_>) -> Poll<()>> RequestSource for SubrequestBody<'_
 pub(super) struct Subrequest<'a> {
     /// The index of the upstream pool to which a proxy-originated request is sent.
     pub(super) pool: usize,
+    pub(super) policy: &'a Policy,
     pub(super) request: &'a Head,
     /// The writer for a request that the proxy originates, such as a mirrored request. It already contains the
     /// serialised request head.
@@ -111,6 +112,7 @@ impl Subrequest<'_> {
     ) -> Result<Option<SubrequestResponse>, ProxyError> {
         let Subrequest {
             pool,
+            policy,
             request,
             mut writer,
             body,
@@ -127,7 +129,7 @@ impl Subrequest<'_> {
         let mut response = Head::default();
         let upstream_request = UpstreamRequest {
             pool,
-            policy: &worker_config.local.generation.policies.app,
+            policy,
             hash_key: None,
             request,
             request_writer: &mut writer,

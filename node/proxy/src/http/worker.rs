@@ -1,17 +1,21 @@
 //! A worker, with the state that only HTTP needs.
 
-use std::{ops::Deref, rc::Rc};
+use std::{cell::RefCell, collections::HashMap, ops::Deref, rc::Rc, sync::Arc};
 
 use flotilla_http::pool::ObjectPool;
 use tokio::time::Instant;
 
 use super::{filter, forward::RequestBuffers, parking::ParkedConnections};
-use crate::worker::Worker;
+use crate::{
+    limit::lock,
+    worker::{Worker, filter::RootConfig},
+};
 
 pub(crate) struct HttpWorker {
     worker: Rc<Worker>,
     pub(super) request_buffers: ObjectPool<RequestBuffers>,
     pub(crate) parking: ParkedConnections,
+    running_filters: RefCell<HashMap<Arc<str>, Vec<Rc<RootConfig>>>>,
 }
 
 impl Deref for HttpWorker {
@@ -28,6 +32,7 @@ impl HttpWorker {
             worker: Rc::new(worker),
             request_buffers: ObjectPool::default(),
             parking: ParkedConnections::default(),
+            running_filters: RefCell::default(),
         }
     }
 
@@ -45,9 +50,22 @@ impl HttpWorker {
         self.worker.tick(now);
     }
 
+    /// Runs exactly those filters of an app that the control plane lists, besides those that requests use.
+    pub(crate) fn run_filters(&self, app: Arc<str>) {
+        let generations = lock(&self.shared.filters.running).get(&app).cloned();
+        let mut running = self.running_filters.borrow_mut();
+        match generations {
+            Some(generations) => running.insert(app, filter::start_all(self, &generations)),
+            None => running.remove(&app),
+        };
+    }
+
     pub(crate) async fn maintain(self: &Rc<Self>) {
         self.request_buffers.shrink();
-        self.worker.maintain(&|config| filter::start_all(self, config)).await;
+        // Replaces the instances that have failed, or that a restart of this worker has dropped.
+        let apps = Vec::from_iter(lock(&self.shared.filters.running).keys().cloned());
+        apps.into_iter().for_each(|app| self.run_filters(app));
+        self.worker.maintain().await;
         self.parking.wake_due(self);
     }
 }

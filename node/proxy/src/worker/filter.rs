@@ -16,8 +16,9 @@ use crate::{
     metrics::FilterMetrics,
 };
 
-/// Starts the instances of a configuration's filters that are not running yet.
-pub(crate) type StartFilters<'a> = &'a dyn Fn(&Rc<WorkerConfig>);
+/// The configuration for the calls that a filter makes outside of requests. Its timer runs while this exists. The worker
+/// and requests own it, but calls do not, so that a filter cannot keep itself running.
+pub(crate) type RootConfig = RefCell<Rc<WorkerConfig>>;
 
 /// A shared handle to a WebAssembly filter instance. A request uses the same instance from start to end, even if that
 /// instance fails in the meantime.
@@ -29,9 +30,7 @@ pub(crate) struct LocalFilter {
     pub(crate) instance: RefCell<Option<InstanceHandle>>,
     /// The number of instances of this WebAssembly filter that the worker thread has used so far.
     pub(crate) starts: Cell<u64>,
-    /// This worker's app configurations that use the WebAssembly filter, one per port and config generation, newest
-    /// last. HTTP calls that the filter makes outside of a request use one of them.
-    pub(crate) worker_configs: RefCell<Vec<Weak<WorkerConfig>>>,
+    root: RefCell<Weak<RootConfig>>,
     /// The timer period that the WebAssembly filter last set, and the number of proxy-wasm shared queues that it has
     /// subscribed to.
     pub(crate) subscriptions: Cell<(Option<Duration>, usize)>,
@@ -49,7 +48,7 @@ impl LocalFilter {
             filter: Arc::clone(filter),
             instance: RefCell::default(),
             starts: Cell::new(0),
-            worker_configs: RefCell::default(),
+            root: RefCell::default(),
             subscriptions: Cell::default(),
             changed: Rc::default(),
             buffers_responses: Cell::new(false),
@@ -59,6 +58,21 @@ impl LocalFilter {
 
     pub(crate) fn is_for(&self, filter: &Arc<Filter>) -> bool {
         Arc::ptr_eq(&self.filter, filter)
+    }
+
+    /// Keeps the filter running until the result is dropped. It uses `config` unless it is running already.
+    pub(crate) fn keep_running(&self, config: &Rc<WorkerConfig>) -> Rc<RootConfig> {
+        let mut root = self.root.borrow_mut();
+        root.upgrade().unwrap_or_else(|| {
+            let new = Rc::new(RefCell::new(Rc::clone(config)));
+            *root = Rc::downgrade(&new);
+            self.changed.notify_one();
+            new
+        })
+    }
+
+    pub(crate) fn root_config(&self) -> Option<Rc<WorkerConfig>> {
+        self.root.borrow().upgrade().map(|root| Rc::clone(&root.borrow()))
     }
 
     /// Counts and logs a failure of the WebAssembly filter.

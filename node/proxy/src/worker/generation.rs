@@ -17,7 +17,6 @@ use crate::{
     },
     limit::memory::Account,
     metrics::{AppMetrics, AuthMetrics, CacheMetrics, PortMetrics, TlsMetrics, UdpMetrics},
-    port::ListenerState,
     runtime::client::AppId,
     suspension::LocalSuspensions,
     upstream::{connect::PendingQueue, pool::LocalPool, retry},
@@ -159,13 +158,13 @@ pub(crate) struct WorkerConfig {
 }
 
 impl WorkerConfig {
-    pub(crate) fn new(worker: &Worker, listener: &ListenerState, active: &Arc<ActiveConfig>) -> WorkerConfig {
+    pub(crate) fn new(worker: &Worker, port: u16, active: &Arc<ActiveConfig>) -> WorkerConfig {
         let config = &active.generation.config;
         let routes = active.generation.router.names().map(str::to_owned).collect();
         let rest = active
             .split
             .as_ref()
-            .map(|split| (split.percent, Rc::new(WorkerConfig::new(worker, listener, &split.older))));
+            .map(|split| (split.percent, Rc::new(WorkerConfig::new(worker, port, &split.older))));
         let terminates_tls = active.listener_filters.as_ref().is_some_and(|filters| filters.tls.is_some());
         let local = worker.generation(&active.generation);
         let (app_metrics, stats) = match active.is_probe_listener {
@@ -186,7 +185,7 @@ impl WorkerConfig {
             stats,
             port_metrics: worker.registry.add(PortMetrics::new(
                 &config.app,
-                listener.port,
+                port,
                 active.protocol,
                 routes,
                 config.metrics,

@@ -14,7 +14,6 @@ use std::{
 use arc_swap::Cache;
 use flotilla_http::head::Head;
 
-use super::filter::StartFilters;
 use crate::{
     config::{Limits, Timeouts},
     generation::state::ActiveConfig,
@@ -220,15 +219,6 @@ impl LocalPort {
         Some(self.local_binding(bindings.hosts.catch_all.as_ref().unwrap_or(&bindings.first)))
     }
 
-    /// Returns the configuration of an app on this port, if it has WebAssembly filters that this worker must run.
-    pub(crate) fn config_with_filters(
-        self: &Rc<Self>,
-        worker: &Worker,
-        binding: &Arc<PortBinding>,
-    ) -> Option<Rc<WorkerConfig>> {
-        self.local_binding(binding).config_with_filters(worker)
-    }
-
     fn local_binding(self: &Rc<Self>, binding: &Arc<PortBinding>) -> Rc<LocalBinding> {
         let mut known = self.known.borrow_mut();
         let fresh = || {
@@ -254,16 +244,9 @@ impl LocalPort {
     /// Drops this worker's references to old versions of an app's configuration on this port. If the app was removed
     /// from the port and nothing uses it any more, also drops the worker's state for the app. Returns whether the
     /// worker still has that state.
-    pub(crate) fn release_stale_binding(
-        &self,
-        worker: &Worker,
-        binding: u64,
-        start_filters: StartFilters<'_>,
-    ) -> bool {
+    pub(crate) fn release_stale_binding(&self, binding: u64) -> bool {
         let mut known = self.known.borrow_mut();
         let Some(local) = known.get(&binding) else { return false };
-        // Start the filters first, so that their instances are handed over from the old generation to the new one.
-        local.config_with_filters(worker).inspect(start_filters);
         local.release_stale();
         let is_used = !local.shared.is_removed.load(Relaxed) || Rc::strong_count(local) > 1;
         if !is_used {
@@ -282,11 +265,6 @@ impl LocalBinding {
     /// Whether this app is the only one on its port.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.listener.bindings.load().as_ref().is_some_and(|bindings| bindings.exclusive.is_some())
-    }
-
-    fn config_with_filters(&self, worker: &Worker) -> Option<Rc<WorkerConfig>> {
-        let has_filters = self.active.borrow_mut().load().as_ref().is_some_and(|active| active.has_filters());
-        (has_filters && !self.shared.is_removed.load(Relaxed)).then(|| self.current_config(worker))
     }
 
     fn release_stale(&self) {
@@ -347,7 +325,7 @@ impl LocalBinding {
         match &*current {
             Some(local) if Arc::ptr_eq(&local.shared, active) => Rc::clone(local),
             Some(_) | None => {
-                let fresh = Rc::new(WorkerConfig::new(worker, &self.listener, active));
+                let fresh = Rc::new(WorkerConfig::new(worker, self.listener.port, active));
                 *current = Some(Rc::clone(&fresh));
                 fresh
             }

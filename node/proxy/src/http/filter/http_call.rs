@@ -1,6 +1,6 @@
 //! Outbound HTTP calls that WebAssembly filters make to the upstream pools of their app.
 
-use std::rc::Rc;
+use std::{rc::Rc, time::Duration};
 
 use flotilla_filter::{Call, CallResponse, Pairs};
 use flotilla_http::head::{
@@ -15,11 +15,13 @@ use crate::{
         subrequest::Subrequest,
     },
     rules::{error::ProxyError, rewrite::is_editable},
+    upstream::{Resolution, TargetStatus, Upstream},
     worker::{Worker, generation::WorkerConfig},
 };
 
 /// Largest response body of an HTTP call made by a filter, in bytes. A larger body makes the call fail.
 const RESPONSE_BYTES_MAX: u64 = 4 << 20;
+const POOL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serializes an outgoing HTTP call of a WebAssembly filter as an HTTP/1.1 request head. Returns `None` if a
 /// pseudo-header is missing, or if a header name or value is invalid.
@@ -54,6 +56,16 @@ fn error_response(error: &ProxyError) -> CallResponse {
     CallResponse { fields, body: message.into_owned().into_bytes(), trailers: Pairs::new() }
 }
 
+/// Waits until a new pool has an endpoint, or has resolved and checked its targets. Filters start together with their pools,
+/// and may not repeat their first call for a long time.
+async fn wait_for_pool(pool: &Upstream) {
+    let is_new =
+        |target: &TargetStatus| target.resolution == Resolution::Pending || target.has_unchecked_endpoint();
+    while pool.set().load().eligible().next().is_none() && pool.status().iter().any(is_new) {
+        tokio::time::sleep(POOL_POLL_INTERVAL).await;
+    }
+}
+
 /// Sends a WebAssembly filter's HTTP call to the upstream pool that the call names. Returns `None` if the call is
 /// invalid or the response was incomplete.
 pub(super) async fn run(
@@ -62,15 +74,20 @@ pub(super) async fn run(
     call: Call,
 ) -> Option<CallResponse> {
     let text = serialize_request(&call)?;
-    let pool = worker_config.local.generation.pools.iter().position(|pool| *pool.name == *call.pool)?;
+    let generation = &worker_config.local.generation;
+    let pool = generation.pools.iter().position(|pool| *pool.name == *call.pool)?;
     let mut request = Head::default();
     if request.parse_request(&text, usize::MAX).ok()? != Some(text.len()) {
         return None;
     }
     let mut writer = MessageWriter::default();
     writer.begin(BodyEncoding::Plain).extend_from_slice(&text);
+    let _timed_out =
+        tokio::time::timeout(call.timeout, wait_for_pool(&generation.pools[pool].upstream)).await;
+    let policy = generation.policies.auth_service.as_deref().filter(|_| !call.timeout.is_zero());
     let subrequest = Subrequest {
         pool,
+        policy: policy.unwrap_or(&generation.policies.app),
         request: &request,
         writer,
         body: &call.body,
@@ -104,8 +121,6 @@ pub(super) fn write_header_lines(pairs: &Pairs) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     fn serialized(path: &[u8], host: &[u8]) -> Option<Vec<u8>> {

@@ -15,11 +15,14 @@ use tokio::time::{Instant, sleep_until};
 use super::http_call;
 use crate::{
     config::FilterFailure,
-    generation::filters::{Instance, StartOutcome},
+    generation::{
+        filters::{Instance, StartOutcome},
+        state::{ActiveConfig, Generation},
+    },
     runtime::task::{catch_panic, spawn_detached, spawn_with_cleanup},
     worker::{
         Worker,
-        filter::{InstanceHandle, LocalFilter},
+        filter::{InstanceHandle, LocalFilter, RootConfig},
         generation::WorkerConfig,
     },
 };
@@ -31,12 +34,7 @@ const FAIL_OPEN_STARTS_MAX: u64 = 3;
 impl LocalFilter {
     /// Returns this worker's instance of the filter, replacing it first if it has failed. `None`: the replacement is
     /// still starting.
-    pub(super) fn current_instance(
-        self: &Rc<Self>,
-        worker: &Rc<Worker>,
-        worker_config: &Rc<WorkerConfig>,
-    ) -> Option<InstanceHandle> {
-        self.register(worker_config);
+    pub(super) fn current_instance(self: &Rc<Self>, worker: &Rc<Worker>) -> Option<InstanceHandle> {
         let mut handle = self.instance.borrow_mut();
         if let Some(handle) = handle.as_ref().filter(|handle| !handle.borrow().has_crashed()) {
             return Some(Rc::clone(handle));
@@ -58,21 +56,17 @@ impl LocalFilter {
                 local.instance.borrow_mut().take_if(|current| Rc::as_ptr(current) == instance.as_ptr());
             }
         });
-        self.dispatch_pending(worker, worker_config, &fresh);
+        self.dispatch_pending(worker, None, &fresh);
         Some(fresh)
     }
 
     /// Waits until this worker has a running instance of the WebAssembly filter. Returns `None` if the filter fails to
     /// start, or keeps failing and is configured to fail open.
-    pub(super) async fn wait_for_instance(
-        self: &Rc<Self>,
-        worker: &Rc<Worker>,
-        worker_config: &Rc<WorkerConfig>,
-    ) -> Option<InstanceHandle> {
+    pub(super) async fn wait_for_instance(self: &Rc<Self>, worker: &Rc<Worker>) -> Option<InstanceHandle> {
         let mut outcomes = self.filter.subscribe();
         let first = self.starts.get();
         loop {
-            if let Some(handle) = self.current_instance(worker, worker_config) {
+            if let Some(handle) = self.current_instance(worker) {
                 return Some(handle);
             }
             if self.filter.config.failure == FilterFailure::Open
@@ -87,55 +81,52 @@ impl LocalFilter {
         }
     }
 
-    fn register(&self, worker_config: &Rc<WorkerConfig>) {
-        let mut worker_configs = self.worker_configs.borrow_mut();
-        if !worker_configs.iter().any(|known| known.as_ptr() == Rc::as_ptr(worker_config)) {
-            worker_configs.retain(|known| known.strong_count() > 0);
-            worker_configs.push(Rc::downgrade(worker_config));
-            self.changed.notify_one();
-        }
-    }
-
-    fn latest_config(&self) -> Option<Rc<WorkerConfig>> {
-        self.worker_configs.borrow().iter().rev().find_map(Weak::upgrade)
-    }
-
     /// Starts the HTTP calls and applies the timer and shared queue changes that a WebAssembly filter requested in its
-    /// last callback. `worker_config` is the configuration of the filter's app.
+    /// last callback. `request_config` is that of the request for which the callback ran, if any.
     pub(super) fn dispatch_pending(
         self: &Rc<Self>,
         worker: &Rc<Worker>,
-        worker_config: &Rc<WorkerConfig>,
+        request_config: Option<&Rc<WorkerConfig>>,
         handle: &InstanceHandle,
     ) {
-        let (calls, subscriptions) = {
-            let mut instance = handle.borrow_mut();
-            (instance.take_calls(), (instance.period(), instance.queues().len()))
-        };
-        for call in calls {
-            spawn_detached(run_http_call(
-                Rc::clone(self),
-                Rc::clone(worker),
-                Rc::clone(worker_config),
-                Rc::clone(handle),
-                call,
-            ));
+        // The calls of a stopped filter stay queued, in case it runs again.
+        let Some(config) = request_config.cloned().or_else(|| self.root_config()) else { return };
+        let mut instance = handle.borrow_mut();
+        for call in instance.take_calls() {
+            let (local, config) = (Rc::clone(self), Rc::clone(&config));
+            spawn_detached(run_http_call(local, Rc::clone(worker), config, Rc::clone(handle), call));
         }
+        let subscriptions = (instance.period(), instance.queues().len());
         if self.subscriptions.replace(subscriptions) != subscriptions {
             self.changed.notify_one();
         }
     }
 }
 
-/// Starts this worker's instance of each WebAssembly filter in `worker_config` if it has none, so that the filter's
-/// timers, queues and HTTP calls run even when no requests arrive.
-pub(crate) fn start_all(worker: &Rc<Worker>, worker_config: &Rc<WorkerConfig>) {
-    for filter in &worker_config.local.filters {
-        filter.current_instance(worker, worker_config);
+/// Runs this worker's instances of the generations' filters until the result is dropped. Outside of requests, a filter
+/// calls the pools of the first generation that has it.
+pub(crate) fn start_all(worker: &Rc<Worker>, generations: &[Arc<Generation>]) -> Vec<Rc<RootConfig>> {
+    let mut roots = Vec::new();
+    for (index, generation) in generations.iter().enumerate() {
+        if generations[..index].iter().any(|earlier| Arc::ptr_eq(&earlier.filters, &generation.filters)) {
+            continue;
+        }
+        let local = worker.generation(generation);
+        let known = local.filters[0]
+            .root_config()
+            .filter(|it| Rc::ptr_eq(&it.local, &local) && it.split.is_none() && !it.shared.is_probe_listener);
+        let config = known.unwrap_or_else(|| {
+            let active = Arc::new(ActiveConfig::new(generation, 0));
+            Rc::new(WorkerConfig::new(worker, generation.config.ports[0].port, &active))
+        });
+        for filter in &local.filters {
+            let root = filter.keep_running(&config);
+            root.replace(Rc::clone(&config));
+            roots.push(root);
+            filter.current_instance(worker);
+        }
     }
-    if let Some((_, rest)) = &worker_config.split {
-        start_all(worker, rest);
-    }
+    roots
 }
 
 /// Runs an HTTP call made by a WebAssembly filter, and delivers the response to that filter.
@@ -150,15 +141,14 @@ async fn run_http_call(
     // A request may be paused until the filter gets a response.
     let response =
         catch_panic(http_call::run(&worker, &worker_config, call)).await.flatten().unwrap_or_default();
-    invoke(&local, &worker, Some(&worker_config), &handle, |instance| {
-        instance.on_call_response(id, response)
-    });
+    let request_config = handle.borrow().is_call_of_request(id).then_some(&worker_config);
+    invoke(&local, &worker, request_config, &handle, |instance| instance.on_call_response(id, response));
 }
 
 fn invoke(
     local: &Rc<LocalFilter>,
     worker: &Rc<Worker>,
-    worker_config: Option<&Rc<WorkerConfig>>,
+    request_config: Option<&Rc<WorkerConfig>>,
     handle: &InstanceHandle,
     event: impl FnOnce(&mut Instance) -> Result<(), Crash>,
 ) {
@@ -166,10 +156,9 @@ fn invoke(
         return;
     }
     let result = event(&mut handle.borrow_mut());
-    match (result, worker_config) {
-        (Ok(()), Some(worker_config)) => local.dispatch_pending(worker, worker_config, handle),
-        (Ok(()), None) => {}
-        (Err(crash), _) => local.record_failure(&crash),
+    match result {
+        Ok(()) => local.dispatch_pending(worker, request_config, handle),
+        Err(crash) => local.record_failure(&crash),
     }
 }
 
@@ -222,12 +211,10 @@ async fn run_event_loop(local: Weak<LocalFilter>, handle: Weak<RefCell<Instance>
         if matches!(event, Event::Tick) {
             timer = None;
         }
-        // Briefly `None` between two generations. HTTP calls then stay queued until the next event.
-        let worker_config = local.latest_config();
-        invoke(&local, &worker, worker_config.as_ref(), &handle, |instance| match event {
-            Event::Tick => instance.tick(),
+        invoke(&local, &worker, None, &handle, |instance| match event {
+            Event::Tick if local.root_config().is_some() => instance.tick(),
             Event::QueueReady(queue) => instance.on_queue_ready(queue),
-            Event::Changed => Ok(()),
+            Event::Tick | Event::Changed => Ok(()),
         });
     }
 }
