@@ -25,7 +25,7 @@ use self::{
 };
 use super::{
     auth::HeaderMutations,
-    body::{BodyDecoder, BodyEncoding, BodyReader, MessageWriter},
+    body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
     connection::{CloseAction, Connection, Downstream},
     deadline::TimeoutKind,
     filter::FilterChain,
@@ -160,6 +160,8 @@ struct Exchange {
     route: Option<usize>,
     /// The path as the client sent it, if it differs from the normalised one and is safe to send to the target.
     original_path: Option<Box<OriginalPath>>,
+    /// The host that the client has requested, if the route maps the URLs of its responses back.
+    client_host: Option<Rc<str>>,
     /// The affinity cookie that identifies the upstream pool chosen for the request, if the response may have to set it.
     pool_cookie: Option<Arc<PoolCookie>>,
     /// Whether this is a CORS preflight request, whose response gets no further CORS headers.
@@ -207,6 +209,7 @@ impl Exchange {
         let generation_guard = local.users.acquire();
         local.metrics.in_flight.inc();
         connection.deadline.timer.set_generation(generation_guard.generation());
+        connection.deadline.timer.set_binding(connection.listener.binding.shared.id);
         connection
             .deadline
             .set_hard_deadline(connection.worker.clock.after(local.generation.config.timeouts.request));
@@ -223,6 +226,7 @@ impl Exchange {
             ends_at_first_byte: false,
             route: None,
             original_path: None,
+            client_host: None,
             pool_cookie: None,
             is_preflight: false,
             held: HeldTime::default(),
@@ -557,9 +561,10 @@ fn forward_upstream<C: Downstream>(
                 Box::pin(send_hedged(&worker, &worker_config, deadline, req, hedge, &mut source)).await
             }
         };
+        let is_copied = source.mirror.is_some() && source.is_end() && source.bytes().is_empty();
         worker_config.local.metrics.request_bytes.add(upload.bytes());
         if let Some(mirror_request) = mirror_request {
-            mirror_request.send(upload.is_done());
+            mirror_request.send(is_copied);
         }
         let upstream_response = match (result, &mut exchange.filter_chain) {
             (Err(error), Some(chain)) => return Err(chain.take_error().unwrap_or(error)),

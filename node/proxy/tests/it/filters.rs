@@ -17,6 +17,9 @@ use crate::{
     tls_support::{TestCa, tls},
 };
 
+mod calls;
+mod transparency;
+
 /// The imports, data and exports that all test Wasm filters share, in WebAssembly text format.
 const COMMON: &str = r#"
     (import "env" "proxy_add_header_map_value" (func $add (param i32 i32 i32 i32 i32) (result i32)))
@@ -30,6 +33,7 @@ const COMMON: &str = r#"
     (import "env" "proxy_http_call" (func $call (param i32 i32 i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_send_local_response" (func $reply (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))
+    (import "env" "proxy_continue_stream" (func $continue (param i32) (result i32)))
     (import "env" "proxy_register_shared_queue" (func $register (param i32 i32 i32) (result i32)))
     (import "env" "proxy_enqueue_shared_queue" (func $enqueue (param i32 i32 i32) (result i32)))
     (import "env" "proxy_dequeue_shared_queue" (func $dequeue (param i32 i32 i32) (result i32)))

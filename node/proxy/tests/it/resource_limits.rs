@@ -367,7 +367,7 @@ async fn a_client_may_cancel_a_hundred_requests_and_the_next_one_closes_its_conn
 }
 
 /// Anonymous memory of this process, in KiB.
-fn anon_memory_kib() -> u64 {
+pub(crate) fn anon_memory_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap();
     line.trim().trim_end_matches(" kB").parse().unwrap()

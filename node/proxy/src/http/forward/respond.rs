@@ -203,6 +203,7 @@ fn write_head<C: Downstream>(
         if let Some(upstream_response) = upstream_response.filter(|_| route_filters.rewrite.is_reversed) {
             route_filters.rewrite.reverse(
                 request,
+                exchange.client_host.as_deref(),
                 &upstream_response.in_flight.0,
                 connection.client_info.is_secure(),
                 response,
@@ -286,7 +287,7 @@ pub(super) fn stream_body<C: Downstream>(
         let (mut reserved, memory) = (exchange.memory.bytes(), &mut exchange.memory);
         let abort = poll_fn(|cx| {
             let progress = transfer.poll(cx);
-            if progress.is_pending() && is_passthrough {
+            if progress.is_pending() && transfer.compressor.is_none() {
                 // Event streams are many, and hold no buffer between two events. A buffered upload is still in memory.
                 let download_buf = &mut transfer.upstream_response.conn.read_buf;
                 if transfer.download.decoded().is_empty() {
@@ -295,6 +296,7 @@ pub(super) fn stream_body<C: Downstream>(
                 if download_buf.is_released()
                     && transfer.read_buf.is_released()
                     && !transfer.response_writer.is_flushing
+                    && transfer.filter_chain.as_mut().is_none_or(|chain| chain.release_if_idle())
                 {
                     reserved = reserved.min(memory_needed(Framing::Chunked));
                     memory.resize(IDLE_RESPONSE_BYTES);
@@ -314,19 +316,19 @@ pub(super) fn stream_body<C: Downstream>(
         let BodyCopy { compressor, state, upstream_response, .. } = transfer;
         let RequestBuffers { upload, download, response_writer, .. } = bufs;
         let read_buf = &mut connection.read_buf;
+        let chain = exchange.filter_chain.as_deref().filter(|_| filters_body);
         // A filter can end the body too.
-        if state.is_truncated && !filters_body {
+        if state.is_truncated && chain.is_none_or(|chain| !chain.has_error()) {
             upstream_response.report_truncated(worker, &worker_config);
         }
         if let (true, Some(stats)) = (state.is_truncated, &worker_config.stats) {
             stats.record_reset();
         }
         let is_trailers_only = upstream_response.conn.is_http2() && !response.framing().has_framed_body;
-        if (is_trailers_only && exchange.status == 200 || !download.trailers().is_empty())
-            && let Some(status) = headers::grpc_status(response, download.trailers())
-        {
-            worker_config.stats.iter().for_each(|stats| stats.record_grpc_status(status));
-            exchange.log_record.iter_mut().for_each(|log_record| log_record.set_grpc_status(status));
+        let trailers = chain.map_or(download.trailers(), |chain| chain.trailers(Direction::Response));
+        if is_trailers_only && exchange.status == 200 || !trailers.is_empty() {
+            let status = headers::grpc_status(response, trailers);
+            record_grpc_status(exchange, status);
         }
         metrics.request_bytes.add(upload.bytes() - uploaded);
         exchange.ends_at_first_byte |= !state.has_waited;
@@ -347,6 +349,15 @@ pub(super) fn stream_body<C: Downstream>(
             (false, false) => KeepAlive::Close(CloseAction::Linger),
         }
     }
+}
+
+/// Counts and logs the gRPC status that the client gets, whether a target, a filter or a route has set it.
+fn record_grpc_status(exchange: &mut Exchange, status: Option<u32>) {
+    let Some(status) = status else { return };
+    if let Some(stats) = exchange.worker_config.stats.as_ref().filter(|_| exchange.is_counted) {
+        stats.record_grpc_status(status);
+    }
+    exchange.log_record.iter_mut().for_each(|log_record| log_record.set_grpc_status(status));
 }
 
 /// Counts and logs the end of a response, given the bytes that were read of both bodies. The `compressed` size is known
@@ -531,6 +542,9 @@ pub(super) async fn send_local_response<C: Downstream>(
     };
     let (status, head) = match page.as_ref().or(direct) {
         Some(response) => {
+            if response.status == 200 && response.body.is_empty() {
+                record_grpc_status(exchange, headers::grpc_status(&Head::default(), &response.header_lines));
+            }
             let date = connection.worker.date.at(connection.worker.clock.now());
             let connection_header = ProxyError::connection_header(request.is_http10(), keep_alive);
             (response.status, response.write(&date, connection_header, out))
@@ -629,7 +643,7 @@ fn add_affinity_cookies<C>(
         cookie.add_to(response, client_info.is_secure());
     }
     let pool = &exchange.worker_config.local.pools[routed.pool];
-    let forwarded_to = upstream_response.map(|upstream| &upstream.in_flight.0.address);
+    let forwarded_to = upstream_response.map(|upstream| &upstream.in_flight.0);
     if pool.is_sticky()
         && let Some(endpoint) = forwarded_to.or_else(|| exchange.cache.as_ref()?.endpoint.as_ref())
         && let Some(sticky) = &pool.view(worker).sticky

@@ -1,0 +1,125 @@
+//! Tests that the other features of an app treat a body the same whichever filters it passes through.
+
+use flotilla_proxy::config::{MirrorConfig, RouteConfig};
+
+use super::*;
+use crate::route::route;
+
+/// Has a body callback that does nothing, like a module built with an SDK.
+const STREAMS: &str =
+    r#"(func (export "proxy_on_response_body") (param i32 i32 i32) (result i32) i32.const 0)"#;
+/// Holds a response body, and releases it from a timer.
+const PAUSES: &str = r#"(global $request (mut i32) (i32.const 0))
+    (func (export "proxy_on_response_body") (param i32 i32 i32) (result i32)
+        (global.set $request (local.get 0))
+        (drop (call $period (i32.const 1)))
+        i32.const 1)
+    (func (export "proxy_on_tick") (param i32)
+        (drop (call $period (i32.const 0)))
+        (drop (call $switch (global.get $request)))
+        (drop (call $continue (i32.const 1))))"#;
+const REPLY_503: &str = "(call $reply (i32.const 503) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0)
+    (i32.const 0) (i32.const 0) (i32.const -1))";
+
+#[tokio::test]
+async fn no_chain_of_passive_filters_changes_caching_or_ejection() {
+    let good =
+        responding_with("HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: 2\r\n\r\nhi").await;
+    for first in ["", STREAMS, PAUSES] {
+        for second in [STREAMS, PAUSES] {
+            let filters =
+                vec![filter("a", first, FilterFailure::Closed), filter("b", second, FilterFailure::Closed)];
+            let (_proxy, listen) = serve_http_app(&good, |app| {
+                (app.filters, app.cache) = (filters.clone(), Some(Default::default()))
+            })
+            .await;
+            for version in BOTH_VERSIONS.repeat(2) {
+                let response =
+                    tokio::time::timeout(TIMEOUT, send_request(version, listen, TestRequest::get("/")));
+                assert_eq!(response.await.unwrap().text(), "hi");
+            }
+            let cuts =
+                Origin::respond_once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nh", AfterResponse::Close)
+                    .await;
+            let (proxy, (config, listen)) = (proxy(), app(Protocol::Http, &[good.address, cuts.address]));
+            serve(&proxy, &AppConfig { filters, ..config }).await;
+            let is_ejected = || proxy.status()[0].targets[1].endpoints[0].ejected;
+            let requests = async {
+                while !is_ejected() {
+                    let mut client = connect(listen).await;
+                    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+                    hold(client).await;
+                }
+            };
+            tokio::time::timeout(TIMEOUT, requests).await.expect("the target is ejected");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_request_that_is_denied_for_its_body_is_not_mirrored() {
+    let denies =
+        format!(r#"(func (export "proxy_on_request_body") (param i32 i32 i32) (result i32) {REPLY_503})"#);
+    let (origin, shadow) =
+        (Origin::http("").await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let (_proxy, listen) = serve_http_app(&origin, |app| {
+        app.pools.insert("shadow".into(), pool(&[shadow.local_addr().unwrap()]));
+        let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
+        app.routes = vec![RouteConfig { mirror, ..route("all", "/") }];
+        app.filters = vec![filter("denies", &denies, FilterFailure::Closed)];
+    })
+    .await;
+    for version in BOTH_VERSIONS {
+        assert_eq!(send_request(version, listen, post(b"bad")).await.status, 503);
+    }
+    assert_eq!(get(&mut connect(listen).await, "/").await.0, 200);
+    let first = read_head(&mut shadow.accept().await.unwrap().0).await.unwrap();
+    assert!(first.starts_with("GET "), "{first}");
+}
+
+#[tokio::test]
+async fn a_filters_failure_counts_in_a_rollout_for_http_and_grpc() {
+    let origin = Origin::http("").await;
+    for side in ["request", "response"] {
+        let fails = format!(
+            r#"(func (export "proxy_on_{side}_headers") (param i32 i32 i32) (result i32) {REPLY_503})"#
+        );
+        let (proxy, listen) = start_with_filter(&origin, &fails).await;
+        for (count, kind) in (1..).zip(["text/plain", "application/grpc"]) {
+            send_request(
+                BOTH_VERSIONS[0],
+                listen,
+                TestRequest::get("/").with_headers(&[("content-type", kind)]),
+            )
+            .await;
+            eventually("the request is counted", || proxy.status()[0].tally.requests == count).await;
+            assert_eq!(proxy.status()[0].tally.errors, count, "{side} {kind}");
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn idle_event_streams_take_little_of_the_memory_budget() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+    use crate::resource_limits::anon_memory_kib;
+
+    if passed_in_own_process().await {
+        return;
+    }
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.current.map(|it| it.max(4096)), ..limit }).unwrap();
+    let origin = responding_with("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\n:\r\n").await;
+    let proxy = proxy_with(|config| config.memory_budget = Some(anon_memory_kib() * 1024 + (64 << 20)));
+    let (config, listen) = app(Protocol::Http, &[origin.address]);
+    serve(&proxy, &AppConfig { filters: vec![filter("streams", STREAMS, FilterFailure::Closed)], ..config })
+        .await;
+    let mut streams = Vec::new();
+    for number in 0..700 {
+        let mut stream = connect(listen).await;
+        send(&mut stream, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        assert_eq!(status(&read_head(&mut stream).await.unwrap()), 200, "stream {number}");
+        streams.push(stream);
+    }
+}
