@@ -412,12 +412,21 @@ fn describe_unhealthy_pools(
     let describe = |pool: &str| {
         let missing = evaluate(new, targets, pool);
         let is_unchanged = || {
-            old_pools.contains(pool)
+            (old_pools.contains(pool) || filter_pools(replaced.spec).contains(pool))
                 && !evaluate(Targets { spec: replaced.spec, reports, ..new }, &old_targets, pool).is_empty()
         };
         (!missing.is_empty() && !is_unchanged()).then(|| format!("pool `{pool}`: {missing}"))
     };
-    required_pools(new.spec, new.reports).into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    let pools = &required_pools(new.spec, new.reports) | &filter_pools(new.spec);
+    pools.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+}
+
+/// Returns the pools that the app's filters are taken to call: all named ones, except mirrors and members of a split.
+fn filter_pools(spec: &AppSpec) -> BTreeSet<&str> {
+    let routed =
+        || spec.route.iter().flat_map(|it| it.split.keys().chain(it.mirror.iter().map(|it| &it.pool)));
+    let is_called = |pool: &&String| !spec.filter.is_empty() && routed().all(|other| other != *pool);
+    spec.pool.keys().filter(is_called).map(String::as_str).collect()
 }
 
 /// Whether the target is a JWKS server or an OpenID provider, which is listed only while its keys are missing.
@@ -506,27 +515,38 @@ mod tests {
     }
 
     #[test]
-    fn an_update_waits_for_an_auth_service_unless_that_was_down_before() {
-        let spec = crate::testing::spec("web", r#""http:80""#, "");
-        let mut log = crate::testing::TestLog::new();
-        let placed = vec![flotilla_raft_store::NodeId(1)];
-        let apps = vec![flotilla_raft_store::ApplyApp { spec: spec.clone(), if_version: None, placed }];
-        log.apply(flotilla_raft_store::Change::ApplyApps { apps }).unwrap();
-        let down = [TargetStatus {
-            pool: "access:forward".to_owned(),
-            target: "auth:80".into(),
-            resolution: flotilla_proxy::Resolution::Resolved,
-            endpoints: Vec::new(),
-        }];
-        let new = Targets {
-            app: &log.fleet.apps[&key("web", 0).0],
-            spec: &spec,
-            reports: &target_reports(&spec, &down),
-        };
-        for (targets, waits) in [(&down[..0], true), (&down[..], false)] {
-            let reason =
-                describe_unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
-            assert_eq!(reason.contains("pool `access:forward`: 0 of 1"), waits, "{reason}");
+    fn an_update_waits_for_the_service_of_auth_or_a_filter_unless_that_was_down_before() {
+        let pool = r#","pool":{"svc":{"targets":["auth:80"]}}"#;
+        let filter = format!(r#"{pool},"filter":[{{"name":"a","wasm":"sha256:{}"}}]"#, "0".repeat(64));
+        let mirror = format!(r#"{filter},"route":[{{"mirror":{{"pool":"svc"}}}}]"#);
+        for (name, settings, is_required) in [
+            ("access:forward", "", true),
+            ("svc", pool, false),
+            ("svc", filter.as_str(), true),
+            ("svc", mirror.as_str(), false),
+        ] {
+            let spec = crate::testing::spec("web", r#""http:80""#, "");
+            let mut log = crate::testing::TestLog::new();
+            let placed = vec![flotilla_raft_store::NodeId(1)];
+            let apps = vec![flotilla_raft_store::ApplyApp { spec, if_version: None, placed }];
+            log.apply(flotilla_raft_store::Change::ApplyApps { apps }).unwrap();
+            let spec = crate::testing::spec("web", r#""http:80""#, settings);
+            let down = [TargetStatus {
+                pool: name.to_owned(),
+                target: "auth:80".into(),
+                resolution: flotilla_proxy::Resolution::Resolved,
+                endpoints: Vec::new(),
+            }];
+            let new = Targets {
+                app: &log.fleet.apps[&key("web", 0).0],
+                spec: &spec,
+                reports: &target_reports(&spec, &down),
+            };
+            for (targets, waits) in [(&down[..0], is_required), (&down[..], false)] {
+                let reason =
+                    describe_unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
+                assert_eq!(reason.contains(&format!("pool `{name}`: 0 of 1")), waits, "{reason}");
+            }
         }
     }
 
