@@ -75,7 +75,12 @@ impl IpAccessList {
     }
 
     pub(crate) fn allows(&self, ip: IpAddr) -> bool {
-        !self.deny.contains(ip) && self.allow.as_ref().is_none_or(|allow| allow.contains(ip))
+        // RFC 6052 §2.1: an IPv4 client behind NAT64.
+        let is_denied_as_ipv4 = matches!(to_u128(ip).to_be_bytes(), [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0, v4 @ ..]
+            if self.deny.contains(v4.into()));
+        !self.deny.contains(ip)
+            && !is_denied_as_ipv4
+            && self.allow.as_ref().is_none_or(|allow| allow.contains(ip))
     }
 }
 
@@ -99,6 +104,7 @@ mod tests {
             ("10.0.0.0/8", "10.1.0.0/16", "10.1.2.3", false),
             ("10.0.0.0/8", "10.1.0.0/16", "10.2.0.1", true),
             ("", "10.1.0.0/16", "10.1.2.3", false),
+            ("", "10.1.0.0/16", "64:ff9b::10.1.2.3", false),
             ("", "10.1.0.0/16", "192.0.2.1", true),
             ("", "10.1.0.0/16", "2001:db8::1", true),
             ("", "0.0.0.0/0", "192.0.2.1", false),
