@@ -9,7 +9,10 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
     AppConfig, GroupConfig,
-    config::{ClientAuth, EditConfig, PortConfig, Protocol, RouteConfig, TlsConfig, TlsVersion},
+    certificate::select::Request,
+    config::{
+        CertificateSource, ClientAuth, EditConfig, PortConfig, Protocol, RouteConfig, TlsConfig, TlsVersion,
+    },
 };
 use flotilla_test_tls::Params;
 use tokio::{
@@ -462,11 +465,16 @@ async fn no_tls_setting_of_one_group_rejects_the_clients_of_another() {
     pki.servers.issue("pay", &["a.corp.test", "a.eu.corp.test"]);
     let wildcard = pki.servers.issue("wide", &["*.corp.test"]);
     let plain = pki.servers.tls(&["wide"]);
+    let (mut internal, store) = (plain.clone(), Default::default());
+    internal
+        .certificates
+        .insert(0, CertificateSource::ByHost { store, request: Request::Internal, hosts: [].into() });
     let settings = [
         plain.clone(),
         pki.requires_staff("wide"),
         TlsConfig { min_version: TlsVersion::V13, ..plain.clone() },
         TlsConfig { alpn: vec!["h2".to_owned()], ..plain },
+        internal,
     ];
     for claim in ["*.corp.test", "a.corp.test/a", "b.corp.test"] {
         for (number, settings) in settings.iter().enumerate() {
@@ -490,6 +498,7 @@ async fn no_tls_setting_of_one_group_rejects_the_clients_of_another() {
                 if (claim, number, host) == ("*.corp.test", 0, "a.corp.test") {
                     assert_eq!(certificate(&stream), &wildcard, "{case}");
                 }
+                assert!(number == 0 || !has_sni || certificate(&stream) != &wildcard, "{case}");
                 let request = format!("GET /pay HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
                 stream.write_all(request.as_bytes()).await.unwrap();
                 let mut response = String::new();
