@@ -24,7 +24,7 @@ use tokio::{
 
 use super::resolv_conf::ResolvConf;
 
-/// How long a DNS lookup waits for the second of its A and AAAA answers once the first has arrived. RFC 8305 §3
+/// How long a DNS lookup waits for its AAAA answer once the A answer has arrived. RFC 8305 §3
 /// suggests 50 ms for interactive use. The limit keeps a server that never responds for one address family from
 /// delaying the lookup for long. If the server was merely slow, the missing answer is obtained by a new query soon
 /// afterwards.
@@ -153,9 +153,11 @@ async fn query_server(
         };
         let Some((at, response)) = response else { return responses };
         let grace = match response {
-            DnsResponse::Records(..) => RESOLUTION_DELAY,
+            // Servers that ignore a query ignore AAAA (RFC 4074 §4.1), so a late A answer is awaited.
+            DnsResponse::Records(..) if record_types[at] == RecordType::A => RESOLUTION_DELAY,
             DnsResponse::NxDomain => NXDOMAIN_DELAY,
-            DnsResponse::Cname(..)
+            DnsResponse::Records(..)
+            | DnsResponse::Cname(..)
             | DnsResponse::NoRecords
             | DnsResponse::Failed(_)
             | DnsResponse::Unreachable(_) => servers.timeout,

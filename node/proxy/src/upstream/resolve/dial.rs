@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::Mutex,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 
@@ -28,8 +28,8 @@ const ANSWER_WAIT: Duration = Duration::from_millis(500);
 /// which is longer than most callers wait.
 static LAST_ANSWERS: Mutex<BTreeMap<String, (HostAnswer, Instant)>> = Mutex::new(BTreeMap::new());
 
-/// The addresses of a host, and the name from the search list that has them.
-type HostAnswer = (Vec<IpAddr>, Option<String>);
+/// The addresses of a host, and what completes its next answer if that is partial.
+type HostAnswer = (Vec<IpAddr>, FamilyCache);
 
 /// Connects to a host, given as a name or an IP address. Names are resolved like those of targets, with `/etc/hosts`
 /// and `/etc/resolv.conf`, and an unresponsive address family delays the other only briefly. Must be called inside a
@@ -95,7 +95,7 @@ pub async fn resolve_host(host: &str) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse() {
         return Ok(vec![ip]);
     }
-    with_last_answer(host, look_up(host.to_owned())).await
+    with_last_answer(host, look_up(host.to_owned(), Resolver::system)).await
 }
 
 fn last_answer(host: &str) -> Option<HostAnswer> {
@@ -134,17 +134,20 @@ async fn with_last_answer(
     }
 }
 
-async fn look_up(host: String) -> io::Result<HostAnswer> {
+async fn look_up(
+    host: String,
+    resolver: impl FnOnce() -> Arc<Resolver> + Send + 'static,
+) -> io::Result<HostAnswer> {
     // This reads files, and the caller may be a worker.
-    let resolver = tokio::task::spawn_blocking(Resolver::system).await?;
+    let resolver = tokio::task::spawn_blocking(resolver).await?;
     let query = Query::new(&host, QueryKind::Host, &ResolveConfig::default());
-    let (config, mut cache) = (resolver.shared.system.borrow().clone(), FamilyCache::default());
-    cache.candidate = last_answer(&host).and_then(|(_, full_name)| full_name);
+    let config = resolver.shared.system.borrow().clone();
+    let (_, mut cache) = last_answer(&host).unwrap_or_default();
     let answer = resolver.shared.look_up(&config, &query, &mut cache).await.map_err(|error| {
         let kind = if error.is_answer() { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
         io::Error::new(kind, format!("{host}: {error}"))
     })?;
-    Ok((answer.addresses.iter().map(|resolved| resolved.ip).collect(), cache.candidate))
+    Ok((answer.addresses.iter().map(|resolved| resolved.ip).collect(), cache))
 }
 
 /// Interleaves the addresses of the two families, starting with IPv6 (RFC 8305 §4).
@@ -194,7 +197,7 @@ mod tests {
         let resolve = async |seconds, last: u8| {
             let lookup = async move {
                 sleep(Duration::from_secs(seconds)).await;
-                Ok((vec![IpAddr::from([10, 0, 0, last])], None))
+                Ok((vec![IpAddr::from([10, 0, 0, last])], FamilyCache::default()))
             };
             let result = timeout(Duration::from_secs(3), with_last_answer("slow.test", lookup)).await;
             result.map(|found| found.unwrap()[0].to_string()).unwrap_or_default()
@@ -203,6 +206,17 @@ mod tests {
             [resolve(5, 1).await, resolve(5, 1).await, resolve(0, 2).await],
             ["", "10.0.0.1", "10.0.0.2"]
         );
+    }
+
+    #[tokio::test]
+    async fn a_family_whose_query_fails_keeps_its_addresses() {
+        let server = super::super::tests::NameServer::start().await;
+        let (name, address) = ("partial.test", server.address);
+        let lookup = || look_up(name.to_owned(), move || Resolver::with_server(address));
+        server.set(name, "10.0.0.1 fd00::1");
+        let complete = with_last_answer(name, lookup()).await.unwrap();
+        server.set_failing_v6(name, "10.0.0.1");
+        assert_eq!(lookup().await.unwrap().0, complete);
     }
 
     #[tokio::test]

@@ -17,10 +17,7 @@ use super::{
     client::{self, LookupError, Records},
     resolv_conf::SystemConfig,
 };
-use crate::{
-    config::Family,
-    upstream::{life_cycle::ABSENT_HOLD, scale_to},
-};
+use crate::{config::Family, upstream::scale_to};
 
 /// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;
@@ -41,7 +38,7 @@ pub(super) struct DnsAnswer {
 
 /// A cache of the last DNS answer for each host name and address family (A or AAAA), with the time until which it
 /// may be used.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct FamilyCache {
     answers: HashMap<(String, RecordType), (Vec<IpAddr>, Instant)>,
     /// The name from the search list that resolved last.
@@ -56,14 +53,6 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
-    fn record_absent(&mut self, name: &str) {
-        for kind in [RecordType::A, RecordType::AAAA] {
-            if let Some((_, until)) = self.answers.get_mut(&(name.to_owned(), kind)) {
-                *until = (Instant::now() + ABSENT_HOLD).min(*until);
-            }
-        }
-    }
-
     /// Returns the addresses of a DNS answer, and caches them. Those of a query that failed come from the cache, for
     /// the duration `stale` after they would have been refreshed.
     fn complete(&mut self, name: &str, host: &HostAnswer, query: &Query) -> Vec<ResolvedAddress> {
@@ -146,12 +135,10 @@ async fn look_up_srv(
     let answers = join_all(lookups).await;
     let (mut addresses, mut failure, mut problem, mut is_partial) = (Vec::new(), None, None, false);
     for (((service, name), answer), number) in hosts.iter().zip(answers).zip(0..) {
-        let failed =
-            HostAnswer { addresses: Vec::new(), ttl, missing: vec![RecordType::A, RecordType::AAAA] };
+        let is_absent = answer.as_ref().is_err_and(LookupError::is_answer);
+        let missing = if is_absent { Vec::new() } else { vec![RecordType::A, RecordType::AAAA] };
+        let failed = HostAnswer { addresses: Vec::new(), ttl, missing };
         let host = answer.as_ref().unwrap_or(&failed);
-        if answer.as_ref().is_err_and(LookupError::is_answer) {
-            family_cache.record_absent(name);
-        }
         let found = family_cache.complete(name, host, query);
         ttl = ttl.min(host.ttl);
         match &answer {
@@ -159,7 +146,7 @@ async fn look_up_srv(
             Err(error) => {
                 let reason = format!("{name}: {error}");
                 // A record whose host does not exist is the zone's own business.
-                if !found.is_empty() || !error.is_answer() {
+                if !is_absent {
                     (problem, is_partial) = (Some(reason.clone()), true);
                 }
                 failure = failure.max(Some(match error {
@@ -229,6 +216,8 @@ async fn search(
 ) -> Result<Records, LookupError> {
     let mut order = server_order(system);
     let mut failure = LookupError::NxDomain;
+    // If the name that resolved last is gone, the failure of another candidate must not keep its addresses in use.
+    let mut gone = None;
     for candidate in system.servers.candidates(name) {
         let found = match candidate.parse::<Name>() {
             Ok(mut name) => {
@@ -242,12 +231,15 @@ async fn search(
                 *resolved = Some(candidate);
                 return Ok(records);
             }
-            Err(error) if !error.is_answer() && resolved.as_ref() == Some(&candidate) => return Err(error),
-            Err(no_response @ LookupError::NoResponse(_)) => return Err(no_response),
+            Err(error) if resolved.as_ref() == Some(&candidate) => match error.is_answer() {
+                true => gone = Some(error),
+                false => return Err(error),
+            },
+            Err(no_response @ LookupError::NoResponse(_)) => return Err(gone.unwrap_or(no_response)),
             Err(reason) => failure = failure.max(reason),
         }
     }
-    Err(failure)
+    Err(gone.unwrap_or(failure))
 }
 
 #[cfg(test)]

@@ -183,29 +183,31 @@ mod cache_entry {
     }
 
     #[test]
-    fn a_name_that_no_longer_exists_keeps_its_addresses_only_briefly() {
+    fn a_name_that_no_longer_exists_loses_its_addresses_and_is_queried_within_max_ttl() {
         for absent in [LookupError::NxDomain, LookupError::NoRecords, LookupError::NoHosts(String::new())] {
             let (mut cache, now) = (CacheEntry::default(), Instant::now());
             cache.update(Ok(complete_answer("1.1.1.1", 10 * SECOND)), now, &query());
-            let kept = [9, 38, 39].map(|at| {
-                cache.update(Err(absent.clone()), now + at * SECOND, &query()).0.answer.addresses.len()
-            });
-            assert_eq!(kept, [1, 1, 0], "{absent:?}");
+            for expected in [1, 2, 3, 3] {
+                let (state, wait) =
+                    cache.update(Err(absent.clone()), now, &Query { max_ttl: 3 * SECOND, ..query() });
+                assert_eq!((state.answer.addresses.len(), wait), (0, expected * SECOND), "{absent:?}");
+            }
         }
     }
 
     #[test]
     fn backoff_is_cut_short_when_the_stale_answer_expires() {
         let question = Query { stale: SECOND / 2, ..query() };
+        let failure = || Err(LookupError::Failed(String::new()));
         let mut cache = CacheEntry::default();
         let now = Instant::now();
         let answer = complete_answer("1.1.1.1", 10 * SECOND);
         let (_, wait) = cache.update(Ok(answer), now, &question);
-        let (state, rest) = cache.update(Err(LookupError::NxDomain), now + wait, &question);
+        let (state, rest) = cache.update(failure(), now + wait, &question);
         assert_eq!((state.answer.addresses.len(), rest), (1, SECOND), "9 s + 1 s backoff");
-        let (state, rest) = cache.update(Err(LookupError::NxDomain), now + wait + rest, &question);
+        let (state, rest) = cache.update(failure(), now + wait + rest, &question);
         assert_eq!((state.answer.addresses.len(), rest), (1, SECOND / 2), "cut short from 2 s");
-        let (state, _) = cache.update(Err(LookupError::NxDomain), now + wait + SECOND + rest, &question);
+        let (state, _) = cache.update(failure(), now + wait + SECOND + rest, &question);
         assert_eq!(state.answer.addresses.len(), 0);
     }
 }

@@ -225,4 +225,28 @@ async fn a_failure_does_not_move_a_name_to_the_next_search_domain() {
     assert!(result.starts_with("DNS server"), "{result}");
     server.set("db.staging.test", "");
     assert_eq!(lookup_text(&system, &query, &mut cache).await, "10.0.0.2");
+    server.set("db.prod.test", "");
+    assert_eq!(lookup_text(&system, &query, &mut cache).await, "the name has no addresses");
+}
+
+#[tokio::test]
+async fn a_late_a_answer_is_awaited() {
+    let (server, relay) =
+        (NameServer::start().await, tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap());
+    server.set(NAME, "10.0.0.1 fd00::1");
+    let mut system = system_config(&[], "");
+    system.servers.addresses = vec![relay.local_addr().unwrap()];
+    let forward = async || {
+        let (socket, mut packet) = (tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap(), [0; 512]);
+        let (length, client) = relay.recv_from(&mut packet).await.unwrap();
+        socket.send_to(&packet[..length], server.address).await.unwrap();
+        let length = socket.recv(&mut packet).await.unwrap();
+        if packet[..length].ends_with(&[10, 0, 0, 1]) {
+            tokio::time::sleep(Duration::from_millis(400)).await;
+        }
+        relay.send_to(&packet[..length], client).await.unwrap();
+    };
+    let (query, mut cache) = (query(NAME, Family::Any), FamilyCache::default());
+    let (found, (), ()) = tokio::join!(lookup_text(&system, &query, &mut cache), forward(), forward());
+    assert_eq!(found, "10.0.0.1 fd00::1");
 }
