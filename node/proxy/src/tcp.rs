@@ -157,7 +157,7 @@ pub(crate) fn serve(
                 .await
             }
         };
-        result.report(&worker, session.success, &session.view, &endpoint.address);
+        result.report(&worker, session.success, &session.view, &session.in_flight);
         admitted.set_close_reason(result.reason);
         if let Some(record) = record {
             record.finish_session(
@@ -222,7 +222,7 @@ pub(crate) async fn serve_with_preamble(
     let header_len = (to_upstream.len() - buffered.len()) as u64;
     let prefixes = [to_upstream, Bytes::new()];
     let result = relay::copy_streams(&worker, timer, client, upstream, idle, &metrics, prefixes).await;
-    result.report(&worker, session.success, &session.view, &in_flight.0.address);
+    result.report(&worker, session.success, &session.view, &in_flight);
     admitted.set_close_reason(result.reason);
     if let Some(record) = record {
         record.finish_session(
@@ -431,12 +431,12 @@ pub(crate) struct CopyResult {
 
 impl CopyResult {
     /// A reset is a failure only before the endpoint's first byte, because many servers end ordinary sessions with one.
-    fn report(self, worker: &Worker, success: ProvisionalSuccess, view: &Weak<EndpointView>, to: &Address) {
+    fn report(self, worker: &Worker, success: ProvisionalSuccess, view: &Weak<EndpointView>, to: &InFlight) {
         if self.reason == CloseReason::Aborted
             && self.bytes_down == 0
             && let Some(view) = view.upgrade()
         {
-            success.retract(worker, &view, to);
+            success.retract(worker, &view, &to.0);
         }
     }
 }

@@ -42,6 +42,7 @@ pub(crate) mod h2;
 pub(crate) mod hash_key;
 mod health;
 mod health_check;
+mod known_healthy;
 mod last_known;
 mod life_cycle;
 #[doc(hidden)]
@@ -68,11 +69,12 @@ pub use crate::compat::upstream::*;
 pub(crate) struct PoolServices {
     resolver: Arc<Resolver>,
     checks: Arc<shared_check::Registry>,
+    pub(crate) healthy: Arc<known_healthy::KnownHealthy>,
 }
 
 impl PoolServices {
     pub(crate) fn new(resolver: Arc<Resolver>) -> Self {
-        Self { resolver, checks: Arc::new(shared_check::Registry::new()) }
+        Self { resolver, checks: Arc::new(shared_check::Registry::new()), healthy: Arc::default() }
     }
 }
 
@@ -108,6 +110,10 @@ pub struct Endpoint {
     pub target: Arc<str>,
     /// The endpoint's load balancing weight: its share of the traffic relative to the other endpoints; 0 = no traffic.
     pub weight: u32,
+    /// See [`NamedAddress::name`].
+    name: Option<Arc<str>>,
+    /// Whether the pool has another name at this address.
+    shares_address: bool,
     /// Statistics on the outcomes of requests to the endpoint; `None` if they are not tracked.
     pub(crate) stats: Option<Arc<EndpointStats>>,
     /// Whether the endpoint's circuit breaker is half-open.
@@ -129,6 +135,29 @@ pub struct Endpoint {
     pub(crate) removal: Option<Arc<CancellationToken>>,
 }
 
+/// What distinguishes the endpoints of a pool.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct NamedAddress {
+    address: Address,
+    /// The target, if its name is sent as `Host` or SNI. One address may then lead to a different server for each name.
+    name: Option<Arc<str>>,
+}
+
+impl std::ops::Deref for NamedAddress {
+    type Target = Address;
+
+    fn deref(&self) -> &Address {
+        &self.address
+    }
+}
+
+impl std::fmt::Display for NamedAddress {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.address)?;
+        self.name.iter().try_for_each(|name| write!(f, " ({name})"))
+    }
+}
+
 /// The order in which a request falls back to endpoints. Only failures take it to a higher rank, and load never does.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
@@ -142,6 +171,8 @@ impl PartialEq for Endpoint {
             address,
             target,
             weight,
+            name,
+            shares_address,
             stats,
             is_half_open,
             keeps_sessions,
@@ -154,6 +185,7 @@ impl PartialEq for Endpoint {
         } = self;
         (address, target, *weight, *is_half_open, *dual_stack)
             == (&other.address, &other.target, other.weight, other.is_half_open, other.dual_stack)
+            && (name, *shares_address) == (&other.name, other.shares_address)
             && (*keeps_sessions, twin, *rank) == (other.keeps_sessions, &other.twin, other.rank)
             && stats.as_ref().map(Arc::as_ptr) == other.stats.as_ref().map(Arc::as_ptr)
             && down_token.as_ref().map(Arc::as_ptr) == other.down_token.as_ref().map(Arc::as_ptr)
@@ -238,6 +270,8 @@ impl Endpoint {
             address: address.into(),
             target: target.into(),
             weight,
+            name: None,
+            shares_address: false,
             stats: None,
             is_half_open: false,
             keeps_sessions: false,
@@ -250,9 +284,20 @@ impl Endpoint {
         }
     }
 
-    /// Returns a hash of the endpoint's address for hash-based load balancing. The hash is the same on every node.
+    /// Returns a hash of the endpoint's address, and of its name if the address has several, for hash-based load
+    /// balancing. The hash is the same on every node.
     pub fn identity(&self) -> u64 {
-        hash_key::hash(self.address.to_string().as_bytes())
+        let name = if self.shares_address { &*self.target } else { "" };
+        hash_key::hash(format!("{}{name}", self.address).as_bytes())
+    }
+
+    fn key(&self) -> NamedAddress {
+        NamedAddress { address: self.address.clone(), name: self.name.clone() }
+    }
+
+    /// Whether this is the endpoint that `target` has at `address`.
+    fn is(&self, address: &Address, target: &str) -> bool {
+        self.address == *address && self.name.as_deref().is_none_or(|name| name == target)
     }
 }
 
@@ -458,10 +503,10 @@ impl Upstream {
     }
 
     /// Checks an endpoint now, and succeeds if it passes and may be used.
-    pub(crate) async fn check_now(&self, address: Address) -> Result<(), String> {
+    pub(crate) async fn check_now(&self, endpoint: &Endpoint) -> Result<(), String> {
         match self.is_static.load(Relaxed) {
             true => Ok(()),
-            false => self.check_requests.send(address).await,
+            false => self.check_requests.send(endpoint.key()).await,
         }
     }
 
@@ -535,10 +580,12 @@ impl Upstream {
         let set = self.set.load();
         let failing =
             set.endpoints.iter().filter(|one| one.stats.as_ref().is_some_and(|stats| stats.is_failing()));
-        let failing: HashSet<&Address> = failing.map(|endpoint| &endpoint.address).collect();
-        for endpoint in status.iter_mut().flat_map(|target| &mut target.endpoints) {
-            if endpoint.available == Some(true) && !endpoint.ejected && failing.contains(&endpoint.address) {
-                endpoint.last_error = Some(REQUESTS_FAIL.to_owned());
+        let failing: HashSet<_> = failing.map(|one| (&one.address, one.name.as_deref())).collect();
+        for TargetStatus { target, endpoints, .. } in &mut status {
+            for endpoint in endpoints.iter_mut().filter(|one| one.available == Some(true) && !one.ejected) {
+                if [None, Some(&**target)].iter().any(|name| failing.contains(&(&endpoint.address, *name))) {
+                    endpoint.last_error = Some(REQUESTS_FAIL.to_owned());
+                }
             }
         }
         status

@@ -16,14 +16,14 @@ use super::{
 };
 use crate::{
     config::HedgeConfig,
-    net::address::Address,
     rules::error::ProxyError,
     runtime::clock::Expiry,
+    upstream::conn_pool::LocalEndpoint,
     worker::{Worker, generation::WorkerConfig},
 };
 
 /// The endpoints already tried by any attempt of a hedged request.
-pub(crate) type TriedEndpoints = RefCell<Vec<Address>>;
+pub(crate) type TriedEndpoints = RefCell<Vec<std::rc::Rc<LocalEndpoint>>>;
 
 /// One attempt of a hedged request, at one endpoint.
 type AttemptFuture<'a> = Pin<Box<dyn Future<Output = (Result<UpstreamResponse, ProxyError>, Head)> + 'a>>;

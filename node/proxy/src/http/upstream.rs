@@ -138,7 +138,7 @@ impl UpstreamResponse {
         if self.upload == UploadState::Done
             && let Some(pool) = worker_config.local.pools.get(usize::from(self.pool))
         {
-            self.success.retract(worker, &pool.view(worker), &self.in_flight.0.address);
+            self.success.retract(worker, &pool.view(worker), &self.in_flight.0);
         }
     }
 
@@ -327,7 +327,7 @@ impl<'a> RetryState<'a> {
             }
         };
         if let Some(tried) = req.tried {
-            tried.borrow_mut().push(picked.in_flight.0.address.clone());
+            tried.borrow_mut().push(picked.in_flight.0.clone());
         }
         let mut required_protocol = version::required_protocol(req.request, req.has_body);
         if lease.is_some() {

@@ -55,7 +55,7 @@ impl Proxy {
         let check = |ServedEndpoint { endpoint, checker }| {
             Box::pin(async move {
                 match checker {
-                    Some(upstream) => upstream.check_now(endpoint.address).await,
+                    Some(upstream) => upstream.check_now(&endpoint).await,
                     None => Ok(()),
                 }
             })
@@ -69,6 +69,17 @@ impl Proxy {
         }
         let checks = Vec::from_iter(by_target.into_values().map(select_ok));
         try_join_all(checks).await.map(drop)
+    }
+
+    /// Returns opaque ids of the healthy endpoints, for [`Proxy::presume_healthy`] in a proxy that replaces this one.
+    pub fn healthy_endpoints(&self) -> Vec<u64> {
+        self.0.pool_services.healthy.ids()
+    }
+
+    /// Until the returned guard is dropped, new pools start with these endpoints up, so that `fall` applies to their first checks.
+    #[must_use]
+    pub fn presume_healthy(&self, ids: &[u64]) -> impl Send + Sync + use<> {
+        Vec::from_iter(ids.iter().map(|id| self.0.pool_services.healthy.insert(*id)))
     }
 
     /// Returns `None` if no generation of the app serves.

@@ -232,8 +232,8 @@ pub(crate) struct ProvisionalSuccess {
 impl ProvisionalSuccess {
     /// Counts it as a failure, because the endpoint has broken the connection.
     #[cold]
-    pub(crate) fn retract(self, services: &Services, view: &EndpointView, address: &Address) {
-        let endpoint = view.set.endpoints.iter().find(|one| one.address == *address);
+    pub(crate) fn retract(self, services: &Services, view: &EndpointView, to: &LocalEndpoint) {
+        let endpoint = view.set.endpoints.iter().find(|one| one.is(&to.address, &to.target));
         if wrapping_seconds(services).wrapping_sub(self.at_seconds) < RESET_WINDOW_SECONDS
             && let Some(Endpoint { stats: Some(stats), is_half_open, .. }) = endpoint
         {
@@ -331,18 +331,24 @@ impl<'a> Attempts<'a> {
     /// Excludes the endpoints with these addresses from load balancing, because the same request or datagram has
     /// already been sent to them.
     pub(crate) fn exclude(&mut self, addresses: &[Address]) {
+        self.exclude_if(|one| addresses.contains(&one.address));
+    }
+
+    fn exclude_if(&mut self, is_tried: impl Fn(&Endpoint) -> bool) {
         let endpoints = (0_u32..).zip(&self.view.set.endpoints);
-        let excluded = endpoints.filter(|(_, candidate)| addresses.contains(&candidate.address));
+        let excluded = endpoints.filter(|(_, candidate)| is_tried(candidate));
         self.tried.extend(excluded.map(|(index, _)| index));
     }
 
     /// Excludes the servers that already have the request. They have not failed, so the backups are excluded too.
-    pub(crate) fn exclude_for_hedge(&mut self, busy: &[Address]) {
+    pub(crate) fn exclude_for_hedge(&mut self, busy: &[Rc<LocalEndpoint>]) {
         let set = &self.view.set;
         self.tried.extend(set.usable().filter(|index| {
-            let Endpoint { address, twin, rank, .. } = &set.endpoints[*index as usize];
+            let endpoint @ Endpoint { twin, rank, .. } = &set.endpoints[*index as usize];
             rank.is_backup && !busy.is_empty() && set.reserve.contains(index)
-                || twin.iter().chain([address]).any(|one| busy.contains(one))
+                || busy
+                    .iter()
+                    .any(|to| endpoint.is(&to.address, &to.target) || twin.as_ref() == Some(&to.address))
         }));
     }
 
@@ -488,9 +494,9 @@ impl<'a> Attempts<'a> {
     fn refresh_view(&mut self, services: &Services) {
         let old = std::mem::replace(&mut self.view, self.pool.view(services));
         if !Rc::ptr_eq(&old, &self.view) {
-            let tried = self.tried.drain(..).map(|index| old.set.endpoints[index as usize].address.clone());
+            let tried = self.tried.drain(..).map(|index| &old.set.endpoints[index as usize]);
             let tried = Vec::from_iter(tried);
-            self.exclude(&tried);
+            self.exclude_if(|one| tried.iter().any(|old| one.is(&old.address, &old.target)));
         }
     }
 
@@ -733,7 +739,7 @@ impl<'a> Attempts<'a> {
     fn mark_tried(&mut self, services: &Services, failed: &PickedEndpoint) {
         self.has_failed = true;
         self.refresh_view(services);
-        self.exclude(std::slice::from_ref(&failed.endpoint().address));
+        self.exclude_if(|one| one.is(&failed.endpoint().address, &failed.endpoint().target));
     }
 
     /// Picks the endpoint to connect to after a failed connect. The last resort is an ejected one, which may have recovered.

@@ -153,7 +153,8 @@ async fn dial(
         Address::Unix(path) => Box::pin(dial_unix(path, options.ceiling)).await?,
     };
     let Some(transport) = &endpoint.settings.transport else { return Ok(stream.into()) };
-    let tls = transport.tls(&endpoint.target).map_err(io::Error::other)?;
+    let name = super::discovery::server_name(&endpoint.target).unwrap_or(&endpoint.target);
+    let tls = transport.tls(name).map_err(io::Error::other)?;
     let Some((mut config, name)) = tls else { return Ok(stream.into()) };
     if required_protocol == UpstreamProtocol::Http1 && config.alpn_protocols != [ALPN_HTTP1] {
         Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_HTTP1.to_vec()];

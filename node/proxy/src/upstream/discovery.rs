@@ -208,6 +208,12 @@ pub(super) fn parse_target(target: &str) -> Option<(&str, &str)> {
     }
 }
 
+/// Returns the default name for TLS and for the checks of a target that does not name a host: the domain of an SRV name
+/// (RFC 9525 §6.1), and `localhost` for other sources.
+pub(super) fn server_name(target: &str) -> Option<&str> {
+    parse_target(target).map(|_| "localhost").or_else(|| target.strip_prefix("srv:")?.splitn(3, '.').nth(2))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

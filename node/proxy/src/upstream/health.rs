@@ -6,8 +6,10 @@ use std::{io::ErrorKind, time::Duration};
 
 use super::weighted_index::scale;
 
-/// The start of the error of a check that got no result in time.
-pub(super) const TIMED_OUT: &str = "timed out after";
+/// The end of the error of a check whose connect has timed out.
+pub(super) const WHILE_CONNECTING: &str = " while connecting";
+/// Limits the interval while an endpoint is only presumed to be up, because a rollout or reload waits for it.
+pub(super) const PRESUMED_CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Minimum delay between the health checks of a newly discovered endpoint that has not passed one yet.
 const STARTUP_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
 /// How long a newly discovered endpoint may fail its health checks before it is reported as down, provided that its
@@ -23,6 +25,7 @@ pub(super) struct Health {
     /// up, or passes while it is down.
     opposite_streak: u32,
     last_error: Option<String>,
+    is_presumed: bool,
 }
 
 impl Health {
@@ -36,6 +39,17 @@ impl Health {
         Self { available: Some(false), last_error: Some(reason.to_owned()), ..Self::default() }
     }
 
+    /// Returns the state of an endpoint that is up in the pool or process that this one replaces.
+    pub(super) fn presumed() -> Self {
+        Self { is_presumed: true, ..Self::unchecked() }
+    }
+
+    /// Whether the endpoint is up without a passed check of its own. It is reported as unchecked, so that a process that
+    /// cannot reach its targets does not take over. A pass, `fall` failures or a refused connection end that.
+    pub(super) fn is_presumed(&self) -> bool {
+        self.is_presumed
+    }
+
     pub(super) fn available(&self) -> Option<bool> {
         self.available
     }
@@ -47,7 +61,7 @@ impl Health {
 
     /// Whether no server is at the endpoint's address. A single timeout may only be a slow server.
     pub(super) fn is_vacant(&self) -> bool {
-        let is_silent = |error: &str| self.available == Some(false) && error.starts_with(TIMED_OUT);
+        let is_silent = |error: &str| self.available == Some(false) && error.ends_with(WHILE_CONNECTING);
         self.last_error().is_some_and(|error| is_refusal(error) || is_silent(error))
     }
 
@@ -55,19 +69,21 @@ impl Health {
     /// failures mark it down (a threshold of 0 counts as 1). The first result applies immediately, so that a new
     /// endpoint serves traffic, or is reported as down, without delay. Returns whether the user-visible status changed.
     pub(super) fn record(&mut self, result: Result<(), String>, rise: u32, fall: u32) -> bool {
-        let before = (self.available, self.last_error.take());
+        let before = (self.available, self.last_error.take(), self.is_presumed);
         let passed = result.is_ok();
         self.last_error = result.err();
         self.opposite_streak = if self.available == Some(passed) { 0 } else { self.opposite_streak + 1 };
         let needed = match (self.available, passed) {
             (None, _) => 1,
             (Some(_), true) => rise,
+            (Some(_), false) if self.is_presumed && self.is_vacant() => 1,
             (Some(_), false) => fall,
         };
         if self.opposite_streak >= needed.max(1) {
             (self.available, self.opposite_streak) = (Some(passed), 0);
         }
-        before.0 != self.available || before.1 != self.last_error
+        self.is_presumed &= self.opposite_streak > 0;
+        before.0 != self.available || before.1 != self.last_error || before.2 != self.is_presumed
     }
 }
 
@@ -121,6 +137,29 @@ mod tests {
             })
             .collect();
         assert_eq!(actual, states, "after {results}");
+    }
+
+    #[test]
+    fn a_successor_decides_like_its_predecessor_and_is_confirmed_only_by_its_own_checks() {
+        for results in 0..64 {
+            let (mut old, mut new, mut is_decided) = (Health::unchecked(), Health::presumed(), false);
+            for has_passed in (0..6).map(|bit| results >> bit & 1 == 1) {
+                for health in [&mut old, &mut new] {
+                    health.record(
+                        if has_passed { Ok(()) } else { Err("timed out after 2s".to_owned()) },
+                        2,
+                        3,
+                    );
+                }
+                is_decided |= has_passed || old.available() == Some(false);
+                assert_eq!(
+                    (new.available(), new.is_presumed()),
+                    (old.available(), !is_decided),
+                    "{results:06b}"
+                );
+                assert!(!new.is_vacant(), "a server has accepted the connection");
+            }
+        }
     }
 
     #[test]

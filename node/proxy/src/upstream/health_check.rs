@@ -68,16 +68,18 @@ pub(super) async fn run(probe: &Probe) -> Result<(), String> {
     let may_be_silent = matches!(&probe.kind, CheckKind::Udp { expect, .. } if expect.is_empty());
     let limit = if may_be_silent { Duration::MAX } else { probe.timeout };
     loop {
-        match tokio::time::timeout(limit, run_without_timeout(probe)).await {
+        let mut stage = "";
+        let result = tokio::time::timeout(limit, run_without_timeout(probe, &mut stage)).await;
+        match result {
             // The endpoint keeps its state until it can be checked.
             Ok(Err(reason)) if reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
             Ok(result) => return result,
-            Err(_) => return Err(format!("{} {:?}", super::health::TIMED_OUT, probe.timeout)),
+            Err(_) => return Err(format!("timed out after {:?}{stage}", probe.timeout)),
         }
     }
 }
 
-async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
+async fn run_without_timeout(probe: &Probe, stage: &mut &'static str) -> Result<(), String> {
     if probe.kind == CheckKind::None {
         return Ok(());
     }
@@ -87,6 +89,7 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
             .await
             .map_err(|err| describe_io_error(&err));
     }
+    *stage = super::health::WHILE_CONNECTING;
     let stream = match &probe.address {
         Address::Inet(address) => connect(*address, probe)
             .await
@@ -94,6 +97,7 @@ async fn run_without_timeout(probe: &Probe) -> Result<(), String> {
             .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
         Address::Unix(path) => dial_unix(path, Ceiling::NONE).await,
     };
+    *stage = "";
     let stream = stream.map_err(|err| describe_io_error(&err))?;
     // Checks repeat for as long as the endpoint exists. Closing with a reset leaves no TIME_WAIT socket on either side,
     // where an orderly close would leave thousands. Nothing is lost: any data in flight was only for the check.

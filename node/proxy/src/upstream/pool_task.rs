@@ -24,13 +24,14 @@ use self::{
     target::{Target, TargetAddress},
 };
 use super::{
-    OnChange, PoolContext, Upstream, Weights,
+    NamedAddress, OnChange, PoolContext, Upstream, Weights,
     balance::Layout,
     breaker::{self, Circuit, Transition},
     discovery,
     endpoint_stats::EndpointStats,
     health::{self, Health},
     health_check::Probe,
+    known_healthy::{self, HealthyGuard},
     life_cycle::NameState,
     outlier::{self, Ejection},
     resolve::{Query, QueryKind},
@@ -38,11 +39,8 @@ use super::{
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::{
-    config::{
-        CheckConfig, CheckKind, PoolConfig, ProxyVersion, ResolveMode, TransportProtocol, UpstreamProtocol,
-    },
+    config::{CheckConfig, CheckKind, PoolConfig, ResolveMode, TransportProtocol, UpstreamProtocol},
     metrics,
-    net::address::Address,
     tls::upstream::UpstreamTransport,
 };
 
@@ -64,15 +62,11 @@ pub(super) struct PoolTask {
     upstream: Arc<Upstream>,
     app: Arc<str>,
     pool: String,
-    mode: ResolveMode,
     /// The zone of the proxy; `None` if load balancing is not zone-aware.
     zone: Option<String>,
     check: CheckConfig,
-    /// PROXY protocol version for health checks, which send the header like every other upstream connection.
-    send_proxy: Option<ProxyVersion>,
     config: PoolConfig,
     layout: Option<Layout>,
-    transport: Option<Arc<UpstreamTransport>>,
     workers: usize,
     /// Wakes the upstream pool's background task when an endpoint reaches its limit of consecutive failures, or a trial
     /// request of its half-open circuit breaker finishes.
@@ -80,24 +74,23 @@ pub(super) struct PoolTask {
     /// Whether any endpoint was ejected at the last evaluation.
     has_ejected: bool,
     /// When the slow start of each usable endpoint began in the pool that this one replaces.
-    inherited: BTreeMap<Address, Option<Instant>>,
+    inherited: BTreeMap<NamedAddress, Option<Instant>>,
     /// The endpoints that have left since the last publication.
-    removed: Vec<(Address, EndpointState)>,
+    removed: Vec<(NamedAddress, EndpointState)>,
     /// The health checks of removed endpoints that still have sessions.
     session_checks: FuturesUnordered<BoxFuture<'static, ()>>,
     targets: Vec<Target>,
-    /// The pool's upstream endpoints, by address. If several targets resolve to one address, it is health-checked and
-    /// load-balanced as a single endpoint.
-    endpoints: BTreeMap<Address, EndpointState>,
+    /// The pool's upstream endpoints, each of which several targets may list.
+    endpoints: BTreeMap<NamedAddress, EndpointState>,
     /// When each endpoint's next health check is due. Every health-checked endpoint is listed here, except while its
     /// check is running or suspended.
-    due: BTreeSet<(Instant, Address)>,
+    due: BTreeSet<(Instant, NamedAddress)>,
     /// Endpoints whose health check is running. An endpoint that is removed and re-added in the meantime does not get a
     /// second, concurrent check.
-    checking: HashSet<Address>,
+    checking: HashSet<NamedAddress>,
     /// One future for each endpoint whose health checks are left to another pool. It yields the check with which this
     /// pool must resume.
-    suspended: FuturesUnordered<BoxFuture<'static, (Instant, Address)>>,
+    suspended: FuturesUnordered<BoxFuture<'static, (Instant, NamedAddress)>>,
     rounds: Rounds,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
@@ -110,6 +103,8 @@ pub(super) struct PoolTask {
 /// The state of one upstream endpoint: its health, and the reasons why it may get no traffic.
 struct EndpointState {
     health: Health,
+    /// Held while the endpoint passes its checks.
+    healthy_guard: Option<HealthyGuard>,
     /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
     /// settings share one check.
     shared_check: Option<Arc<SharedCheck>>,
@@ -162,23 +157,24 @@ impl PoolTask {
         let old = predecessor.filter(|_| !config.balance.slow_start.is_zero()).map(|old| old.set.load_full());
         let usable = old.iter().flat_map(|set| set.usable().map(|index| &set.endpoints[index as usize]));
         let mut task = Self {
-            transport: upstream.transport().cloned(),
             upstream: Arc::clone(&upstream),
             app: app.into(),
             pool: pool.to_owned(),
-            mode: config.resolve.mode,
             zone: zone.map(str::to_owned),
             check: config.check.clone(),
-            send_proxy: config.send_proxy,
             config: config.clone(),
             layout,
             workers,
             outcome_notify: Arc::default(),
             has_ejected: false,
-            inherited: usable.map(|one| (one.address.clone(), one.slow_start_since)).collect(),
+            inherited: usable.map(|one| (one.key(), one.slow_start_since)).collect(),
             removed: Vec::new(),
             session_checks: FuturesUnordered::new(),
-            targets: config.targets.iter().map(|target| Target::new(target, zone, &mut watch)).collect(),
+            targets: config
+                .targets
+                .iter()
+                .map(|target| Target::new(target, config, zone, &mut watch))
+                .collect(),
             endpoints: BTreeMap::new(),
             due: BTreeSet::new(),
             checking: HashSet::new(),
@@ -208,9 +204,8 @@ impl PoolTask {
     }
 
     pub(super) async fn run(mut self, stop: CancellationToken, changed: Arc<OnChange>) {
-        let names = self.targets.iter().enumerate();
         let mut name_updates: FuturesUnordered<_> =
-            names.filter_map(|(target, of)| Some(next_name_update(of.source.clone()?.1, target))).collect();
+            self.targets.iter().filter_map(|of| Some(next_name_update(of.source.clone()?.1))).collect();
         let mut checks = FuturesUnordered::new();
         let (mut rechecks, mut extra_checks) = (FuturesUnordered::new(), FuturesUnordered::new());
         let mut requested_checks = FuturesUnordered::new();
@@ -234,11 +229,9 @@ impl PoolTask {
             // All arms are cancel-safe: a token, sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
-                Some((name, target)) = name_updates.next() => {
-                    self.targets[target].update(self.mode, &self.endpoints);
-                    self.reconcile();
-                    self.settle_targets();
-                    name_updates.push(next_name_update(name, target));
+                Some(name) = name_updates.next() => {
+                    self.update_targets();
+                    name_updates.push(next_name_update(name));
                     true
                 }
                 Some((address, outcome)) = checks.next() => {
@@ -247,7 +240,10 @@ impl PoolTask {
                     while let Some(Some((address, outcome))) = checks.next().now_or_never() {
                         has_changed |= self.record_check(address, outcome);
                     }
-                    self.settle_targets();
+                    match has_changed && self.config.resolve.mode == ResolveMode::First {
+                        true => self.update_targets(),
+                        false => self.settle_targets(),
+                    }
                     has_changed
                 }
                 Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
@@ -300,10 +296,34 @@ impl PoolTask {
         }
     }
 
-    /// Reports the stale endpoints that are vacant, and ends the replacements that are over.
+    /// Takes the latest addresses of the sources.
+    fn update_targets(&mut self) {
+        for index in 0..self.targets.len() {
+            if self.targets[index].source.is_some() {
+                let serving = self.targets[index].best_priority(|one| self.is_available(one));
+                let target = &mut self.targets[index];
+                target.replaced_priority = target.replaced_priority.or(serving);
+                target.update(&self.config, &self.endpoints);
+            }
+        }
+        self.reconcile();
+        self.settle_targets();
+    }
+
+    /// Reports the stale endpoints that are vacant. Ends a replacement once its priority has an available endpoint, or no
+    /// unchecked one ranks above the available ones.
     fn settle_targets(&mut self) {
-        self.withdraw(|_, state| state.health.is_vacant());
-        self.targets.iter_mut().for_each(|target| target.settle(&self.endpoints));
+        self.withdraw(self.check.port, |_, state| state.health.is_vacant());
+        for index in 0..self.targets.len() {
+            let target = &self.targets[index];
+            let Some(replaced) = target.replaced_priority else { continue };
+            let serving = target.best_priority(|one| self.is_available(one)).unwrap_or(u32::MAX);
+            let unchecked =
+                target.best_priority(|one| self.endpoints[&one.address].health.available().is_none());
+            if unchecked.is_none_or(|unchecked| serving <= unchecked.max(replaced)) {
+                self.targets[index].replaced_priority = None;
+            }
+        }
     }
 
     /// Applies the load balancing weights that operators have set for upstream targets, in place of the configured
@@ -312,23 +332,15 @@ impl PoolTask {
         self.weights = self.upstream.weights.load_full();
         // This may end a drain, during which the server was probably restarted.
         for drained in self.upstream.set.load().endpoints.iter().filter(|endpoint| endpoint.weight == 0) {
-            if let Some(state) = self.endpoints.get_mut(&drained.address) {
+            if let Some(state) = self.endpoints.get_mut(&drained.key()) {
                 state.slow_start_since = Some(Instant::now());
             }
         }
         for (target, config) in self.targets.iter_mut().zip(&self.config.targets) {
             target.weight = self.weights.get(&config.address).copied().unwrap_or(config.weight);
-            match &target.source {
-                // The weights of SRV records are scaled by the weight of the target.
-                Some(_) => target.update(self.mode, &self.endpoints),
-                None => target
-                    .addresses
-                    .iter_mut()
-                    .for_each(|target_address| target_address.weight = target.weight),
-            }
+            target.addresses.iter_mut().for_each(|one| one.weight = target.weight);
         }
-        self.reconcile();
-        self.settle_targets();
+        self.update_targets();
     }
 
     /// Returns the load balancing weight of an endpoint address: the override of its server, otherwise its share of its
@@ -341,7 +353,7 @@ impl PoolTask {
         let addresses = [&target_address.address].into_iter().chain(&target_address.twin);
         let overrides = addresses
             .filter(|_| !self.weights.is_empty())
-            .filter_map(|one| self.weights.get(&one.to_string()));
+            .filter_map(|one| self.weights.get(&one.address.to_string()));
         overrides.min().copied().unwrap_or(target_address.weight)
     }
 
@@ -367,25 +379,37 @@ impl PoolTask {
                     } else if is_checked && !self.checking.contains(address) {
                         self.due.insert((Instant::now(), address.clone()));
                     }
+                    let was_healthy = is_checked
+                        && self.upstream.services.healthy.contains(known_healthy::id(
+                            &self.app,
+                            &self.config,
+                            &target.host,
+                            address,
+                        ));
+                    let unnamed = NamedAddress { name: None, ..address.clone() };
+                    let slow_start =
+                        self.inherited.remove(address).or_else(|| self.inherited.remove(&unnamed));
                     let health = match (exclusion, is_checked) {
                         (Some(reason), _) => Health::excluded(reason),
+                        (None, true) if was_healthy => Health::presumed(),
                         (None, true) => Health::default(),
                         (None, false) => Health::unchecked(),
                     };
                     EndpointState {
                         health,
+                        healthy_guard: None,
                         shared_check: None,
                         subscription: None,
                         is_suspended: false,
                         is_loop,
                         is_denied,
-                        slow_start_since: self.inherited.remove(address).unwrap_or(Some(now)),
+                        slow_start_since: slow_start.unwrap_or(Some(now)),
                         host: target.host.clone(),
                         target: target.label.clone(),
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
                         session_token: self.config.closes_sessions.then(Arc::default),
                         removal: target.source.is_some().then(Arc::default),
-                        starting_since: target.is_discovered.then(Instant::now),
+                        starting_since: (target.is_discovered && !was_healthy).then_some(now),
                         ejection: Ejection::default(),
                         circuit: Circuit::default(),
                     }
@@ -393,8 +417,7 @@ impl PoolTask {
             }
         }
         self.removed.extend(before);
-        let is_stale =
-            is_checked && self.targets.iter().any(|target| target.is_discovered && target.is_stale);
+        let is_stale = is_checked && self.targets.iter().any(|target| target.is_stale);
         self.rounds.set_stale(is_stale, Instant::now());
         if self.may_delay_checks() {
             self.endpoints.values_mut().for_each(|endpoint_state| endpoint_state.subscription = None);
@@ -407,7 +430,7 @@ impl PoolTask {
     /// Cancels the connects to a removed endpoint. If service discovery has removed it, also ends its UDP sessions, and
     /// with `close_sessions` its TCP sessions. Many DNS servers return a different subset of the addresses each time, so
     /// an address that leaves a DNS answer keeps its sessions, and is checked for as long as it has any.
-    fn remove(&self, address: Address, mut state: EndpointState) {
+    fn remove(&self, address: NamedAddress, mut state: EndpointState) {
         state.removal.iter().for_each(|token| token.cancel());
         let Some(sessions) = state.session_token.take() else { return };
         if discovery::parse_target(&state.target).is_some() {
@@ -432,7 +455,7 @@ impl PoolTask {
     }
 
     /// Returns the next health check that is due now, if any.
-    fn next_check(&mut self) -> Option<impl Future<Output = (Address, CheckOutcome)> + use<>> {
+    fn next_check(&mut self) -> Option<impl Future<Output = (NamedAddress, CheckOutcome)> + use<>> {
         self.due.first().filter(|(at, _)| *at <= Instant::now())?;
         let (due_at, address) = self.due.pop_first()?;
         self.checking.insert(address.clone());
@@ -461,7 +484,7 @@ impl PoolTask {
         self.endpoints.len() > CHECKS_PER_UPSTREAM_MAX
     }
 
-    fn resume_checks(&mut self, due_at: Instant, address: Address) {
+    fn resume_checks(&mut self, due_at: Instant, address: NamedAddress) {
         // An endpoint that was removed and added again in the meantime has its own schedule.
         if self.endpoints.get_mut(&address).is_some_and(|state| std::mem::take(&mut state.is_suspended)) {
             self.due.insert((due_at, address));
@@ -469,27 +492,23 @@ impl PoolTask {
     }
 
     /// Returns a future that health-checks an endpoint outside its schedule.
-    fn recheck(&self, address: &Address) -> impl Future<Output = Result<(), String>> + use<> {
+    fn recheck(&self, address: &NamedAddress) -> impl Future<Output = Result<(), String>> + use<> {
         let (probe, now) = (self.probe(address, &self.endpoints[address]), Instant::now());
         let shared_check = self.upstream.services.checks.get_or_create(&probe, self.check.interval);
         async move { shared_check.outcome(&probe, now).await.result }
     }
 
-    fn probe(&self, address: &Address, state: &EndpointState) -> Probe {
+    fn probe(&self, address: &NamedAddress, state: &EndpointState) -> Probe {
         let CheckConfig { kind, port, timeout, .. } = &self.check;
-        let probed = match address {
-            Address::Inet(of) => SocketAddr::new(of.ip(), port.unwrap_or(of.port())).into(),
-            Address::Unix(_) => address.clone(),
-        };
         Probe {
             kind: kind.clone(),
             headers: self.check.headers.clone(),
             body: self.check.body.clone(),
-            address: probed,
+            address: address.inet().map_or_else(|| address.address.clone(), |at| with_port(at, *port).into()),
             host: state.host.clone(),
             timeout: *timeout,
-            send_proxy: self.send_proxy,
-            transport: self.transport.clone(),
+            send_proxy: self.config.send_proxy,
+            transport: self.upstream.transport.clone(),
         }
     }
 
@@ -558,19 +577,19 @@ impl PoolTask {
 
     /// Ejects as many of the endpoints as the pool can spare, and returns whether there were any. The limit counts
     /// servers, and one with two addresses is lost only with both.
-    fn eject(&mut self, failing: &[Address], now: Instant) -> bool {
+    fn eject(&mut self, failing: &[NamedAddress], now: Instant) -> bool {
         let (app, pool, outlier, endpoints) =
             (&self.app, &self.pool, &self.config.outlier, &mut self.endpoints);
         let listed = self.targets.iter().flat_map(|target| &target.addresses);
         let twins: BTreeMap<_, _> =
             listed.filter_map(|one| Some((&one.address, one.twin.as_ref()?))).collect();
-        let twin = |address: &Address| twins.get(address).copied();
-        let is_replaceable = |address: &Address, all: &BTreeMap<Address, EndpointState>| {
+        let twin = |address: &NamedAddress| twins.get(address).copied();
+        let is_replaceable = |address: &NamedAddress, all: &BTreeMap<NamedAddress, EndpointState>| {
             twin(address).and_then(|twin| all.get(twin)).is_some_and(EndpointState::is_usable)
         };
-        let server = |address: &Address| twin(address).unwrap_or(address).min(address).clone();
+        let server = |address: &NamedAddress| twin(address).unwrap_or(address).min(address).clone();
         let is_lost =
-            |one: &&Address| endpoints[*one].ejection.is_ejected() && !is_replaceable(one, endpoints);
+            |one: &&NamedAddress| endpoints[*one].ejection.is_ejected() && !is_replaceable(one, endpoints);
         let mut lost: HashSet<_> = endpoints.keys().filter(is_lost).map(server).collect();
         let mut usable = endpoints.values().filter(|state| state.is_usable()).count();
         let (servers, mut has_changed) = (endpoints.len() - twins.len() / 2, false);
@@ -593,7 +612,7 @@ impl PoolTask {
     }
 
     /// Records the result of an endpoint's health check. Returns whether its user-visible status changed.
-    fn record_check(&mut self, address: Address, outcome: CheckOutcome) -> bool {
+    fn record_check(&mut self, address: NamedAddress, outcome: CheckOutcome) -> bool {
         let CheckOutcome { result, mut next_at, .. } = outcome;
         self.checking.remove(&address);
         let counter = metrics::target_checks(&self.app, result.is_ok());
@@ -618,6 +637,9 @@ impl PoolTask {
         else {
             return false;
         };
+        if health.is_presumed() {
+            next_at = next_at.min(now + health::PRESUMED_CHECK_DELAY_MAX);
+        }
         let is_steady = health.available() == Some(true) && health.last_error().is_none();
         match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
             Some(resumed) => {
@@ -630,9 +652,17 @@ impl PoolTask {
         has_changed || was_starting
     }
 
-    fn record_health(&mut self, address: &Address, result: Result<(), String>, rise: u32) -> bool {
-        let Some(EndpointState { health, slow_start_since, session_token, stats, ejection, .. }) =
-            self.endpoints.get_mut(address)
+    fn record_health(&mut self, address: &NamedAddress, result: Result<(), String>, rise: u32) -> bool {
+        let Some(EndpointState {
+            health,
+            healthy_guard,
+            host,
+            slow_start_since,
+            session_token,
+            stats,
+            ejection,
+            ..
+        }) = self.endpoints.get_mut(address)
         else {
             return false;
         };
@@ -642,6 +672,11 @@ impl PoolTask {
         }
         let before = health.available();
         let has_changed = health.record(result, rise, self.check.fall);
+        let insert = || {
+            self.upstream.services.healthy.insert(known_healthy::id(&self.app, &self.config, host, address))
+        };
+        *healthy_guard =
+            (health.available() == Some(true)).then(|| healthy_guard.take().unwrap_or_else(insert));
         if let (Some(false), Some(true), Some(stats)) = (before, health.available(), stats) {
             // The requests failed before the endpoint recovered.
             stats.reset_failures();
@@ -721,15 +756,16 @@ impl EndpointState {
     }
 }
 
+fn with_port(address: SocketAddr, port: Option<u16>) -> SocketAddr {
+    SocketAddr::new(address.ip(), port.unwrap_or(address.port()))
+}
+
 /// Waits until the DNS resolver publishes a new result for one target's name.
-async fn next_name_update(
-    mut name: watch::Receiver<NameState>,
-    target: usize,
-) -> (watch::Receiver<NameState>, usize) {
+async fn next_name_update(mut name: watch::Receiver<NameState>) -> watch::Receiver<NameState> {
     name.changed()
         .await
         .expect("the pool task holds the resolver, which keeps the sender while there are receivers");
-    (name, target)
+    name
 }
 
 /// Builds the connection settings (HTTP version and TLS) for a pool's health checks. Checks use HTTP/1.1, or HTTP/2 for

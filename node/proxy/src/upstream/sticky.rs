@@ -3,13 +3,13 @@
 //! The cookie's value is an HMAC of the app, the pool and the endpoint's address. Every node computes the same values
 //! from its own endpoints, so nothing is stored, and a client can neither read an address nor choose an endpoint.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use flotilla_http::head::Head;
 use flotilla_spec::{SameSite, StickyCookie};
 use ring::hmac;
 
-use super::EndpointSet;
+use super::{EndpointSet, conn_pool::LocalEndpoint};
 use crate::{config::StickyCookieConfig, net::address::Address};
 
 /// The value of a sticky session cookie: an HMAC-SHA-256, truncated to half its length (RFC 2104 §5).
@@ -19,8 +19,8 @@ type Token = [u8; 16];
 pub(crate) struct StickySessions {
     cookie: StickyCookie,
     key: [u8; 32],
-    /// The sticky session cookie value of each endpoint, by address.
-    tokens: HashMap<Address, Token>,
+    /// The sticky session cookie value of each endpoint, by address and then by target.
+    tokens: HashMap<Address, Vec<(Arc<str>, Token)>>,
     /// Maps the [`session_key`] of a sticky session cookie value to the index of the upstream endpoint that the cookie
     /// selects, and to the full cookie value. It has only the endpoints that can still serve their sticky sessions.
     endpoints: HashMap<u64, (u32, Token)>,
@@ -33,14 +33,21 @@ impl StickySessions {
         let mut sessions =
             Self { cookie: config.cookie.clone(), key, tokens: HashMap::new(), endpoints: HashMap::new() };
         for (index, endpoint) in (0..).zip(&set.endpoints) {
-            let tag = hmac::sign(&hmac_key, format!("{app}\0{pool}\0{}", endpoint.address).as_bytes());
-            let token: Token = *tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes");
-            sessions.tokens.insert(endpoint.address.clone(), token);
+            let [plain, named] = ["", &*endpoint.target].map(|name| -> Token {
+                let tag =
+                    hmac::sign(&hmac_key, format!("{app}\0{pool}\0{}{name}", endpoint.address).as_bytes());
+                *tag.as_ref().first_chunk().expect("SHA-256 has 32 bytes")
+            });
+            let issued = (endpoint.target.clone(), if endpoint.shares_address { named } else { plain });
+            sessions.tokens.entry(endpoint.address.clone()).or_default().push(issued);
             // In panic mode, unhealthy endpoints are available too.
             if endpoint.keeps_sessions
                 || !endpoint.is_half_open && set.available.binary_search(&index).is_ok()
             {
-                sessions.endpoints.insert(session_key(&token), (index, token));
+                // Both are accepted, so that sessions stay when a second name at the address is added or removed.
+                for token in [plain, named] {
+                    sessions.endpoints.entry(session_key(&token)).or_insert((index, token));
+                }
             }
         }
         sessions
@@ -76,11 +83,13 @@ impl StickySessions {
     pub(crate) fn set_cookie(
         &self,
         key: Option<u64>,
-        endpoint: &Address,
+        endpoint: &LocalEndpoint,
         is_secure: bool,
         response: &mut Head,
     ) {
-        let Some(token) = self.tokens.get(endpoint).filter(|token| key != Some(session_key(token))) else {
+        let Some(all) = self.tokens.get(&endpoint.address) else { return };
+        let issued = all.iter().find(|(target, _)| all.len() == 1 || *target == endpoint.target);
+        let Some((_, token)) = issued.filter(|(_, token)| key != Some(session_key(token))) else {
             return;
         };
         add_set_cookie(&self.cookie, &hex::encode(token), is_secure, response);

@@ -514,3 +514,15 @@ async fn an_address_that_has_left_dns_keeps_its_sessions_until_it_fails_its_chec
     drop(old);
     tokio::time::timeout(Duration::from_secs(10), session.cancelled()).await.unwrap();
 }
+
+#[tokio::test]
+async fn mode_first_gives_up_an_address_that_is_down() {
+    let (server, (_up, address)) = (NameServer::start().await, origin().await);
+    server.set("web.test", "127.0.0.9 127.0.0.1");
+    let mut pool = pool(&[format!("web.test:{}", address.port())], CheckKind::Tcp);
+    pool.resolve.mode = ResolveMode::First;
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+    fixture.wait_until("resolved", |upstream| !upstream.status()[0].endpoints.is_empty()).await;
+    server.set("web.test", "127.0.0.1 127.0.0.9");
+    fixture.wait_until("moved", |upstream| available(upstream) == [address]).await;
+}

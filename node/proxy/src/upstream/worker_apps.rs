@@ -17,7 +17,6 @@ use crate::{
     config::PoolConfig,
     limit::{lock, memory::Account, slots::AppSlots},
     metrics::{AppMetrics, LocalCounter, TargetMetrics},
-    net::address::Address,
     runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
     upstream::{
@@ -37,10 +36,10 @@ pub(crate) struct RequestCounts {
     in_progress: Mutex<HashMap<AppEndpoint, sync::Weak<AtomicU32>>>,
 }
 
-type AppEndpoint = (Arc<str>, Address);
+type AppEndpoint = (Arc<str>, super::NamedAddress);
 
 impl RequestCounts {
-    /// Returns the counter of an app's requests and sessions at an address, which outlasts config generations.
+    /// Returns the counter of an app's requests and sessions at an endpoint, which outlasts config generations.
     fn in_progress(&self, key: AppEndpoint) -> Arc<AtomicU32> {
         let mut counters = lock(&self.in_progress);
         counters.get(&key).and_then(sync::Weak::upgrade).unwrap_or_else(|| {
@@ -198,7 +197,7 @@ impl LocalApps {
         }
         let target_metrics = services.registry.add(TargetMetrics::new(app, &endpoint.target));
         let mut local = LocalEndpoint::new(key, metrics, target_metrics);
-        local.node_pending = self.request_counts.in_progress((Arc::clone(app), endpoint.address.clone()));
+        local.node_pending = self.request_counts.in_progress((Arc::clone(app), endpoint.key()));
         let local = Rc::new(local);
         endpoints.add(&local);
         local

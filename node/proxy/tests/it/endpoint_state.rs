@@ -7,7 +7,7 @@ use flotilla_proxy::{
     config::{
         BreakerConfig, CheckConfig, HedgeConfig, PoolConfig,
         Protocol::{self, Http, Tcp},
-        RetryOn, TargetConfig,
+        RetryOn, StickyCookieConfig, StickyKey, TargetConfig, UpstreamTls,
     },
 };
 use tokio::{
@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use crate::{dual_stack::dual_stack_listeners, name_server::NameServer, support::*};
+use crate::{dual_stack::dual_stack_listeners, name_server::NameServer, support::*, tls_support::TestCa};
 
 const GET: &str = "GET / HTTP/1.1\r\nhost: a\r\n\r\n";
 const UNAVAILABLE: &str = "HTTP/1.1 503 x\r\ncontent-length: 0\r\n\r\n";
@@ -234,4 +234,78 @@ async fn the_order_of_targets_that_share_an_endpoint_does_not_matter() {
             assert!(expected.contains(&share), "{share} % with weight {weight} at {position}");
         }
     }
+}
+
+/// Responds with the first letter of the `Host`, unless that is also the path.
+fn virtual_hosts(mut stream: TcpStream) -> Task {
+    Box::pin(async move {
+        while let Ok(head) = read_head(&mut stream).await {
+            let name = &header_value(&head, "host").unwrap()[..1];
+            if head.starts_with(&format!("GET /{name} ")) {
+                return reset(stream);
+            }
+            send(&mut stream, &format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{name}")).await;
+        }
+    })
+}
+
+#[tokio::test]
+async fn names_that_are_sent_are_separate_servers_wherever_they_resolve_to() {
+    for addresses in ["::1", ADDRESSES[0], ADDRESSES[1]] {
+        let ((v4, v6), names) = (dual_stack_listeners(64).await, NameServer::start().await);
+        let origins = [v4, v6].map(|listener| Origin::on(listener, virtual_hosts));
+        names.set("a.test", ADDRESSES[0]);
+        names.set("b.test", addresses);
+        let proxy = proxy_with(|config| (config.workers, config.name_server) = (1, Some(names.address)));
+        let (mut app, listen) = app(Http, &[]);
+        (app.retry.attempts, app.retry.on, app.retry.budget_percent) = (2, vec![RetryOn::Reset], 100);
+        let [a, b] = ["a", "b"].map(|name| format!("{name}.test:{}", origins[0].address.port()));
+        let pool = pool_of(&mut app);
+        pool.targets = vec![TargetConfig::new(&a, 3), TargetConfig::new(&b, 1)];
+        (pool.sends_target_host, pool.outlier.consecutive_failures) = (true, 0);
+        pool.balance.strategy = "round_robin".to_owned();
+        let cookie = flotilla_spec::StickyCookie::new("srv");
+        pool.sticky_cookie = Some(StickyCookieConfig { cookie, key: StickyKey::default() });
+        serve(&proxy, &app).await;
+        eventually("resolved", || proxy.status()[0].targets.iter().all(|one| !one.endpoints.is_empty()))
+            .await;
+        assert!((20..30).contains(&share_of("b", listen).await), "{addresses}");
+        let mut client = connect(listen).await;
+        for _ in 0..8 {
+            send(&mut client, GET).await;
+            let (head, server) = read_response(&mut client).await;
+            let cookie = header_value(&head, "set-cookie").unwrap();
+            send(&mut client, &format!("GET / HTTP/1.1\r\nhost: a\r\ncookie: {cookie}\r\n\r\n")).await;
+            assert_eq!(read_response(&mut client).await.1, server, "{addresses}");
+        }
+        for _ in 0..4 {
+            assert_eq!(get(&mut client, "/a").await.1, "b", "{addresses}");
+        }
+        proxy.set_weights("web", &[(b.clone(), 0)].into());
+        let named = [b].into();
+        let drained = async { while proxy.target_usage("web", &named).await.is_in_rotation {} };
+        timeout(TIMEOUT, drained).await.unwrap();
+        assert_eq!(share_of("a", listen).await, 100, "{addresses}");
+    }
+}
+
+#[tokio::test]
+async fn an_srv_target_is_verified_against_its_domain() {
+    let (ca, names) = (TestCa::new(), NameServer::start().await);
+    ca.issue("auth", &["auth.test"]);
+    let (target, (_directory, root)) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), ca.root_file());
+    names.set("host.test", ADDRESSES[0]);
+    names.set_service(
+        "_a._tcp.auth.test",
+        &[&format!("0 1 {} host.test", target.local_addr().unwrap().port())],
+    );
+    let proxy = proxy_with(|config| config.name_server = Some(names.address));
+    let (mut app, listen) = app(Tcp, &[]);
+    pool_of(&mut app).targets = vec![TargetConfig::new("srv:_a._tcp.auth.test", 1)];
+    pool_of(&mut app).tls = Some(UpstreamTls { server_name: None, ca: root, identity: None });
+    serve(&proxy, &app).await;
+    eventually("resolved", || !proxy.status()[0].targets[0].endpoints.is_empty()).await;
+    let _client = connect(listen).await;
+    let (stream, _) = timeout(TIMEOUT, target.accept()).await.unwrap().unwrap();
+    assert!(ca.acceptor("auth").accept(stream).await.is_ok());
 }

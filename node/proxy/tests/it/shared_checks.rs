@@ -359,3 +359,28 @@ async fn a_check_on_demand_needs_each_of_its_targets() {
     let both = [origin.address.to_string(), closed.to_string()].into();
     assert!(proxy.check_targets("mail", &both).await.is_err());
 }
+
+#[tokio::test]
+async fn one_failed_check_marks_a_healthy_target_down_only_if_the_check_is_new() {
+    for (is_reload, path) in [(false, "/"), (true, "/"), (false, "/new"), (true, "/new")] {
+        let ((origin, is_healthy), old, other) = (switchable_origin().await, proxy(), proxy());
+        let (mut config, _) = app(Protocol::Tcp, &[]);
+        config.pools.insert("default".to_owned(), checked(origin.address, http("/"), NEVER));
+        serve(&old, &config).await;
+        assert!(first_result(&old, "web").await);
+        let _presumed = other.presume_healthy(&old.healthy_endpoints());
+        let new = if is_reload { &other } else { &old };
+        is_healthy.store(false, SeqCst);
+        let mut changed = checked(origin.address, http(path), INTERVAL);
+        (changed.check.rise, changed.check.fall) = (1_000, 1_000);
+        config.pools.insert("default".to_owned(), changed);
+        config.generation += 1;
+        config.ports = app(Protocol::Tcp, &[]).0.ports;
+        new.prepare(config).await.unwrap();
+        eventually("a check has failed", || origin.accepted() > 2).await;
+        let target = || new.status().pop().unwrap().targets.remove(0);
+        assert_eq!(target().has_unchecked_endpoint(), path == "/");
+        is_healthy.store(true, SeqCst);
+        eventually("decided", || target().endpoints[0].available == Some(path == "/")).await;
+    }
+}

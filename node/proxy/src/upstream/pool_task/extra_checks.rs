@@ -1,5 +1,5 @@
 //! Health checks between the regular ones, for cases in which the interval is too long: clients are refused because no
-//! endpoint is healthy, a discovery source has just gone away and its servers may be about to change addresses, or a
+//! endpoint is healthy, DNS or a discovery source has failed and its servers may be about to change addresses, or a
 //! deploy script waits for a backend.
 
 use std::{collections::HashSet, net::SocketAddr, sync::Mutex, time::Duration};
@@ -10,12 +10,11 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-use super::{CHECKS_PER_UPSTREAM_MAX, EndpointState, PoolTask};
+use super::{CHECKS_PER_UPSTREAM_MAX, EndpointState, PoolTask, with_port};
 use crate::{
     limit::lock,
     metrics,
-    net::address::Address,
-    upstream::{health, life_cycle::Report},
+    upstream::{NamedAddress, health, life_cycle::Report},
 };
 
 /// Minimum time between two rounds of extra checks, and between two looks at the failures of clients.
@@ -62,12 +61,12 @@ pub(in crate::upstream) struct CheckRequests {
 }
 
 pub(super) struct CheckRequest {
-    pub(super) address: Address,
+    pub(super) address: NamedAddress,
     reply: oneshot::Sender<Result<(), String>>,
 }
 
 impl CheckRequests {
-    pub(in crate::upstream) async fn send(&self, address: Address) -> Result<(), String> {
+    pub(in crate::upstream) async fn send(&self, address: NamedAddress) -> Result<(), String> {
         let (reply, result) = oneshot::channel();
         lock(&self.waiting).push(CheckRequest { address, reply });
         self.notify.notify_one();
@@ -91,8 +90,8 @@ pub(super) struct Rounds {
     stale_since: Option<Instant>,
     last_at: Option<Instant>,
     /// The last endpoint of the previous round, after which the next one of a large pool continues.
-    cursor: Option<Address>,
-    running: HashSet<Address>,
+    cursor: Option<NamedAddress>,
+    running: HashSet<NamedAddress>,
 }
 
 impl Rounds {
@@ -113,7 +112,7 @@ impl PoolTask {
     pub(super) fn record_client_failures(&mut self, refusing: &[SocketAddr]) {
         let now = Instant::now();
         self.rounds.failures_due_at = Some(now + ROUND_INTERVAL);
-        self.withdraw(|endpoint, _| refusing.contains(&endpoint));
+        self.withdraw(None, |endpoint, _| refusing.contains(&endpoint));
         if self.lacks_healthy_endpoint() {
             self.rounds.refused_at = self.has_health_checks().then_some(now);
             let sources = self.targets.iter().filter_map(|target| target.source.as_ref());
@@ -122,7 +121,9 @@ impl PoolTask {
     }
 
     /// Returns the checks of a round, if one is due.
-    pub(super) fn start_round(&mut self) -> Vec<impl Future<Output = (Address, Result<(), String>)> + use<>> {
+    pub(super) fn start_round(
+        &mut self,
+    ) -> Vec<impl Future<Output = (NamedAddress, Result<(), String>)> + use<>> {
         let mut round = Vec::new();
         if self.rounds.next_at(self.check.interval).is_some_and(|at| at <= Instant::now()) {
             self.rounds.last_at = Some(Instant::now());
@@ -147,11 +148,11 @@ impl PoolTask {
     }
 
     /// A result counts towards `rise`, but not towards `fall`, which would then tolerate much shorter hiccups.
-    pub(super) fn record_extra_check(&mut self, address: &Address, result: Result<(), String>) -> bool {
+    pub(super) fn record_extra_check(&mut self, address: &NamedAddress, result: Result<(), String>) -> bool {
         self.rounds.running.remove(address);
         metrics::target_checks(&self.app, result.is_ok()).increment(1);
         if result.as_ref().is_err_and(|error| health::is_refusal(error)) {
-            self.withdraw(|endpoint, _| address.inet() == Some(endpoint));
+            self.withdraw(self.check.port, |endpoint, _| address.inet() == Some(endpoint));
         }
         self.endpoints.get(address).is_some_and(EndpointState::is_down)
             && self.record_health(address, result, self.check.rise)
@@ -166,13 +167,14 @@ impl PoolTask {
         has_changed
     }
 
-    /// Reports the stale endpoints that are vacant to their life cycle, which takes them from all pools.
-    pub(super) fn withdraw(&self, is_vacant: impl Fn(SocketAddr, &EndpointState) -> bool) {
+    /// Reports the stale endpoints that are vacant to their life cycle, which takes them from all pools that use or
+    /// check the port that was tried. That is `port`, or else the endpoint's own.
+    pub(super) fn withdraw(&self, port: Option<u16>, is_vacant: impl Fn(SocketAddr, &EndpointState) -> bool) {
         for target in self.targets.iter().filter(|target| target.is_stale) {
             let Some((publisher, _)) = &target.source else { continue };
             for one in target.addresses.iter().filter(|one| one.is_stale) {
                 let vacant = one.address.inet().filter(|at| is_vacant(*at, &self.endpoints[&one.address]));
-                vacant.into_iter().for_each(|endpoint| publisher.report(Report::Vacant(endpoint)));
+                vacant.into_iter().for_each(|at| publisher.report(Report::Vacant(with_port(at, port))));
             }
         }
     }

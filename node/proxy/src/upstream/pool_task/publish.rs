@@ -17,7 +17,7 @@ use crate::{
     metrics,
     net::address::Address,
     upstream::{
-        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, Rank, TargetStatus, Upstream,
+        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, NamedAddress, Rank, TargetStatus, Upstream,
         select::{self, Candidate, Selection},
     },
 };
@@ -104,7 +104,10 @@ impl PoolTask {
                         now,
                     ),
                 });
+                let mut names = self.endpoints.range(NamedAddress { name: None, ..address.clone() }..);
                 endpoints.push(Endpoint {
+                    name: address.name.clone(),
+                    shares_address: names.nth(1).is_some_and(|(second, _)| second.address == address.address),
                     stats: endpoint_state.stats.clone(),
                     down_token: endpoint_state.session_token.clone(),
                     removal: endpoint_state.removal.clone(),
@@ -114,12 +117,12 @@ impl PoolTask {
                         && !endpoint_state.circuit.state.is_open()
                         && !endpoint_state.circuit.state.is_half_open(),
                     dual_stack: (family != FamilyPreference::SingleStack).then_some(host),
-                    twin: target_address.twin.clone(),
+                    twin: target_address.twin.as_deref().cloned(),
                     rank: Rank { is_backup, is_fallback_family: is_fallback },
                     slow_start_since: endpoint_state
                         .slow_start_since
                         .filter(|since| now < *since + self.config.balance.slow_start),
-                    ..Endpoint::new(address.clone(), target.label.clone(), weight)
+                    ..Endpoint::new(address.address.clone(), target.label.clone(), weight)
                 });
             }
         }
@@ -130,7 +133,7 @@ impl PoolTask {
 
     /// Chooses the entry that applies to each address, which several targets may list: a primary before a backup, and
     /// then the lowest weight, so that a drain takes effect. A configured weight of 0 claims nothing.
-    fn listings(&self) -> HashMap<&Address, &TargetAddress> {
+    fn listings(&self) -> HashMap<&NamedAddress, &TargetAddress> {
         let all =
             self.targets.iter().flat_map(|target| target.addresses.iter().map(move |one| (target, one)));
         let mut all = Vec::from_iter(all);
@@ -186,7 +189,7 @@ impl PoolTask {
         all.filter(|host| preferred.contains(host) || !fallback.contains(host)).collect()
     }
 
-    fn is_available(&self, target_address: &TargetAddress) -> bool {
+    pub(super) fn is_available(&self, target_address: &TargetAddress) -> bool {
         let endpoint_state = &self.endpoints[&target_address.address];
         // An endpoint that an operator has drained must not keep lower-ranked endpoints from being used.
         let is_drained = !self.weights.is_empty() && self.weight(target_address) == 0;
@@ -200,11 +203,11 @@ impl PoolTask {
             let is_starting = is_target_usable && state.is_starting();
             let is_circuit_open = state.is_usable() && circuit.state.is_open();
             EndpointStatus {
-                address: address.clone(),
-                available: health.available().filter(|_| !is_starting),
+                address: address.address.clone(),
+                available: health.available().filter(|_| !is_starting && !health.is_presumed()),
                 last_error: is_circuit_open
                     .then_some(CIRCUIT_OPEN)
-                    .or(health.last_error())
+                    .or(health.last_error().filter(|_| !health.is_presumed()))
                     .map(str::to_owned),
                 ejected: ejection.is_ejected() && !is_starting,
                 is_terminating,

@@ -8,12 +8,12 @@ use std::{
 
 use tokio::sync::watch;
 
-use super::EndpointState;
+use super::{EndpointState, with_port};
 use crate::{
-    config::{ResolveMode, TargetConfig},
+    config::{PoolConfig, TargetConfig},
     net::address::{self, Address},
     upstream::{
-        Resolution, discovery,
+        NamedAddress, Resolution, discovery,
         life_cycle::{NameState, Publisher, Zones},
         resolve::{self, QueryKind, ResolvedAddress, SrvData},
     },
@@ -22,6 +22,8 @@ use crate::{
 /// A configured upstream target, with the addresses that it currently resolves to.
 pub(super) struct Target {
     pub(super) label: Arc<str>,
+    /// See [`NamedAddress::name`].
+    name: Option<Arc<str>>,
     pub(super) host: Arc<str>,
     pub(super) port: u16,
     pub(super) weight: u32,
@@ -45,7 +47,7 @@ pub(super) struct Target {
 /// One address of a target, with its SRV priority, family preference and weight.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TargetAddress {
-    pub(super) address: Address,
+    pub(super) address: NamedAddress,
     /// Index of the host that this address belongs to, when an upstream target resolves to several hosts (one per DNS
     /// SRV record).
     pub(super) host: u16,
@@ -54,7 +56,7 @@ pub(super) struct TargetAddress {
     pub(super) priority: u32,
     pub(super) family: FamilyPreference,
     /// See [`crate::upstream::Endpoint::twin`].
-    pub(super) twin: Option<Address>,
+    pub(super) twin: Option<NamedAddress>,
     pub(super) weight: u32,
     pub(super) is_stale: bool,
 }
@@ -77,12 +79,16 @@ pub(super) enum FamilyPreference {
 impl Target {
     pub(super) fn new(
         config: &TargetConfig,
+        pool: &PoolConfig,
         zone: Option<&str>,
         watch: &mut impl FnMut(&str, QueryKind) -> (Arc<Publisher>, watch::Receiver<NameState>),
     ) -> Self {
+        let sends_name =
+            pool.sends_target_host || pool.tls.as_ref().is_some_and(|tls| tls.server_name.is_none());
         let mut target = Self {
+            name: sends_name.then(|| config.address.as_str().into()),
             label: config.address.as_str().into(),
-            host: "".into(),
+            host: discovery::server_name(&config.address).unwrap_or_default().into(),
             port: 0,
             weight: config.weight,
             is_backup: config.backup,
@@ -98,26 +104,18 @@ impl Target {
             is_discovered: discovery::parse_target(&config.address).is_some(),
         };
         if target.is_discovered {
-            // Discovered endpoints have no host name, so health checks use `localhost` unless they configure a host.
-            target.host = "localhost".into();
             target.source = Some(watch(&config.address, QueryKind::Source));
             return target;
         }
         if let Some(service) = config.address.strip_prefix("srv:") {
-            // Health checks use the domain after the service and protocol labels as their host.
-            let mut labels = service.splitn(3, '.');
-            if let (Some(_), Some(_), Some(domain)) = (labels.next(), labels.next(), labels.next()) {
-                target.host = domain.into();
-                target.source = Some(watch(service, QueryKind::Srv));
-            }
+            target.source = (!target.host.is_empty()).then(|| watch(service, QueryKind::Srv));
             return target;
         }
         if address::is_unix_socket(&config.address) {
             // Health checks of a Unix socket use the host `localhost` unless they configure another one.
             target.host = "localhost".into();
             if let Some(address) = Address::parse_unix(&config.address) {
-                target.resolution = Resolution::Resolved;
-                target.addresses = vec![TargetAddress::single(address, config.weight)];
+                target.set_literal(address);
             }
             return target;
         }
@@ -125,8 +123,7 @@ impl Target {
         let Some((host, port)) = host_and_port else { return target };
         (target.host, target.port) = (host.into(), port);
         if let Ok(address) = config.address.parse::<SocketAddr>() {
-            target.resolution = Resolution::Resolved;
-            target.addresses = vec![TargetAddress::single(address.into(), config.weight)];
+            target.set_literal(address.into());
         } else if !host.is_empty() && !host.contains([':', '[', ']']) {
             target.source = Some(watch(host, QueryKind::Host));
         }
@@ -139,54 +136,42 @@ impl Target {
     }
 
     /// Takes the latest addresses of the source.
-    pub(super) fn update(&mut self, mode: ResolveMode, endpoints: &BTreeMap<Address, EndpointState>) {
+    pub(super) fn update(&mut self, pool: &PoolConfig, endpoints: &BTreeMap<NamedAddress, EndpointState>) {
         let Some((_, name)) = &mut self.source else { return };
         let NameState { resolution, answer, withdrawn } = name.borrow_and_update().clone();
-        let is_withdrawn = |address: SocketAddr| withdrawn.contains(&address);
+        let is_withdrawn =
+            |at: SocketAddr| withdrawn.contains(&at) || withdrawn.contains(&with_port(at, pool.check.port));
         let endpoint =
             |one: &ResolvedAddress| (one.ip, one.service.map_or(self.port, |service| service.port)).into();
-        let listed: Vec<_> =
-            answer.addresses.iter().copied().filter(|one| !is_withdrawn(endpoint(one))).collect();
-        let current: Vec<IpAddr> =
-            self.addresses.iter().filter_map(|one| Some(one.address.inet()?.ip())).collect();
-        let chosen = resolve::select_addresses(mode, &listed, &current);
-        self.replaced_priority =
-            self.replaced_priority.or(self.best_priority(endpoints, EndpointState::is_usable));
-        self.addresses = target_addresses(&chosen, self.port, self.weight);
+        let listed: Vec<_> = answer
+            .addresses
+            .iter()
+            .copied()
+            .filter(|one| !(one.is_stale && is_withdrawn(endpoint(one))))
+            .collect();
+        let working = self.addresses.iter().filter(|one| !endpoints[&one.address].is_down());
+        let current: Vec<IpAddr> = working.filter_map(|one| Some(one.address.inet()?.ip())).collect();
+        let chosen = resolve::select_addresses(pool.resolve.mode, &listed, &current);
+        self.addresses = target_addresses(&chosen, self);
         (self.resolution, self.zones, self.is_stale) =
             (resolution, answer.zones, chosen.iter().any(|one| one.is_stale));
     }
 
-    /// Ends a replacement once its priority has a usable endpoint, or no unchecked one ranks above the usable ones.
-    pub(super) fn settle(&mut self, endpoints: &BTreeMap<Address, EndpointState>) {
-        let Some(replaced) = self.replaced_priority else { return };
-        let usable = self.best_priority(endpoints, EndpointState::is_usable).unwrap_or(u32::MAX);
-        let unchecked = self.best_priority(endpoints, |state| state.health.available().is_none());
-        self.replaced_priority
-            .take_if(|_| unchecked.is_none_or(|unchecked| usable <= unchecked.max(replaced)));
+    pub(super) fn best_priority(&self, is_wanted: impl Fn(&TargetAddress) -> bool) -> Option<u32> {
+        self.addresses.iter().filter(|one| is_wanted(one)).map(|one| one.priority).min()
     }
 
-    fn best_priority(
-        &self,
-        endpoints: &BTreeMap<Address, EndpointState>,
-        is_wanted: fn(&EndpointState) -> bool,
-    ) -> Option<u32> {
-        self.addresses.iter().filter(|one| is_wanted(&endpoints[&one.address])).map(|one| one.priority).min()
-    }
-}
-
-impl TargetAddress {
-    /// Creates the address entry for an upstream target that is a single literal address and needs no DNS lookup.
-    fn single(address: Address, weight: u32) -> TargetAddress {
-        TargetAddress {
-            address,
+    fn set_literal(&mut self, address: Address) {
+        self.resolution = Resolution::Resolved;
+        self.addresses = vec![TargetAddress {
+            address: NamedAddress { address, name: self.name.clone() },
             host: 0,
             priority: 0,
             family: FamilyPreference::SingleStack,
             twin: None,
-            weight,
+            weight: self.weight,
             is_stale: false,
-        }
+        }];
     }
 }
 
@@ -200,7 +185,8 @@ impl TargetAddress {
 /// For SRV records, the record with the highest weight in each priority gets the weight of the target, and the others
 /// are scaled in proportion. A record of weight 0 gets minimal traffic, as RFC 2782 specifies, unless all records have
 /// weight 0.
-fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec<TargetAddress> {
+fn target_addresses(resolved: &[ResolvedAddress], target: &Target) -> Vec<TargetAddress> {
+    let &Target { port, weight, ref name, .. } = target;
     let mut max_weights: HashMap<u16, u16> = HashMap::new();
     for service in resolved.iter().filter_map(|resolved| resolved.service) {
         let max_weight = max_weights.entry(service.priority).or_default();
@@ -228,17 +214,17 @@ fn target_addresses(resolved: &[ResolvedAddress], port: u16, weight: u32) -> Vec
             None => (port, 0, weight),
             Some(service) => (service.port, service.priority.into(), share(service)),
         };
-        let address = SocketAddr::new(resolved.ip, port).into();
+        let at = |ip| NamedAddress { address: SocketAddr::new(ip, port).into(), name: name.clone() };
         let twin = match families[&resolved.host].each_ref().map(Vec::as_slice) {
             [&[v4], &[v6]] => Some(if resolved.ip == v4 { v6 } else { v4 }),
             _ => None,
         };
         TargetAddress {
-            address,
+            address: at(resolved.ip),
             host: resolved.host,
             priority,
             family: family(resolved),
-            twin: twin.map(|ip| SocketAddr::new(ip, port).into()),
+            twin: twin.map(at),
             weight,
             is_stale: resolved.is_stale,
         }

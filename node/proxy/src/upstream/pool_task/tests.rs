@@ -11,9 +11,10 @@ use crate::upstream::{
 };
 
 const BACKUP: u16 = 9;
+const TARGETS: [&str; 2] = ["custom:test:web", "srv:_http._tcp.test"];
 
-fn address(port: u16) -> Address {
-    SocketAddr::from(([127, 0, 0, 1], port)).into()
+fn address(port: u16) -> NamedAddress {
+    NamedAddress { address: SocketAddr::from(([127, 0, 0, 1], port)).into(), name: None }
 }
 
 fn with_backup(target: &str) -> PoolTask {
@@ -64,8 +65,15 @@ async fn no_order_of_changes_and_passed_checks_moves_clients_to_a_lower_rank() {
     };
     let listings: Vec<Vec<(u16, u16)>> =
         (0..27).map(listing).filter(|all| all.iter().any(|one| one.1 == 0)).collect();
-    for target in ["custom:test:web", "srv:_http._tcp.test"] {
+    for (target, drained) in TARGETS.into_iter().flat_map(|one| [(one, None), (one, Some(8))]) {
         let task = &mut with_backup(target);
+        task.upstream
+            .weights
+            .store(Arc::new(drained.iter().map(|port| (address(*port).to_string(), 0)).collect()));
+        let step = |task: &mut PoolTask, listed: &[(u16, u16)], passing: &[u16]| {
+            let listed = [listed, drained.map(|port| (port, 0)).as_slice()].concat();
+            step(task, &listed, &[passing, drained.as_slice()].concat())
+        };
         for (first, second) in listings.iter().flat_map(|one| listings.iter().map(move |other| (one, other)))
         {
             for passing in [&[][..], &[2], &[3], &[2, 3]] {
@@ -94,5 +102,25 @@ async fn a_passed_check_ends_an_ejection_only_after_a_restart() {
         task.record_health(&address(1), Ok(()), 1);
         task.evaluate_outcomes();
         assert_eq!(task.has_ejected, is_ejected, "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_stale_endpoint_is_checked_often_and_withdrawn_from_the_pools_that_use_the_closed_port() {
+    for (target, port) in TARGETS.into_iter().flat_map(|one| [(one, None), (one, Some(7))]) {
+        let task = &mut with_backup(target);
+        let context = PoolContext { app: "other", pool: "default", zone: None, workers: 1 };
+        let other = &mut PoolTask::new(Arc::clone(&task.upstream), context, &task.config, None, None);
+        (task.check.port, task.config.check.port) = (port, port);
+        step(task, &[(1, 0)], &[1]);
+        task.targets[0].source.as_ref().unwrap().0.report(Report::Failed(String::new()));
+        task.update_targets();
+        assert!(task.rounds.next_at(task.check.interval).is_some(), "{target}");
+        task.record_extra_check(&address(1), Err("connection refused".to_owned()));
+        let kept = [task, other].map(|pool| {
+            pool.update_targets();
+            pool.endpoints.contains_key(&address(1))
+        });
+        assert_eq!(kept, [false, port.is_some()], "{target}");
     }
 }

@@ -1,0 +1,51 @@
+//! The endpoints that are up in any pool of a proxy, so that a changed pool or a new process does not judge them by one check.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex},
+};
+
+use super::hash_key;
+use crate::{
+    config::{CheckConfig, PoolConfig},
+    limit::lock,
+    net::address::Address,
+};
+
+/// The number of guards for each [`id`].
+#[derive(Default)]
+pub(crate) struct KnownHealthy(Mutex<HashMap<u64, usize>>);
+
+pub(crate) struct HealthyGuard(Arc<KnownHealthy>, u64);
+
+/// Identifies an app's check of an endpoint, without its timing. If another version computes other ids, an upgrade
+/// starts with unchecked endpoints.
+pub(super) fn id(app: &str, pool: &PoolConfig, host: &str, address: &Address) -> u64 {
+    let CheckConfig { kind, port, headers, body, .. } = &pool.check;
+    let connection = (address, port, &pool.tls, pool.accepts_any_certificate, pool.send_proxy);
+    hash_key::hash(format!("{:?}", (app, host, kind, headers, body, connection)).as_bytes())
+}
+
+impl KnownHealthy {
+    pub(crate) fn insert(self: &Arc<Self>, id: u64) -> HealthyGuard {
+        *lock(&self.0).entry(id).or_default() += 1;
+        HealthyGuard(Arc::clone(self), id)
+    }
+
+    pub(super) fn contains(&self, id: u64) -> bool {
+        lock(&self.0).contains_key(&id)
+    }
+
+    pub(crate) fn ids(&self) -> Vec<u64> {
+        lock(&self.0).keys().copied().collect()
+    }
+}
+
+impl Drop for HealthyGuard {
+    fn drop(&mut self) {
+        let mut all = lock(&self.0.0);
+        if let Some(count @ 2..) = all.remove(&self.1) {
+            all.insert(self.1, count - 1);
+        }
+    }
+}
