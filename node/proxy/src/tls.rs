@@ -57,8 +57,6 @@ pub(crate) struct Tls {
     /// the client CAs and CRLs instead.
     file_stamps: Mutex<Option<Vec<FileStamp>>>,
     failed_reload: crate::Concern,
-    /// The files in certificate directories that were already unusable when the port was first loaded.
-    ignored: Vec<std::path::PathBuf>,
     /// A digest of the first key file: a secret that survives a restart, and that a worker gets without reading a file.
     pub(crate) key_digest: Option<Secret<[u8; 32]>>,
 }
@@ -80,11 +78,6 @@ impl Tls {
     ) -> Result<Tls, String> {
         // Taken before the files are read, so that a change in between is detected by the next refresh.
         let stamps = files::file_stamps(config);
-        let unusable = files::unusable(config);
-        let ignored = match previous.filter(|previous| previous.config.certificates == config.certificates) {
-            Some(previous) => previous.ignored.clone(),
-            None => unusable.iter().map(|(path, _)| path.clone()).collect(),
-        };
         let current = Settings::load(config, tickets, previous.map(Tls::current).as_deref())?;
         let tls = Tls {
             config: config.clone(),
@@ -93,20 +86,10 @@ impl Tls {
             current: ArcSwap::from_pointee(current),
             file_stamps: Mutex::new(Some(stamps)),
             failed_reload: crate::Concern::default(),
-            ignored,
             key_digest: files::first_key(config).map(|key| Secret::new(Sha256::digest(key).into())),
         };
-        tls.check_unusable(&unusable).map(|()| tls)
-    }
-
-    /// Fails if a file has become unusable: without it, its clients would get the certificate of another host.
-    fn check_unusable(&self, unusable: &[(std::path::PathBuf, String)]) -> Result<(), String> {
-        if let Some((_, error)) = unusable.iter().find(|(path, _)| !self.ignored.contains(path)) {
-            return Err(error.clone());
-        }
-        self.failed_reload
-            .set(unusable.first().map(|(_, error)| format!("a certificate file is ignored: {error}")));
-        Ok(())
+        tls.failed_reload.set(tls.current().directory().fault());
+        Ok(tls)
     }
 
     /// Returns the port's current TLS settings, to be used for a new handshake.
@@ -144,12 +127,13 @@ impl Tls {
         // Stored even if the files are invalid, so that a bad file is reported only once.
         *stamps = latest;
         self.failed_reload.clear();
-        let checked = self.check_unusable(&files::unusable(&self.config));
-        match checked.and_then(|()| Settings::load(&self.config, &self.tickets, Some(&self.current()))) {
+        match Settings::load(&self.config, &self.tickets, Some(&self.current())) {
             Ok(current) => {
+                let fault = current.directory().fault();
                 self.publish(current);
-                metrics::certificates_reloaded("ok");
+                metrics::certificates_reloaded(if fault.is_some() { "failed" } else { "ok" });
                 tracing::info!("certificates reloaded");
+                self.failed_reload.set(fault);
             }
             Err(error) => {
                 metrics::certificates_reloaded("failed");
@@ -187,12 +171,16 @@ impl Tls {
 }
 
 impl Settings {
+    pub(crate) fn directory(&self) -> &load::DirectoryFiles {
+        &self.resolver.directory
+    }
+
     fn load(
         config: &TlsConfig,
         tickets: &TicketScope,
         previous: Option<&Settings>,
     ) -> Result<Settings, String> {
-        let resolver = Arc::new(Resolver::load(config)?);
+        let resolver = Arc::new(Resolver::load(config, previous.map(|previous| &*previous.resolver))?);
         let policy = Policy::load(config, previous.map(|previous| &previous.policy))?;
         Settings::new(config, tickets, resolver, policy, previous)
     }

@@ -26,16 +26,25 @@ pub(super) enum CertificateLocation {
         chain: PathBuf,
         /// The file with the certificate's private key; `None` if the key is in the same file as the certificate chain.
         key: Option<PathBuf>,
+        /// Whether the file was only found in a directory, so that the port does not depend on it.
+        is_optional: bool,
     },
     Stored(Arc<Entry>),
 }
 
+impl CertificateLocation {
+    /// Whether this is a valid file without a key, such as that of a CA.
+    pub(super) fn is_keyless(&self) -> bool {
+        matches!(self, Self::Files { chain, key: None, .. } if Pem::read(chain).is_ok_and(|pem| !pem.has_key()))
+    }
+}
+
 /// Returns the raw content of the private key file of the first certificate in a TLS configuration.
 pub(super) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
-    match find(config).ok()?.into_iter().next()? {
+    find(config).ok()?.into_iter().filter(|found| !found.is_keyless()).find_map(|found| match found {
         CertificateLocation::Files { chain, key, .. } => watch::read_raw(&key.unwrap_or(chain)).ok(),
         CertificateLocation::Stored(_) => None,
-    }
+    })
 }
 
 /// Locates the certificate files that a TLS configuration lists, in order. Certificates that are selected by host name
@@ -69,12 +78,15 @@ fn find_in_source(source: &CertificateSource) -> Result<Vec<CertificateLocation>
     match source {
         CertificateSource::Files { chain, key } => {
             let name = chain.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-            Ok(vec![CertificateLocation::Files { name, chain: chain.clone(), key: Some(key.clone()) }])
+            Ok(vec![CertificateLocation::Files {
+                name,
+                chain: chain.clone(),
+                key: Some(key.clone()),
+                is_optional: false,
+            }])
         }
         CertificateSource::Named { directory, name } => Ok(vec![find_named(directory, name)?]),
-        CertificateSource::Directory(directory) => {
-            list_names(directory)?.iter().map(|name| find_named(directory, name)).collect()
-        }
+        CertificateSource::Directory(directory) => find_all(directory),
         CertificateSource::Stored { store, name } => {
             let entry = store.get(name).or_else(|| store.get(strip_extension(name)?));
             Ok(vec![CertificateLocation::Stored(
@@ -110,7 +122,7 @@ fn find_named(directory: &Path, name: &str) -> Result<CertificateLocation, Strin
         ));
     };
     let key = Some(directory.join(format!("{name}.key"))).filter(|path| watch::is_file(path));
-    Ok(CertificateLocation::Files { name, chain, key })
+    Ok(CertificateLocation::Files { name, chain, key, is_optional: false })
 }
 
 fn strip_extension(name: &str) -> Option<&str> {
@@ -129,49 +141,31 @@ pub(super) fn ca_path(path: &Path) -> PathBuf {
     }
 }
 
-/// The names of the certificates in a directory, sorted; the first one is the default.
-fn list_names(directory: &Path) -> Result<Vec<String>, String> {
-    let with_path = |error| format!("{}: {error}", directory.display());
-    let mut names = Vec::new();
-    for path in watch::list(directory).map_err(with_path)? {
-        // The directory may also hold certificates without a key, such as those of CAs.
-        let has_key =
-            || watch::is_file(&path.with_extension("key")) || Pem::read(&path).is_ok_and(|pem| pem.has_key());
-        if let (true, Some(name)) = (has_extension(&path) && has_key(), path.file_stem()) {
-            names.push(name.to_string_lossy().into_owned());
-        }
-        if names.len() > DIRECTORY_MAX {
-            return Err(format!("{}: more than {DIRECTORY_MAX} certificates", directory.display()));
-        }
+/// Returns the files of a directory that may be certificates, sorted by name; the first certificate is the default.
+fn find_all(directory: &Path) -> Result<Vec<CertificateLocation>, String> {
+    let mut paths = watch::list(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
+    // A link that cannot be followed is a broken certificate, not a deleted one.
+    paths.retain(|path| has_extension(path) && (watch::is_file(path) || !watch::exists(path)));
+    paths.sort_by_cached_key(|path| {
+        let precedence =
+            EXTENSIONS.iter().position(|known| path.extension().is_some_and(|own| own == *known));
+        (path.with_extension(""), !watch::exists(path), precedence)
+    });
+    paths.dedup_by_key(|path| path.with_extension(""));
+    if paths.len() > DIRECTORY_MAX {
+        return Err(format!("{}: more than {DIRECTORY_MAX} certificates", directory.display()));
     }
-    names.sort();
-    names.dedup();
-    Ok(names)
+    let locate = |chain: PathBuf| CertificateLocation::Files {
+        name: chain.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
+        key: Some(chain.with_extension("key")).filter(|key| watch::is_file(key)),
+        chain,
+        is_optional: true,
+    };
+    Ok(paths.into_iter().map(locate).collect())
 }
 
 fn has_extension(path: &Path) -> bool {
     path.extension().is_some_and(|extension| EXTENSIONS.iter().any(|known| extension == *known))
-}
-
-/// Returns the files that may be certificates in the directories of `source`.
-fn candidates(source: &CertificateSource) -> Vec<PathBuf> {
-    match source {
-        CertificateSource::Directory(directory) => {
-            watch::list(directory).into_iter().flatten().filter(|path| has_extension(path)).collect()
-        }
-        CertificateSource::FirstOf(sources) => sources.iter().flat_map(candidates).collect(),
-        CertificateSource::Files { .. }
-        | CertificateSource::Named { .. }
-        | CertificateSource::Stored { .. }
-        | CertificateSource::ByHost { .. } => Vec::new(),
-    }
-}
-
-/// Returns the files that [`find`] leaves out because they cannot be read or parsed, each with its error.
-pub(super) fn unusable(config: &TlsConfig) -> Vec<(PathBuf, String)> {
-    let files = config.certificates.iter().flat_map(candidates);
-    let files = files.filter(|path| watch::is_file(path) && !watch::is_file(&path.with_extension("key")));
-    files.filter_map(|path| Pem::read(&path).err().map(|error| (path.clone(), error))).collect()
 }
 
 /// Adds the files and directories to watch for changes of a certificate source.
@@ -191,7 +185,6 @@ pub(super) fn file_stamps(config: &TlsConfig) -> Vec<FileStamp> {
     let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(ca_path).into_iter().collect();
     paths.extend(config.client_crl.as_deref().map(ca_path));
     config.certificates.iter().for_each(|source| watched_paths(source, &mut paths));
-    paths.extend(config.certificates.iter().flat_map(candidates));
     // If a certificate is missing now, its creation is still detected as a change of its directory.
     let mut stored = Vec::new();
     for found in find(config).unwrap_or_default() {

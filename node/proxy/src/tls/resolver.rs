@@ -33,6 +33,7 @@ pub(super) struct Resolver {
     /// The certificates listed in the TLS configuration, indexed by host name or wildcard.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
     stores: Vec<StoreHosts>,
+    pub(super) directory: load::DirectoryFiles,
 }
 
 /// The host names for which a port loads its certificates from a certificate store.
@@ -47,8 +48,8 @@ struct StoreHosts {
 impl Resolver {
     /// Loads the certificates of a port's TLS configuration. Fails if no certificate of any kind is available for the
     /// port's hosts.
-    pub(super) fn load(config: &TlsConfig) -> Result<Resolver, String> {
-        let listed = load::load(config)?;
+    pub(super) fn load(config: &TlsConfig, previous: Option<&Resolver>) -> Result<Resolver, String> {
+        let (listed, directory) = load::load(config, previous.map(|previous| &previous.directory))?;
         for entry in &listed {
             metrics::certificate(&entry.name, entry.facts.not_before, entry.facts.not_after);
         }
@@ -71,7 +72,7 @@ impl Resolver {
             | CertificateSource::FirstOf(_)
             | CertificateSource::Stored { .. } => None,
         });
-        let resolver = Resolver { listed, by_host, stores: stores.collect() };
+        let resolver = Resolver { listed, by_host, stores: stores.collect(), directory };
         // Version 0.2 served hosts with certificates of any kind. Such an app must still start; its hosts then wait for
         // a certificate of the requested kind.
         let has_any_kind = |source_hosts: &StoreHosts| {
@@ -81,7 +82,11 @@ impl Resolver {
                 .any(|host| !source_hosts.store.select(host, Request::Any, certificate::now()).is_empty())
         };
         let can_start = !resolver.find(None).is_empty() || resolver.stores.iter().any(has_any_kind);
-        if can_start { Ok(resolver) } else { Err(files::no_certificate_error(config)) }
+        if can_start {
+            Ok(resolver)
+        } else {
+            Err(resolver.directory.fault().unwrap_or_else(|| files::no_certificate_error(config)))
+        }
     }
 
     /// Returns the certificates for a server name, the best first. rustls passes the name in lower case.
@@ -220,7 +225,7 @@ mod tests {
     fn acme(store: &Store, hosts: &[&str]) -> Result<Resolver, String> {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
         let source = CertificateSource::ByHost { store: store.clone(), request: Request::Acme, hosts };
-        Resolver::load(&TlsConfig { certificates: vec![source], ..TlsConfig::default() })
+        Resolver::load(&TlsConfig { certificates: vec![source], ..TlsConfig::default() }, None)
     }
 
     fn served(resolver: &Resolver, name: Option<&str>) -> String {

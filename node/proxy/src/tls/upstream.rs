@@ -244,7 +244,7 @@ struct Identity(Resolver);
 impl Identity {
     fn load(source: &CertificateSource) -> Result<Identity, String> {
         let config = TlsConfig { certificates: vec![source.clone()], ..TlsConfig::default() };
-        Resolver::load(&config).map(Identity)
+        Resolver::load(&config, None).map(Identity)
     }
 }
 

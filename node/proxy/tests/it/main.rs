@@ -24,6 +24,7 @@ mod behind_haproxy_nginx;
 mod bulk;
 mod cache;
 mod cancellation;
+mod certificate_directory;
 mod client_certificates;
 mod connect;
 mod connection_auth;

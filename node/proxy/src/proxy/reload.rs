@@ -1,0 +1,29 @@
+//! The part of [`Proxy`] that keeps the two processes of a hot restart consistent.
+
+use std::collections::BTreeSet;
+
+use tokio::time::Instant;
+
+use super::Proxy;
+
+impl Proxy {
+    /// Identifies the files of certificate directories that are served.
+    pub fn certificate_files(&self) -> BTreeSet<String> {
+        let (ports, mut files) = (self.0.state().reloadables().tls, BTreeSet::new());
+        ports.iter().for_each(|tls| files.extend(tls.current().directory().served.keys().cloned()));
+        files
+    }
+
+    /// Fails if one of the old process's [`Proxy::certificate_files`] exists but cannot be loaded. `None` stands for all
+    /// that have a separate key file.
+    pub fn check_certificate_files(&self, served: Option<&BTreeSet<String>>) -> Result<(), String> {
+        let ports = self.0.state().reloadables().tls;
+        ports.iter().try_for_each(|tls| tls.current().directory().check(served))
+    }
+
+    /// During a shutdown, starts the drain timeout for the sessions of each app and port for which `is_removed` holds.
+    pub fn drain_removed_ports(&self, is_removed: impl Fn(&str, u16) -> bool) {
+        self.0.state().drain_removed_ports(is_removed, Instant::now());
+        self.0.control_wakeup.notify_one();
+    }
+}
