@@ -23,7 +23,7 @@ impl SessionDeadlines {
         Self { proxy, me: identity.node, drain: drain_mode(&fleet, identity.node), at_reload: fleet }
     }
 
-    /// Follows the removal of apps, and the end of a node drain. `view` has only the assignments of this node.
+    /// Follows the removal of apps and ports, and the end of a node drain. `view` has only the assignments of this node.
     pub fn follow(&mut self, view: &Fleet) {
         // The other modes would end the graceful close that the reload has begun.
         if let wanted @ DrainMode::ForceClose { .. } = drain_mode(view, self.me) {
@@ -31,7 +31,10 @@ impl SessionDeadlines {
         }
         let assignments = view.assignments.values().flatten();
         let kept = assignments.filter(|(_, assignment)| assignment.desired != Desired::Remove);
-        let kept = BTreeSet::from_iter(kept.map(|((app, _), _)| app.as_str()));
+        let ports = kept.flat_map(|((app, _), it)| it.ports.iter().map(move |port| (app.as_str(), *port)));
+        let ports = BTreeSet::from_iter(ports);
+        let kept = BTreeSet::from_iter(ports.iter().map(|(app, _)| *app));
+        self.proxy.drain_removed_ports(|app, port| kept.contains(app) && !ports.contains(&(app, port)));
         let apps = self.proxy.apps();
         let removed = self.proxy.status_of(apps.iter().map(AsRef::as_ref).filter(|app| !kept.contains(app)));
         for key in removed.iter().filter_map(plan::key) {

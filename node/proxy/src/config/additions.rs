@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
+    time::Duration,
 };
 
 use flotilla_spec::{Access, AppSpec, OtherJwtAlgorithm};
@@ -14,6 +15,8 @@ use crate::filesystem::SecretValue;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Additions {
     pub(crate) cancels_on_half_close: bool,
+    /// How long sessions may outlast a port that is removed; `None` = for ever.
+    pub(crate) drain: Option<Duration>,
     pub(crate) per_datagram_pools: BTreeSet<String>,
     pub(crate) access: AccessAdditions,
     /// Only the routes that have any.
@@ -54,6 +57,7 @@ impl Additions {
         let per_datagram = spec.pools().filter(|pool| pool.balance.per_datagram);
         Self {
             cancels_on_half_close: spec.cancel_on_half_close,
+            drain: Some(spec.rollout.drain),
             per_datagram_pools: per_datagram.map(|pool| pool.name.to_owned()).collect(),
             access: AccessAdditions::from_spec(&spec.access, secrets),
             routes: routes.collect(),

@@ -51,7 +51,7 @@ impl CacheScope {
             metrics: Default::default(),
             ..config.clone()
         };
-        let additions = Additions { cancels_on_half_close: false, ..additions.clone() };
+        let additions = Additions { cancels_on_half_close: false, drain: None, ..additions.clone() };
         CacheScope { digest: digest(&(&relevant, additions)).0, routes: relevant.routes.len() }
     }
 }

@@ -69,6 +69,8 @@ struct TimerEntry {
     /// Id of the config generation used by the task that owns this timer, so that [`Clock::abort_generation`] can abort
     /// the task; 0 = none.
     generation: Cell<u64>,
+    /// Id of the app's binding to the port on which that use arrived; `NEVER` = none.
+    binding: Cell<u64>,
     /// The client that the timer's task serves, so that [`Clock::abort_clients`] can abort the task when that client is
     /// banned; `None` if bans do not apply to the task.
     client: Cell<Option<Client>>,
@@ -143,6 +145,7 @@ impl Clock {
             scheduled: Cell::new(NEVER),
             is_aborted: Cell::new(false),
             generation: Cell::new(0),
+            binding: Cell::new(NEVER),
             client: Cell::new(None),
             admission: Cell::new(0),
             is_banned: Cell::new(false),
@@ -210,6 +213,11 @@ impl Clock {
     /// timers that their tasks wait on.
     pub(crate) fn abort_generation(&self, generation: u64) {
         self.abort_if(|entry| entry.generation.get() == generation);
+    }
+
+    /// Aborts the sessions and requests of one app on one port, in all generations. Idle connections may be shared, and stay.
+    pub(crate) fn abort_binding(&self, binding: u64) {
+        self.abort_if(|entry| entry.binding.get() == binding && entry.generation.get() != 0);
     }
 
     /// Aborts the requests whose admission has ended; see [`Timer::set_admission`].
@@ -310,6 +318,11 @@ impl Timer {
         self.0.generation.set(generation);
     }
 
+    /// See [`Clock::abort_binding`].
+    pub(crate) fn set_binding(&self, binding: u64) {
+        self.0.binding.set(binding);
+    }
+
     /// Associates this timer with the client that its task serves, so that [`Clock::abort_clients`] can find and abort
     /// that task.
     pub(crate) fn set_client(&self, client: Option<Client>) {
@@ -335,6 +348,7 @@ impl Timer {
         self.0.deadline.set(NEVER);
         self.0.client.set(None);
         self.0.admission.set(0);
+        self.0.binding.set(NEVER);
         self.0.waker.take();
         self.0.remainder.take();
         !self.0.is_aborted.get()

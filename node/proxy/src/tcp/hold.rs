@@ -32,6 +32,7 @@ pub(super) async fn admit(
 ) -> Option<Rc<WorkerConfig>> {
     let ip = selection.split_key.address.ip();
     worker.bans.track(timer, config.client(ip));
+    timer.set_binding(selection.binding.shared.id);
     if matches!(config.suspension(ip), Decision::Serve) {
         return Some(config);
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::Proxy;
+use flotilla_proxy::{Proxy, config::Protocol};
 use futures_util::{StreamExt as _, future::join_all};
 use tokio::{io::AsyncWriteExt as _, sync::broadcast, task::JoinSet, time::timeout};
 
@@ -127,4 +127,59 @@ async fn responses_outlive_overlapping_upgrades_whose_processes_exit_first() {
         tokio::join!(assert_complete(scene.download, scene.version), upgrades);
     })
     .await;
+}
+
+#[tokio::test]
+async fn the_drain_timeout_ends_the_sessions_of_any_generation_on_a_removed_port_and_no_others() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(
+                &mut stream,
+                "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
+            )
+            .await;
+            let (mut reader, mut writer) = stream.split();
+            let _reset = tokio::io::copy(&mut reader, &mut writer).await;
+        })
+    })
+    .await;
+    let open = async |address| {
+        let mut stream = connect(address).await;
+        send(
+            &mut stream,
+            "GET / HTTP/1.1\r\nhost: web.test\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
+        )
+        .await;
+        assert_eq!(status(&read_head(&mut stream).await.unwrap()), 101);
+        stream
+    };
+    let run = async |(protocol, event): (Protocol, &str)| {
+        let (proxy, drain) = (proxy(), "rollout.drain = '100ms'");
+        let [(mut web, first), (other, second)] = [(); 2].map(|()| app(protocol, &[origin.address]));
+        web.ports.extend(other.ports);
+        serve_with_spec(&proxy, &web, drain).await;
+        let (mut kept, mut removed) = (open(first).await, open(second).await);
+        for ports in [2, if event == "apply" { 1 } else { 2 }] {
+            web.generation += 1;
+            web.ports.truncate(ports);
+            serve_with_spec(&proxy, &web, drain).await;
+            proxy.remove("web", web.generation - 1, None).unwrap();
+        }
+        let stopping = (event == "reload").then(|| shut_down(proxy.clone()));
+        if stopping.is_some() {
+            eventually("the port closes", || !proxy.is_listening(second.port())).await;
+            proxy.drain_removed_ports(|_, port| port == second.port());
+        } else if event == "delete" {
+            proxy.evict("web");
+            proxy.drain("web", web.generation).unwrap();
+        }
+        assert_reset(&mut removed).await;
+        if event != "delete" {
+            send(&mut kept, "x").await;
+            assert_eq!(receive(&mut kept, 1).await, b"x", "{protocol:?} {event}");
+        }
+    };
+    let rows = ["apply", "reload", "delete"].map(|event| [(Protocol::Tcp, event), (Protocol::Http, event)]);
+    join_all(rows.into_iter().flatten().map(|row| Box::pin(run(row)))).await;
 }
