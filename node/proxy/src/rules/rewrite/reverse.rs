@@ -36,12 +36,20 @@ impl Hosts<'_> {
 
 impl Rewrite {
     /// Maps the upstream's URLs and cookie scopes in the `Location`, `Content-Location`, `Refresh` and `Set-Cookie`
-    /// response headers back to those that the client uses. `request` is the request as it was sent upstream.
-    pub(crate) fn reverse(&self, request: &Head, endpoint: &DialKey, is_secure: bool, response: &mut Head) {
+    /// response headers back to those that the client uses. `request` is the request as it was sent upstream,
+    /// and `client_host` applies if it has no `X-Forwarded-Host`.
+    pub(crate) fn reverse(
+        &self,
+        request: &Head,
+        client_host: Option<&str>,
+        endpoint: &DialKey,
+        is_secure: bool,
+        response: &mut Head,
+    ) {
         let target = host_of(request);
         let forwarded =
             request.get_all_named(b"x-forwarded-host").next().and_then(|host| std::str::from_utf8(host).ok());
-        let client = forwarded.and_then(|hosts| hosts.split(',').next()).unwrap_or(target);
+        let client = forwarded.and_then(|hosts| hosts.split(',').next()).or(client_host).unwrap_or(target);
         let address = endpoint.address.to_string();
         let hosts = Hosts {
             scheme: if is_secure { "https" } else { "http" },

@@ -81,7 +81,12 @@ impl Resumption {
         let (cache, policy) = (exchange.cache.as_ref()?, exchange.policy().cache.as_ref()?);
         let has_joined = cache.result == Some(CacheResult::Collapsed);
         let stall = if has_joined { Stall::timed(&connection.worker.clock, policy) } else { Stall::Ignored };
-        let context = FetchContext::new(connection, &exchange.worker_config, exchange.route);
+        let context = FetchContext::new(
+            connection,
+            &exchange.worker_config,
+            exchange.route,
+            exchange.client_host.clone(),
+        );
         Some(Box::new(Resumption { context, destination: cache.destination, response, stall }))
     }
 
