@@ -131,6 +131,22 @@ async fn the_recipes_restart_and_replace_all_backends_without_a_failed_request()
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn an_undrain_during_a_canary_waits_only_for_the_nodes_that_have_the_target() {
+    let (fleet, old, new) = (TestFleet::start(PROGRAM, 2).await, Echo::start("old"), Echo::start("new"));
+    fleet.apply(&spec::app("web", "8080", &[old.address()], "")).await.assert_exit(0);
+    let canary = format!(
+        "[[app]]\nname = 'web'\nlisten = [8080]\ntargets = ['{}']\nrollout = {{ strategy = 'canary', auto_promote = false }}",
+        new.address()
+    );
+    let file = fleet.file("canary.toml", &canary);
+    run(&fleet, 0, &format!("app apply -f {file} --no-wait")).await.assert_exit(0);
+    for target in [new.address(), old.address()] {
+        run(&fleet, 0, &format!("target undrain web {target} --wait")).await.assert_exit(0);
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn a_drain_waits_for_the_last_session_and_an_undrain_for_the_server() {
     let (mut fleet, old, other) =
         (TestFleet::start(PROGRAM, 3).await, Echo::start("old"), Echo::start("other"));

@@ -166,7 +166,7 @@ impl<'a> Wait<'a> {
 fn blockers(nodes: &[TargetActivityOnNode], goal: Goal) -> Vec<String> {
     let up: Vec<_> = nodes.iter().filter(|node| !node.down).collect();
     if up.is_empty() && goal != Goal::Idle {
-        return vec!["no node serves the app".to_owned()];
+        return vec!["no node serves the app with this target".to_owned()];
     }
     let blocker = |node: &&TargetActivityOnNode| {
         let reason = match goal {

@@ -6,6 +6,7 @@ use flotilla_api::v1::{
     GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient,
 };
 use flotilla_raft_store::{NodeId, same_port_targets, targets_of};
+use flotilla_spec::AppSpec;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 use tonic::{Request, Status};
@@ -39,13 +40,17 @@ pub(super) async fn get(
     let mut targets: BTreeSet<_> =
         same_port_targets(&app.spec, &query.target).into_iter().map(str::to_owned).collect();
     targets.insert(query.target.clone());
-    let is_listed = targets.iter().any(|target| app.targets.contains_key(target))
-        || fleet
-            .specs_in_use(&app)
-            .flat_map(|spec| targets_of(spec))
-            .chain(app.history.iter().flat_map(|version| targets_of(&version.spec)))
-            .any(|(_, one)| targets.contains(&one.address));
-    let here = local(shared, query, targets);
+    let lists = |spec: &AppSpec| targets_of(spec).any(|(_, one)| targets.contains(&one.address));
+    let is_in_use = fleet.specs_in_use(&app).any(|spec| lists(spec));
+    let is_listed = is_in_use
+        || targets.iter().any(|target| app.targets.contains_key(target))
+        || app.history.iter().any(|version| lists(&version.spec));
+    // In a rollout that adds or removes the target, only some nodes can check it.
+    let lacks = |generation| fleet.generation(&app.spec.name, generation).is_ok_and(|it| !lists(&it.spec));
+    let traffic = fleet.traffic(replica.me(), &app.spec.name);
+    let is_exempt =
+        query.check && is_in_use && traffic.is_some_and(|it| lacks(it.newest) && it.rest.is_none_or(lacks));
+    let here = async { local(shared, query, targets).await.filter(|_| !is_exempt) };
     if forward::is_forwarded(&request) {
         return Ok(TargetActivity { nodes: Vec::from_iter(here.await), known: is_listed });
     }
