@@ -137,7 +137,7 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
-    let _ignored = signal(SignalKind::user_defined1())?;
+    let _ignored = (signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?);
     let mut poll = tokio::time::interval(FILE_POLL_INTERVAL);
     let mut files = SpecFiles::new(args.file.clone());
     // Take the stamps before reading the files, so that the next poll detects a change made in between.

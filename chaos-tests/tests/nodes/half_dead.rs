@@ -22,7 +22,7 @@ use flotilla_chaos_tests::{
 use flotilla_test_tls::Params;
 use nix::{
     sys::signal::{
-        Signal::{SIGHUP, SIGKILL, SIGTERM, SIGUSR1},
+        Signal::{SIGHUP, SIGKILL, SIGTERM, SIGUSR1, SIGUSR2},
         kill,
     },
     unistd::Pid,
@@ -210,7 +210,7 @@ async fn a_stop_is_graceful_during_a_reload_and_with_signals_to_every_process() 
     let serving = reload_with_long_drain(&fleet).await;
     let new = open_session(&fleet).await;
     let signal_all = || {
-        for signal in [SIGUSR1, SIGTERM] {
+        for signal in [SIGUSR1, SIGUSR2, SIGTERM] {
             fleet.node(0).signal(signal);
             kill(serving, signal).unwrap();
         }

@@ -38,7 +38,8 @@ pub(super) const REAP_INTERVAL: Duration = Duration::from_secs(1);
 /// supervisor that forwards signals to the new process. One of its runtime threads may have received such a signal just
 /// before exiting, and the signal must not be lost.
 const LAST_SIGNAL_TIMEOUT: Duration = Duration::from_millis(20);
-const HANDLED_SIGNALS: [Signal; 4] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1];
+const HANDLED_SIGNALS: [Signal; 5] =
+    [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
 /// Makes this process a child subreaper (`PR_SET_CHILD_SUBREAPER`). Each binary upgrade starts the new node process as
 /// a child of the old one. When the old one exits, the new one is then reparented to this process rather than to init.
@@ -53,9 +54,9 @@ pub(in super::super) struct StopSignals {
 }
 
 impl StopSignals {
-    /// Also ignores SIGUSR1 from now on, which logrotate scripts written for nginx send.
+    /// Also ignores SIGUSR1 and SIGUSR2 from now on, which scripts written for nginx and HAProxy send.
     pub(in super::super) fn listen() -> io::Result<Self> {
-        drop(signal(SignalKind::user_defined1())?);
+        drop((signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?));
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
