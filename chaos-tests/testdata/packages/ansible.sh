@@ -85,10 +85,11 @@ stop_clients
 
 echo "== A setting that needs a restart gets one, also together with a new package."
 before=$(main_pid 2)
+on 2 flotilla --addr 10.0.0.12 node cordon n2
 play 2 --limit n2 --verbose -e '{"flotilla_extra_config": "[limits]\nworkers = 3"}'
 [ "$(main_pid 2)" != "$before" ]
 grep --quiet 'node drain --deadline' "$dir/play.log"
-on 2 flotilla --addr 10.0.0.12 cluster status -o json | jq --exit-status 'all(.nodes[]; .health.state != "drained")'
+on 2 flotilla --addr 10.0.0.12 cluster status -o json | jq --exit-status 'any(.nodes[]; .health.state == "cordoned")'
 on 2 sh -c 'cat /proc/[0-9]*/task/*/comm 2>/dev/null || true' | grep -x proxy-2
 
 echo "== No node is touched while another is down."

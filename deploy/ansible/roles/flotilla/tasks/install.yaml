@@ -60,14 +60,17 @@
       # The drain moves apps that have no other replica. It fails if it cuts sessions or no node can take an app.
       ansible.builtin.shell: |
         node() { /usr/bin/flotilla --addr {{ flotilla_listen }} --timeout 2m node "$@" {{ inventory_hostname | quote }}; }
-        {% if inventory_hostname in in_service and in_service | length > 1 %}
+        {% if inventory_hostname in in_service + cordoned and in_service | reject('eq', inventory_hostname) | list %}
         # A node that has just started rejects commands until it has opened its store.
         undrain() { for _ in $(seq 60); do node undrain && return 0; sleep 1; done; exit 1; }
-        trap undrain EXIT
+        trap 'undrain{{ "; node cordon || exit 1" if inventory_hostname in cordoned else "" }}' EXIT
         node drain --deadline 1m
         {% endif %}
         systemctl restart flotilla
       vars:
+        cordoned: >-
+          {{ (flotilla_before.stdout | default('{}', true) | from_json).nodes | default([])
+          | selectattr('health.state', 'eq', 'cordoned') | map(attribute='name') | list }}
         in_service: >-
           {{ (flotilla_before.stdout | default('{}', true) | from_json).nodes | default([])
           | rejectattr('health.state', 'in', ['cordoned', 'draining', 'drained']) | map(attribute='name') | list }}
