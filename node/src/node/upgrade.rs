@@ -43,7 +43,10 @@ use super::Node;
 use crate::{
     agent::replaced::SessionDeadlines,
     balancer::check_history::SavedChecks,
-    cluster::{observed::RunningState, ticket_keys::KeySet},
+    cluster::{
+        observed::{Readiness, RunningState},
+        ticket_keys::KeySet,
+    },
     host::{data_dir, sockets},
     restrictions::draining_activity,
 };
@@ -164,10 +167,12 @@ impl UpgradeState {
 
     fn hello(&self, running: &RunningState, workers: usize) -> Hello {
         let healthy = running.healthy_generations().map(|(app, generation)| format!("{app}/{generation}"));
+        let serving = running.generations.iter().filter(|(_, report)| report.readiness == Readiness::Serving);
         Hello {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             workers,
             well: healthy.collect(),
+            serving: serving.map(|((app, generation), _)| format!("{app}/{generation}")).collect(),
             keeper: self.supervisor.as_raw(),
             ..Hello::default()
         }
@@ -289,7 +294,15 @@ impl Node {
         let served = serving.as_ref().map(|serving| serving.desired.borrow().clone());
         let running = serving.map(|serving| serving.running.borrow().clone()).unwrap_or_default();
         let node = served.as_ref().map_or(0, |served| served.identity.node.0);
-        let hello = Hello { node, disk_fails, ..self.upgrades.hello(&running, self.shared.proxy.workers()) };
+        let mut healthy_endpoints = self.shared.proxy.healthy_endpoints();
+        healthy_endpoints.truncate(protocol::HEALTHY_ENDPOINTS_MAX);
+        let hello = Hello {
+            node,
+            disk_fails,
+            healthy_endpoints,
+            certificate_files: Some(self.shared.proxy.certificate_files()),
+            ..self.upgrades.hello(&running, self.shared.proxy.workers())
+        };
         let new_process = NewProcess {
             process,
             channel,

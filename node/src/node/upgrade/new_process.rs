@@ -111,6 +111,7 @@ impl OldProcess {
     pub(crate) async fn prepare(&mut self, context: &Components) -> anyhow::Result<Option<LastKnownGood>> {
         let Components { config, proxy, .. } = context;
         proxy.await_sockets();
+        let _presumed = proxy.presume_healthy(&self.hello.healthy_endpoints);
         if let Some(socket) = self.channel.receive_sockets(self.hello.has_filter_data.into())?.pop() {
             let mut import = proxy.filter_stores().importer(io::BufReader::new(UnixStream::from(socket)));
             // Filters read the data when they start. The thread ends with the old process's drain.
@@ -121,8 +122,10 @@ impl OldProcess {
         }
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
-            let healthy: BTreeSet<&str> = self.hello.well.iter().map(String::as_str).collect();
-            warm_up(NodeId(self.hello.node), fleet, &healthy, context).await?;
+            warm_up(&self.hello, fleet, context).await?;
+            proxy
+                .check_certificate_files(self.hello.certificate_files.as_ref())
+                .map_err(anyhow::Error::msg)?;
         }
         info!(generations = self.hello.well.len(), before = self.hello.version, "ready to take over");
         self.channel.send(&ChildMessage::Ready)?;
@@ -184,11 +187,11 @@ impl OldProcess {
 /// Compiles and health-checks the app configurations that the old process of a binary upgrade serves, so that the new
 /// process is ready before it takes over the traffic.
 async fn warm_up(
-    me: NodeId,
+    hello: &Hello,
     fleet: &Fleet,
-    healthy: &BTreeSet<&str>,
     Components { config, proxy, secrets, .. }: &Components,
 ) -> anyhow::Result<()> {
+    let (me, healthy) = (NodeId(hello.node), hello.well.iter().map(String::as_str).collect());
     let fleet = prepare_only(fleet, me);
     let assigned = fleet.assignments.get(&me).cloned().unwrap_or_default();
     let is_checked = |running: &RunningState| {
@@ -205,14 +208,14 @@ async fn warm_up(
     let deadline = Instant::now() + PREPARE_TIMEOUT;
     let ready = async {
         loop {
-            let waiting = pending_generations(&running.borrow_and_update(), healthy)?;
+            let waiting = pending_generations(&running.borrow_and_update(), &healthy, &hello.serving)?;
             if waiting.is_empty() {
                 // The other apps may never get ready, but their working targets have clients too.
                 drop(
                     timeout_at(deadline.min(Instant::now() + FIRST_CHECK_WAIT), running.wait_for(is_checked))
                         .await,
                 );
-                return Ok(());
+                return pending_generations(&running.borrow(), &healthy, &hello.serving).map(drop);
             }
             if timeout_at(deadline, running.changed()).await.is_err() {
                 bail!("not ready after {} s: {}", PREPARE_TIMEOUT.as_secs(), waiting.join("; "));
@@ -237,8 +240,12 @@ fn build_state(node: NodeId, fleet: Fleet, config: &Config) -> LastKnownGood {
 }
 
 /// During a binary upgrade, lists the app configuration versions (generations) that are healthy in the old process but
-/// not yet ready in the new one. Fails if the new process has rejected one of them.
-fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyhow::Result<Vec<String>> {
+/// not yet ready in the new one. Fails if the new process has rejected one of them, or any that is `serving`.
+fn pending_generations(
+    running: &RunningState,
+    healthy: &BTreeSet<&str>,
+    serving: &BTreeSet<String>,
+) -> anyhow::Result<Vec<String>> {
     let mut waiting = Vec::new();
     let mut known = BTreeSet::new();
     let refuses = |target: &TargetReport| {
@@ -246,7 +253,8 @@ fn pending_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> anyh
     };
     for ((app, generation), report) in &running.generations {
         let key = format!("{app}/{generation}");
-        if !healthy.contains(key.as_str()) {
+        let is_lost = report.readiness == Readiness::Rejected && serving.contains(&key);
+        if !is_lost && !healthy.contains(key.as_str()) {
             continue;
         }
         match report.readiness {
@@ -314,6 +322,23 @@ mod tests {
     use crate::{cluster::observed::Resolution, testing};
 
     #[test]
+    fn a_reload_must_load_an_unhealthy_app_but_does_not_wait_for_it() {
+        let key = (AppName::parse("web").unwrap(), GenerationId(1));
+        for (readiness, serving, expected) in [
+            (Readiness::Preparing, "web/1", Some(0)),
+            (Readiness::Rejected, "web/1", None),
+            (Readiness::Rejected, "web/0", Some(0)),
+        ] {
+            let mut running = RunningState::default();
+            running
+                .generations
+                .insert(key.clone(), Arc::new(testing::report(&Fleet::default(), &key, readiness)));
+            let waiting = pending_generations(&running, &BTreeSet::new(), &[serving.to_owned()].into());
+            assert_eq!(waiting.ok().map(|waiting| waiting.len()), expected, "{serving}");
+        }
+    }
+
+    #[test]
     fn a_reload_does_not_wait_for_targets_that_all_refuse_connections() {
         let target = |detail: &&str| TargetReport {
             target: "a:1".to_owned(),
@@ -336,7 +361,8 @@ mod tests {
             report.targets = details.iter().map(target).collect();
             let mut running = RunningState::default();
             running.generations.insert(key.clone(), Arc::new(report));
-            let waiting = pending_generations(&running, &BTreeSet::from(["web/1"])).unwrap();
+            let waiting =
+                pending_generations(&running, &BTreeSet::from(["web/1"]), &BTreeSet::new()).unwrap();
             assert_eq!(waiting.len(), expected, "{details:?}");
         }
     }

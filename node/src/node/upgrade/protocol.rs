@@ -5,6 +5,7 @@
 #![allow(unsafe_code, reason = "taking ownership of a received file descriptor needs `from_raw_fd`")]
 
 use std::{
+    collections::BTreeSet,
     io::{self, IoSlice, IoSliceMut, Read as _, Write as _},
     net::{IpAddr, SocketAddr},
     os::{
@@ -24,6 +25,8 @@ const FDS_PER_MESSAGE: usize = 128;
 /// Maximum length of a JSON line between the two processes of a binary upgrade, in bytes. That is far more than needed,
 /// because the cluster state is sent separately.
 const LINE_BYTES_MAX: usize = 4 << 20;
+/// Keeps a [`Hello`] well below that. Further endpoints start unchecked in the new process.
+pub(super) const HEALTHY_ENDPOINTS_MAX: usize = 1 << 15;
 /// Maximum size of an encoded cluster state, in bytes. A cluster of 10,000 apps takes tens of megabytes.
 const FLEET_BYTES_MAX: usize = 1 << 30;
 
@@ -42,6 +45,12 @@ pub(super) struct Hello {
     /// The config generations that are healthy in the old process of a binary upgrade, as `APP/GENERATION`. They must
     /// also become ready in the new process.
     pub(super) well: Vec<String>,
+    /// All that serve, healthy or not. The new process must be able to load them. Absent before version 0.5.
+    pub(super) serving: BTreeSet<String>,
+    /// See [`flotilla_proxy::Proxy::certificate_files`]. Absent before version 0.5.
+    pub(super) certificate_files: Option<BTreeSet<String>>,
+    /// See [`flotilla_proxy::Proxy::healthy_endpoints`]. Absent before version 0.5.
+    pub(super) healthy_endpoints: Vec<u64>,
     /// Process id of the node's supervisor process, which stays running across binary upgrades and forwards signals to
     /// the node; 0 if there is none.
     pub(super) keeper: i32,
