@@ -26,10 +26,11 @@ use crate::{
     balancer::Balancers,
     cluster::{
         convert,
-        observed::{Baseline, Generations, NodeLoad, RunningState, delta},
+        observed::{Baseline, Generations, ImpairedApps, NodeLoad, Outranked, RunningState, delta},
         reports::{GenerationReports, Report, Reports},
     },
     raft::{
+        liveness::STUCK_AFTER,
         peer::channel::{PeerChannel, response_timeout},
         replica::Replica,
     },
@@ -61,6 +62,7 @@ pub async fn report(
     let mut reported_wish = false;
     // The last report that the leader acknowledged; a new leader has none yet.
     let mut last_ack: Option<AckedReport> = None;
+    let mut first_report: Option<(NodeId, Instant)> = None;
     let mut comparisons = RolloutComparisons::default();
     let measure = |meter: &mut LoadMeter, unanswered| {
         let load = meter.measure(&proxy);
@@ -79,6 +81,8 @@ pub async fn report(
         // The leader must not rely on a node that rejects its log entries.
         if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
             sequence += 1;
+            first_report.take_if(|(to, _)| *to != leader);
+            let reported_for = first_report.get_or_insert_with(|| (leader, Instant::now())).1.elapsed();
             let previous = last_ack.take().filter(|last_ack| last_ack.acked_by == leader);
             let report = Report {
                 sequence,
@@ -100,7 +104,7 @@ pub async fn report(
             };
             let ack = tokio::select! {
                 biased;
-                ack = send(&replica, &reports, &balancers, leader, report) => ack?,
+                ack = send(&replica, &reports, &balancers, leader, report, reported_for) => ack?,
                 // Abandon the report: the new leader needs a full one immediately.
                 changed = leader_changed(&mut metrics, known) => changed.map(|()| None)?,
             };
@@ -280,12 +284,19 @@ async fn send(
     balancers: &Balancers,
     leader: NodeId,
     report: Report,
+    reported_for: Duration,
 ) -> anyhow::Result<Option<ReportAck>> {
     let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
     // A node that cannot store what it has missed would wait for it in vain.
     let index_max = if report.disk.is_unwritable { report.applied } else { u64::MAX };
-    let record_reply = |index: u64, outranked| {
-        balancers.local.record_reply(index.min(index_max), outranked, replica.liveness.timeout);
+    let (applied, timeout) = (report.applied, replica.liveness.timeout);
+    let is_impaired = report.rotation.impaired != ImpairedApps::default();
+    let record_reply = |index: u64, mut outranked: Outranked| {
+        let is_early = reported_for < time_to_rank(index.saturating_sub(applied), timeout);
+        if is_early && (is_impaired || applied < index) && outranked == Outranked::default() {
+            outranked = Outranked::clone(&balancers.local.outranked());
+        }
+        balancers.local.record_reply(index.min(index_max), outranked, timeout);
     };
     if leader == replica.me() {
         let rotation = report.rotation.clone();
@@ -324,8 +335,18 @@ async fn send(
         }
         Ok(Err(status)) => {
             debug!(%leader, error = %status, "failed to send the report to the leader");
+            // A node that cannot apply its removal would otherwise learn of it only after its rank has expired.
+            if status.code() == tonic::Code::PermissionDenied {
+                replica.consistency.wake.notify_one();
+            }
             None
         }
         Err(_) => None,
     })
+}
+
+/// How long a leader may overlook the faults of a process that has begun to report to it. It needs the reports of the
+/// other nodes, and more time to find that entries do not arrive.
+fn time_to_rank(missing_entries: u64, report_timeout: Duration) -> Duration {
+    if missing_entries == 0 { report_timeout } else { report_timeout + report_timeout.max(STUCK_AFTER) }
 }

@@ -1,4 +1,4 @@
-//! Records for which ports load balancers check this node. Performs no I/O.
+//! Records for which ports load balancers check this node, and how the leader ranks it. Performs no I/O.
 //!
 //! This shows that a balancer has the node. What it concludes from the responses, and when, is not inferred: the user
 //! declares that with `[traffic] balancer_delay`.
@@ -6,15 +6,19 @@
 use std::{
     collections::BTreeMap,
     net::IpAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use flotilla_raft_store::PortId;
+use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::cluster::observed::Checks;
+use crate::cluster::{
+    convert,
+    observed::{Checks, Outranked},
+};
 
 /// How long checks or clients must have continued before they count, so that a single request is no balancer.
 const SPAN_MIN: Duration = Duration::from_secs(2);
@@ -39,6 +43,9 @@ pub(super) struct CheckHistory {
     first_client_at: Option<Instant>,
     /// `None` until clients have kept arriving.
     used_until: Option<Instant>,
+    /// From the leader's last reply.
+    pub(super) outranked: Arc<Outranked>,
+    pub(super) outranked_until: Option<Instant>,
 }
 
 /// A series of checks without a gap that is longer than the delay.
@@ -54,6 +61,9 @@ pub struct SavedChecks {
     spans: Vec<SavedSpan>,
     complete_in: Duration,
     used_for: Option<Duration>,
+    /// Encoded as in the leader's reply.
+    #[serde(default)]
+    outranked: Vec<u8>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -97,6 +107,8 @@ impl CheckHistory {
             by_source: BTreeMap::new(),
             first_client_at: None,
             used_until: None,
+            outranked: Arc::default(),
+            outranked_until: None,
             complete_at: now + delay * 2 + delay.min(SPAN_MIN),
         }
     }
@@ -119,6 +131,15 @@ impl CheckHistory {
         if arrived_at - *self.first_client_at.get_or_insert(arrived_at) >= SPAN_MIN {
             self.used_until = self.used_until.max(Some(now + memory));
         }
+    }
+
+    /// What other nodes can do expires. A drain lasts until a leader ends it, as on a node that has applied it.
+    pub(super) fn outranked(&mut self, now: Instant) -> Arc<Outranked> {
+        if self.outranked_until.take_if(|until| *until <= now).is_some() {
+            let Outranked { is_draining, is_drained, .. } = *self.outranked;
+            self.outranked = Arc::new(Outranked { is_draining, is_drained, ..Outranked::default() });
+        }
+        self.outranked.clone()
     }
 
     pub(super) fn has_clients(&self) -> bool {
@@ -166,11 +187,14 @@ impl CheckHistory {
             spans: self.spans.iter().map(|(port, span)| save(*port, None, span)).chain(by_source).collect(),
             complete_in: self.complete_at - now,
             used_for: self.used_until.map(|until| until - now),
+            outranked: convert::outranked_to_pb(&self.outranked).encode_to_vec(),
         }
     }
 
     /// No check is answered while the ports are handed over, so that time is no gap.
     fn restore(&mut self, saved: SavedChecks, now: Instant) {
+        let outranked = Message::decode(saved.outranked.as_slice()).unwrap_or_default();
+        self.outranked = Arc::new(convert::outranked(outranked).unwrap_or_default());
         for SavedSpan { port, source, age, memory } in saved.spans {
             let Some(since) = now.checked_sub(age) else { continue };
             let span = Span { since, last_at: now, remembered_until: now + memory };
@@ -211,6 +235,17 @@ fn extend<K: Ord>(spans: &mut BTreeMap<K, Span>, key: K, gap_max: Duration, now:
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_drain_outlasts_the_replies_of_the_leader() {
+        let (second, now) = (Duration::from_secs(1), Instant::now());
+        let drain = Outranked { is_draining: true, ..Outranked::default() };
+        let mut history = CheckHistory::new(second, now);
+        history.outranked = Arc::new(Outranked { node: true, ..drain.clone() });
+        history.outranked_until = Some(now + second);
+        assert!(history.outranked(now).node);
+        assert_eq!(*history.outranked(now + second), drain);
+    }
 
     #[test]
     fn regular_checks_prove_a_balancer_and_are_remembered_for_as_long_as_they_lasted() {

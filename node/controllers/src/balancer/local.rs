@@ -57,8 +57,6 @@ struct History {
     started_at: Option<Instant>,
     /// The log index that the leader had applied at its first reply.
     leader_index: Option<u64>,
-    /// From the leader's last reply, with the time at which it expires.
-    outranked: Option<(Arc<Outranked>, Instant)>,
     /// Whether the node neither starts nor leaves, and when that last changed.
     is_present: bool,
     changed_at: Option<Instant>,
@@ -141,14 +139,10 @@ impl LocalReadiness {
         start: Start,
     ) -> Self {
         let delay = checks.lock().delay;
+        // No report is sent during an upgrade, so the last reply before it has to last until the leader is found again.
+        checks.lock().outranked_until = Some(Instant::now() + LEADER_WAIT);
         let started_at = (start == Start::Cold).then(Instant::now);
-        let history = History {
-            started_at,
-            leader_index: None,
-            outranked: None,
-            is_present: true,
-            changed_at: started_at,
-        };
+        let history = History { started_at, leader_index: None, is_present: true, changed_at: started_at };
         Self {
             proxy: None,
             served,
@@ -218,14 +212,13 @@ impl LocalReadiness {
 
     /// Records the leader's reply to a report. What other nodes can do is forgotten after `valid_for`.
     pub(crate) fn record_reply(&self, leader_index: u64, outranked: Outranked, valid_for: Duration) {
-        let mut history = self.history();
-        history.leader_index.get_or_insert(leader_index);
-        history.outranked = Some((Arc::new(outranked), Instant::now() + valid_for));
+        self.history().leader_index.get_or_insert(leader_index);
+        let mut checks = self.checks.lock();
+        (checks.outranked, checks.outranked_until) = (Arc::new(outranked), Some(Instant::now() + valid_for));
     }
 
     pub(crate) fn outranked(&self) -> Arc<Outranked> {
-        let reply = self.history().outranked.clone().filter(|(_, until)| Instant::now() < *until);
-        reply.map(|(outranked, _)| outranked).unwrap_or_default()
+        self.checks.lock().outranked(Instant::now())
     }
 
     /// Returns what the leader needs to know beside `running`, of which the report must be the same state.

@@ -55,7 +55,7 @@ const BUSY_DIGEST_DELAY: Duration = Duration::from_secs(60);
 pub struct Consistency {
     state: Mutex<State>,
     /// Wakes the task that compares this Raft replica with its peers, so that it runs its next comparison early.
-    wake: Notify,
+    pub wake: Notify,
 }
 
 #[derive(Default)]

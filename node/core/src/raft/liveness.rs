@@ -16,7 +16,7 @@ use flotilla_raft_store::NodeId;
 use tokio::{sync::watch, time::Instant};
 
 /// How long a member may make no progress before it counts as stuck.
-pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(5);
+pub const STUCK_AFTER: Duration = Duration::from_secs(5);
 /// Heartbeats a node may miss before it counts as down.
 const MISSED_HEARTBEATS_MAX: u32 = 3;
 

@@ -59,6 +59,7 @@ pub(super) struct Process {
     pub has_clients: bool,
     pub stats: BTreeMap<GenerationKey, GenerationStats>,
     served: watch::Sender<LastKnownGood>,
+    checks: Arc<SharedChecks>,
     horizon: Duration,
     generations: BTreeMap<GenerationKey, Generation>,
     /// The generations that get each app's clients, and when the port stops routing to them.
@@ -82,12 +83,13 @@ impl Node {
         let identity = Identity { cluster, cluster_name: String::new(), node: id, node_name: String::new() };
         let served = watch::Sender::new(LastKnownGood { identity, fleet: self.fleet.clone() });
         let (running, stopping) = (watch::Sender::default(), CancellationToken::new());
+        let checks = Arc::new(SharedChecks::new(delay));
         self.process = Some(Process {
             local: LocalReadiness::new(
                 served.subscribe(),
                 running.subscribe(),
                 stopping.clone(),
-                Arc::new(SharedChecks::new(delay)),
+                checks.clone(),
                 Start::Cold,
             ),
             running,
@@ -96,6 +98,7 @@ impl Node {
             has_clients: false,
             stats: BTreeMap::new(),
             served,
+            checks,
             horizon: CLOSE_HORIZON.max(delay),
             generations: BTreeMap::new(),
             routes: BTreeMap::new(),
@@ -213,6 +216,15 @@ impl Process {
         (state.incomplete_ports, state.awaited) =
             (Arc::new(self.awaited.incomplete_ports(now)), self.awaited.reason(now));
         self.running.send_replace(state);
+        self.assert_upgrade_keeps_rank();
+    }
+
+    fn assert_upgrade_keeps_rank(&self) {
+        let (rank, checks) = (self.local.outranked(), Arc::new(SharedChecks::new(Duration::ZERO)));
+        checks.restore(self.checks.save());
+        let (served, running) = (self.served.subscribe(), self.running.subscribe());
+        let upgraded = LocalReadiness::new(served, running, self.stopping.clone(), checks, Start::Upgrade);
+        assert_eq!(upgraded.outranked(), rank);
     }
 
     fn loaded(&self, name: &AppName, port: u16) -> Loaded {
