@@ -63,9 +63,10 @@ pub(super) fn joins(view: &AppView<'_>, new: GenerationId, rollout: &Rollout) ->
         return joins;
     }
     for node in missing_nodes(view, &new_record.spec, &with_new, &with_stable) {
-        // If all nodes have left the rollout, this node joins without waiting for the stable generation.
-        let starts_stable =
-            with_stable.contains(&node) && !view.is_serving_healthy(node) && !rollout.steps.is_empty();
+        // If all nodes of the rollout have left or are lost, this node joins without waiting for the stable generation.
+        let starts_stable = with_stable.contains(&node)
+            && !view.is_serving_healthy(node)
+            && !rollout.steps.keys().all(|node| view.observed.is_lost(*node));
         let next = check_assignable(view, node, new, &new_record.spec).and_then(|()| match starts_stable {
             true => Err(WaitReason::StableFirst),
             false => Ok(Transition::JoinRollout { app: view.name.clone(), generation: new, node }),

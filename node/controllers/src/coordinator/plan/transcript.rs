@@ -15,7 +15,7 @@
 //! before N APP requests=N [steady=N] [rejected=N]
 //!                           baseline load of the app on the node, per second, before the shift
 //! steer APP pause|resume|promote|promote-in-full|abort
-//! down N.. | up N..         stops reporting; reports again
+//! down N.. | up N..         stops reporting, and is lost after 24h; reports again
 //! node N AVAILABILITY
 //! version N VERSION         the node now runs this version
 //! rack N NAME               the node now has this label, which an app requires with rack=NAME
@@ -404,6 +404,7 @@ impl Scenario {
             reports,
             leader_for: self.leader_for,
             report_timeout: REPORT_TIMEOUT,
+            lost_after: Some(Duration::from_hours(24)),
             ..ObservedState::default()
         }
     }
