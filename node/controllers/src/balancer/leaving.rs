@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{Availability, Desired, Fleet, NodeId};
+use flotilla_raft_store::{Availability, Desired, Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
 
 use super::{
@@ -14,7 +14,10 @@ use super::{
     readiness::{Health, NodeReadiness, fixed_ports, has_risen, is_restricted, ports_of},
 };
 use crate::{
-    cluster::observed::{ObservedBalancer, ObservedNode, ObservedState, Route, app_range},
+    cluster::{
+        eligibility::may_run,
+        observed::{ObservedBalancer, ObservedNode, ObservedState, Route, app_range},
+    },
     withdrawal::served_coverage,
 };
 
@@ -31,6 +34,16 @@ pub(crate) struct LeavingNode<'a> {
 pub(crate) fn lacks_pool(one: &ObservedNode, other: &ObservedNode, app: &AppName) -> bool {
     let (one, other) = (&one.rotation.impaired, &other.rotation.impaired);
     reaches_as_much(other, one, app) && !reaches_as_much(one, other, app)
+}
+
+/// Whether an app has left a node that could still run it with the same ports, as by rebalancing or scaling down.
+pub(crate) fn has_only_moved(fleet: &Fleet, node: NodeId, app: &AppName, generation: GenerationId) -> bool {
+    let record = fleet.apps.get(app).filter(|record| !record.deleted);
+    record.and_then(|record| fleet.serving_spec(record)).is_some_and(|serving| {
+        fleet.traffic(node, app).is_none()
+            && !fleet.generation(app, generation).is_ok_and(|own| own.spec.listen != serving.listen)
+            && may_run(fleet, serving, node, true)
+    })
 }
 
 impl LeavingNode<'_> {
@@ -115,13 +128,20 @@ impl LeavingNode<'_> {
     /// only that port, so they would keep sending the app's clients.
     pub(crate) fn missing_backend(&self, app: &AppName) -> Option<String> {
         let checks = self.observed.recent_report(self.node)?.rotation.checks.as_ref()?;
-        let spec = self.fleet.serving_spec(self.fleet.apps.get(app)?)?;
+        let spec = self.fleet.current_spec(self.fleet.apps.get(app)?);
         let port = fixed_ports(spec).find(|port| {
             checks.current_ports.contains(port)
                 && self.fleet.ports.get(&(self.node, *port)).is_some_and(|owners| owners.apps.len() > 1)
         })?;
-        let is_followed = checks.placed_apps.contains(app) || self.balancers_of(app).next().is_some();
-        (is_restricted(self.fleet, spec) && !is_followed).then(|| {
+        let is_up = |name: &String| {
+            let backends = self.balancers_of(app).filter_map(|balancer| balancer.routes.as_ref()?.get(name));
+            backends.flatten().any(|(_, route)| *route == Route::Up)
+        };
+        let mut backends = (0..spec.listen.len()).map(|entry| names::of_listener(spec, entry));
+        let is_followed = checks.placed_apps.contains(app)
+            || backends.any(|[_, own, legacy]| is_up(&own) || is_up(&legacy));
+        let keeps_port = self.fleet.members.get(&self.node)?.wants_traffic();
+        (is_restricted(self.fleet, spec) && keeps_port && !is_followed).then(|| {
             format!("no balancer checks `{app}` itself on port {port}: run `flotilla balancer export` again")
         })
     }

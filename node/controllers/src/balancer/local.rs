@@ -228,7 +228,7 @@ impl LocalReadiness {
         let is_present =
             snapshot.evaluate(&Subject::Node).health.is_some_and(|health| health < Health::Starting);
         let (fleet, mut placed_apps) = (&snapshot.served.fleet, self.pollers.named_apps(now));
-        let spec_of = |app: &AppName| fleet.serving_spec(fleet.apps.get(app)?);
+        let spec_of = |app: &AppName| fleet.apps.get(app).map(|app| fleet.current_spec(app));
         placed_apps.retain(|app| spec_of(app).is_some_and(|spec| is_restricted(fleet, spec)));
         let mut history = self.history();
         // The first apps of an upgrade load while the old process still serves.

@@ -287,7 +287,8 @@ impl<'a> AppView<'a> {
     /// Returns why the app must stay on `node` although the nodes that satisfy `is_successor` are to replace it.
     fn handover_wait(&self, node: NodeId, is_successor: impl Fn(NodeId) -> bool) -> Option<WaitReason> {
         let leaving = LeavingNode { fleet: self.fleet, observed: self.observed, node };
-        leaving.handover_blocker(self.name, is_successor).map(|reason| WaitReason::Handover { reason })
+        let reason = leaving.handover_blocker(self.name, is_successor);
+        reason.or_else(|| leaving.missing_backend(self.name)).map(|reason| WaitReason::Handover { reason })
     }
 
     /// Whether the node's apps must be removed from it: its drain has finished, or it has left the cluster.

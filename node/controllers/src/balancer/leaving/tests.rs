@@ -161,6 +161,14 @@ fn a_replica_leaves_a_shared_port_once_the_balancers_check_its_app() {
         check(&mut scenario, N1, &[80], &[80]);
         assert_eq!(is_held(&scenario), is_shared);
     }
+    for (backend, route, expected) in
+        [("tcp_80.web", Route::Up, false), ("tcp_80.web", Route::Possible, true), ("tcp_80", Route::Up, true)]
+    {
+        let routes = Some(Arc::new([(backend.to_owned(), [(N2, route)].into())].into()));
+        scenario.observed.balancers =
+            Arc::new(vec![ObservedBalancer { routes, ..ObservedBalancer::default() }]);
+        assert_eq!(is_held(&scenario), expected, "{backend} {route:?}");
+    }
     Arc::make_mut(scenario.report(N1).rotation.checks.as_mut().unwrap()).placed_apps.insert(web.clone());
     assert!(!is_held(&scenario));
 }

@@ -8,7 +8,7 @@ use flotilla_spec::Replicas;
 
 use super::{AppView, DesiredState, Plan, WaitReason, join::Join};
 use crate::{
-    balancer::leaving::{LeavingNode, lacks_pool},
+    balancer::leaving::{has_only_moved, lacks_pool},
     cluster::observed::{GenerationReport, Readiness, TargetReport},
     coordinator::placement::{self, LivenessSets},
     withdrawal::{Coverage, served_coverage},
@@ -51,7 +51,9 @@ fn drain(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
                 Some(WaitReason::Draining { in_use: report.in_use, left })
             }
             // Removing the node's last generation of the app would close its sessions.
-            Readiness::Draining if report.in_use > 0 && has_only_moved(view, entry) => {
+            Readiness::Draining
+                if report.in_use > 0 && has_only_moved(view.fleet, node, view.name, generation) =>
+            {
                 Some(WaitReason::Removing { in_use: report.in_use })
             }
             Readiness::Draining => {
@@ -64,18 +66,6 @@ fn drain(view: &AppView<'_>, entry: &DesiredState<'_>, plan: &mut Plan) {
         Some(reason) => plan.waiting.push(view.wait_status(generation, node, reason)),
         None => plan.commands.push(assign(view, entry, Desired::Remove)),
     }
-}
-
-/// Whether the app has left a node that could still run it with the same ports, as by rebalancing or scaling down.
-fn has_only_moved(view: &AppView<'_>, entry: &DesiredState<'_>) -> bool {
-    let spec = |generation| view.fleet.generation(view.name, generation).ok().map(|record| &record.spec);
-    let (Some(own), Some(serving)) = (spec(entry.generation), view.app.serving.and_then(spec)) else {
-        return false;
-    };
-    !view.app.deleted
-        && view.fleet.traffic(entry.node, view.name).is_none()
-        && own.listen == serving.listen
-        && placement::may_run(view.fleet, serving, entry.node, true)
 }
 
 fn drain_time_left(view: &AppView<'_>, generation: GenerationId, since: Timestamp) -> std::time::Duration {
@@ -132,10 +122,7 @@ pub(super) fn reconcile_placement(view: &AppView<'_>, finished: bool, plan: &mut
         } else if wanted.is_empty() || !wanted.iter().all(|node| view.is_serving_healthy(*node)) {
             Some(WaitReason::AwaitingReplacement)
         } else {
-            view.handover_wait(entry.node, |node| wanted.contains(&node)).or_else(|| {
-                let node = LeavingNode { fleet: view.fleet, observed: view.observed, node: entry.node };
-                node.missing_backend(view.name).map(|reason| WaitReason::Handover { reason })
-            })
+            view.handover_wait(entry.node, |node| wanted.contains(&node))
         };
         match wait {
             Some(reason) => plan.waiting.push(view.wait_status(entry.generation, entry.node, reason)),
@@ -344,7 +331,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        balancer::testing::{Scenario, shared},
+        balancer::{
+            leaving::LeavingNode,
+            testing::{Scenario, shared},
+        },
         coordinator::plan::plan,
         testing::app,
         withdrawal::tests::targets,

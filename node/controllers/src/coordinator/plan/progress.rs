@@ -690,9 +690,9 @@ impl ActiveRollout<'_> {
         steps.values().any(|step| *step == Step::Done) && steps.iter().all(settled)
     }
 
-    /// Returns the nodes from which the end of the rollout would take the app too early. A full promotion overrides them.
+    /// Returns the nodes from which the end of the rollout would take the app too early.
     fn handovers(&self) -> Vec<(NodeId, WaitReason)> {
-        if self.rollout.promotion == Promotion::Full || !self.is_complete() {
+        if !self.is_complete() {
             return Vec::new();
         }
         let steps = &self.rollout.steps;

@@ -9,6 +9,13 @@ use flotilla_spec::AppName;
 use super::{RestorePlanner, is_absent, is_same_cluster};
 
 impl RestorePlanner<'_> {
+    pub(super) fn report_exports(&mut self, before: &flotilla_raft_store::Fleet) {
+        let apps = Vec::from_iter(self.plan.apps.iter().map(|changed| &changed.app));
+        for reason in crate::balancer::export::export_warnings(before, &self.fleet, &apps, false) {
+            self.plan.warnings.push(super::RestoreIssue { item: "load balancers".to_owned(), reason });
+        }
+    }
+
     pub(super) fn restore_balancers(&mut self) {
         let (backup, is_foreign) = (self.backup, !is_same_cluster(&self.fleet, self.backup));
         let active =
