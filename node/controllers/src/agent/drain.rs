@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flotilla_proxy::Proxy;
+use flotilla_proxy::{GenerationStatus, Phase, PortState, Proxy};
 use flotilla_raft_store::{DrainPhase, Fleet, Member, NodeId, Rollout, RolloutState, Step, Timestamp};
 use flotilla_spec::AppName;
 
-use super::Agent;
+use super::{Agent, plan::Action};
+use crate::balancer::leaving::has_only_moved;
 
 /// Maximum period over which graceful connection closes are spread, so that clients do not all reconnect to other nodes
 /// at once. The period is an eighth of the drain timeout if that is shorter.
@@ -41,6 +42,37 @@ impl Agent {
             self.proxy.drain_connections_of(&self.outranked.iter().map(AppName::as_str).collect());
         }
     }
+}
+
+/// A port still accepts clients after its app has left, which the leader does not see. So their deadline counts from the
+/// close of the port, and the generation of an app that has only moved drains until the last of them has ended.
+pub(super) fn defer_removal(
+    fleet: &Fleet,
+    me: NodeId,
+    loaded: &[GenerationStatus],
+    action: Action,
+) -> Option<Action> {
+    let (key, timeout) = match action {
+        Action::Remove { key, cut_after: Some(timeout) }
+            if fleet.apps.get(&key.0).is_some_and(|app| !app.deleted) =>
+        {
+            (key, timeout)
+        }
+        other => return Some(other),
+    };
+    let of_app = || loaded.iter().filter(|one| *one.app == *key.0.as_str());
+    let own = of_app().find(|one| one.generation == key.1.0)?;
+    let routed = of_app().filter(|one| one.phase != Phase::Prepared).map(|one| one.generation).max();
+    let ports = own.ports.iter().filter(|_| routed == Some(own.generation));
+    let accepts_for = ports.fold(Duration::ZERO, |longest, port| match port.state {
+        PortState::Closing { left } => longest.max(left),
+        PortState::Bound | PortState::Listening => longest,
+    });
+    let is_needed = (own.pins > 0 || !accepts_for.is_zero()) && has_only_moved(fleet, me, &key.0, key.1);
+    if is_needed || own.phase == Phase::Serving {
+        return (own.phase != Phase::Draining).then_some(Action::Drain { key });
+    }
+    Some(Action::Remove { key, cut_after: Some(accepts_for.saturating_add(timeout)) })
 }
 
 /// Returns the rollout whose end will take an app from this node.
@@ -90,6 +122,47 @@ mod tests {
 
     use super::*;
     use crate::{balancer::testing::Scenario, testing::app};
+
+    #[test]
+    fn the_sessions_of_a_closing_port_get_their_whole_timeout_and_none_after_a_move() {
+        let (mut scenario, moved, drained) = (Scenario::default(), NodeId(2), NodeId(3));
+        let key = (app("web"), scenario.apply("web", "80", r#","placement":{"replicas":1}"#, &[NodeId(1)]));
+        scenario.roll_out("web");
+        scenario.drain(drained, DrainPhase::Empty);
+        let remove =
+            |seconds| Action::Remove { key: key.clone(), cut_after: Some(Duration::from_secs(seconds)) };
+        let check = |fleet: &Fleet, node, phase, (left, pins), expected: Option<Action>| {
+            let port = flotilla_proxy::PortStatus {
+                address: [127, 0, 0, 1].into(),
+                port: 80,
+                carrier: flotilla_proxy::config::Protocol::Tcp.transport(),
+                state: PortState::Closing { left: Duration::from_secs(left) },
+            };
+            let status = GenerationStatus {
+                app: "web".into(),
+                generation: key.1.0,
+                phase,
+                percent: 0,
+                digest: [0; 32],
+                ports: vec![port],
+                targets: Vec::new(),
+                pins,
+                tally: Default::default(),
+            };
+            assert_eq!(defer_removal(fleet, node, &[status], remove(30)), expected, "{node} {left} {pins}");
+        };
+        let fleet = &scenario.log.fleet;
+        check(fleet, drained, Phase::Serving, (0, 0), Some(Action::Drain { key: key.clone() }));
+        check(fleet, drained, Phase::Draining, (64, 1), Some(remove(94)));
+        check(fleet, moved, Phase::Draining, (64, 0), None);
+        check(fleet, moved, Phase::Draining, (0, 1), None);
+        check(fleet, moved, Phase::Draining, (0, 0), Some(remove(30)));
+        scenario
+            .log
+            .apply(flotilla_raft_store::Change::DeleteApp { app: app("web"), if_version: None })
+            .unwrap();
+        check(&scenario.log.fleet, moved, Phase::Draining, (0, 1), Some(remove(30)));
+    }
 
     #[test]
     fn the_node_that_a_rollout_leaves_sheds_its_clients_only_during_the_bake() {
