@@ -14,7 +14,7 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    ApplyApp, Availability, Change, NodeId, Reply, RolloutAction, TargetOverride, Transition,
+    ApplyApp, Availability, Change, DrainPhase, NodeId, Reply, RolloutAction, TargetOverride, Transition,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 use tokio::time::Instant;
@@ -48,6 +48,7 @@ const STEP: Duration = Duration::from_millis(250);
 const OPERATIONS: u32 = 30;
 /// The bound beyond `balancer_delay` within which a failure is overcome: a lost report, a start and a first check.
 const RECOVERY: Duration = Duration::from_secs(9);
+const SESSION: Duration = Duration::from_secs(2);
 const LOST_AFTER: Duration = Duration::from_secs(15);
 /// The last app is placed on some nodes.
 const APPS: [(&str, u16); 3] = [("web", 80), ("blog", 80), ("solo", 81)];
@@ -78,6 +79,8 @@ struct Simulation {
     /// Since when each node can answer for each app, during a failure.
     answering_since: BTreeMap<(NodeId, AppName), Instant>,
     sequence: u64,
+    /// When each node last got a client, whose session takes `SESSION`; `None` if sessions take no time.
+    last_clients: Option<BTreeMap<NodeId, Instant>>,
     verbose: bool,
     reached: BTreeSet<&'static str>,
 }
@@ -109,6 +112,7 @@ impl Simulation {
             has_failure: false,
             answering_since: BTreeMap::new(),
             sequence: 0,
+            last_clients: None,
             verbose,
             reached: BTreeSet::new(),
         };
@@ -119,11 +123,16 @@ impl Simulation {
         this
     }
 
-    async fn run(seed: u64, verbose: bool) -> BTreeSet<&'static str> {
+    async fn with_apps(seed: u64, verbose: bool) -> Self {
         let mut this = Self::start(seed, verbose).await;
         APPS.iter().for_each(|(name, _)| this.deploy(&app(name)));
         this.excuse();
         this.pass(this.front.delay() + RECOVERY).await;
+        this
+    }
+
+    async fn run(seed: u64, verbose: bool) -> BTreeSet<&'static str> {
+        let mut this = Self::with_apps(seed, verbose).await;
         for _ in 0..OPERATIONS {
             match this.random.chance(20) {
                 true => this.fail().await,
@@ -428,13 +437,15 @@ impl Simulation {
             }
             self.sequence += 1;
             let running = process.running.borrow().clone();
+            let last_client = self.last_clients.as_ref().and_then(|all| all.get(&id));
+            let quiet_for = last_client.map_or(Duration::MAX / 2, Instant::elapsed);
             let report = Report {
                 sequence: self.sequence,
                 incarnation: u64::try_from((process.started_at - self.began_at).as_millis()).unwrap(),
                 applied: running.applied,
-                connections: 0,
+                connections: u64::from(quiet_for < SESSION),
                 store_bytes: 0,
-                load: Arc::new(NodeLoad { quiet_for: Duration::MAX / 2, ..NodeLoad::default() }),
+                load: Arc::new(NodeLoad { quiet_for, ..NodeLoad::default() }),
                 stopping: process.stopping.is_cancelled(),
                 disk: Default::default(),
                 rotation: process.local.rotation(&running, process.has_clients.then_some(Duration::ZERO)),
@@ -481,6 +492,9 @@ impl Simulation {
     fn send_requests(&mut self, name: &AppName, port: u16) {
         let candidates = self.front.candidates(&self.nodes, port);
         for id in &candidates {
+            if let Some(last_clients) = &mut self.last_clients {
+                last_clients.insert(*id, Instant::now());
+            }
             self.nodes.get_mut(id).unwrap().receive_requests(*id, name, &self.backends, &self.faulty);
         }
         let works = |id: NodeId, (_, target): &(_, Option<&str>)| {
@@ -650,5 +664,48 @@ async fn a_drain_costs_no_request_beside_a_new_app_or_failing_probes() {
         if seed % 2 == 1 {
             this.drain_beside_failing_probes().await;
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_cuts_no_short_session_even_if_the_balancer_keeps_sending() {
+    for seed in 0..SEEDS {
+        let mut this = Simulation::with_apps(seed, false).await;
+        this.last_clients = Some(BTreeMap::new());
+        this.pass(this.front.delay() * 3).await;
+        let node = *this.nodes.iter().find(|(_, one)| one.routes(&app("solo")).is_empty()).unwrap().0;
+        let deadline = SESSION * 5;
+        this.apply(Change::DrainNode { node, deadline, quiet: SESSION, leaves: false, cut: false });
+        this.pass(deadline + (this.front.delay() + RECOVERY) * 2).await;
+        assert_eq!(this.log.fleet.members[&node].drain.unwrap().phase, DrainPhase::Empty, "seed {seed}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_command_takes_an_app_from_a_node_whose_shared_port_still_gets_its_clients() {
+    for seed in 0..SEEDS {
+        let (mut this, blog) = (Simulation::with_apps(seed, false).await, app("blog"));
+        if !matches!(this.front.kind, Kind::Polling { .. }) {
+            continue;
+        }
+        this.faulty.clear();
+        this.pass(this.front.delay() * 3).await;
+        let mut spec = AppSpec::clone(&this.log.fleet.apps[&blog].spec);
+        spec.placement.replicas = Replicas::Count(1);
+        let (replicas, placed) = (Some(spec.placement.replicas), this.place(&spec));
+        this.apply(match seed % 3 {
+            0 => Change::ScaleApp { app: blog.clone(), replicas, if_version: None },
+            _ => Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed }] },
+        });
+        // A restore does this.
+        if seed % 3 == 1 {
+            this.apply(Change::Steer {
+                app: blog,
+                if_version: None,
+                steer: RolloutAction::Promote { full: true },
+            });
+        }
+        this.pass((this.front.delay() + RECOVERY) * 2).await;
+        assert!(this.reached.contains("a move waits"), "seed {seed}");
     }
 }

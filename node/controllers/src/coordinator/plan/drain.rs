@@ -3,11 +3,11 @@
 //! The node first stays in the load balancers until another node can take each of its apps, however long that takes. Its
 //! traffic then counts as moved once no balancer is observed to send it any, and the node is idle. The second half of
 //! the timeout is for open sessions to finish. The node keeps serving until the drain has finished, and returns to the
-//! balancers if its successors fail meanwhile.
+//! balancers if its successors fail meanwhile. If clients still arrive at the deadline, it closes its ports before it cuts.
 
 use std::time::Duration;
 
-use flotilla_raft_store::{Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
+use flotilla_raft_store::{Desired, Drain, DrainPhase, Fleet, NodeId, Timestamp, Transition};
 use flotilla_spec::AppName;
 
 use super::{Plan, waiting::ceil_seconds};
@@ -16,7 +16,14 @@ use crate::{
     cluster::observed::ObservedState,
 };
 
+/// How long the newest session may take before a cut, unless half of the drain timeout is less.
+const SESSION_GRACE: Duration = Duration::from_secs(30);
+/// How long a cut waits for the ports to close. They stay open while an app has no successor.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(180);
+
 enum DrainAction {
+    /// Withdraws the node's apps, so that every check fails and the ports close.
+    Release(Vec<Transition>),
     Advance(DrainPhase, String),
     Wait(Vec<String>),
 }
@@ -40,6 +47,10 @@ pub(super) fn plan_drains(fleet: &Fleet, observed: &ObservedState, now: Timestam
             DrainAction::Advance(phase, reason) => {
                 plan.commands.push(Transition::AdvanceDrain { node, phase, why: reason });
             }
+            DrainAction::Release(commands) => {
+                plan.commands.extend(commands);
+                plan.drains.insert(node, vec!["it still gets clients, so its ports close first".to_owned()]);
+            }
             DrainAction::Wait(reason) => drop(plan.drains.insert(node, reason)),
         }
     }
@@ -52,7 +63,7 @@ impl DrainingNode<'_> {
                 "it is back in the balancers, because no other node can take `{app}`"
             )]);
         }
-        if self.drain.phase != DrainPhase::LameDuck && self.now >= self.cut_at() {
+        if self.drain.phase != DrainPhase::LameDuck && self.now >= self.cut_at() && !self.has_new_sessions() {
             let left = match self.observed.recent_report(self.node) {
                 Some(node_report) => describe_connections(node_report.connections),
                 None => "the node is not reporting".to_owned(),
@@ -122,11 +133,35 @@ impl DrainingNode<'_> {
         if node_report.connections == 0 && node_report.age < since {
             return DrainAction::Advance(DrainPhase::Empty, String::new());
         }
+        if self.now >= self.cut_at() {
+            return DrainAction::Release(self.withdrawals());
+        }
         let left = ceil_seconds(Duration::from_millis(self.cut_at().0.saturating_sub(self.now.0)));
         DrainAction::Wait(vec![format!(
             "{}; force-closing in {left} s",
             describe_connections(node_report.connections)
         )])
+    }
+
+    fn has_new_sessions(&self) -> bool {
+        let grace = SESSION_GRACE.min(self.drain.deadline.since(self.drain.started) / 2);
+        self.now.since(self.cut_at()) < CLOSE_WAIT_MAX
+            && self.observed.live(self.node).is_some_and(|report| report.load.quiet_for + report.age < grace)
+    }
+
+    fn withdrawals(&self) -> Vec<Transition> {
+        let (leaving, node) = (self.leaving(), self.node);
+        let assignments = self.fleet.assignments.get(&node).into_iter().flatten();
+        let withdrawals = assignments.filter_map(|((app, generation), assignment)| {
+            let desired = match assignment.desired {
+                Desired::Prepare => Desired::Remove,
+                Desired::Serve => Desired::Drain,
+                Desired::Drain | Desired::Remove => return None,
+            };
+            (!leaving.is_placeable(app) || leaving.missing_successor(app, |_| true).is_none())
+                .then(|| Transition::Assign { node, app: app.clone(), generation: *generation, desired })
+        });
+        withdrawals.collect()
     }
 
     fn cut_at(&self) -> Timestamp {
