@@ -3,7 +3,12 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
-use crate::{config::TransportProtocol, generation::stats::GenerationStats, upstream::TargetStatus};
+use super::{ControlState, PortKey, port_owners::PortOwner};
+use crate::{
+    config::{ProxyProtocol, TransportProtocol},
+    generation::stats::GenerationStats,
+    upstream::TargetStatus,
+};
 
 /// The lifecycle phase of a generation, which is one compiled version of an app's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,3 +113,18 @@ fn describe_bind_error(
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("generation {0} is not prepared")]
 pub struct UnknownGeneration(pub u64);
+
+impl ControlState {
+    pub(crate) fn port_with_proxy_headers(&self, app: &str, generation: u64) -> Option<u16> {
+        let filters = |owner: &PortOwner| owner.binding.active.load_full()?.listener_filters.clone();
+        let ports = self.entry(app, generation)?.generation.config.ports.iter();
+        ports.filter(|config| config.proxy_protocol == ProxyProtocol::Off).find_map(|config| {
+            let port = self.ports.get(&PortKey::from_config(config))?;
+            // A load balancer cannot stop sending a header that is required.
+            let is_optional = filters(port.owner(app)?)?.proxy_protocol == ProxyProtocol::Accept;
+            // Any app of a shared port may supply the settings for a new connection.
+            let mut all = port.owners.values().map(Box::as_ref).filter_map(filters);
+            (is_optional && all.any(|one| one.has_recent_header())).then_some(config.port)
+        })
+    }
+}

@@ -1,12 +1,21 @@
 //! The settings for the steps between accept and the application protocol: the PROXY header and TLS.
 
-use std::sync::Arc;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
 
 use crate::{
     config::{PortConfig, ProxyProtocol},
     net::ip_rules::Networks,
     tls::{Tls, tickets::TicketScope},
 };
+
+/// For how long a PROXY header shows that a load balancer sends them.
+const HEADER_RECENT_SECONDS: u64 = 5;
 
 /// The steps, such as PROXY protocol parsing and TLS, that a port runs on a new connection before the application
 /// protocol starts. A port that needs none has no `ListenerFilters`.
@@ -17,6 +26,9 @@ pub(crate) struct ListenerFilters {
     pub(crate) trusted_proxies: Networks,
     /// Whether routes match on SNI, so that the ClientHello must be read even if the proxy does not terminate TLS.
     pub(crate) routes_by_sni: bool,
+    created_at: Instant,
+    /// Until when the last PROXY header is recent, in seconds since `created_at`.
+    header_recent_until: AtomicU64,
 }
 
 impl ListenerFilters {
@@ -40,7 +52,27 @@ impl ListenerFilters {
         };
         let (proxy_protocol, trusted_proxies) = (port.proxy_protocol, Networks::new(&port.trusted_proxies));
         let has_work = tls.is_some() || !trusted_proxies.is_empty() || routes_by_sni;
-        Ok(has_work
-            .then(|| Arc::new(ListenerFilters { tls, proxy_protocol, trusted_proxies, routes_by_sni })))
+        Ok(has_work.then(|| {
+            Arc::new(ListenerFilters {
+                tls,
+                proxy_protocol,
+                trusted_proxies,
+                routes_by_sni,
+                created_at: Instant::now(),
+                header_recent_until: AtomicU64::new(0),
+            })
+        }))
+    }
+
+    pub(crate) fn record_header(&self) {
+        let until = self.created_at.elapsed().as_secs() + HEADER_RECENT_SECONDS;
+        // All workers share the value, so it is written only once per second.
+        if self.header_recent_until.load(Relaxed) < until {
+            self.header_recent_until.store(until, Relaxed);
+        }
+    }
+
+    pub(crate) fn has_recent_header(&self) -> bool {
+        self.created_at.elapsed().as_secs() < self.header_recent_until.load(Relaxed)
     }
 }

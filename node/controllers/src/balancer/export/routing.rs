@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_raft_store::{Fleet, PortId};
-use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, ProxyMode};
 
 use crate::balancer::{
     names,
@@ -111,7 +111,17 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
     };
     let longer = apps.iter().filter(|app| has_balancer && idle_hours(after, app) > idle_hours(before, app));
     let longer = longer.map(|app| format!("`{app}` may need a longer idle timeout: {EXPORT_AGAIN}"));
-    ports.into_iter().filter_map(warning).chain(longer).collect()
+    let plain = apps.iter().filter_map(|app| {
+        let (old, new) = (spec_of(before, app)?, spec_of(after, app)?);
+        let is_off = |listen: &Listen| listen.proxy_protocol == ProxyMode::Off;
+        let is_dropped =
+            |one: &Listen| !is_off(one) && listeners_on(new, PortId::of(one, one.port)).any(is_off);
+        old.listen
+            .iter()
+            .any(is_dropped)
+            .then(|| format!("`{app}` no longer takes PROXY headers: {EXPORT_AGAIN}"))
+    });
+    ports.into_iter().filter_map(warning).chain(plain).chain(longer).collect()
 }
 
 fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {

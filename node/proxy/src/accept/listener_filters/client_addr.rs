@@ -97,6 +97,11 @@ pub(super) async fn identify_client(
         }
         Err(Expiry::Aborted) => return Err(RejectReason::ProxyHeader),
     };
+    if let Some(filters) = &worker_config.shared.listener_filters
+        && (is_trusted || admission.is_balancer(client.peer.ip()))
+    {
+        filters.record_header();
+    }
     if is_skipped {
         if admission.may_warn(worker.clock.now()) {
             let (address, app) =
