@@ -15,6 +15,7 @@ global
     log stdout format raw local0
     # After a reload every server counts as up until its first check.
     max-spread-checks 1ms
+    set-var proc.started_ms date(0,ms)
 
 defaults
     mode tcp
@@ -28,10 +29,23 @@ defaults
     option redispatch 1
 ";
 
+/// A node without an app accepts on a port that the app shares, so no retry covers the time until its first check.
+const AWAIT_CHECKS: &str = "    # In the second after a reload, clients wait for the first checks.
+    tcp-request inspect-delay 500ms
+    tcp-request content accept if { date(0,ms),sub(proc.started_ms) -m int lt 0 gt 1000 } || WAIT_END
+";
+
 pub(super) fn complete(layout: &Layout<'_>) -> Export {
     let mut text = format!("{HEAD}    timeout client {0}h\n    timeout server {0}h\n", layout.idle_hours);
     text.extend(layout.frontends.iter().filter(|frontend| !frontend.port.is_udp()).map(frontend));
-    text.extend(layout.backends.iter().map(backend));
+    for one in &layout.backends {
+        text += &backend(one);
+        let is_shared =
+            |of: &Frontend<'_>| of.port.port_id() == one.service.port_id() && !of.routes.is_empty();
+        if one.check.is_some() && one.service.app.is_some() && layout.frontends.iter().any(is_shared) {
+            text += AWAIT_CHECKS;
+        }
+    }
     Export { text, notes: layout.unchecked.iter().cloned().collect() }
 }
 
