@@ -6,7 +6,7 @@ use axum::{
     Router,
     extract::{ConnectInfo, Path, Query, RawQuery, State as AxumState},
     http::{StatusCode, header},
-    response::IntoResponse,
+    response::{AppendHeaders, IntoResponse, Response},
     routing::get,
 };
 use flotilla_spec::AppName;
@@ -60,7 +60,7 @@ struct ReadyQuery {
     /// Restricts the check to one port: `443` or `udp:53`.
     port: Option<String>,
     /// With `ok`, a draining node counts as ready until its ports are about to close. This is only for load balancers that reset a server's open
-    /// sessions when its health check fails.
+    /// sessions when its health check fails. With `degraded`, a node that leaves passes with `x-envoy-degraded`.
     draining: Option<String>,
     /// If present, the response also has the status of the leader, the disk and each app.
     verbose: Option<String>,
@@ -72,13 +72,14 @@ async fn readyz(
     path: Option<Path<String>>,
     Query(query): Query<ReadyQuery>,
     RawQuery(raw_query): RawQuery,
-) -> (StatusCode, String) {
+) -> Response {
     let not_ready = |reason: &str| (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n"));
     let port = path.map(|Path(port)| port).or(query.port);
     let port = match port.as_deref().map(|text| parse_port(text).ok_or(text)).transpose() {
         Ok(port) => port,
         Err(text) => {
-            return (StatusCode::BAD_REQUEST, format!("{text:?} is not a port: write `443` or `udp:53`\n"));
+            return (StatusCode::BAD_REQUEST, format!("{text:?} is not a port: write `443` or `udp:53`\n"))
+                .into_response();
         }
     };
     let Some(serving) = shared.serving.borrow().clone() else {
@@ -86,15 +87,18 @@ async fn readyz(
             "the node is starting"
         } else {
             "the node belongs to no cluster"
-        });
+        })
+        .into_response();
     };
     let subject = match query.app.as_deref().map(|name| AppName::parse(name).map_err(|_| name)).transpose() {
         Ok(app) => Subject::new(app, port),
-        Err(name) => return not_ready(&format!("app `{name}` is not serving on this node")),
+        Err(name) => return not_ready(&format!("app `{name}` is not serving on this node")).into_response(),
     };
     let verdict = serving.readiness.evaluate(&subject);
     let drain_is_ok = query.draining.as_deref() == Some("ok");
+    let is_degraded = query.draining.as_deref() == Some("degraded") && verdict.health >= Some(Health::Drain);
     let (status, mut text) = match verdict.health {
+        _ if is_degraded => (StatusCode::OK, format!("degraded: {}\n", verdict.reason)),
         Some(Health::Ready) if verdict.reason.is_empty() => (StatusCode::OK, "ready\n".to_owned()),
         Some(Health::Ready) => (
             StatusCode::OK,
@@ -113,7 +117,7 @@ async fn readyz(
     }
     let check = Check::http(&raw_query.unwrap_or_default());
     serving.readiness.record_check(addresses.remote.ip(), subject, check);
-    (status, text)
+    (status, AppendHeaders(is_degraded.then_some(("x-envoy-degraded", "true"))), text).into_response()
 }
 
 fn details(shared: &NodeContext, serving: &ServingState) -> String {

@@ -212,6 +212,8 @@ async fn a_stopping_node_fails_every_kind_of_check_and_serves_for_the_declared_d
     let signalled_at = Instant::now();
     node.signal(Signal::SIGTERM);
     wait_for(node.admin_address(), "/readyz?port=8080&draining=ok", "503").await;
+    let check = exchange(node.admin_address(), b"GET /readyz/8080?draining=degraded HTTP/1.0\r\n\r\n").await;
+    assert!(check.contains(" 200 ") && check.contains("x-envoy-degraded"), "{check}");
     let is_closed = async |port| TcpStream::connect(node.port(port)).await.err().ok_or("it is open");
     eventually("the check port closes", SOON, async || is_closed(7410).await).await;
     assert_eq!(get(node.port(8080), "/").await.unwrap().0, 200);
@@ -267,7 +269,10 @@ async fn a_change_that_needs_a_new_export_says_so() {
             assert_eq!(text.contains("flotilla balancer export"), needs_export, "{text}");
         }
     }
+    let backup = fleet.directory().join("backup").display().to_string();
+    fleet.cli(["cluster", "backup", &backup]).await.assert_exit(0);
     fleet.apply(&app("solo", "")).await.assert_exit(0);
+    fleet.cli(["cluster", "restore", &backup, "--dry-run"]).await.assert_contains("flotilla balancer export");
     for command in [["app", "rollback", "solo"].as_slice(), &["app", "scale", "web", "1"]] {
         fleet.cli(command.to_vec()).await.assert_exit(0).assert_contains("flotilla balancer export");
     }
@@ -314,4 +319,34 @@ async fn neither_its_deadline_nor_a_reload_drains_the_only_node_that_a_balancer_
     // Enough checks to count as a balancer.
     poll(20).await;
     tokio::select! { () = poll(u64::MAX) => {}, () = steps => {} }
+}
+
+#[tokio::test]
+async fn a_rollback_does_not_turn_the_proxy_protocol_off_while_headers_arrive() {
+    let (fleet, target) = (TestFleet::start(PROGRAM, 1).await, origin::Http::start("web"));
+    let proxied =
+        "{ port = 8080, protocol = 'http', proxy_protocol = 'accept', trusted_proxies = ['127.0.0.0/8'] }";
+    for listen in ["'http:8080'", proxied] {
+        let spec = spec::app("web", listen, &[target.address()], "");
+        fleet
+            .apply(&spec.replace("healthy_deadline = \"10s\"", "healthy_deadline = \"19s\""))
+            .await
+            .assert_exit(0);
+    }
+    let request = async || {
+        let request = b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\nGET / HTTP/1.0\r\nhost: a\r\n\r\n";
+        assert_eq!(exchange(fleet.node(0).port(8080), request).await.split(' ').nth(1), Some("200"));
+    };
+    request().await;
+    fleet.cli(["app", "rollback", "web", "--no-wait"]).await.assert_contains("no longer takes PROXY headers");
+    for (expected, sends_headers) in [("still gets PROXY headers", true), ("completed", false)] {
+        eventually(expected, SOON, async || {
+            if sends_headers {
+                request().await;
+            }
+            let status = fleet.cli(["rollout", "status", "web", "-o", "json"]).await.stdout;
+            status.contains(expected).then_some(()).ok_or(status)
+        })
+        .await;
+    }
 }

@@ -62,7 +62,7 @@ impl Check {
     pub fn http(query: &str) -> Self {
         let is_known = |part: &&str| {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            matches!((name, value), ("" | "app" | "port" | "verbose", _) | ("draining", "ok"))
+            matches!((name, value), ("" | "app" | "port" | "verbose", _) | ("draining", "ok" | "degraded"))
         };
         let unknown = query.split('&').find(|part| !is_known(part));
         Self::Http { unknown: unknown.map(|part| part.chars().take(PARAMETER_CHARS_MAX).collect()) }

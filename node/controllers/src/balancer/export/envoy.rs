@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_spec::Protocol;
 use serde_json::{Value, json};
 
 use super::{
@@ -20,7 +21,7 @@ pub(super) fn complete(layout: &Layout<'_>) -> Export {
     let document = json!({
         "static_resources": {
             "listeners": frontends.iter().map(|one| listener(one, layout.idle_hours)).collect::<Vec<_>>(),
-            "clusters": layout.backends.iter().map(cluster).collect::<Vec<_>>(),
+            "clusters": layout.backends.iter().map(|one| cluster(one, layout)).collect::<Vec<_>>(),
         }
     });
     let notes = layout.backends.iter().filter_map(|backend| note(backend.service));
@@ -105,7 +106,7 @@ fn udp_listener(service: &Service) -> Value {
     })
 }
 
-fn cluster(backend: &Backend<'_>) -> Value {
+fn cluster(backend: &Backend<'_>, layout: &Layout<'_>) -> Value {
     let mut cluster = json!({
         "name": backend.service.name,
         "type": "STATIC",
@@ -121,7 +122,15 @@ fn cluster(backend: &Backend<'_>) -> Value {
         "name": "envoy.transport_sockets.raw_buffer",
         "typed_config": { "@type": format!("{TYPES}.extensions.transport_sockets.raw_buffer.v3.RawBuffer") },
     });
-    if let Some(path) = &backend.check {
+    if let Some(mut path) = backend.check.clone() {
+        let Service { port, app, .. } = backend.service;
+        let is_http = |one: &Service| (one.protocol, &one.port, &one.app) == (Protocol::Http, port, app);
+        // Envoy moves the flows of an unhealthy node, which breaks QUIC connections. A degraded node keeps them, and
+        // with this factor gets no new ones while 1 % of the nodes are healthy.
+        if backend.service.is_udp() && layout.backends.iter().any(|other| is_http(other.service)) {
+            path += "&draining=degraded";
+            cluster["load_assignment"]["policy"] = json!({ "overprovisioning_factor": 10_000 });
+        }
         cluster["health_checks"] = json!([{
             // Otherwise one 503 marks a node down, which is before its replacement is up if an app moves.
             "http_health_check": { "path": path, "retriable_statuses": [{ "start": 503, "end": 504 }] },

@@ -128,6 +128,7 @@ fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
         "use_backend tcp_80.shop if { req.hdr(host),field(1,:),rtrim(.) -i shop.example.com }",
     );
     assert_has(&haproxy.text, "GET /readyz?port=443&app=shop");
+    assert_eq!(haproxy.text.matches("WAIT_END").count(), 2, "only its clients wait for the first checks");
     assert_has(&nginx.text, "*.example.com tcp_443.shop;");
     assert_has(&envoy.text, "server_names");
     for Export { text, notes } in [nginx, envoy] {
@@ -247,4 +248,18 @@ fn nginx_tries_a_silent_node_when_all_others_fail() {
     let text = servers_only(Program::Nginx, &scenario.log.fleet, &scenario.services().services).text;
     assert_has(&text, "server 10.0.0.2:80 weight=100 max_fails=1 fail_timeout=5s down;");
     assert_has(&text, "server 10.0.0.2:80 max_fails=0 backup;");
+}
+
+#[test]
+fn envoy_keeps_only_quic_flows_on_a_node_that_leaves() {
+    let mut scenario = Scenario::default();
+    scenario.deploy("dns", r#""udp:53", 53"#, "");
+    scenario.deploy(
+        "web",
+        r#"{"port":443,"protocol":"http","tls":{"http3":true},"hosts":["a.example"]}"#,
+        "",
+    );
+    let text = whole(&scenario, Program::Envoy).text;
+    assert_has(&text, "/readyz?port=udp:443&draining=degraded");
+    assert_eq!(["degraded", "overprovisioning"].map(|word| text.matches(word).count()), [1, 1]);
 }
