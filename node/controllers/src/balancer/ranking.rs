@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_raft_store::{Fleet, NodeId, PortId};
-use flotilla_spec::AppName;
+use flotilla_spec::{AppName, AppSpec, claims, split_claim};
 
 use super::{
     local::Subject,
@@ -94,8 +94,22 @@ impl Ranking<'_> {
                 .readiness
                 .apps_on(port)
                 .filter(|app| impaired.contains(app) && !(is_shared && is_placed(app)));
-            if self.is_outranked(&Subject::Port(port), is_missed, &Vec::from_iter(apps)) {
+            let apps = Vec::from_iter(apps);
+            if self.is_outranked(&Subject::Port(port), is_missed, &apps) {
                 outranked.ports.insert(port);
+            }
+            // The backend of a placed app also gets the clients of the apps below its hosts.
+            let mut prefixes = Vec::from_iter(apps.into_iter().filter_map(spec).flat_map(hosts));
+            prefixes.retain(|(_, claim)| claim.contains('/'));
+            let placed = own.readiness.apps_on(port).filter(|app| !prefixes.is_empty() && is_placed(app));
+            for (app, host) in placed.filter_map(spec).flat_map(hosts) {
+                let covers =
+                    |name: &str| host.strip_prefix('*').map_or(host == name, |end| name.ends_with(end));
+                let below = prefixes.iter().filter(|(_, claim)| covers(split_claim(claim).0));
+                let apps = Vec::from_iter(below.map(|(app, _)| *app).chain([app]));
+                if apps.len() > 1 && self.is_outranked(&Subject::App(app.clone()), false, &apps) {
+                    outranked.apps.insert(app.clone());
+                }
             }
         }
         // A check of the whole node stands for its placed apps too, which the better nodes may lack.
@@ -179,10 +193,14 @@ impl<'a> Candidate<'a> {
     }
 }
 
-pub(super) fn reaches_as_much(one: &ImpairedApps, other: &ImpairedApps, app: &AppName) -> bool {
+pub(crate) fn reaches_as_much(one: &ImpairedApps, other: &ImpairedApps, app: &AppName) -> bool {
     let is_shared =
         |pools: &BTreeSet<String>| other.down_pools.get(app).is_some_and(|theirs| pools.is_subset(theirs));
     other.down.contains(app) || !one.down.contains(app) && one.down_pools.get(app).is_none_or(is_shared)
+}
+
+fn hosts(spec: &AppSpec) -> impl Iterator<Item = (&AppName, String)> {
+    spec.listen.iter().flat_map(move |listen| claims(spec, listen)).map(move |host| (&spec.name, host))
 }
 
 /// Returns the apps that a node serves, and those that every node should.

@@ -285,3 +285,16 @@ fn an_app_awaits_challenges_while_their_port_is_open_and_it_serves_nowhere() {
     issue(&mut scenario.log.fleet);
     assert_eq!(health(&scenario), [None; 2]);
 }
+
+#[test]
+fn an_app_below_a_path_counts_for_the_backend_of_its_host() {
+    for (prefix, expected) in [("shop.example/api", true), ("other.example/api", false)] {
+        let mut scenario = Scenario::default();
+        scenario.deploy("shop", &shared(80, "shop.example"), r#","placement":{"replicas":3}"#);
+        scenario.deploy("api", &shared(80, prefix), "");
+        NODES.into_iter().for_each(|node| scenario.report(node).rotation.checks = Some(Arc::default()));
+        scenario.fail_targets(ME, "api");
+        let rank = outranked(&scenario.log.fleet, &scenario.observed, ME);
+        assert_eq!(rank.apps.contains(&app("shop")), expected, "{prefix}");
+    }
+}
