@@ -48,7 +48,7 @@ pub mod local;
 pub mod names;
 pub(crate) mod nginx;
 pub mod pollers;
-mod ranking;
+pub(crate) mod ranking;
 pub mod readiness;
 #[cfg(test)]
 mod simulation;

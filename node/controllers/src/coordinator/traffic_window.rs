@@ -17,7 +17,8 @@ use flotilla_spec::AppName;
 
 use super::plan::gate::{BASELINE_REQUESTS_MIN, add};
 use crate::{
-    cluster::observed::{BakeWindow, Baseline, ObservedNode, delta, is_silence},
+    balancer::ranking::reaches_as_much,
+    cluster::observed::{BakeWindow, Baseline, ImpairedApps, ObservedNode, delta, is_silence},
     restrictions::SuspendedApps,
 };
 
@@ -39,8 +40,8 @@ struct OpenWindow {
     percent: u8,
     /// When the bake began, according to the rollout's step.
     since: Option<Timestamp>,
-    /// Whether the amount of traffic can be compared with that before the shift: the node is not done, and the app has
-    /// not been paused or in maintenance.
+    /// Whether the amount of traffic can be compared with that before the shift: the node is not done, has had no
+    /// other reason to leave the load balancers, and the app has not been paused or in maintenance.
     has_baseline: bool,
     /// The amount of traffic is measured from here.
     bake: Reading,
@@ -103,6 +104,7 @@ impl BakeWindows {
     ) -> BTreeMap<(AppName, NodeId), BakeWindow> {
         let mut previous = std::mem::take(&mut self.open);
         let mut windows = BTreeMap::new();
+        let mut faults = BTreeMap::new();
         for app in apps {
             let Some((generation, rollout)) = fleet.newest_rollout(app) else { continue };
             let (RolloutState::Progressing, Some(from)) = (rollout.state, rollout.from) else { continue };
@@ -141,7 +143,14 @@ impl BakeWindows {
                 if since > open.since {
                     (open.since, open.bake, open.has_baseline) = (since, read(), true);
                 }
-                open.has_baseline &= since.is_some() && !self.suspended.contains_key(app.as_str());
+                open.has_baseline &= since.is_some()
+                    && !self.suspended.contains_key(app.as_str())
+                    && fleet.members.get(&node).is_some_and(|member| !member.is_out_of_rotation())
+                    && faults
+                        .entry(node)
+                        .or_insert_with(|| own_faults(reports.reports, node))
+                        .iter()
+                        .all(|other| other == app);
                 let sampled = total.requests - open.next_start.new.requests;
                 if now.since(open.next_start.cohort.opened_at) >= policy.min_healthy.max(SPAN_MIN)
                     && sampled >= SAMPLES_MIN * u64::from(policy.abort_on.min_requests)
@@ -230,6 +239,51 @@ impl RolloutReports<'_> {
             during,
             before: GenerationStats { rejected: 0, ..before },
             others_silent: is_silence(received, expected),
+        }
+    }
+}
+
+/// Returns the apps that another node serves better, for which `node` may be out of the load balancers.
+fn own_faults(reports: &NodeReports, node: NodeId) -> Vec<AppName> {
+    let Some(own) = reports.get(&node).map(|report| &report.rotation.impaired) else { return Vec::new() };
+    let ImpairedApps { down, outdated, down_pools } = own;
+    let is_worse = |app: &&AppName| {
+        outdated.contains(*app)
+            || reports.values().any(|other| !reaches_as_much(own, &other.rotation.impaired, app))
+    };
+    down.iter().chain(outdated).chain(down_pools.keys()).filter(is_worse).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::Transition;
+
+    use super::*;
+    use crate::{
+        balancer::testing::{NODES, Scenario},
+        testing::app,
+    };
+
+    #[test]
+    fn no_traffic_is_expected_on_a_node_that_another_app_takes_out_of_the_balancers() {
+        for (failed, nodes, min_rate) in [("blog", 1, 0), ("blog", 3, 600), ("web", 1, 600)] {
+            let (mut scenario, web, node) = (Scenario::default(), app("web"), NODES[0]);
+            scenario.deploy("web", "80", "");
+            scenario.deploy("blog", "81", "");
+            let generation = scenario.apply("web", "80", r#","description":"new""#, &NODES);
+            let steps = vec![(node, Step::Monitoring { since: scenario.log.now, percent: 100 })];
+            scenario.coordinate(Transition::Advance {
+                app: web.clone(),
+                generation,
+                steps,
+                why: String::new(),
+            });
+            let baseline = Baseline { min_rate: 600, ..Baseline::default() };
+            scenario.report(node).baselines.insert((web.clone(), generation), baseline);
+            NODES.into_iter().take(nodes).for_each(|node| scenario.fail_targets(node, failed));
+            let Scenario { log, observed } = scenario;
+            let windows = BakeWindows::default().update(&log.fleet, [&web], &observed.reports, log.now);
+            assert_eq!(windows[&(web, node)].baseline.min_rate, min_rate, "{failed} on {nodes}");
         }
     }
 }

@@ -159,8 +159,19 @@ fn check_unanswered(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     let (total, old_total) = (new.requests + new_unanswered, comparable_requests(old, new) + old_unanswered);
     let usual = (count_slow(old, old_unanswered, first) * total).checked_div(old_total).unwrap_or(0);
     let hanging = new_unanswered.saturating_sub(usual.max(count_slow(new, 0, first)));
-    exceeds(policy, hanging, total, 0, 0)
-        .then(|| format!("{} of {total} requests are still unanswered", percent(new_unanswered, total)))
+    // A load balancer that counts connections avoids a node on which all requests hang, so that sample stays small.
+    let answers_nothing = hanging > 0
+        && new.requests <= new.errors + new.unreached + new.resets
+        && old.requests >= BASELINE_REQUESTS_MIN
+        && count_slow(old, old_unanswered, first) == 0;
+    exceeds(
+        policy,
+        if answers_nothing { total.max(policy.min_requests.into()) } else { hanging },
+        total,
+        0,
+        0,
+    )
+    .then(|| format!("{} of {total} requests are still unanswered", percent(new_unanswered, total)))
 }
 
 fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
@@ -441,6 +452,17 @@ mod tests {
         check(with_slow(1000, 12), with_slow(1000, 10), all_slow);
         check(with_slow(60, 10), with_slow(25, 10), "pass");
         check(with_slow(1000, 10), with_slow(1000, 12), "pass");
+    }
+
+    #[test]
+    fn one_request_that_hangs_fails_a_generation_that_has_answered_none() {
+        for (answered, old_slow, expected) in [(0, 0, true), (1, 0, false), (0, 1, false)] {
+            let (new, old) = (make_stats(answered, 0), with_slow(old_slow, 14));
+            let window =
+                BakeWindow { age: UNANSWERED_BAKE_MAX, new, old, new_unanswered: 1, ..BakeWindow::default() };
+            let verdict = evaluate(&AbortOn::default(), &window, GenerationId(1));
+            assert_eq!(matches!(verdict, Verdict::Fail { .. }), expected, "{window:?}");
+        }
     }
 
     #[test]
