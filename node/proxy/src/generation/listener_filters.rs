@@ -1,12 +1,11 @@
 //! The settings for the steps between accept and the application protocol: the PROXY header and TLS.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Instant,
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
 };
+
+use tokio::time::Instant;
 
 use crate::{
     config::{PortConfig, ProxyProtocol},

@@ -19,6 +19,9 @@ use tokio::{
 use super::{Resolution, resolve::ResolvedAddress};
 use crate::{config::Family, limit::lock};
 
+/// How long the addresses of a name that no longer exists stay in use, as with HAProxy's `hold nx`.
+pub(super) const ABSENT_HOLD: Duration = Duration::from_secs(30);
+
 /// The zone of each discovered endpoint that has one.
 pub(super) type Zones = HashMap<SocketAddr, String>;
 
@@ -42,6 +45,8 @@ pub(super) enum Report {
         keep_for: Option<Duration>,
     },
     Failed(String),
+    /// DNS says that the name has no addresses. That is an answer, but often one of a registry that is restarting.
+    Absent(String),
     /// A problem that does not put the last answer in doubt.
     Warning(String),
     /// A pool has found no server at this endpoint, or at this port of its health check.
@@ -94,6 +99,10 @@ impl LifeCycle {
                 let is_expired = self.expires_at.take_if(|at| now >= *at).is_some();
                 state.answer = if is_expired { Answer::default() } else { state.answer.to_stale() };
                 state.resolution = Resolution::Failed(reason);
+            }
+            Report::Absent(reason) => {
+                self.expires_at = self.expires_at.map(|at| at.min(now + ABSENT_HOLD));
+                return self.apply(Report::Failed(reason), now);
             }
             Report::Warning(reason) => state.resolution = Resolution::Failed(reason),
             Report::Vacant(endpoint) => drop(state.withdrawn.insert(endpoint)),

@@ -345,15 +345,8 @@ impl Schedule {
             Err(error) => {
                 let is_no_response = matches!(error, LookupError::NoResponse(_));
                 let max = if is_no_response { NO_RESPONSE_BACKOFF_MAX } else { BACKOFF_MAX };
-                let reason = error.to_string();
-                let report = match error.is_answer() {
-                    // A registry has released the addresses, and another server may get them at any moment.
-                    true => {
-                        Report::Found { answer: Answer::default(), problem: Some(reason), keep_for: None }
-                    }
-                    false => Report::Failed(reason),
-                };
-                (report, self.back_off(query.max_ttl.clamp(BACKOFF_MIN, max)))
+                let report = if error.is_answer() { Report::Absent } else { Report::Failed };
+                (report(error.to_string()), self.back_off(query.max_ttl.clamp(BACKOFF_MIN, max)))
             }
         }
     }

@@ -526,3 +526,16 @@ async fn mode_first_gives_up_an_address_that_is_down() {
     server.set("web.test", "127.0.0.1 127.0.0.9");
     fixture.wait_until("moved", |upstream| available(upstream) == [address]).await;
 }
+
+#[tokio::test]
+async fn a_held_address_without_a_server_is_dropped_before_its_next_regular_check() {
+    let (server, (old, address)) = (NameServer::start().await, origin().await);
+    server.set("db.test", "127.0.0.1");
+    let mut pool = pool(&[format!("db.test:{}", address.port())], CheckKind::Tcp);
+    pool.check.interval = Duration::from_secs(3600);
+    let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+    fixture.wait_until("up", |upstream| available(upstream) == [address]).await;
+    drop(old);
+    server.set("db.test", "");
+    fixture.wait_until("dropped", |upstream| available(upstream).is_empty()).await;
+}

@@ -17,7 +17,10 @@ use super::{
     client::{self, LookupError, Records},
     resolv_conf::SystemConfig,
 };
-use crate::{config::Family, upstream::scale_to};
+use crate::{
+    config::Family,
+    upstream::{life_cycle::ABSENT_HOLD, scale_to},
+};
 
 /// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;
@@ -53,6 +56,14 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
+    fn record_absent(&mut self, name: &str) {
+        for kind in [RecordType::A, RecordType::AAAA] {
+            if let Some((_, until)) = self.answers.get_mut(&(name.to_owned(), kind)) {
+                *until = (Instant::now() + ABSENT_HOLD).min(*until);
+            }
+        }
+    }
+
     /// Returns the addresses of a DNS answer, and caches them. Those of a query that failed come from the cache, for
     /// the duration `stale` after they would have been refreshed.
     fn complete(&mut self, name: &str, host: &HostAnswer, query: &Query) -> Vec<ResolvedAddress> {
@@ -135,10 +146,12 @@ async fn look_up_srv(
     let answers = join_all(lookups).await;
     let (mut addresses, mut failure, mut problem, mut is_partial) = (Vec::new(), None, None, false);
     for (((service, name), answer), number) in hosts.iter().zip(answers).zip(0..) {
-        let is_absent = answer.as_ref().is_err_and(LookupError::is_answer);
-        let missing = if is_absent { Vec::new() } else { vec![RecordType::A, RecordType::AAAA] };
-        let failed = HostAnswer { addresses: Vec::new(), ttl, missing };
+        let failed =
+            HostAnswer { addresses: Vec::new(), ttl, missing: vec![RecordType::A, RecordType::AAAA] };
         let host = answer.as_ref().unwrap_or(&failed);
+        if answer.as_ref().is_err_and(LookupError::is_answer) {
+            family_cache.record_absent(name);
+        }
         let found = family_cache.complete(name, host, query);
         ttl = ttl.min(host.ttl);
         match &answer {
@@ -146,7 +159,7 @@ async fn look_up_srv(
             Err(error) => {
                 let reason = format!("{name}: {error}");
                 // A record whose host does not exist is the zone's own business.
-                if !is_absent {
+                if !found.is_empty() || !error.is_answer() {
                     (problem, is_partial) = (Some(reason.clone()), true);
                 }
                 failure = failure.max(Some(match error {

@@ -183,14 +183,17 @@ mod cache_entry {
     }
 
     #[test]
-    fn a_name_that_no_longer_exists_loses_its_addresses_and_is_queried_within_max_ttl() {
+    fn a_name_that_no_longer_exists_keeps_its_addresses_briefly_and_is_queried_within_max_ttl() {
         for absent in [LookupError::NxDomain, LookupError::NoRecords, LookupError::NoHosts(String::new())] {
             let (mut cache, now) = (CacheEntry::default(), Instant::now());
             cache.update(Ok(complete_answer("1.1.1.1", 10 * SECOND)), now, &query());
-            for expected in [1, 2, 3, 3] {
-                let (state, wait) =
-                    cache.update(Err(absent.clone()), now, &Query { max_ttl: 3 * SECOND, ..query() });
-                assert_eq!((state.answer.addresses.len(), wait), (0, expected * SECOND), "{absent:?}");
+            for (at, kept, expected) in [(9, 1, 1), (38, 1, 1), (39, 0, 3), (42, 0, 3)] {
+                let (state, wait) = cache.update(
+                    Err(absent.clone()),
+                    now + at * SECOND,
+                    &Query { max_ttl: 3 * SECOND, ..query() },
+                );
+                assert_eq!((state.answer.addresses.len(), wait), (kept, expected * SECOND), "{absent:?}");
             }
         }
     }
