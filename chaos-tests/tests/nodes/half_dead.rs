@@ -496,7 +496,7 @@ async fn a_certificate_that_becomes_unusable_in_the_directory_stays_in_use_and_i
     let hosts = "hosts = ['a.test', 'b.test']\ntls = {}";
     fleet.apply(&spec::app("web", r#""https:8443""#, &[origin.address()], hosts)).await.assert_exit(0);
     fs::write(directory.join("b.pem"), &b[..100]).unwrap();
-    wait_for_fault(&fleet, Some("keeping the previous ones")).await;
+    wait_for_fault(&fleet, Some("keeping the previous one: ")).await;
     fs::write(directory.join("b.pem"), &b).unwrap();
     wait_for_fault(&fleet, None).await;
 
