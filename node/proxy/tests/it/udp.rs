@@ -207,7 +207,8 @@ async fn senders_leave_a_target_that_a_router_cannot_reach() {
         "ip -n router link set far up",
         "ip -n router address add 192.0.2.2/24 dev far",
         "ip -n router route add unreachable 198.51.100.1",
-        "ip netns exec router sysctl -q net.ipv4.ip_forward=1",
+        // With the rate limit, the router would not report all four datagrams.
+        "ip netns exec router sysctl -q net.ipv4.ip_forward=1 net.ipv4.icmp_ratemask=0",
         "ip route add default via 192.0.2.2",
     ] {
         namespace::run(command);
