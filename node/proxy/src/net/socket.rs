@@ -182,9 +182,11 @@ impl PortSockets {
         }
     }
 
-    /// Makes the kernel pass datagrams to another socket of the port. The old process of a hot restart keeps these open
-    /// for its replies, but reads from them no more. A connected socket receives only from its peer (udp(7)).
+    /// Sends new clients to another socket of the port. The old process of a hot restart takes these to be in use here,
+    /// so it stops reading from them without notice. A connected socket receives only from its peer (udp(7)).
     pub(crate) fn stop_receiving(&self) {
+        self.disable_defer_accept();
+        self.reject_new_handshakes();
         for socket in self.sockets.iter().filter(|_| self.transport() == TransportProtocol::Udp) {
             if let Err(error) = socket.local_addr().and_then(|itself| socket.connect(&itself)) {
                 tracing::warn!(%error, "failed to retire a UDP socket; datagrams may be lost until the old process exits");
@@ -194,9 +196,9 @@ impl PortSockets {
 
     /// Clears the minimum IP TTL that an accepted connection may have inherited from its listening socket.
     /// [`PortSockets::reject_new_handshakes`] sets that minimum on a closing listener, so that the kernel drops new
-    /// SYNs.
+    /// SYNs. After a handoff, the new process may have set it.
     pub(crate) fn prepare_accepted(&self, connection: &TcpStream) {
-        if self.drops_syns.load(SeqCst)
+        if (self.drops_syns.load(SeqCst) || self.is_handed_off())
             && let Err(error) = lift_hop_limit(&SockRef::from(connection))
         {
             tracing::warn!(%error, "failed to lift the hop limit of a connection to a closing port");

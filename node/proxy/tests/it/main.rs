@@ -51,6 +51,7 @@ mod h2_targets;
 mod h3;
 mod h3_conformance;
 mod half_close;
+mod hot_restart;
 mod http;
 mod isolation;
 mod layers;
