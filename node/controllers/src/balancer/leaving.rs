@@ -3,7 +3,7 @@
 //!
 //! Each function returns the reasons to wait, for the user. The callers have the deadlines.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_raft_store::{Availability, Desired, Fleet, GenerationId, NodeId};
 use flotilla_spec::AppName;
@@ -23,6 +23,8 @@ use crate::{
 
 /// Maximum number of reasons to wait that are listed; the rest are only counted.
 const REASONS_SHOWN_MAX: usize = 3;
+/// How long a silent node is taken to serve still. It sends no reports while a reload hands its store over.
+const REPORT_GAP_MAX: Duration = Duration::from_secs(10);
 
 pub(crate) struct LeavingNode<'a> {
     pub fleet: &'a Fleet,
@@ -82,7 +84,12 @@ impl LeavingNode<'_> {
         app: &AppName,
         is_successor: impl Fn(NodeId) -> bool,
     ) -> Option<String> {
-        let (own, health) = (self.observed.recent_report(self.node)?, self.serving_health(app)?);
+        let Some(own) = self.own_report() else {
+            let may_serve =
+                self.may_reload() && self.fleet.newest_serving_generation(self.node, app).is_some();
+            return may_serve.then(|| "it has not reported its apps yet".to_owned());
+        };
+        let health = self.serving_health(app)?;
         let (checks, spec) = (
             own.rotation.checks.clone().unwrap_or_default(),
             self.fleet.serving_spec(self.fleet.apps.get(app)?)?,
@@ -127,7 +134,7 @@ impl LeavingNode<'_> {
     /// Returns why the node should keep a surplus replica: another app keeps its port ready, and the balancers check
     /// only that port, so they would keep sending the app's clients.
     pub(crate) fn missing_backend(&self, app: &AppName) -> Option<String> {
-        let checks = self.observed.recent_report(self.node)?.rotation.checks.as_ref()?;
+        let checks = self.own_report()?.rotation.checks.as_ref()?;
         let spec = self.fleet.current_spec(self.fleet.apps.get(app)?);
         let port = fixed_ports(spec).find(|port| {
             checks.current_ports.contains(port)
@@ -176,10 +183,22 @@ impl LeavingNode<'_> {
         })
     }
 
+    /// Returns what the node is known to serve. A new process reports before it has loaded its apps.
+    fn own_report(&self) -> Option<&ObservedNode> {
+        let last = || self.observed.reports.get(&self.node).filter(|_| self.may_reload());
+        let report = self.observed.recent_report(self.node).or_else(last)?;
+        (report.applied_index > 0 || !report.generations.is_empty()).then_some(report)
+    }
+
+    fn may_reload(&self) -> bool {
+        self.observed.down_for(self.node) < REPORT_GAP_MAX
+            && !self.observed.is_lost(self.node)
+            && self.observed.reports.get(&self.node).is_none_or(|report| !report.stopping)
+    }
+
     /// Returns what a successor must match. A node without a target still has error pages, and recovers with it.
     fn serving_health(&self, app: &AppName) -> Option<Health> {
-        self.observed.recent_report(self.node)?;
-        self.readiness(self.node)
+        NodeReadiness { status: Some(self.own_report()?.into()), ..self.readiness(self.node) }
             .of_app(app)
             .filter(|health| *health <= Health::Starting)
             .map(|health| health.min(Health::Down))

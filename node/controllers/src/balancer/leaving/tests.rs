@@ -132,6 +132,24 @@ fn a_node_stops_once_another_replica_is_up_in_the_balancers() {
 }
 
 #[test]
+fn a_gap_in_its_reports_does_not_release_a_node_that_has_no_successor() {
+    type Setup = fn(&mut Scenario);
+    let cases: [(Setup, bool); 5] = [
+        (|it| it.report(N1).age = REPORT_GAP_MAX / 2, true),
+        (|it| it.report(N1).generations.clear(), true),
+        (|it| drop(it.observed.reports.remove(&N1)), true),
+        (|it| it.report(N1).age = REPORT_GAP_MAX, false),
+        (|it| (it.report(N1).age, it.report(N1).stopping) = (REPORT_GAP_MAX / 2, true), false),
+    ];
+    for (number, (change, is_held)) in cases.into_iter().enumerate() {
+        let mut scenario = two_replicas();
+        check(&mut scenario, N1, &[80], &[80]);
+        change(&mut scenario);
+        assert_eq!(!leaving(&scenario).drain_blockers(|_| true).is_empty(), is_held, "case {number}");
+    }
+}
+
+#[test]
 fn a_node_has_not_left_while_a_balancer_may_route_to_it_or_is_unknown() {
     let mut scenario = two_replicas();
     assert!(leaving(&scenario).routing_blockers().is_empty());
