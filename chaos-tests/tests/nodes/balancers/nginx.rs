@@ -59,6 +59,22 @@ async fn nginx_tracks_the_nodes_through_verified_reloads() {
     wait_until_forwarding(frontend).await;
     Load::tcp([frontend]).operations(300).run().await.assert_clean();
 
+    // A reload would end all UDP sessions, so an upstream that nginx does not use must cause none.
+    let read = |file: &str| std::fs::read_to_string(file).unwrap();
+    let children = format!("/proc/{0}/task/{0}/children", read(&path("nginx.pid")).trim());
+    let before = read(&children);
+    // The second file is written only after a reload for the first has ended.
+    for (name, port) in [("other", 8081), ("third", 8082)] {
+        fleet.apply(&spec::app(name, &port.to_string(), &[echo.address()], "")).await.assert_exit(0);
+        eventually("the upstream is written", SOON, async || {
+            let upstreams = read(&path("upstreams.conf"));
+            upstreams.contains(&format!("upstream tcp_{port} ")).then_some(()).ok_or(upstreams)
+        })
+        .await;
+    }
+    let after = read(&children);
+    assert!(after.split_whitespace().all(|worker| before.contains(worker)), "{before} became {after}");
+
     let mut held = TcpStream::connect(fleet.node(2).port(8080)).await.unwrap();
     held.write_all(b"whoami\n").await.unwrap();
     held.read_u8().await.unwrap();

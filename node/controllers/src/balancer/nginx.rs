@@ -3,7 +3,7 @@
 //!
 //! nginx cannot be queried for its running configuration, and silently keeps the old one if it fails to load a file. So
 //! a reload counts only when all previous workers are shutting down and new ones have started. Reloads are deliberately
-//! rare, because each leaves the old workers running until their last session ends.
+//! rare, because each ends all UDP sessions, and leaves the old workers running until their last TCP session ends.
 //!
 //! The file has every name of every port. Those that the rest of the configuration refers to are the ones in use. They
 //! stay in the file after their service has ended, because nginx would reject the whole configuration without them.
@@ -42,6 +42,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug, Default)]
 pub(crate) struct LoadedConfig {
     text: String,
+    /// The part of `text` that nginx may use. A change to the rest needs no reload.
+    effective: String,
     workers: BTreeSet<i32>,
     /// The upstreams that the rest of the configuration refers to.
     used: BTreeSet<String>,
@@ -72,7 +74,7 @@ pub(crate) async fn reconcile(
             config.pid.display()
         ));
     }
-    let workers = workers(master);
+    let mut workers = workers(master);
     let on_disk = fs::read_to_string(&config.upstreams).await.unwrap_or_default();
     let is_loaded = loaded.as_ref().is_some_and(|loaded| {
         loaded.text == on_disk
@@ -81,7 +83,8 @@ pub(crate) async fn reconcile(
     });
     let mut changes = 0;
     if !is_loaded {
-        *loaded = None;
+        let running =
+            loaded.take().filter(|loaded| loaded.text == on_disk && !loaded.workers.is_disjoint(&workers));
         // If the old file is what nginx rejects, none of its upstreams is known to be unused.
         let written = upstreams_of(&on_disk);
         let needed =
@@ -97,14 +100,21 @@ pub(crate) async fn reconcile(
                 .await
                 .map_err(|err| path_error(&config.upstreams, &err))?;
         }
-        used = used_names(&dump?, &config.upstreams, upstreams_of(&text));
-        kill(Pid::from_raw(master), Signal::SIGHUP).map_err(|err| match err {
-            Errno::EPERM => format!("failed to signal nginx (pid {master}): {err}; {PERMISSIONS_HINT}"),
-            err => format!("failed to signal nginx (pid {master}): {err}"),
-        })?;
-        let workers = wait_for_new_workers(master, &workers).await?;
-        *loaded = Some(LoadedConfig { text, workers, used: used.clone() });
-        changes = 1;
+        let dump = dump?;
+        used = used_names(&dump, &config.upstreams, upstreams_of(&text));
+        let effective = match has_computed_names(&dump) {
+            true => text.clone(),
+            false => export::nginx::upstreams(services.iter().filter(|service| used.contains(&service.name))),
+        };
+        if running.is_none_or(|running| running.effective != effective || running.used != used) {
+            kill(Pid::from_raw(master), Signal::SIGHUP).map_err(|err| match err {
+                Errno::EPERM => format!("failed to signal nginx (pid {master}): {err}; {PERMISSIONS_HINT}"),
+                err => format!("failed to signal nginx (pid {master}): {err}"),
+            })?;
+            workers = wait_for_new_workers(master, &workers).await?;
+            changes = 1;
+        }
+        *loaded = Some(LoadedConfig { text, effective, workers, used: used.clone() });
     }
     let observed = |state| match state {
         EndpointState::Ready => ObservedState::Ready,
@@ -147,6 +157,12 @@ fn used_names<'a>(dump: &str, own: &Path, names: impl Iterator<Item = &'a str>) 
         words.extend(directives.split([' ', '\t', ';', '{', '}', '"', '\'']));
     }
     names.filter(|name| words.contains(name)).map(str::to_owned).collect()
+}
+
+/// Whether a `proxy_pass` may take the name of its upstream from a variable. That of the HTTP module has a scheme.
+fn has_computed_names(dump: &str) -> bool {
+    let mut arguments = dump.split("proxy_pass").skip(1).filter_map(|rest| rest.split(';').next());
+    arguments.any(|argument| argument.contains('$') && !argument.contains("://"))
 }
 
 fn servers(
@@ -257,6 +273,12 @@ upstream tcp_443 {
         let used = used_names(dump, Path::new("/etc/nginx/upstreams.conf"), names);
         assert_eq!(Vec::from_iter(&used), ["tcp_443.shop", "tcp_80"]);
         assert_eq!(Vec::from_iter(upstreams_of(&render(&[], &used))), ["tcp_443.shop", "tcp_80"]);
+    }
+
+    #[test]
+    fn a_variable_may_name_any_upstream() {
+        assert!(has_computed_names("proxy_pass web; proxy_pass\n tcp_$server_port;"));
+        assert!(!has_computed_names("proxy_pass web; return $host; proxy_pass http://$host;"));
     }
 
     #[test]
