@@ -467,6 +467,27 @@ async fn a_client_that_expects_100_may_get_a_final_response_instead() {
 }
 
 #[tokio::test]
+async fn an_origin_that_starts_a_stream_instead_of_sending_100_gets_the_body() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await;
+            assert_eq!(receive(&mut stream, 5).await, b"hello");
+            send(&mut stream, "0\r\n\r\n").await;
+        })
+    })
+    .await;
+    let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    send(&mut client, EXPECT).await;
+    for expected in [100, 200] {
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), expected);
+    }
+    send(&mut client, "hello").await;
+    assert_eq!(receive(&mut client, 5).await, b"0\r\n\r\n");
+}
+
+#[tokio::test]
 async fn an_origin_that_ignores_expect_100_gets_the_body_after_a_timeout() {
     let origin = Origin::http("ok").await;
     let (_proxy, listen) = serve_targets(Http, &[origin.address]).await;

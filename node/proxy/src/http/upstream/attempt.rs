@@ -6,7 +6,10 @@ use std::{
     time::Duration,
 };
 
-use flotilla_http::{h2::client::HeadError, head::Head};
+use flotilla_http::{
+    h2::client::HeadError,
+    head::{Head, KnownHeader},
+};
 
 use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
 use crate::{
@@ -265,6 +268,13 @@ impl<F: RequestSource> Attempt<'_, F> {
         }
         match self.response.status() {
             100 if self.upload == UploadState::AwaitingContinue => self.start_body(),
+            // A target that starts a stream has accepted the request, and may need its body to go on.
+            200 if self.upload == UploadState::AwaitingContinue
+                && !self.response.has(KnownHeader::ContentLength) =>
+            {
+                self.start_body();
+                return Poll::Ready(Ok(true));
+            }
             101 | 200.. => return Poll::Ready(Ok(true)),
             status => {
                 self.interim_bytes += self.response.len() + INTERIM_OVERHEAD;
