@@ -546,6 +546,7 @@ fn forward_upstream<C: Downstream>(
             has_body,
             replay_bytes_max: routed.replay_bytes_max(),
             is_idempotent: routed.is_idempotent,
+            may_queue: true,
             expects_continue: routed.expects_continue,
             tried: None,
             attempt_log: exchange.log_record.as_deref().map(|log_record| &log_record.attempt_log),

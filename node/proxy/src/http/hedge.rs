@@ -126,6 +126,7 @@ async fn run_attempt(
         has_body: false,
         replay_bytes_max: 0,
         is_idempotent: true,
+        may_queue: true,
         expects_continue: false,
         tried: Some(tried),
         attempt_log: upstream_request.attempt_log,

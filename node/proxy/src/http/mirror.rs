@@ -142,6 +142,7 @@ async fn exchange(mirror_request: MirrorRequest) -> Option<()> {
         body: &body,
         has_body,
         is_idempotent: false,
+        may_queue: false,
         timeout: TIMEOUT,
         response_bytes_max: RESPONSE_BYTES_MAX,
     };

@@ -85,6 +85,7 @@ pub(super) struct Subrequest<'a> {
     pub(super) has_body: bool,
     /// Whether the request is safe to send twice (RFC 9110 §9.2.2).
     pub(super) is_idempotent: bool,
+    pub(super) may_queue: bool,
     /// Timeout for the whole of a request that the proxy originates, such as a mirrored request or an auth call,
     /// including the response body.
     pub(super) timeout: Duration,
@@ -118,6 +119,7 @@ impl Subrequest<'_> {
             body,
             has_body,
             is_idempotent,
+            may_queue,
             timeout,
             response_bytes_max,
         } = self;
@@ -137,6 +139,7 @@ impl Subrequest<'_> {
             has_body,
             replay_bytes_max: 0,
             is_idempotent,
+            may_queue,
             expects_continue: false,
             tried: None,
             attempt_log: None,

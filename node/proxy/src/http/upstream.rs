@@ -106,6 +106,8 @@ pub(crate) struct UpstreamRequest<'a> {
     pub(crate) replay_bytes_max: usize,
     /// Whether sending the request twice has the same effect as sending it once (RFC 9110 §9.2.2).
     pub(crate) is_idempotent: bool,
+    /// See [`Attempts::may_queue`].
+    pub(crate) may_queue: bool,
     /// Whether the client waits for `100 Continue` before it sends the body.
     pub(crate) expects_continue: bool,
     /// The endpoints already tried for a hedged request; `None` if the request is not hedged.
@@ -304,6 +306,7 @@ impl<'a> RetryState<'a> {
         let pool = &local.pools[req.pool];
         let mut attempts = Attempts::new(worker, pool, req.hash_key, deadline.timer.deadline());
         attempts.attempt_log = req.attempt_log;
+        attempts.may_queue = req.may_queue;
         attempts.is_probe = worker_config.shared.is_probe_listener;
         if let Some(tried) = req.tried {
             attempts.exclude_for_hedge(&tried.borrow());

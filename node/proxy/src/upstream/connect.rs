@@ -42,7 +42,7 @@ use crate::{
         balance::mix,
         concurrency_limit::{self, ConcurrencyLimits, Permit},
         conn_pool::{InFlight, LocalEndpoint},
-        dial::{AttemptError, SocketOptionTiming, SocketOptions, connect},
+        dial::{AttemptError, Purpose, SocketOptions, connect},
         discovery,
         endpoint_stats::EndpointStats,
         pool::{EndpointView, LocalPool, PickError},
@@ -91,7 +91,7 @@ pub(crate) struct Attempts<'a> {
     tried: Vec<u32>,
     has_failed: bool,
     deadline: u64,
-    options: SocketOptionTiming,
+    purpose: Purpose,
     /// HTTP version that the request requires of the upstream connection, if the version is negotiated by ALPN.
     required_protocol: UpstreamProtocol,
     /// The most recent delay before retrying to connect, after every upstream endpoint had refused the connection; zero
@@ -101,6 +101,8 @@ pub(crate) struct Attempts<'a> {
     pub(crate) attempt_log: Option<&'a AttemptLog>,
     /// A probe may use the descriptors that traffic has to leave.
     pub(crate) is_probe: bool,
+    /// The pools of an app share one queue, in which a mirrored request must not take the place of a client's.
+    pub(crate) may_queue: bool,
 }
 
 /// The more connections an app has, the more descriptors it must leave to the others, as with memory.
@@ -304,11 +306,12 @@ impl<'a> Attempts<'a> {
             tried: Vec::new(),
             has_failed: false,
             deadline,
-            options: SocketOptionTiming::Now,
+            purpose: Purpose::Http,
             required_protocol: UpstreamProtocol::Auto,
             backoff: Duration::ZERO,
             attempt_log: None,
             is_probe: false,
+            may_queue: true,
         }
     }
 
@@ -320,7 +323,7 @@ impl<'a> Attempts<'a> {
         key: Option<u64>,
         deadline: u64,
     ) -> Attempts<'a> {
-        Attempts { options: SocketOptionTiming::Later, ..Attempts::new(services, pool, key, deadline) }
+        Attempts { purpose: Purpose::Session, ..Attempts::new(services, pool, key, deadline) }
     }
 
     /// Requires the given HTTP version from upstream endpoints that negotiate the version by ALPN.
@@ -448,7 +451,11 @@ impl<'a> Attempts<'a> {
     ) -> Result<PickedEndpoint, QueueError<E>> {
         let Some(queue) = self.pool.wait_queue().map(Arc::clone) else { return Err(QueueError::NoEndpoint) };
         services.limit_metrics.target_hard.inc();
-        let waiting = PendingGuard::acquire(services, pending).ok_or(QueueError::Full)?;
+        let waiting = self
+            .may_queue
+            .then(|| PendingGuard::acquire(services, pending))
+            .flatten()
+            .ok_or(QueueError::Full)?;
         let lane = self.lane();
         let attempt = || {
             self.refresh_view(services);
@@ -644,7 +651,7 @@ impl<'a> Attempts<'a> {
 
     fn socket_options(&self, services: &Services, endpoint: &LocalEndpoint) -> SocketOptions {
         let ceiling = if self.is_probe { Ceiling::NONE } else { ceiling_for(services, endpoint) };
-        SocketOptions { timing: self.options, ceiling }
+        SocketOptions { purpose: self.purpose, ceiling }
     }
 
     /// Waits with an exponential backoff after every endpoint has refused the connection.

@@ -36,20 +36,17 @@ const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// Delay before retrying a connect to a Unix socket whose listen backlog is full.
 const BACKLOG_FULL_DELAY: Duration = Duration::from_millis(10);
 
-/// Selects whether the socket options of a new upstream connection are set before or after connecting. Each option
-/// costs a system call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SocketOptionTiming {
-    /// Sets the socket options before connecting to the upstream. Used for pooled connections.
-    Now,
-    /// The upstream socket is connected without its socket options, and the caller sets them later (see
-    /// [`crate::tcp`]). This saves system calls, because most TCP sessions end before the options matter.
-    Later,
+pub(super) enum Purpose {
+    Http,
+    /// A TCP session offers no ALPN protocol. [`crate::tcp`] sets its socket options later, which saves system calls,
+    /// because most sessions end before they matter.
+    Session,
 }
 
 #[derive(Clone, Copy)]
 pub(super) struct SocketOptions {
-    pub(super) timing: SocketOptionTiming,
+    pub(super) purpose: Purpose,
     pub(super) ceiling: Ceiling,
 }
 
@@ -61,7 +58,7 @@ pub(crate) async fn preconnect(
     until: u64,
     endpoint: &LocalEndpoint,
 ) -> Option<Stream> {
-    let options = SocketOptions { timing: SocketOptionTiming::Now, ceiling: services.descriptors.halved() };
+    let options = SocketOptions { purpose: Purpose::Http, ceiling: services.descriptors.halved() };
     connect(&services.clock, timer, until, (endpoint, None), options, UpstreamProtocol::Auto).await.ok()
 }
 
@@ -156,7 +153,9 @@ async fn dial(
     let name = super::discovery::server_name(&endpoint.target).unwrap_or(&endpoint.target);
     let tls = transport.tls(name).map_err(io::Error::other)?;
     let Some((mut config, name)) = tls else { return Ok(stream.into()) };
-    if required_protocol == UpstreamProtocol::Http1 && config.alpn_protocols != [ALPN_HTTP1] {
+    if options.purpose == Purpose::Session && !config.alpn_protocols.is_empty() {
+        Arc::make_mut(&mut config).alpn_protocols.clear();
+    } else if required_protocol == UpstreamProtocol::Http1 && config.alpn_protocols != [ALPN_HTTP1] {
         Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_HTTP1.to_vec()];
     }
     // The handshake is boxed, because it is large and most connections have none.
@@ -173,7 +172,7 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
     let socket = open(Domain::for_address(address), Some(Protocol::TCP))?;
     options.ceiling.check(&socket)?;
     crate::net::socket::mark::Mark::Proxied.set(&socket);
-    if options.timing == SocketOptionTiming::Now {
+    if options.purpose == Purpose::Http {
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]
         socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
@@ -270,13 +269,10 @@ mod tests {
             registry.add(AppMetrics::new(&app, metrics::Counter::noop())),
             registry.add(TargetMetrics::new(&app, &Arc::from("a"))),
         );
-        let stream = dial_tcp(
-            address,
-            &endpoint,
-            SocketOptions { timing: SocketOptionTiming::Now, ceiling: Ceiling::NONE },
-        )
-        .await
-        .unwrap();
+        let stream =
+            dial_tcp(address, &endpoint, SocketOptions { purpose: Purpose::Http, ceiling: Ceiling::NONE })
+                .await
+                .unwrap();
         assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
         set_user_timeout(&stream, None);
         assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), None);

@@ -95,6 +95,22 @@ async fn a_hung_shadow_stops_only_the_mirroring_of_its_own_app() {
 }
 
 #[tokio::test]
+async fn a_hung_shadow_leaves_the_queue_to_the_clients() {
+    let (origin, hung) = (Origin::http("").await, Origin::new(|stream| Box::pin(hold(stream))).await);
+    let (proxy, (mut app, listen)) = (proxy_with(|config| config.workers = 1), app(Http, &[origin.address]));
+    (app.limits.target_hard, app.limits.max_pending) = (1, 3);
+    app.pools.insert("shadow".into(), pool(&[hung.address]));
+    let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
+    app.routes = vec![RouteConfig { mirror, ..crate::route::route("all", "/") }];
+    serve(&proxy, &app).await;
+    let (mut one, mut other) = (connect(listen).await, connect(listen).await);
+    for _ in 0..20 {
+        let (first, second) = tokio::join!(get(&mut one, "/"), get(&mut other, "/"));
+        assert_eq!((first.0, second.0), (200, 200));
+    }
+}
+
+#[tokio::test]
 async fn a_rejected_head_is_logged_for_the_app_that_it_names_or_for_none() {
     let (origin, proxy, listen) =
         (Origin::http("").await, proxy_with(|config| config.workers = 1), free_addr());

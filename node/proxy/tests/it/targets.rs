@@ -465,3 +465,26 @@ async fn an_undrained_target_starts_slowly() {
     let share = tokio::time::timeout(TIMEOUT * 3, restart).await.unwrap();
     assert!((1..20).contains(&share), "{share} %");
 }
+
+#[tokio::test]
+async fn a_tcp_session_negotiates_no_http_version_although_its_app_has_an_http_port() {
+    let authority = TestCa::new();
+    authority.issue("web", &["web.test"]);
+    let (acceptor, (_root, ca)) = (authority.acceptor_with("web", &["h2"]), authority.root_file());
+    let origin = Origin::new(move |stream| {
+        let accept = acceptor.accept(stream);
+        Box::pin(async move {
+            let mut stream = accept.await.unwrap();
+            let protocol = stream.get_ref().1.alpn_protocol().unwrap_or(b"no").to_vec();
+            stream.write_all(&protocol).await.unwrap();
+            stream.shutdown().await.unwrap();
+        })
+    })
+    .await;
+    let (proxy, (mut both, listen)) = (proxy(), app(Protocol::Tcp, &[origin.address]));
+    both.ports.extend(app(Protocol::Http, &[origin.address]).0.ports);
+    both.pools.get_mut("default").unwrap().tls =
+        Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+    serve(&proxy, &both).await;
+    assert_eq!(receive(&mut connect(listen).await, 2).await, b"no");
+}

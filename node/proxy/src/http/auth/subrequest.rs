@@ -138,6 +138,7 @@ pub(super) async fn send_auth_request<C: Downstream>(
         has_body: !auth_request.body.is_empty(),
         replay_bytes_max: 0,
         is_idempotent: auth_request.is_idempotent,
+        may_queue: true,
         expects_continue: false,
         tried: None,
         attempt_log: None,

@@ -93,6 +93,7 @@ pub(super) async fn run(
         body: &call.body,
         has_body: !call.body.is_empty(),
         is_idempotent: matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS"),
+        may_queue: true,
         timeout: call.timeout,
         response_bytes_max: RESPONSE_BYTES_MAX,
     };

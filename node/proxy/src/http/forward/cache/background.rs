@@ -148,6 +148,7 @@ impl RepeatedRequest {
             has_body: false,
             replay_bytes_max: 0,
             is_idempotent: true,
+            may_queue: true,
             expects_continue: false,
             tried: None,
             attempt_log: None,
