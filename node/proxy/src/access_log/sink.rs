@@ -261,6 +261,9 @@ async fn open(to: &LogTo, peer: &mut Option<SocketAddr>) -> io::Result<OpenSink>
         LogTo::SyslogTcp(address) => {
             let stream = TcpStream::connect(address).await?;
             crate::net::socket::mark::Mark::Proxied.set(&stream);
+            // Writes to a server that has vanished succeed until the socket's buffer is full.
+            #[cfg(target_os = "linux")]
+            socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(RESOLVE_INTERVAL))?;
             OpenSink::Tcp(stream)
         }
         LogTo::SyslogUdp(address) => {
@@ -341,6 +344,14 @@ impl LogFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_tcp_server_that_acknowledges_nothing_is_given_up() {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let to = LogTo::SyslogTcp(server.local_addr().unwrap().to_string());
+        let Ok(OpenSink::Tcp(stream)) = open(&to, &mut None).await else { panic!("failed to connect") };
+        assert_eq!(socket2::SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(RESOLVE_INTERVAL));
+    }
 
     #[test]
     fn the_local_syslog_header_has_the_local_time_with_a_space_padded_day() {
