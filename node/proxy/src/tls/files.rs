@@ -152,16 +152,18 @@ fn find_all(directory: &Path) -> Result<Vec<CertificateLocation>, String> {
         (path.with_extension(""), !watch::exists(path), precedence)
     });
     paths.dedup_by_key(|path| path.with_extension(""));
-    if paths.len() > DIRECTORY_MAX {
-        return Err(format!("{}: more than {DIRECTORY_MAX} certificates", directory.display()));
-    }
     let locate = |chain: PathBuf| CertificateLocation::Files {
         name: chain.file_stem().unwrap_or_default().to_string_lossy().into_owned(),
         key: Some(chain.with_extension("key")).filter(|key| watch::is_file(key)),
         chain,
         is_optional: true,
     };
-    Ok(paths.into_iter().map(locate).collect())
+    let found = Vec::from_iter(paths.into_iter().map(locate));
+    // The first condition spares smaller directories from being read.
+    if found.len() > DIRECTORY_MAX && found.iter().filter(|one| !one.is_keyless()).count() > DIRECTORY_MAX {
+        return Err(format!("{}: more than {DIRECTORY_MAX} certificates", directory.display()));
+    }
+    Ok(found)
 }
 
 fn has_extension(path: &Path) -> bool {
@@ -200,4 +202,21 @@ pub(super) fn file_stamps(config: &TlsConfig) -> Vec<FileStamp> {
     paths.sort();
     paths.dedup();
     paths.into_iter().map(FileStamp::from_path).chain(stored).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_without_a_key_do_not_count_towards_the_limit_of_a_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |number: usize| directory.path().join(format!("{number}.pem"));
+        let issued = rcgen::generate_simple_self_signed(["web.test".to_owned()]).unwrap();
+        std::fs::write(path(0), issued.cert.pem()).unwrap();
+        (1..=DIRECTORY_MAX).for_each(|number| std::fs::hard_link(path(0), path(number)).unwrap());
+        assert_eq!(find_all(directory.path()).err(), None);
+        std::fs::write(path(0), issued.cert.pem() + &issued.signing_key.serialize_pem()).unwrap();
+        assert!(find_all(directory.path()).is_err_and(|error| error.contains("more than")));
+    }
 }
