@@ -278,7 +278,9 @@ fn is_rolled_back(spec: &[u8], history: &[HistoryEntry]) -> bool {
     let newest = history.iter().max_by_key(|entry| entry.version);
     let applied = history.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version);
     applied.is_some_and(|applied| applied.spec == spec)
-        && newest.is_some_and(|newest| newest.spec != spec || newest.outcome == "rolled back")
+        && newest.is_some_and(|newest| {
+            newest.spec != spec || matches!(&*newest.outcome, "rolling back" | "rolled back")
+        })
 }
 
 fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
@@ -387,12 +389,18 @@ mod tests {
             (3, "rolled back to 1", "good"),
             (4, "applied", "new"),
             (5, "applied", "aborted"),
+            (6, "applied", "aborting"),
         ]
         .map(|(version, cause, name)| HistoryEntry {
             version,
             cause: cause.to_owned(),
             spec: json(name),
-            outcome: if name == "aborted" { "rolled back" } else { "completed" }.to_owned(),
+            outcome: match name {
+                "aborted" => "rolled back",
+                "aborting" => "rolling back",
+                _ => "completed",
+            }
+            .to_owned(),
             ..HistoryEntry::default()
         });
         for (versions, file, is_kept) in [
@@ -403,6 +411,7 @@ mod tests {
             (4, "bad", false),
             (5, "aborted", true),
             (5, "new", false),
+            (6, "aborting", true),
         ] {
             assert_eq!(
                 is_rolled_back(&json(file), &history[..versions]),
