@@ -67,7 +67,7 @@ pub struct ExchangeError {
 
 pub(super) enum Connection {
     Echo { stream: BufReader<TcpStream>, payload_bytes: u32, is_identifying: bool, target: Option<String> },
-    Http { sender: SendRequest<Full<Bytes>>, http: Http, _driver: JoinSet<()> },
+    Http { sender: Option<SendRequest<Full<Bytes>>>, http: Http, _driver: JoinSet<()> },
 }
 
 /// The line that a benchmark client sends over TCP to make the target respond with its name.
@@ -100,7 +100,7 @@ impl Connection {
                 let mut driver = JoinSet::new();
                 // A connection error is also reported to the pending request, so it can be ignored here.
                 driver.spawn(async move { drop(connection.await) });
-                Ok(Self::Http { sender, http: http.clone(), _driver: driver })
+                Ok(Self::Http { sender: Some(sender), http: http.clone(), _driver: driver })
             }
         }
     }
@@ -136,7 +136,8 @@ impl Connection {
     pub(super) async fn is_closed(&mut self) -> bool {
         match self {
             Self::Echo { .. } => false,
-            Self::Http { sender, .. } => sender.ready().await.is_err(),
+            Self::Http { sender: None, .. } => true,
+            Self::Http { sender: Some(sender), .. } => sender.ready().await.is_err(),
         }
     }
 }
@@ -224,7 +225,7 @@ async fn echo(stream: &mut BufReader<TcpStream>, payload: &[u8]) -> Result<(), E
 }
 
 async fn request(
-    sender: &mut SendRequest<Full<Bytes>>,
+    sender: &mut Option<SendRequest<Full<Bytes>>>,
     http: &Http,
     seed: u64,
 ) -> Result<Option<String>, ExchangeError> {
@@ -238,7 +239,14 @@ async fn request(
         .header(HOST, &http.host)
         .body(Full::new(Bytes::from(body)))
         .map_err(|error| ExchangeError::new(ErrorClass::Other, format!("request: {error}")))?;
-    let response = sender.try_send_request(request).await.map_err(|mut error| ExchangeError {
+    let closed = || ExchangeError {
+        is_unsent: true,
+        ..ExchangeError::io("request", &io::ErrorKind::UnexpectedEof.into())
+    };
+    let response = sender.as_mut().ok_or_else(closed)?.try_send_request(request);
+    // If the connection ends just as the request is queued, hyper fails it only once the sender is dropped.
+    sender.take_if(|sender| sender.is_closed());
+    let response = response.await.map_err(|mut error| ExchangeError {
         is_unsent: error.take_message().is_some(),
         ..ExchangeError::hyper("request", &error.into_error())
     })?;
