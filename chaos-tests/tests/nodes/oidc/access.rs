@@ -349,7 +349,7 @@ async fn check_provider_settings(site: &Site) {
     }
     assert!(!log.contains("another-secret"), "{log}");
 
-    wait_for_fault(&site.fleet, Some("nobody can log in to app missing-ca")).await;
+    wait_for_fault(&site.fleet, Some("logins to app missing-ca are unavailable")).await;
     eventually("the app lacks its provider", SOON, async || {
         let status = site.fleet.cli(["status", "-o", "json"]).await.stdout;
         if status.contains("no healthy target in pool access:oidc") { Ok(()) } else { Err(status) }

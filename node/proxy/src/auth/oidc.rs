@@ -96,7 +96,8 @@ impl Logins {
             let status = Arc::new(FetchStatus::new(context));
             let reported = Arc::clone(&status);
             let report = move |error| {
-                reported.set(error, |app| format!("nobody can log in to app {app}: OIDC discovery failed"))
+                reported
+                    .set(error, |app| format!("logins to app {app} are unavailable: OIDC discovery failed"))
             };
             let client = RelyingParty::start_reporting(settings, environment, report);
             Ok::<_, String>((context.state.retain(context.app, key, client), status))
