@@ -580,3 +580,19 @@ async fn idle_connections_of_a_replaced_process_follow_applies_and_drains() {
     run(&fleet, &[0], &format!("target drain web {}", new.address())).await.assert_exit(0);
     wait_until_used(&backup).await;
 }
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn the_only_voter_hands_over_before_it_is_removed() {
+    let (mut fleet, [old, new]) = (TestFleet::empty(PROGRAM), ["old", "new"].map(Http::start));
+    for _ in 0..2 {
+        // With the default delay, the node runs on for some seconds after its removal.
+        fleet.add(NodeSettings { balancer_delay: None, heartbeat_ms: 500, ..NodeSettings::default() }).await;
+    }
+    fleet.init(0).await;
+    fleet.join(1, 0).await;
+    fleet.wait_until_settled().await;
+    fleet.apply(&web(&old)).await.assert_exit(0);
+    fleet.cli(["node", "remove", "n1", "--yes", "--quiet-for", "1s"]).await.assert_exit(0);
+    fleet.cli_at(1, ["app", "apply", "-f", &fleet.file("web.toml", &web(&new))]).await.assert_exit(0);
+}

@@ -223,6 +223,13 @@ pub async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::Result<
                 None
             }
         };
+        // A leader that has left could not hand over any more, because the others would reject its request.
+        if change == Some(MembershipChange::MarkLeft(replica.me())) {
+            let handed_over = metrics.wait_for(|metrics| metrics.state != ServerState::Leader);
+            if matches!(tokio::time::timeout(CHANGE_TIMEOUT, handed_over).await, Ok(Ok(_))) {
+                continue;
+            }
+        }
         if let Some(change) = change {
             let description = change.describe(&replica.fleet());
             match tokio::time::timeout(CHANGE_TIMEOUT, apply_change(&replica, &change)).await {
