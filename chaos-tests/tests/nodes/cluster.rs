@@ -136,8 +136,14 @@ async fn operators_can_change_the_voters_and_transfer_leadership() {
         .assert_contains("node n4 is not a voter");
     fleet.cli(["cluster", "demote", "n2"]).await.assert_exit(0);
     wait_for_voters(["n1", "n3", "n4"]).await;
+    let successor = eventually("a voter leads", SOON, async || match fleet.leader().await {
+        1 => Err("n2 leads".to_owned()),
+        leader => Ok(leader),
+    })
+    .await;
     fleet.cli(["cluster", "promote", "n2"]).await.assert_exit(0);
-    wait_for_voters(["n1", "n2", "n3"]).await;
+    // The newest voter that does not lead is replaced.
+    wait_for_voters(["n1", "n2", if successor == 3 { "n4" } else { "n3" }]).await;
     fleet.cli(["cluster", "transfer-leader"]).await.assert_exit(0);
 }
 
