@@ -62,7 +62,7 @@ pub use port_sharing::{
 };
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
-pub use resource::{Reference, Resource, Usage, resources};
+pub use resource::{Reference, Resource, Usage, certificate_names, resources};
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
 pub use units::{parse_duration, parse_size};

@@ -536,7 +536,7 @@ impl<'a> Collector<'a> {
     fn certificate(&mut self, field: &'static str, certificate: &'a Certificate, usage: Usage) {
         match certificate {
             Certificate::Named(name) if is_plain_name(name) => {
-                self.add(field, Resource::Certificate(name, usage))
+                certificate_names(name).for_each(|name| self.add(field, Resource::Certificate(name, usage)))
             }
             Certificate::Named(path) => self.file(field, path, usage),
             Certificate::Files(CertificateFiles { cert, key }) => {
@@ -559,6 +559,12 @@ impl<'a> Collector<'a> {
         let secret = path.strip_prefix(SECRET_PREFIX);
         self.add(field, secret.map_or(Resource::File(path, usage), |name| Resource::Secret(name, usage)));
     }
+}
+
+/// Returns the names under which `certificate = "NAME"` is looked up, in order: as written, and without a file extension.
+pub fn certificate_names(written: &str) -> impl Iterator<Item = &str> {
+    let stem = [".pem", ".crt", ".cer"].iter().find_map(|extension| written.strip_suffix(extension));
+    [written].into_iter().chain(stem)
 }
 
 /// Whether a value in an app spec is a plain name in the node's certificate directory, rather than a path or a

@@ -116,7 +116,7 @@ pub struct Jwt {
     pub header: String,
     /// Allowed clock skew between the JWT's issuer and the node.
     pub leeway: Duration,
-    /// How often the JWKS is fetched if its server does not specify a cache lifetime.
+    /// How often the JWKS is fetched if its server does not specify a shorter cache lifetime.
     pub refresh: Duration,
     /// Minimum time between two fetches of the JWKS, however many tokens refer to an unknown key.
     pub refresh_floor: Duration,

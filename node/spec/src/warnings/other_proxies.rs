@@ -1,9 +1,9 @@
 //! Warns about notation that is valid here, but means something else than in the proxy that it was copied from.
 
-use crate::{AppSpec, HashOn, RateKey};
+use crate::{AppSpec, HashOn, RateKey, ValueMatch, resource::SECRET_PREFIX};
 
 pub(super) fn warnings(spec: &AppSpec) -> Vec<String> {
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(interpolated_secret(spec));
     for (index, route) in spec.route.iter().enumerate() {
         let path = route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref());
         let texts =
@@ -58,6 +58,22 @@ pub(super) fn warnings(spec: &AppSpec) -> Vec<String> {
     warnings
 }
 
+fn interpolated_secret(spec: &AppSpec) -> Option<String> {
+    let is_inside = |value: &String| value.find(SECRET_PREFIX).is_some_and(|at| at > 0);
+    let in_match = spec.route.iter().map(|route| &route.matches).any(|it| {
+        it.expr.iter().any(is_inside)
+            || it.headers.values().chain(it.query.values()).any(|value| match value {
+                ValueMatch::Exact(value) => is_inside(value),
+                ValueMatch::Regex(pattern) => pattern.contains(SECRET_PREFIX),
+                ValueMatch::Present(_) => false,
+            })
+    });
+    let edits = spec.route.iter().map(|route| &route.request_headers).chain([&spec.request_headers]);
+    (in_match || edits.flat_map(|it| it.set.values().chain(it.add.values())).any(is_inside)).then(|| {
+        "`secret:NAME` is plain text in a longer value, a `regex` or an `expr`: put the whole value into the secret".to_owned()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -79,6 +95,11 @@ mod tests {
                 "limits.rate = { key = 'header:x-forwarded-for', per_second = 1 }".to_owned(),
                 "write `client_ip`",
             ),
+            ("[[app.route]]\nmatch.headers.a = 'Bearer secret:a'".to_owned(), "is plain text"),
+            ("[[app.route]]\nmatch.query.a.regex = 'secret:a'".to_owned(), "is plain text"),
+            ("[[app.route]]\nmatch.expr = 'request.query.a == \"secret:a\"'".to_owned(), "is plain text"),
+            ("request_headers.set.a = 'Bearer secret:a'".to_owned(), "is plain text"),
+            ("[[app.route]]\nmatch.headers.a = 'secret:a'".to_owned(), ""),
             (format!("{jwt} = ['*@example.com']"), "is no pattern"),
             (format!("{jwt} = ['ann@example.com']"), ""),
         ] {

@@ -10,6 +10,8 @@ use cel::{
 };
 
 const MAX_BYTES: usize = 1024;
+/// Each nested or chained macro multiplies the cost of an evaluation, which blocks the other apps of a worker.
+const MACRO_DEPTH_MAX: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Type {
@@ -148,6 +150,12 @@ fn type_of_comprehension(
         loop_step,
         result,
     } = comprehension;
+    // Each enclosing macro has one entry without a name.
+    if scope.iter().filter(|(name, _)| name.is_empty()).count() == MACRO_DEPTH_MAX {
+        return Err(format!("more than {MACRO_DEPTH_MAX} macros are nested or chained"));
+    }
+    let outer_len = scope.len();
+    scope.push((String::new(), Type::Any));
     let element_type = match type_of(iter_range, scope)? {
         Type::StringMap => Type::Text,
         Type::List | Type::Map | Type::Any => Type::Any,
@@ -156,7 +164,6 @@ fn type_of_comprehension(
     if let Some(subject) = matched_against(loop_step, iter_var) {
         string_literals(iter_range).try_for_each(|text| check_search(is_path(subject), "matches", text))?;
     }
-    let outer_len = scope.len();
     let accumulator_type = type_of(accu_init, scope)?;
     scope.push((accu_var.clone(), accumulator_type));
     scope.push((iter_var.clone(), element_type));
@@ -409,6 +416,8 @@ mod tests {
                 "`(` is not a valid regular expression: unclosed group",
             ),
             ("request.path.matches('^/a' + '(')", "`^/a(` is not a valid regular expression: unclosed group"),
+            ("[1].all(a, [1].all(b, [1].all(c, true)))", "more than 2 macros are nested or chained"),
+            ("['a'].map(a, a + a).map(a, a + a).all(a, true)", "more than 2 macros are nested or chained"),
             ("request.path.all(c, true)", "cannot iterate over a string"),
             ("[1].exists(n, request.path)", "found a string where a boolean is expected"),
         ] {
