@@ -217,7 +217,7 @@ pub struct Head {
     framing: FramingInfo,
     /// The names of the request headers that the proxy has set or removed. A client must not be able to send its own
     /// values for them, either under an alternative spelling of the name or as trailers; see [`protected`].
-    protected: Vec<Span>,
+    protected: Vec<protected::ProtectedName>,
 }
 
 impl Recycle for Head {
@@ -452,7 +452,7 @@ impl Head {
     pub fn allocated_bytes(&self) -> usize {
         self.bytes.capacity()
             + self.slots.capacity() * size_of::<HeaderSlot>()
-            + self.protected.capacity() * size_of::<Span>()
+            + self.protected.capacity() * size_of::<protected::ProtectedName>()
     }
 
     /// Removes every header for which `keep` returns false.

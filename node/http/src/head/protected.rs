@@ -6,7 +6,7 @@
 //! any trailers of that name. Other headers with underscores are forwarded unchanged.
 
 use super::{
-    Head, HeaderSlot, KnownHeader,
+    Head, HeaderSlot, KnownHeader, Span,
     header_lines::{parse_lines, write_line},
     retain_slots, slice,
 };
@@ -27,6 +27,13 @@ const ALWAYS_PROTECTED: [&[u8]; 7] = [
 /// sets.
 #[derive(Default)]
 pub struct ProtectedNames(Vec<Box<[u8]>>);
+
+#[derive(Clone, Copy)]
+pub(super) struct ProtectedName {
+    name: Span,
+    /// Whether the client's headers of this name were removed, so that any that exist are the proxy's.
+    is_replaced: bool,
+}
 
 impl Head {
     /// Removes the headers listed in `Connection` (RFC 9110 §7.6.1). The list refers to the message as received, so
@@ -69,21 +76,28 @@ impl Head {
     /// Protects a request header from spoofing: removes its aliases (such as `X_User` for `X-User`), and bans its name
     /// from the trailers. Aliases that are themselves protected are kept. A response is not changed.
     pub fn protect(&mut self, name: &[u8]) {
-        let Head { bytes, slots, protected, status: 0, .. } = self else { return };
-        let is_protected =
-            |name: &[u8]| protected.iter().any(|known| slice(bytes, *known).eq_ignore_ascii_case(name));
+        self.add_protected(name);
+    }
+
+    fn add_protected(&mut self, name: &[u8]) -> Option<&mut ProtectedName> {
+        let Head { bytes, slots, protected, status: 0, .. } = self else { return None };
+        let find = |name: &[u8]| {
+            protected.iter().position(|known| slice(bytes, known.name).eq_ignore_ascii_case(name))
+        };
         let is_alias = |other: &[u8]| {
-            is_same_variable(other, name) && !other.eq_ignore_ascii_case(name) && !is_protected(other)
+            is_same_variable(other, name) && !other.eq_ignore_ascii_case(name) && find(other).is_none()
         };
         retain_slots(slots, |slot| {
             slot.name.len() != name.len()
                 || slot.kind != KnownHeader::Other
                 || !is_alias(slice(bytes, slot.name))
         });
-        if !is_protected(name) {
-            let name = self.push_bytes(name);
-            self.protected.push(name);
+        if let Some(index) = find(name) {
+            return self.protected.get_mut(index);
         }
+        let name = self.push_bytes(name);
+        self.protected.push(ProtectedName { name, is_replaced: false });
+        self.protected.last_mut()
     }
 
     /// Removes all headers with this name. In a request, also removes aliases (such as `X_User` for `X-User`) and
@@ -91,13 +105,22 @@ impl Head {
     #[inline]
     pub fn remove(&mut self, name: &[u8]) {
         self.remove_named(name);
-        self.protect(name);
+        if let Some(protected) = self.add_protected(name) {
+            protected.is_replaced = true;
+        }
     }
 
     /// Like [`Head::remove`], for all headers that [match a pattern](matches_pattern), except framing and hop-by-hop ones.
+    /// A request keeps the headers with which the proxy has replaced the client's.
     pub fn remove_matching(&mut self, pattern: &[u8]) {
-        self.retain(|header| {
-            !(matches_pattern(pattern, header.name) && header.kind.is_editable(header.name))
+        let Head { bytes, slots, protected, status, .. } = self;
+        retain_slots(slots, |slot| {
+            let name = slice(bytes, slot.name);
+            !(matches_pattern(pattern, name) && slot.kind.is_editable(name))
+                || *status == 0 && !matches!(slot.kind, KnownHeader::Other | KnownHeader::Date)
+                || protected
+                    .iter()
+                    .any(|it| it.is_replaced && slice(bytes, it.name).eq_ignore_ascii_case(name))
         });
         self.protect(pattern);
     }
@@ -112,7 +135,7 @@ impl Head {
         // All are recorded first, so that none of them is removed as an alias of another.
         for name in &changed {
             let name = self.push_bytes(name);
-            self.protected.push(name);
+            self.protected.push(ProtectedName { name, is_replaced: false });
         }
         changed.iter().for_each(|name| self.protect(name));
     }
@@ -125,7 +148,7 @@ impl Head {
 
     #[inline]
     pub fn protected_names(&self) -> ProtectedNames {
-        ProtectedNames(self.protected.iter().map(|name| self.slice(*name).into()).collect())
+        ProtectedNames(self.protected.iter().map(|it| self.slice(it.name).into()).collect())
     }
 }
 
@@ -241,6 +264,22 @@ mod tests {
         head.remove_matching(b"x-internal-*");
         head.protected_names().remove_from(&mut trailers);
         assert_eq!(trailers, b"checksum: 7\r\n");
+    }
+
+    #[test]
+    fn a_pattern_keeps_a_header_only_if_no_value_of_the_client_can_be_left() {
+        let steps: [fn(&mut Head); 3] =
+            [|head| head.remove(b"x-user"), |head| head.protect(b"x-user"), |head| head.remove(b"x_user")];
+        for order in (0..27).map(|number| [number % 3, number / 3 % 3, number / 9]) {
+            let kept = check("X-User X_User X-Other", |head| {
+                order.iter().for_each(|step| steps[*step](head));
+                head.add("X-Forwarded-For", &[b"::1"]);
+                head.add("x-user", &[b"ann"]);
+                head.remove_matching(b"x-*");
+            });
+            let expected = if order.contains(&0) { "X-Forwarded-For x-user" } else { "X-Forwarded-For" };
+            assert_eq!(kept, expected, "{order:?}");
+        }
     }
 
     #[test]
