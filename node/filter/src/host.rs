@@ -130,7 +130,9 @@ fn set_tick_period<S: HttpContext>(mut caller: Host<'_, S>, milliseconds: i32) -
 /// it is not available in the filter's current context.
 fn buffer_bytes<S: HttpContext>(state: &mut HostState<S>, buffer: BufferType) -> Option<&[u8]> {
     match buffer {
-        BufferType::Body(direction) => state.context().map(|context| context.body(direction).as_slice()),
+        BufferType::Body(direction) => {
+            state.context().map(|context| context.body_for_filter(direction).as_slice())
+        }
         BufferType::CallBody => Some(&state.call_response.body),
         BufferType::PluginConfig => Some(&state.setup.settings),
         BufferType::VmConfig => Some(&state.options.vm_config),
@@ -170,7 +172,7 @@ fn set_buffer<S: HttpContext>(
         let (start, size) = (start.cast_unsigned() as usize, size.cast_unsigned() as usize);
         let new = read(&caller, MemoryRange(data, length))?.to_vec();
         let context = caller.data_mut().context().ok_or(Status::NotFound)?;
-        let body = context.body(direction);
+        let body = context.body_for_filter(direction);
         if body.len() + new.len() > BODY_BYTES_MAX {
             return Err(Status::InternalFailure.into());
         }

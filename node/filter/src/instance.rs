@@ -247,14 +247,15 @@ impl<S: HttpContext> Instance<S> {
             function.as_ref(),
             (id, saturating_i32(buffered), i32::from(is_end)),
         )?;
-        // As in Envoy, a chunk that was appended to buffered data stays.
-        if action == Some(DISCARD)
-            && buffered == bytes.len()
-            && let Some(context) = self.store.data_mut().contexts.get_mut(&id)
-        {
-            context.body(direction).clear();
+        let verdict = self.verdict(id, direction, action);
+        if let Some(context) = self.store.data_mut().contexts.get_mut(&id) {
+            context.awaits_end[direction as usize] = matches!(verdict, Verdict::Wait);
+            // As in Envoy, a chunk that was appended to buffered data stays.
+            if action == Some(DISCARD) && buffered == bytes.len() {
+                context.body(direction).clear();
+            }
         }
-        Ok(self.verdict(id, direction, action))
+        Ok(verdict)
     }
 
     /// Discards a `proxy_continue_stream` call that the WebAssembly filter made while its HTTP request or response was
@@ -290,7 +291,13 @@ impl<S: HttpContext> Instance<S> {
         let function = self.exports.trailers[direction as usize].clone();
         let action =
             self.run(self.timeout_ticks(), id, function.as_ref(), (id, saturating_i32(trailer_count)))?;
-        Ok(self.verdict(id, direction, action))
+        let awaits_end = self.buffered_len(id, direction) > 0
+            && self.store.data().contexts.get(&id).is_some_and(|it| it.awaits_end[direction as usize]);
+        match self.verdict(id, direction, action) {
+            // The SDKs' default for trailers would release a body that the filter has yet to check.
+            Verdict::Go if awaits_end => self.body(id, direction, &[], true),
+            verdict => Ok(verdict),
+        }
     }
 
     /// Polls for the filter's next decision, such as to continue or to send a local response, after it has paused the
@@ -387,6 +394,11 @@ impl<S: HttpContext> Instance<S> {
     /// send.
     pub fn take_calls(&mut self) -> Vec<Call> {
         std::mem::take(&mut self.store.data_mut().queued_calls)
+    }
+
+    /// Whether [`Instance::take_calls`] would return any.
+    pub fn has_calls(&self) -> bool {
+        !self.store.data().queued_calls.is_empty()
     }
 
     /// Whether a pending call was made for a request that has not ended.

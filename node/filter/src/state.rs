@@ -181,6 +181,8 @@ pub(crate) struct StreamState<S> {
     pub(crate) http_context: Arc<S>,
     /// The request and response body data that is buffered for a WebAssembly filter, indexed by [`Direction`].
     bodies: [Vec<u8>; 2],
+    /// Whether the filter has paused the body and not touched it since, indexed by [`Direction`].
+    pub(crate) awaits_end: [bool; 2],
     /// Whether the filter has called `proxy_continue_stream` to resume the paused stream, indexed by [`Direction`].
     pub(crate) is_resumed: [bool; 2],
     pub(crate) reply: Option<LocalReply>,
@@ -195,6 +197,7 @@ impl<S> StreamState<S> {
         StreamState {
             http_context,
             bodies: Default::default(),
+            awaits_end: [false; 2],
             is_resumed: [false; 2],
             reply: None,
             is_closed: false,
@@ -204,6 +207,11 @@ impl<S> StreamState<S> {
 
     pub(crate) fn body(&mut self, direction: Direction) -> &mut Vec<u8> {
         &mut self.bodies[direction as usize]
+    }
+
+    pub(crate) fn body_for_filter(&mut self, direction: Direction) -> &mut Vec<u8> {
+        self.awaits_end[direction as usize] = false;
+        self.body(direction)
     }
 
     pub(crate) fn wake(&mut self) {
