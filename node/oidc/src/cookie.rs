@@ -46,6 +46,15 @@ pub fn is_own_cookie(name: &[u8]) -> bool {
     })
 }
 
+/// Returns a copy of each of these `Set-Cookie` values for each path.
+pub(crate) fn for_paths<'a>(cookies: impl Iterator<Item = &'a String>, paths: &[&str]) -> Vec<String> {
+    let parts =
+        cookies.filter_map(|cookie| Some((cookie.split_once("; ")?.0, cookie.splitn(3, "; ").nth(2)?)));
+    parts
+        .flat_map(|(pair, rest)| paths.iter().map(move |path| format!("{pair}; Path={path}; {rest}")))
+        .collect()
+}
+
 impl<'a> Cookies<'a> {
     /// Creates the accessor for the login and session cookies that one OpenID Connect client uses in `request`. `id`
     /// goes into the cookie names, to distinguish them from those of other OpenID Connect clients on the same host.

@@ -14,7 +14,7 @@ const AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The schedule on which keys are fetched.
 #[derive(Clone, Copy, Debug)]
 pub struct KeyRefresh {
-    /// The time between two fetches of keys that have no maximum age.
+    /// The longest time between two fetches. The maximum age of the keys can only shorten it.
     pub interval: Duration,
     /// The minimum time from a successful fetch to the next scheduled one, and between two requested ones.
     pub floor: Duration,
@@ -42,7 +42,7 @@ impl KeyRefresh {
             let (floor, wait) = match fetch().await {
                 FetchOutcome::Fetched { max_age } => {
                     backoff = INITIAL_BACKOFF;
-                    let wait = max_age.map_or(interval, |age| age.min(AGE_MAX).mul_f64(0.8));
+                    let wait = max_age.map_or(interval, |age| age.min(AGE_MAX).mul_f64(0.8).min(interval));
                     (floor, wait.min(AGE_MAX).max(floor))
                 }
                 FetchOutcome::Failed { has_keys } => {

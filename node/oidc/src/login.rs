@@ -91,7 +91,7 @@ impl RelyingParty {
     }
 
     /// Handles the OpenID Connect login callback, and creates the user's session.
-    pub(crate) async fn finish_login(&self, request: &Request<'_>) -> Response {
+    pub(crate) async fn finish_login(&self, request: &Request<'_>, others: &[&Self]) -> Response {
         let sealed = request.parameter("state").unwrap_or_default();
         let Some(state) = self.sealer(&state_purpose(request)).open::<LoginState>(&sealed) else {
             let text = "The sign-in link is invalid or outdated.";
@@ -115,7 +115,7 @@ impl RelyingParty {
         }
         match self.create_session(request, &state).await {
             Ok(session) => {
-                let session_cookies = match self.seal_session(&session) {
+                let mut session_cookies = match self.seal_session(&session) {
                     Ok(sealed) => self.session_cookies(request, &session, &sealed),
                     Err(error) => {
                         warn!(app = self.settings.realm, error, "OIDC login failed");
@@ -126,6 +126,15 @@ impl RelyingParty {
                 if let Some(replaced) = current {
                     let _logged = self.revoke(["session", &replaced], u64::MAX).await;
                 }
+                for other in others {
+                    // A provider may give a user another `sub` for each client id (OpenID Connect Core §8).
+                    if other.settings.issuer == self.settings.issuer
+                        && other.settings.client_id == self.settings.client_id
+                        && other.session_of(request).is_some_and(|it| it.subject != session.subject)
+                    {
+                        session_cookies.extend(other.end_session(request).await);
+                    }
+                }
                 let login = LoginCookie { binding: state.binding, completed_at: request.now };
                 back.with_cookies(session_cookies).with_cookies([cookies.set_login(&login)])
             }
@@ -134,6 +143,10 @@ impl RelyingParty {
                 debug!(app = self.settings.realm, error, "the OIDC provider rejected an authorization code");
                 let text = "The identity provider rejected the authorization code.";
                 self.restart_login(request, state, text).await
+            }
+            // Gitea keeps one nonce for each user, so concurrent logins get that of the last.
+            Err(ProviderError::InvalidToken(_)) if !state.is_retry => {
+                self.restart_login(request, state, PROVIDER_FAILED).await
             }
             Err(error @ (ProviderError::InvalidToken(_) | ProviderError::Unavailable(_))) => {
                 warn!(app = self.settings.realm, %error, "OIDC login failed");

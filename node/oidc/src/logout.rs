@@ -39,7 +39,7 @@ impl RelyingParty {
 
     /// Handles a logout request: ends the user's OpenID Connect session on all nodes, and redirects the browser to the
     /// provider's logout page.
-    pub(crate) async fn log_out(&self, request: &Request<'_>) -> Response {
+    pub(crate) async fn log_out(&self, request: &Request<'_>, others: &[&Self]) -> Response {
         let is_embedded =
             request.header("sec-fetch-dest").is_some_and(|kind| !matches!(kind, "document" | "empty"));
         if request.header("sec-fetch-site") == Some("cross-site") || request.is_prefetch() || is_embedded {
@@ -47,10 +47,9 @@ impl RelyingParty {
             return Response::page(200, "Sign out", "Do you want to sign out of this site?", &[link]);
         }
         let session = self.session_of(request);
-        if let Some(session) = session.as_ref().filter(|session| !self.is_logged_out(session)) {
-            // The browser's own cookie is deleted even if this fails.
-            self.count_logout(&self.revoke(["session", &session.id], u64::MAX).await);
-        }
+        let endings: Vec<_> =
+            others.iter().chain([&self]).map(|client| client.end_session(request)).collect();
+        let deletions = join_all(endings).await.concat();
         let after = self
             .settings
             .logout_redirect
@@ -69,7 +68,15 @@ impl RelyingParty {
                 )
             }
         };
-        response.with_cookies(self.cookies(request).delete_all())
+        response.with_cookies(deletions)
+    }
+
+    /// Revokes the request's session. Returns the `Set-Cookie` values that delete it, even if that has failed.
+    pub(crate) async fn end_session(&self, request: &Request<'_>) -> Vec<String> {
+        if let Some(session) = self.session_of(request).filter(|session| !self.is_logged_out(session)) {
+            self.count_logout(&self.revoke(["session", &session.id], u64::MAX).await);
+        }
+        self.cookies(request).delete_all()
     }
 
     /// Handles an OpenID Connect back-channel logout: verifies the `logout_token` in the request's form body, and ends

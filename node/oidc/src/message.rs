@@ -124,6 +124,13 @@ pub(crate) fn form_value(form: &[u8], name: &str) -> Option<String> {
 }
 
 impl Response {
+    /// Also sets or deletes the cookies for these other path prefixes of the site.
+    pub fn with_cookies_for(self, paths: &[&str]) -> Response {
+        let cookies = self.headers.iter().filter(|(name, _)| *name == "Set-Cookie");
+        let copies = crate::cookie::for_paths(cookies.map(|(_, cookie)| cookie), paths);
+        self.with_cookies(copies)
+    }
+
     pub(crate) fn empty(status: u16) -> Response {
         let headers =
             vec![("Cache-Control", "no-store".to_owned()), ("Referrer-Policy", "no-referrer".to_owned())];

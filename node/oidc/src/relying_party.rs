@@ -8,7 +8,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     Digest, Environment, Event, Request, Response, Secrets, SessionStore, Settings,
-    cookie::{CHUNK_BYTES, CHUNKS_MAX, Cookies},
+    cookie::{CHUNK_BYTES, CHUNKS_MAX, Cookies, for_paths},
     provider::Provider,
     seal::Sealer,
     session::Session,
@@ -96,6 +96,11 @@ impl User {
 }
 
 impl RenewedCookies {
+    /// Also sets the cookies for these other path prefixes of the site.
+    pub fn copy_to(&mut self, paths: &[&str]) {
+        self.values.extend(for_paths(self.values.iter(), paths));
+    }
+
     /// Returns the `Set-Cookie` values for a response that is sent now. There are none if the session was logged out
     /// during the request, because they would overwrite the cookies of a later login.
     pub fn values(&self) -> &[String] {
@@ -163,14 +168,28 @@ impl RelyingParty {
     /// Responds to a request for one of the endpoints of this OpenID Connect client (relying party), such as login or
     /// callback.
     pub async fn serve(&self, endpoint: Endpoint, request: &Request<'_>, body: &[u8]) -> Response {
+        self.serve_among(&[], endpoint, request, body).await
+    }
+
+    /// Like [`Self::serve`], on a site with several `clients`. A logout, or the login of another user, also ends the
+    /// browser's sessions with the others.
+    pub async fn serve_among(
+        &self,
+        clients: &[Arc<Self>],
+        endpoint: Endpoint,
+        request: &Request<'_>,
+        body: &[u8],
+    ) -> Response {
+        let others: Vec<&Self> =
+            clients.iter().map(Arc::as_ref).filter(|it| !std::ptr::eq(*it, self)).collect();
         let not_allowed = |methods: &str| Response::empty(405).with_header("Allow", methods.to_owned());
         match (endpoint, request.method) {
             (Endpoint::Login, b"GET") => {
                 self.start_login(request, request.local_path(&request.parameter("rd").unwrap_or_default()))
                     .await
             }
-            (Endpoint::Callback, b"GET") => self.finish_login(request).await,
-            (Endpoint::Logout, b"GET" | b"POST") => self.log_out(request).await,
+            (Endpoint::Callback, b"GET") => self.finish_login(request, &others).await,
+            (Endpoint::Logout, b"GET" | b"POST") => self.log_out(request, &others).await,
             (Endpoint::BackChannelLogout, b"POST") => self.log_out_by_token(request, body).await,
             (Endpoint::Login | Endpoint::Callback, _) => not_allowed("GET"),
             (Endpoint::Logout, _) => not_allowed("GET, POST"),
