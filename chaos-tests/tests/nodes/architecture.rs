@@ -183,8 +183,8 @@ const NOT_BLOCKING: [&str; 6] = ["in_place(", "run_blocking(", ".await", "\"/pro
 const FILES_THAT_BLOCK: [(&str, &str); 5] = [
     (
         "a thread of their own",
-        "core/src/telemetry/log_queue proxy/src/access_log/sink proxy/src/access_log/writer proxy/src/event_loop
-         proxy/src/filesystem/disk proxy/src/filesystem/watch proxy/src/proxy src/node/upgrade",
+        "core/src/telemetry/log_queue proxy/src/access_log/sink proxy/src/access_log/stdout proxy/src/access_log/writer
+         proxy/src/event_loop proxy/src/filesystem/disk proxy/src/filesystem/watch proxy/src/proxy src/node/upgrade",
     ),
     (
         "`spawn_blocking`",

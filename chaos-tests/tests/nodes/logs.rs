@@ -92,10 +92,9 @@ async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
     fleet.apply(&spec::app("web", "\"http:8080\"", &[origin.address()], journal)).await.assert_exit(0);
     let node = fleet.node(0);
     assert_eq!(get(node.port(8080), "/before").await.unwrap().0, 200);
-    eventually("the line dropped without journald is counted", SOON, async || {
-        let (_, metrics) = get(node.admin_address(), "/metrics").await?;
-        let lost = "flotilla_log_lines_lost_total{reason=\"receiver\"} 1\n";
-        if metrics.contains(lost) { Ok(()) } else { Err(metrics) }
+    eventually("the lack of journald is reported", SOON, async || {
+        let status = fleet.cli(["status", "-o", "json"]).await.stdout;
+        if status.contains("failed to write the access log") { Ok(()) } else { Err(status) }
     })
     .await;
     let mut journald = Command::new("/lib/systemd/systemd-journald")
@@ -121,7 +120,7 @@ async fn each_request_is_logged_to_the_journal_once_journald_is_running() {
     eventually("each request has its line", SOON, async || {
         let lines = lines();
         let has = |path: &str| lines.iter().any(|line| line["path"] == path && line["status"] == 200);
-        if has("/a?b=1") && has("/c") && !has("/before") { Ok(()) } else { Err(format!("{lines:?}")) }
+        if has("/a?b=1") && has("/c") && has("/before") { Ok(()) } else { Err(format!("{lines:?}")) }
     })
     .await;
     // If the test fails before this point, journald is killed with the namespaces.

@@ -25,6 +25,7 @@ mod builder;
 mod format;
 mod record;
 mod sink;
+mod stdout;
 pub(crate) mod trace;
 pub(crate) mod writer;
 

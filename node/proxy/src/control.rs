@@ -298,7 +298,7 @@ impl AppState {
         let [newer, older] = [newer, older].map(|number| active_config(self.generations.get(&number)?));
         match (newer, older) {
             (Some(newer), Some(older)) => {
-                Some(ActiveConfig { split: Some(TrafficSplit { percent, older: Arc::new(older) }), ..newer })
+                Some(ActiveConfig { split: Some(TrafficSplit::new(&newer, percent, older, key)), ..newer })
             }
             (one, other) => one.or(other),
         }
@@ -591,10 +591,6 @@ impl ControlState {
         let (active, claims) = (app_state.desired_config(key)?, app_state.serving_claims(key));
         let app = Arc::clone(&active.generation.config.app);
         let port = self.ports.get_mut(&key)?;
-        let options = port_owners::port_config(&active.generation, key)
-            .map(|config| config.socket.clone())
-            .unwrap_or_default();
-        port.set_options(&options);
         // Defer accept only for HTTP: over TCP the server may speak first, and the other generation of a split may be TCP.
         if active.protocol == Protocol::Http && active.split.is_none() && port.stage != PortStage::Releasing {
             port.sockets.allow_defer_accept();
@@ -961,6 +957,7 @@ impl ControlState {
             Some(PortStatus { address: key.address, port: key.port, carrier: key.transport, state })
         });
         let targets = entry.generation.pools.iter().flat_map(|pool| pool.upstream.status());
+        let targets = targets.chain(entry.generation.filters.iter().filter_map(|it| it.pending_target()));
         GenerationStatus {
             app: Arc::clone(&config.app),
             generation: config.generation,

@@ -7,6 +7,7 @@ pub(crate) mod body_io;
 pub(crate) mod close;
 #[cfg(target_os = "linux")]
 pub(crate) mod datagrams;
+pub(crate) mod happy_eyeballs;
 pub(crate) mod ip_rules;
 pub(crate) mod port_key;
 pub(crate) mod proxy_protocol;

@@ -172,10 +172,11 @@ impl ListenerState {
         let bindings = bindings.as_ref()?;
         let binding = bindings.exclusive.as_ref().or_else(|| bindings.for_handshake(name))?;
         let first = binding.active.load_full()?;
-        let Some(TrafficSplit { percent, older }) = &first.split else { return Some(first) };
+        let Some(split @ TrafficSplit { older, .. }) = &first.split else { return Some(first) };
+        let host = if let ServerName::Sent(host) = name { Some(host) } else { None };
         let newer = first.generation.config.generation;
         let heavy_hitters = binding.heavy_hitters.get_or_init(Box::default);
-        if split::selects_newer(newer, *percent, split_key, heavy_hitters, random) {
+        if split::selects_newer(newer, split.percent_of(host, None), split_key, heavy_hitters, random) {
             Some(first)
         } else {
             Some(Arc::clone(older))
@@ -207,7 +208,7 @@ pub(crate) struct PortBinding {
 pub(crate) struct PortBindings {
     /// The only app on the port, which receives all traffic; `None` if several apps share the port.
     pub(crate) exclusive: Option<Arc<PortBinding>>,
-    /// Any one of the apps that share the port, used to read the settings that all of them have in common.
+    /// An app that has the current settings of the port, which apply until a client has named a host.
     pub(crate) first: Arc<PortBinding>,
     pub(crate) hosts: HostRouter,
     /// Whether what happens before a client has named a host is counted and logged for `first`, rather than for the port.

@@ -226,13 +226,14 @@ impl Proxy {
             config.max_connections_per_source,
             config.source_bound_from,
         ));
-        let overload = Overload::new(config.memory_budget);
+        let mut overload = Overload::new(config.memory_budget);
+        overload.admission = Arc::downgrade(&admission);
         let caches = Arc::new(Caches::new(config.cache_bytes, overload.budget));
         let (handoffs, handoff_receivers) = crate::worker::handoff::queues(workers);
         let shared = Arc::new(WorkerShared {
             strategies,
             layers,
-            filters: Filters::default(),
+            filters: Filters::new(Arc::clone(&overload.requests)),
             overload,
             bans: Arc::new(Bans::new(Arc::clone(&admission))),
             suspensions: Default::default(),

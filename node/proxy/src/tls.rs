@@ -20,10 +20,10 @@ use sha2::{Digest as _, Sha256};
 use crate::{
     certificate::{
         provider,
-        select::Strictness,
+        select::{HandshakeRank, Request, Strictness},
         store::{Entry, Store},
     },
-    config::{ClientAuth, TlsConfig, TlsVersion},
+    config::{CertificateSource, ClientAuth, TlsConfig, TlsVersion},
     filesystem::watch::FileStamp,
     metrics,
     secret::Secret,
@@ -102,8 +102,21 @@ impl Tls {
         Strictness::new(client_ca.is_some() && *client_auth == ClientAuth::Required, *min_version, alpn)
     }
 
-    pub(crate) fn has_certificate_for(&self, host: &str) -> bool {
-        self.current.load().resolver.covers(host)
+    pub(crate) fn handshake_rank(&self, host: &str) -> HandshakeRank {
+        let source = self.config.certificates.first();
+        let is_internal =
+            matches!(source, Some(CertificateSource::ByHost { request: Request::Internal, .. }));
+        HandshakeRank::new(self.current.load().resolver.best(host), is_internal, self.strictness())
+    }
+
+    /// Returns the settings for a handshake that must suit the clients of all of `policies`.
+    pub(crate) fn for_policies(&self, policies: &[Arc<Policy>]) -> Result<Arc<Settings>, String> {
+        let own = self.current();
+        if policies.iter().all(|other| other.source == own.policy.source) {
+            return Ok(own);
+        }
+        let policy = Arc::new(Policy::deferred(policies.iter().chain([&own.policy]))?);
+        Settings::new(&self.config, &self.tickets, Arc::clone(&own.resolver), policy, None).map(Arc::new)
     }
 
     pub(crate) fn policy_id(&self) -> u64 {
@@ -217,7 +230,7 @@ impl Settings {
     /// without a server name (SNI) has connected to.
     pub(crate) fn server(&self, address: Option<IpAddr>) -> Arc<ServerConfig> {
         let address = address.map(|address| address.to_string());
-        let Some(address) = address.filter(|address| self.resolver.covers(address)) else {
+        let Some(address) = address.filter(|address| self.resolver.best(address).is_some()) else {
             return Arc::clone(&self.server);
         };
         let mut server = ServerConfig::clone(&self.server);

@@ -304,7 +304,12 @@ impl Relay {
                     Some(Some(Err(refused))) => {
                         admit::record_rejection(&worker, &config, flow.client, refused)
                     }
-                    _ => self.send_to_target(id, bytes, segment),
+                    _ => {
+                        if let Some(state) = &mut self.sessions[id].state {
+                            state.join(picked);
+                        }
+                        self.send_to_target(id, bytes, segment)
+                    }
                 };
             }
             if !may_start || is_one_way && hold(self) {

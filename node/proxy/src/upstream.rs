@@ -114,6 +114,8 @@ pub struct Endpoint {
     name: Option<Arc<str>>,
     /// Whether the pool has another name at this address.
     shares_address: bool,
+    /// Whether the pool is one port of `HOST:*`, all of which must send a client to the same host.
+    is_same_port: bool,
     /// Statistics on the outcomes of requests to the endpoint; `None` if they are not tracked.
     pub(crate) stats: Option<Arc<EndpointStats>>,
     /// Whether the endpoint's circuit breaker is half-open.
@@ -173,6 +175,7 @@ impl PartialEq for Endpoint {
             weight,
             name,
             shares_address,
+            is_same_port: _,
             stats,
             is_half_open,
             keeps_sessions,
@@ -233,7 +236,7 @@ impl EndpointSet {
     }
 
     /// Reuses the load balancing strategy's precomputed lookup data, such as a hash ring, from the endpoint set
-    /// `other`. This is valid if both sets have the same endpoints with the same availability, because the data depends
+    /// `other`. This is valid if both sets have the same endpoints with the same weights, because the data depends
     /// on nothing else.
     fn with_layout_of(mut self, other: &Self) -> Self {
         self.layout.clone_from(&other.layout);
@@ -256,7 +259,6 @@ impl EndpointSet {
     }
 
     /// Returns the available endpoints with their configured weights, without the reduction during slow start.
-    /// Consistent hashing tables are built from these weights, so that slow start does not remap hash keys.
     pub fn eligible(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.available.iter().map(|&endpoint| (endpoint, self.endpoints[endpoint as usize].weight))
     }
@@ -272,6 +274,7 @@ impl Endpoint {
             weight,
             name: None,
             shares_address: false,
+            is_same_port: false,
             stats: None,
             is_half_open: false,
             keeps_sessions: false,
@@ -288,7 +291,11 @@ impl Endpoint {
     /// balancing. The hash is the same on every node.
     pub fn identity(&self) -> u64 {
         let name = if self.shares_address { &*self.target } else { "" };
-        hash_key::hash(format!("{}{name}", self.address).as_bytes())
+        let text = match self.address.inet().filter(|_| self.is_same_port) {
+            Some(at) => format!("{}{}", at.ip(), name.rsplit_once(':').map_or("", |(host, _)| host)),
+            None => format!("{}{name}", self.address),
+        };
+        hash_key::hash(text.as_bytes())
     }
 
     fn key(&self) -> NamedAddress {
@@ -492,8 +499,8 @@ impl Upstream {
         upstream
     }
 
-    /// Whether an available endpoint of the pool has passed an on-demand health check that began after `since`. If none
-    /// has, triggers such checks, so that a later call can succeed.
+    /// Whether the available endpoints have been checked since `since`, and one has passed; the others are then down. If
+    /// not, triggers such checks, so that a later call can succeed.
     pub(crate) fn recheck(&self, since: Instant) -> bool {
         let has_passed = crate::limit::lock(&self.recheck_passed_at).is_some_and(|at| at >= since);
         if !has_passed {

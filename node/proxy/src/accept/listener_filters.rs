@@ -207,7 +207,11 @@ async fn establish_shared(
                 }
                 return None;
             };
-            let worker_config = binding.choose(&worker, client.split_key(&worker, &worker_config));
+            let worker_config = binding.choose_for_host(
+                &worker,
+                client.split_key(&worker, &worker_config),
+                Some(name.as_deref().unwrap_or_default()),
+            );
             match admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer, true).await {
                 Ok(guard) => {
                     let guard = guard.holding(permit);

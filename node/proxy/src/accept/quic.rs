@@ -365,7 +365,8 @@ async fn establish(
         connection.close(error_code::REQUEST_REJECTED, b"no app has the name");
         return None;
     };
-    let worker_config = binding.choose(&worker, connection_info::peer_split_key(&worker, peer));
+    let worker_config =
+        binding.choose_for_host(&worker, connection_info::peer_split_key(&worker, peer), name.as_deref());
     let chain =
         connection.peer_identity().and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
     let chain = chain.map(|chain| *chain).unwrap_or_default();

@@ -54,6 +54,8 @@ pub(crate) struct RecordBuilder {
     entry: Entry,
     text: Vec<u8>,
     pub(crate) attempt_log: AttemptLog,
+    /// Whether the request has been matched against the routes.
+    pub(crate) is_routed: bool,
     /// Whether an auth provider has rejected the request.
     is_unauthorized: bool,
     /// The tracing span of the request; `None` if it is not traced.
@@ -235,6 +237,15 @@ impl RecordBuilder {
                 value = value.and_then(|url| url.split(|byte| *byte == b'?').next());
             }
             self.push_header(value.filter(|_| !source.identity_headers.contains(name)).unwrap_or_default());
+        }
+    }
+
+    /// Stops tracing a request whose route is not logged. Its target must not get the id of a span that is never exported.
+    pub(crate) fn set_routed(&mut self, is_logged: bool) {
+        self.is_routed = true;
+        if !is_logged {
+            (self.span, self.attempt_log, self.traceparent_action) =
+                (None, AttemptLog::default(), IdHeaderAction::Keep);
         }
     }
 

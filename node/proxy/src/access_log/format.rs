@@ -28,7 +28,7 @@ pub(super) fn write(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
             write_common(record, out);
             for (_, value) in record.headers() {
                 out.extend_from_slice(b" \"");
-                write_escaped(if value.is_empty() { b"-" } else { value }, out);
+                write_hex_escaped(if value.is_empty() { b"-" } else { value }, out);
                 out.push(b'"');
             }
         }
@@ -182,9 +182,9 @@ fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
             write_args(out, format_args!("-\" {} ", record.status()));
         }
         Kind::Request | Kind::Note => {
-            write_escaped(record.method(), out);
+            write_hex_escaped(record.method(), out);
             out.push(b' ');
-            write_escaped(record.path(), out);
+            write_hex_escaped(record.path(), out);
             out.push(b' ');
             out.extend_from_slice(record.protocol().as_bytes());
             out.extend_from_slice(b"\" ");
@@ -279,6 +279,20 @@ fn write_padded<const N: usize>(mut value: u64, out: &mut Vec<u8>) {
 /// Whether a byte may appear in an unquoted logfmt value.
 fn is_logfmt_safe(byte: &u8) -> bool {
     UNESCAPED.contains(*byte) && !matches!(byte, b' ' | b'=')
+}
+
+/// Writes text with the escapes that parsers of the Common Log Format expect.
+fn write_hex_escaped(text: &[u8], out: &mut Vec<u8>) {
+    if UNESCAPED.contains_all(text) {
+        return out.extend_from_slice(text);
+    }
+    for &byte in text {
+        match byte {
+            b'"' | b'\\' => out.extend_from_slice(&[b'\\', byte]),
+            _ if UNESCAPED.contains(byte) => out.push(byte),
+            _ => write_args(out, format_args!("\\x{byte:02x}")),
+        }
+    }
 }
 
 /// Writes text escaped as the contents of a JSON string (RFC 8259 §7). Invalid UTF-8 becomes U+FFFD.
@@ -428,6 +442,7 @@ mod tests {
         check(LogFormat::Json, &[LogField::TraceId], "/", &[], "{}");
         let common = "203.0.113.7 - - [29/Feb/2024:12:34:56 +0000] \"GET /a HTTP/1.1\" 200 1234";
         check(LogFormat::Common, &[], "/a", &[], common);
+        check(LogFormat::Common, &[], "/\tä", &[], &common.replace("/a ", r"/\x09\xc3\xa4 "));
         let agent = [("referer", ""), ("user-agent", "a \"b\"")];
         check(LogFormat::Combined, &[], "/a", &agent, &format!("{common} \"-\" \"a \\\"b\\\"\""));
     }

@@ -16,7 +16,7 @@ use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpStream, UdpSocket, UnixDatagram, lookup_host},
     sync::mpsc,
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tracing::info;
 
@@ -36,7 +36,7 @@ const PRIORITY: &str = "134";
 const MSGID_CHARS_MAX: usize = 32;
 /// Timeout for connecting to an access log destination, such as a syslog server, and writing a batch of lines to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long access log lines are dropped after their sink has failed, before the sink is retried.
+/// The delay before a sink that has failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the name of a UDP syslog server is resolved. Its old address need not report an error.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -140,35 +140,38 @@ fn is_syslog_hostname(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Writes queued access log lines to their sink until the queue is closed.
+/// Writes queued access log lines to their sink until the queue is closed. They stay queued while the sink cannot be
+/// opened. A failed write is not repeated, because a part of it may have arrived.
 async fn run(to: LogTo, writes: Arc<Mutex<VecDeque<Lines>>>, mut woken: mpsc::Receiver<()>) {
     let (mut sink, mut peer) = (None, None);
-    let mut failed_at: Option<Instant> = None;
     let concern = crate::Concern::default();
     while !lock(&writes).is_empty() || woken.recv().await.is_some() {
-        let Some(lines) = lock(&writes).pop_front() else { continue };
-        if failed_at.is_some_and(|failed_at| failed_at.elapsed() < RETRY_DELAY) {
-            metrics::log_lines("receiver", lines.len());
+        if lock(&writes).is_empty() {
             continue;
         }
-        let count = lines.len();
         // A UDP socket learns only from its next datagram that the first one was refused.
-        let is_proof = sink.is_some() || !matches!(to, LogTo::SyslogUdp(_));
-        match timeout(WRITE_TIMEOUT, write(&to, sink.take(), &mut peer, lines))
-            .await
-            .unwrap_or(Err(io::ErrorKind::TimedOut.into()))
-        {
+        let (is_proof, mut count) = (sink.is_some() || !matches!(to, LogTo::SyslogUdp(_)), 0);
+        let attempt = async {
+            let open = reopen(&to, sink.take(), &mut peer).await?;
+            let lines = lock(&writes).pop_front().unwrap_or_default();
+            count = lines.len();
+            write(&to, open, &mut peer, lines).await
+        };
+        let result = timeout(WRITE_TIMEOUT, attempt).await.unwrap_or(Err(io::ErrorKind::TimedOut.into()));
+        metrics::log_lines(if result.is_ok() { "" } else { "receiver" }, count);
+        match result {
             Ok(open) => {
-                metrics::log_lines("", count);
                 sink = Some(open);
-                if failed_at.take_if(|_| is_proof).is_some() && concern.clear() {
+                if is_proof && concern.clear() {
                     info!(?to, "access log writes have resumed");
                 }
             }
             Err(error) => {
-                metrics::log_lines("receiver", count);
-                failed_at = Some(Instant::now());
                 concern.raise(&format!("failed to write the access log to {}: {error}", destination(&to)));
+                if woken.is_closed() {
+                    return metrics::log_lines("receiver", lock(&writes).iter().map(Lines::len).sum());
+                }
+                sleep(RETRY_DELAY).await;
             }
         }
     }
@@ -193,13 +196,9 @@ enum OpenSink {
     Unix(UnixDatagram),
 }
 
-async fn write(
-    to: &LogTo,
-    sink: Option<OpenSink>,
-    peer: &mut Option<SocketAddr>,
-    lines: Lines,
-) -> io::Result<OpenSink> {
-    let mut sink = match sink {
+/// Returns `sink` if it is still usable, and otherwise opens another.
+async fn reopen(to: &LogTo, sink: Option<OpenSink>, peer: &mut Option<SocketAddr>) -> io::Result<OpenSink> {
+    Ok(match sink {
         Some(OpenSink::Tcp(stream)) if !is_open(&stream) => open(to, peer).await?,
         Some(OpenSink::Udp(socket, since)) if since.elapsed() >= RESOLVE_INTERVAL => {
             let found = timeout(RETRY_DELAY, lookup_host(destination(to))).await.ok().and_then(Result::ok);
@@ -208,12 +207,19 @@ async fn write(
         }
         Some(sink) => sink,
         None => open(to, peer).await?,
-    };
+    })
+}
+
+async fn write(
+    to: &LogTo,
+    mut sink: OpenSink,
+    peer: &mut Option<SocketAddr>,
+    lines: Lines,
+) -> io::Result<OpenSink> {
     match &mut sink {
         // Disks, pipes and terminals may block.
         OpenSink::Stdout => {
-            run_file_operation("/dev/stdout".into(), move |_| io::stdout().lock().write_all(&lines.text))
-                .await?;
+            run_file_operation("/dev/stdout".into(), move |_| super::stdout::write(&lines.text)).await?;
         }
         OpenSink::File(_) => {
             let OpenSink::File(file) = sink else { unreachable!("the sink was matched as a file") };
@@ -259,11 +265,11 @@ async fn open(to: &LogTo, peer: &mut Option<SocketAddr>) -> io::Result<OpenSink>
         LogTo::Journal => OpenSink::Unix(connect_unix_datagram(Path::new(JOURNAL_SOCKET))?),
         LogTo::SyslogUnix(path) => OpenSink::Unix(connect_unix_datagram(path)?),
         LogTo::SyslogTcp(address) => {
-            let stream = TcpStream::connect(address).await?;
+            let addresses = lookup_host(address).await?.collect();
+            let stream = crate::net::happy_eyeballs::race(None, addresses).await?;
             crate::net::socket::mark::Mark::Proxied.set(&stream);
             // Writes to a server that has vanished succeed until the socket's buffer is full.
-            #[cfg(target_os = "linux")]
-            socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(RESOLVE_INTERVAL))?;
+            crate::net::stream::set_user_timeout(&stream, Some(RESOLVE_INTERVAL));
             OpenSink::Tcp(stream)
         }
         LogTo::SyslogUdp(address) => {
@@ -364,25 +370,26 @@ mod tests {
     async fn one_datagram_does_not_prove_that_a_syslog_server_is_back() {
         let address = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
         let (queue, task) = Queue::new(LogTo::SyslogUdp(address.clone()));
-        let send = async || {
+        let send = async |byte: u8| {
             let mut lines = Lines::default();
-            lines.add(|text| text.push(b'x'));
+            lines.add(|text| text.push(byte));
             queue.push(lines);
             tokio::task::yield_now().await;
         };
         let is_raised = || crate::Concern::all().iter().any(|concern| concern.contains(&address));
         let test = async {
             while !is_raised() {
-                send().await;
+                send(b'x').await;
             }
             let server = UdpSocket::bind(&address).await.unwrap();
-            let arrives = async || timeout(RETRY_DELAY / 2, server.recv(&mut [0])).await.is_ok();
-            while !arrives().await {
-                send().await;
+            for (byte, is_failing) in [(b'y', true), (b'z', false)] {
+                send(byte).await;
+                let mut received = [0];
+                while received != [byte] {
+                    server.recv(&mut received).await.unwrap();
+                }
+                assert_eq!(is_raised(), is_failing);
             }
-            assert!(is_raised());
-            send().await;
-            assert!(arrives().await && !is_raised());
         };
         tokio::select! {
             () = task => unreachable!("the queue is open"),
@@ -397,7 +404,7 @@ mod tests {
         let ([old, new], mut peer) = (addresses.map(|address| LogTo::SyslogUdp(address.to_string())), None);
         let Ok(OpenSink::Udp(socket, since)) = open(&old, &mut peer).await else { panic!("a UDP sink") };
         let due = OpenSink::Udp(socket, since - RESOLVE_INTERVAL);
-        let sink = write(&new, Some(due), &mut peer, Lines::default()).await;
+        let sink = reopen(&new, Some(due), &mut peer).await;
         let Ok(OpenSink::Udp(socket, _)) = sink else { panic!("a UDP sink") };
         assert_eq!(socket.peer_addr().unwrap(), addresses[1]);
     }
@@ -425,5 +432,24 @@ mod tests {
         {
             assert_eq!(next_address(&[first, first, second], failed), Some(expected));
         }
+    }
+
+    #[tokio::test]
+    async fn lines_wait_for_a_server_that_is_away() {
+        let address = flotilla_panics::free_addr().to_string();
+        let ((queue, task), mut lines) = (Queue::new(LogTo::SyslogTcp(address.clone())), Lines::default());
+        lines.add(|text| text.push(b'x'));
+        queue.push(lines);
+        let receive = async {
+            while !crate::Concern::all().iter().any(|concern| concern.contains(&address)) {
+                tokio::task::yield_now().await;
+            }
+            let (server, mut text) = (tokio::net::TcpListener::bind(&address).await.unwrap(), String::new());
+            let (mut stream, _) = timeout(WRITE_TIMEOUT * 2, server.accept()).await.unwrap().unwrap();
+            drop(queue);
+            tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut text).await.unwrap();
+            text
+        };
+        assert_eq!(tokio::join!(task, receive).1, "1 x");
     }
 }

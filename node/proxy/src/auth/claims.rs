@@ -3,7 +3,8 @@
 use std::{borrow::Cow, cell::OnceCell, collections::BTreeMap, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use serde_json::Value;
+use serde::de::IgnoredAny;
+use serde_json::{Deserializer, Map, Value, from_slice};
 
 /// The claims of a request's verified JWT; none by default. The payload is parsed only if a claim is looked up.
 #[derive(Clone, Default)]
@@ -64,8 +65,7 @@ impl Claims {
     fn claim(&self, name: &str) -> Option<&Value> {
         let payload = self.payload.get_or_init(|| {
             let json = self.token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
-            let claims = json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default();
-            Value::Object(flotilla_oidc::without_unverified_email(claims))
+            Value::Object(flotilla_oidc::without_unverified_email(parse_members(&json.unwrap_or_default())))
         });
         flotilla_oidc::find_claim(payload, name)
     }
@@ -83,6 +83,19 @@ impl Claims {
             Value::Null | Value::Array(_) | Value::Object(_) => None,
         })
     }
+}
+
+/// Parses each member of a verified JSON object on its own. A value that [`Value`] cannot hold, such as half of a surrogate
+/// pair, becomes an empty object, which matches no rule and fills no header.
+fn parse_members(mut json: &[u8]) -> Map<String, Value> {
+    let mut next = move || {
+        let after_separator = json.trim_ascii_start().get(1..)?;
+        let mut values = Deserializer::from_slice(after_separator).into_iter::<IgnoredAny>();
+        values.next()?.ok()?;
+        json = &after_separator[values.byte_offset()..];
+        Some(from_slice(&after_separator[..values.byte_offset()]).unwrap_or(Value::Object(Map::new())))
+    };
+    std::iter::from_fn(|| Some((next()?.as_str()?.to_owned(), next()?))).collect()
 }
 
 #[cfg(test)]
@@ -128,6 +141,25 @@ mod tests {
             assert!(value.is_empty() || received.insert(value.trim().to_owned()), "{sub}");
         }
         assert!(received.contains("a b") && received.contains(&u64::MAX.to_string()));
+    }
+
+    #[test]
+    fn no_claim_affects_another() {
+        let deep = "[".repeat(200) + &"]".repeat(200);
+        for odd in [r#""\ud83d""#, r#"["\udc00"]"#, "1e999", &deep, "false", r#""\",\"a\":2""#, r#"{"a":2}"#]
+        {
+            for space in ["", " \n"] {
+                let json =
+                    format!(r#" {{ "a" : 1 , "email_verified" : {odd} , "email" : "e" , "z" : true }} "#);
+                let claims =
+                    Claims::of_verified(format!(".{}.", URL_SAFE_NO_PAD.encode(json.replace(' ', space))));
+                assert_eq!(
+                    ["a", "email", "z"].map(|name| claims.header_value(name)),
+                    ["1", "", "true"],
+                    "{odd}"
+                );
+            }
+        }
     }
 
     #[test]

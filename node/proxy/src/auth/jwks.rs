@@ -1,6 +1,6 @@
 //! The JWKS that JWTs are verified against. It is a file, or is fetched and refreshed in the background.
 //!
-//! Worker threads read the latest key set without a lock. A token with an unknown `kid` triggers a refresh, but at most
+//! Worker threads read the latest key set without a lock. A token that no key verifies triggers a refresh, but at most
 //! once every few seconds, so that made-up key IDs cannot cause one fetch each.
 
 use std::{path::Path, sync::Arc, time::Duration};
@@ -175,7 +175,7 @@ impl Remote {
         }
     }
 
-    /// Replaces the keys with the server's, even if it has none left. Returns the `max-age` of the response.
+    /// Replaces the keys with the server's, even if it has none left. Returns for how long the response is fresh.
     async fn fetch(&self) -> Result<Option<Duration>, String> {
         let request = Request::get(&self.uri).header(header::ACCEPT, "application/json").body(Vec::new());
         let request = request.map_err(|error| error.to_string())?;
@@ -193,7 +193,7 @@ impl Remote {
         if document.keys.is_empty() {
             return Err("it has no usable key, so all tokens are rejected".to_owned());
         }
-        Ok(response.headers().get(header::CACHE_CONTROL).and_then(|value| max_age(value.to_str().ok()?)))
+        Ok(remaining_lifetime(response.headers()))
     }
 }
 
@@ -229,8 +229,10 @@ fn log_skipped(keys: &KeySet, app: &str) {
     }
 }
 
-/// Parses `max-age` from a `Cache-Control` value (RFC 9111 §5.2.2.1).
-fn max_age(cache_control: &str) -> Option<Duration> {
-    let seconds = cache_control.split(',').find_map(|part| part.trim().strip_prefix("max-age="))?;
-    seconds.trim_matches('"').parse().ok().map(Duration::from_secs)
+/// Returns `max-age` less `Age` (RFC 9111 §4.2).
+fn remaining_lifetime(headers: &http::HeaderMap) -> Option<Duration> {
+    let text = |name: &str| headers.get(name)?.to_str().ok();
+    let max_age = text("cache-control")?.split(',').find_map(|part| part.trim().strip_prefix("max-age="))?;
+    let age = text("age").and_then(|age| age.parse().ok()).unwrap_or(0);
+    Some(Duration::from_secs(max_age.trim_matches('"').parse::<u64>().ok()?.saturating_sub(age)))
 }

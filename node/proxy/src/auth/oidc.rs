@@ -35,7 +35,7 @@ pub(crate) struct Logins {
 
 /// The (host name, path prefix) pairs of an app that serves only certain paths of a host, such as `shop.example/api`;
 /// empty if the app serves only whole hosts.
-pub(crate) struct PathPrefixes(Vec<(String, String)>);
+pub(crate) struct PathPrefixes(BTreeSet<(String, String)>);
 
 /// The OpenID Connect rule of an app or route: the claims that a signed-in user must have, and the request headers that
 /// identify the user to the upstream target.
@@ -160,13 +160,22 @@ impl PathPrefixes {
     /// Returns the configured path prefix under which the app serves this request's `host` (without a port) and `path`; empty if the app
     /// serves all paths of the host.
     pub(crate) fn base(&self, host: &str, path: &str) -> &str {
+        self.find(host, path).map_or("", |(_, prefix)| prefix)
+    }
+
+    /// Returns the app's other prefixes on the host of this request, which share its session.
+    pub(crate) fn others(&self, host: &str, path: &str) -> Vec<&str> {
+        let Some(own) = self.find(host, path) else { return Vec::new() };
+        self.0.iter().filter(|it| it.0 == own.0 && it.1 != own.1).map(|it| it.1.as_str()).collect()
+    }
+
+    fn find(&self, host: &str, path: &str) -> Option<&(String, String)> {
         let matches = |(pattern, prefix): &&(String, String)| {
             let host = host.to_ascii_lowercase();
             pattern.strip_prefix('*').map_or(host == *pattern, |suffix| host.ends_with(suffix))
                 && path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
         };
-        let matching = self.0.iter().filter(matches).map(|(_, prefix)| prefix.as_str());
-        matching.max_by_key(|prefix| prefix.len()).unwrap_or_default()
+        self.0.iter().filter(matches).max_by_key(|(_, prefix)| prefix.len())
     }
 }
 

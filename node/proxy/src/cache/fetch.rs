@@ -10,7 +10,7 @@ use super::{
     CachePolicy,
     complete_body::CompleteBody,
     fill::FillWriter,
-    freshness::{self, Credentials, Freshness, RequestTraits},
+    freshness::{Credentials, Freshness, RequestTraits},
     partition::{Key, Partition},
     purge::has_tag,
     response::{Body, CachedResponse, Metadata},
@@ -150,8 +150,7 @@ impl Registration {
 
 impl Lookup<'_> {
     pub(crate) fn traits(&self) -> RequestTraits {
-        let Lookup { request, credentials, shares_cache, .. } = *self;
-        RequestTraits { credentials, forbids_storing: freshness::forbids_storing(request), shares_cache }
+        RequestTraits::of(self.request, self.credentials, self.shares_cache)
     }
 
     /// Returns for how many milliseconds a cached response has been stale, or `None` while it is fresh. Returns

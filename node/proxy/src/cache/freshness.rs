@@ -42,19 +42,24 @@ impl Credentials {
     /// The number of variants of [`Credentials`].
     pub(super) const COUNT: usize = Credentials::Rewritten as usize + 1;
 
-    /// Whether a header is named like a credential, as `X-Api-Key` and `Private-Token` are. A wrong match costs only hits.
+    /// Whether a header or query parameter is named like a credential, as `X-Api-Key` is. A wrong match costs only hits.
     pub(crate) fn may_be_in(name: &[u8]) -> bool {
-        const ENDINGS: [&[u8]; 10] = [
+        const ENDINGS: [&[u8]; 15] = [
             b"cookie",
             b"key",
             b"token",
             b"auth",
+            b"authentication",
             b"authorization",
             b"session",
             b"sessionid",
             b"secret",
             b"password",
             b"jwt",
+            b"sig",
+            b"signature",
+            b"hmac",
+            b"expires",
         ];
         name.split(|byte| matches!(byte, b'-' | b'_')).any(|word| {
             ENDINGS
@@ -72,6 +77,10 @@ pub(crate) struct RequestTraits {
     pub(crate) forbids_storing: bool,
     /// Whether the request's route declares that its responses are the same for every user.
     pub(crate) shares_cache: bool,
+    /// Whether the URL has a query. Any query may be a signature that expires, so no lifetime is guessed.
+    pub(crate) has_query: bool,
+    /// Whether a query parameter is named like a credential, which also rules out `default_ttl`.
+    pub(crate) has_signed_query: bool,
 }
 
 /// How long a cached response may be served. All times are in milliseconds.
@@ -106,16 +115,20 @@ pub(crate) struct Arrival {
 }
 
 impl RequestTraits {
+    pub(super) fn of(request: &Head, credentials: Credentials, shares_cache: bool) -> Self {
+        let query = if shares_cache { "" } else { request.query() };
+        let mut names = query.split(['&', ';']).filter_map(|pair| pair.split_once('='));
+        let has_signed_query = names.any(|(name, _)| Credentials::may_be_in(name.as_bytes()));
+        let forbids_storing =
+            directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"));
+        Self { credentials, forbids_storing, shares_cache, has_query: !query.is_empty(), has_signed_query }
+    }
+
     /// Whether a 304 to this request would confirm a body that was fetched with the credentials `stored`. The files of
     /// two users can have the same validators, which are often made of only a time and a size.
     pub(crate) fn may_validate(self, stored: Credentials) -> bool {
         self.shares_cache || self.credentials.max(stored) == Credentials::None
     }
-}
-
-/// Whether a request has `Cache-Control: no-store`.
-pub(super) fn forbids_storing(request: &Head) -> bool {
-    directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"))
 }
 
 /// Computes how long a complete response to a GET request may be served from the cache. Returns `None` if the response
@@ -135,7 +148,7 @@ pub(crate) fn evaluate(
     let explicit = if directives.no_cache { Some(0) } else { explicit_lifetime(&directives, response, date) };
     let lifetime = match explicit {
         Some(seconds) => seconds * 1000,
-        None => implicit_lifetime(config, &directives, response, date)?,
+        None => implicit_lifetime(config, request, &directives, response, date)?,
     };
     // `Expires: <now>` is no lifetime, even from a server whose cached `Date` lags behind.
     let remaining =
@@ -174,8 +187,9 @@ pub(crate) fn evaluate(
         lifetime,
         initial_age,
         while_revalidating,
-        if_error,
-        if_unreachable,
+        // A refresh in the foreground hides the failures that one in the background would.
+        if_error: if_error.max(while_revalidating),
+        if_unreachable: if_unreachable.max(while_revalidating),
         credentials_max,
     })
 }
@@ -212,6 +226,7 @@ fn explicit_lifetime(directives: &Directives, response: &Head, date: u64) -> Opt
 /// default or heuristic lifetime applies.
 fn implicit_lifetime(
     config: &CacheConfig,
+    request: RequestTraits,
     directives: &Directives,
     response: &Head,
     date: u64,
@@ -219,12 +234,14 @@ fn implicit_lifetime(
     // RFC 9110 §15.1.
     let is_cacheable_by_default =
         matches!(response.status(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501);
-    let unchanged_for = date.saturating_sub(first_date(response, b"last-modified").unwrap_or(date));
-    let lifetime = if is_cacheable_by_default && config.default_ttl > Duration::ZERO {
-        millis(config.default_ttl)
-    } else {
-        (unchanged_for * 1000 / HEURISTIC_DIVISOR).min(millis(config.heuristic_max))
-    };
+    let modified = first_date(response, b"last-modified").filter(|_| !request.has_query);
+    let unchanged_for = date.saturating_sub(modified.unwrap_or(date));
+    let lifetime =
+        if is_cacheable_by_default && config.default_ttl > Duration::ZERO && !request.has_signed_query {
+            millis(config.default_ttl)
+        } else {
+            (unchanged_for * 1000 / HEURISTIC_DIVISOR).min(millis(config.heuristic_max))
+        };
     (directives.public || is_cacheable_by_default && lifetime > 0).then_some(lifetime)
 }
 
@@ -253,8 +270,13 @@ mod tests {
     use super::*;
 
     const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
-    const ANONYMOUS: RequestTraits =
-        RequestTraits { credentials: Credentials::None, forbids_storing: false, shares_cache: false };
+    const ANONYMOUS: RequestTraits = RequestTraits {
+        credentials: Credentials::None,
+        forbids_storing: false,
+        shares_cache: false,
+        has_query: false,
+        has_signed_query: false,
+    };
 
     /// Computes the cache freshness of a test response that arrives at [`DATE`]. In `response`, the status and the
     /// headers are separated by `|`.

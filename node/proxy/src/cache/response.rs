@@ -136,22 +136,22 @@ impl CachedResponse {
 
     /// Makes a request conditional on this response's validators (RFC 9111 §4.3.1). Returns false if it has none.
     pub(crate) fn add_validators(&self, request: &mut Head) -> bool {
-        let pairs = [(&b"etag"[..], "If-None-Match"), (b"last-modified", "If-Modified-Since")];
-        let mut validators =
-            pairs.map(|(name, condition)| Some((condition, self.head.get_all_named(name).next()?)));
-        if validators[0].is_some() {
-            // A server that evaluates only the date would confirm a response whose entity tag has changed.
-            validators[1] = None;
-        }
-        validators.iter().flatten().for_each(|(condition, value)| request.add(condition, &[value]));
-        validators.iter().any(Option::is_some)
+        self.validator().inspect(|(_, condition, value)| request.add(condition, &[value])).is_some()
     }
 
-    /// Whether this cached response and the upstream response `newer` both have an `ETag`, and the two differ. The weak
+    /// Returns the name, the condition and the value of the one validator in use. Given both, a server that evaluates
+    /// only the date would confirm a response whose entity tag has changed.
+    fn validator(&self) -> Option<(&[u8], &str, &[u8])> {
+        [(&b"etag"[..], "If-None-Match"), (b"last-modified", "If-Modified-Since")]
+            .into_iter()
+            .find_map(|(name, condition)| Some((name, condition, self.head.get_all_named(name).next()?)))
+    }
+
+    /// Whether the upstream response `newer` has another value for the validator of this cached response. The weak
     /// prefix `W/` is ignored: a server that compresses responses often adds it to the full response, but not to a 304.
-    pub(crate) fn has_other_etag(&self, newer: &Head) -> bool {
-        let [own, other] = [&self.head, newer].map(|head| head.get_all_named(b"etag").next().map(opaque));
-        own.zip(other).is_some_and(|(own, other)| own != other)
+    pub(crate) fn has_other_validator(&self, newer: &Head) -> bool {
+        let Some((name, _, own)) = self.validator() else { return false };
+        newer.get_all_named(name).next().is_some_and(|other| opaque(own) != opaque(other))
     }
 
     /// Whether the body of the upstream response `newer` can be sent to a client that has received this head.
@@ -159,7 +159,8 @@ impl CachedResponse {
         let [own, other] = [&self.head, newer].map(|head| head.get_all_named(b"content-encoding"));
         self.head.status() == newer.status()
             && self.length().is_none_or(|length| newer.framing().content_length == Some(length))
-            && !self.has_other_etag(newer)
+            // Generated pages state the current time as `Last-Modified`.
+            && !(self.head.get_all_named(b"etag").next().is_some() && self.has_other_validator(newer))
             && own.eq(other)
     }
 

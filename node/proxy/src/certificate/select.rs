@@ -74,6 +74,40 @@ pub struct Strictness {
     lacks_http2: bool,
 }
 
+/// Orders the apps that share a host by the clients that a handshake with them would fail. The lowest fails the fewest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HandshakeRank {
+    /// Whether the app has no certificate for the host, and whether it has no valid one.
+    defects: (bool, bool),
+    is_internal: bool,
+    strictness: Strictness,
+}
+
+impl HandshakeRank {
+    /// `certificate` is the app's best one for the host, and `is_internal` whether the app requests the internal CA.
+    pub fn new(certificate: Option<Rank>, is_internal: bool, strictness: Strictness) -> Self {
+        let defects = (certificate.is_none(), certificate.is_none_or(|it| it.validity != Validity::Valid));
+        let is_internal = is_internal || certificate.is_some_and(|it| it.kind == Kind::Internal);
+        Self { defects, is_internal, strictness }
+    }
+
+    /// Chooses the app for the handshakes of a host of which apps name only path prefixes; `None` without `prefixes`.
+    /// Also returns whether it counts as the app of the whole host, as a wildcard does that is not of another owner.
+    pub fn choose<T: Copy>(
+        prefixes: impl Iterator<Item = T>,
+        wildcard: Option<T>,
+        catch_all: Option<T>,
+        rank: impl Fn(&T) -> Self,
+        is_foreign_to: impl Fn(T, T) -> bool,
+    ) -> Option<(T, bool)> {
+        let prefix = prefixes.min_by_key(&rank)?;
+        let whole =
+            wildcard.filter(|it| !is_foreign_to(*it, prefix) && rank(it).defects <= rank(&prefix).defects);
+        let best = || [wildcard, Some(prefix), catch_all].into_iter().flatten().min_by_key(&rank);
+        Some((whole.or_else(best)?, whole.is_some()))
+    }
+}
+
 impl Strictness {
     pub fn new(requires_certificate: bool, min_version: TlsVersion, alpn: &[String]) -> Self {
         let [http1, http2] = ["http/1.1", "h2"].map(|name| alpn.iter().any(|own| own == name));

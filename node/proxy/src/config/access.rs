@@ -154,7 +154,7 @@ pub struct JwtConfig {
     pub header: String,
     /// Allowed clock skew between the token's issuer and this node.
     pub leeway: Duration,
-    /// Refresh interval of the JWKS, if its response specifies no cache lifetime.
+    /// Refresh interval of the JWKS, if its response specifies no shorter cache lifetime.
     pub refresh: Duration,
     /// Minimum time between two JWKS fetches, however many tokens refer to an unknown key.
     pub refresh_floor: Duration,

@@ -2,13 +2,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    hash::{DefaultHasher, Hash as _, Hasher as _},
     sync::Arc,
 };
 
 use super::{
     AccessConfig, Additions, AppConfig, CacheConfig, CompressionConfig, CorsConfig, ErrorPageConfig,
-    FilterConfig, Limits, LogConfig, MetricsDetail, PoolConfig, PortConfig, RetryConfig, RoutePolicy,
-    Timeouts, TraceConfig,
+    FilterConfig, Limits, LogConfig, MetricsDetail, PoolConfig, PortConfig, RetryConfig, RouteConfig,
+    RoutePolicy, Timeouts, TraceConfig,
 };
 
 /// An [`AppConfig`] in which each route is reduced to its name and policy. The remaining route data, which can be most
@@ -25,6 +26,10 @@ pub(crate) struct AppSettings {
     pub(crate) login_claims: BTreeSet<(String, String)>,
     /// Whether the app or any route has forward auth or `ext_authz`.
     pub(crate) has_auth_service: bool,
+    /// Whether an allow or deny list, or the expression of a route, depends on the client's address.
+    pub(crate) has_address_rules: bool,
+    /// A hash of what decides who may use the app; `None` if it is open to all.
+    pub(crate) guards: Option<u64>,
     /// See [`super::RouteConfig::host_headers`].
     pub(crate) host_headers: Vec<(String, String)>,
     pub(crate) cache_scope: super::CacheScope,
@@ -68,6 +73,35 @@ impl AppSettings {
     }
 }
 
+fn matches_on_address(route: &RouteConfig) -> bool {
+    route.expr.as_ref().is_some_and(|expr| expr.contains("source.ip"))
+}
+
+/// Filters and layers count, because they may authenticate.
+fn hash_guards(config: &AppConfig) -> Option<u64> {
+    let (AppConfig { access, filters, default_filters, layers, .. }, open) =
+        (config, AccessConfig::default());
+    let routes = Vec::from_iter(config.routes.iter().filter_map(|route| {
+        let RouteConfig { hosts, path, other_paths, methods, headers, query, expr, policy, .. } = route;
+        let own = policy.as_ref().map(|it| (&it.access, it.skips_app_access, &it.filters));
+        let own = own.filter(|own| *own != (&open, false, &None));
+        (own.is_some() || matches_on_address(route)).then_some((
+            hosts,
+            path,
+            other_paths,
+            methods,
+            headers,
+            query,
+            expr,
+            own,
+        ))
+    }));
+    let mut hasher = DefaultHasher::new();
+    (access, filters, default_filters, layers, &routes).hash(&mut hasher);
+    (*access != open || !filters.is_empty() || !layers.is_empty() || !routes.is_empty())
+        .then(|| hasher.finish())
+}
+
 impl From<AppConfig> for AppSettings {
     fn from(config: AppConfig) -> Self {
         Self::new(config, Additions::default())
@@ -80,6 +114,9 @@ impl AppSettings {
             (identity_headers(&config), super::CacheScope::of(&config, &additions));
         let login_claims = login_claims(&config, &additions);
         let has_auth_service = config.access_configs().any(|it| it.forward.is_some() || it.grpc.is_some());
+        let has_address_rules = config.access_configs().any(|it| !it.allow.is_empty() || !it.deny.is_empty())
+            || config.routes.iter().any(matches_on_address);
+        let guards = hash_guards(&config);
         let AppConfig {
             routes,
             app,
@@ -112,6 +149,8 @@ impl AppSettings {
             identity_headers,
             login_claims,
             has_auth_service,
+            has_address_rules,
+            guards,
             host_headers: Vec::new(),
             cache_scope,
             additions: Arc::new(additions),

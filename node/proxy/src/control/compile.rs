@@ -210,6 +210,14 @@ pub(crate) fn compile(
             }
         })
         .collect::<Result<_, _>>()?;
+    for filter in filters.iter().filter(|filter| filter.pending_target().is_some()) {
+        let (filter, on_change) = (Arc::clone(filter), Arc::clone(&compiler.on_change));
+        let notify = async move {
+            filter.wait_for_first_calls().await;
+            on_change(&filter.setup.app, &[]);
+        };
+        compiler.tasks.spawn_on(notify, compiler.runtime);
+    }
     let pools = running.iter().map(|running| Pool {
         name: running.name.as_str().into(),
         upstream: Arc::clone(&running.upstream),

@@ -49,14 +49,12 @@ pub(super) struct Port {
     reserving: Vec<Claimant>,
     /// When the last of the apps that are being removed from the port stops receiving traffic.
     closes_at: Option<Instant>,
-    /// Number of apps that the port routes traffic to, including apps that are being removed from the port.
-    routed_count: usize,
     closing_count: usize,
     /// The socket options currently set on the port's listening sockets.
     options: Option<SocketOptions>,
-    /// Of the apps that share the port, the one that most recently activated a config generation. It has the newest
-    /// values of the settings that apply to the whole port.
-    last_switched: Option<Arc<str>>,
+    /// The apps that get traffic, by their generation. The last sets what applies to the whole port, because the
+    /// rollouts that change that end independently.
+    by_generation: BTreeSet<(u64, Arc<str>)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -72,6 +70,8 @@ pub(super) enum PortStage {
 pub(super) struct PortOwner {
     pub(super) binding: Arc<PortBinding>,
     pub(super) stage: OwnerStage,
+    /// Its key in [`Port::by_generation`].
+    generation: u64,
     /// The host names that this app has reserved on the port, because one of its prepared or serving config generations
     /// uses them. No other app may use them, and the port stays open while any is reserved. They are also recorded in
     /// [`Port::held`].
@@ -140,6 +140,7 @@ impl PortOwner {
         PortOwner {
             binding,
             stage: OwnerStage::Waiting,
+            generation: 0,
             holds: HashSet::new(),
             claims: HashMap::new(),
             routed: HashSet::new(),
@@ -195,10 +196,9 @@ impl Port {
             names: HostRouter::new(address, Arc::clone(&claims.published)),
             reserving: claims.reserving(address),
             closes_at: None,
-            routed_count: 0,
             closing_count: 0,
             options: None,
-            last_switched: None,
+            by_generation: BTreeSet::new(),
         }
     }
 
@@ -344,8 +344,7 @@ impl Port {
         is_releasing: impl Fn(&str, &HostClaim) -> bool,
     ) -> Vec<Arc<str>> {
         let config = &active.generation.config;
-        let app = Arc::clone(&config.app);
-        self.last_switched = Some(Arc::clone(&app));
+        let (app, generation) = (Arc::clone(&config.app), config.generation);
         let mut evicted = Vec::new();
         if self.closing_count > 0 {
             let key = self.listener.key();
@@ -374,10 +373,16 @@ impl Port {
             && port_owner.routed == names
             && port_owner.takes_all_alone == claims.takes_all_alone;
         self.closing_count -= usize::from(matches!(port_owner.stage, OwnerStage::Closing { .. }));
-        self.routed_count += usize::from(!port_owner.stage.is_routed());
+        self.by_generation
+            .remove(&(std::mem::replace(&mut port_owner.generation, generation), Arc::clone(&app)));
+        self.by_generation.insert((generation, Arc::clone(&app)));
         port_owner.stage = OwnerStage::Serving;
         port_owner.claims = claims.names;
         if is_listed && evicted.is_empty() {
+            let published = self.listener.bindings.load().as_ref().map(|bindings| bindings.first.id);
+            if self.update_settings().map(|binding| binding.id) != published {
+                self.publish();
+            }
             return evicted;
         }
         let before = std::mem::replace(&mut port_owner.routed, names.clone());
@@ -393,15 +398,17 @@ impl Port {
     /// Follows a change of the claims or the groups.
     pub(super) fn update_ownership(&mut self, claims: &Claims) {
         self.reserving = claims.reserving(SocketAddr::new(self.listener.address, self.listener.port));
-        if self.routed_count == 1 {
+        if self.by_generation.len() == 1 {
             self.publish();
         }
     }
 
     /// Starts listening on the port's bound sockets, if an app serves the port and the sockets are not listening yet.
     pub(super) fn listen(&mut self) -> Option<Effect> {
-        let options =
-            self.options.as_ref().filter(|_| self.stage == PortStage::Bound && self.routed_count > 0)?;
+        let options = self
+            .options
+            .as_ref()
+            .filter(|_| self.stage == PortStage::Bound && !self.by_generation.is_empty())?;
         if let Err(error) = self.sockets.listen(options.backlog) {
             let ListenerState { address, port, .. } = *self.listener;
             tracing::error!(%address, port, %error, "failed to listen");
@@ -411,9 +418,22 @@ impl Port {
         Some(Effect::Listen { listener: Arc::clone(&self.listener), sockets: Arc::clone(&self.sockets) })
     }
 
+    /// Sets the socket options of the newest generation, and returns an app with its port settings. While the apps agree,
+    /// that is always the same one.
+    fn update_settings(&mut self) -> Option<Arc<PortBinding>> {
+        let newest = Arc::clone(&self.owner(&self.by_generation.last()?.1)?.binding);
+        let (active, key) = (newest.active.load_full()?, self.listener.key());
+        if let Some(config) = port_config(active.port_generation(), key) {
+            self.set_options(&config.socket);
+        }
+        let catch_all = self.names.catch_all.as_ref().and_then(|binding| self.owners.get(&binding.app));
+        let first = catch_all.or_else(|| self.owners.values().find(|it| it.stage.is_routed()))?;
+        Some(if first.differs_from(&active, key) { newest } else { Arc::clone(&first.binding) })
+    }
+
     /// Sets the options of the port's listening sockets. A change applies to connections that are accepted from then
     /// on.
-    pub(super) fn set_options(&mut self, options: &SocketOptions) {
+    fn set_options(&mut self, options: &SocketOptions) {
         if self.options.as_ref() == Some(options) {
             return;
         }
@@ -462,17 +482,21 @@ impl Port {
                 if until <= now && self.stage == PortStage::Listening =>
             {
                 // A load balancer retries a refused connection, but not a 404, so the last apps leave with the port.
-                let is_last = self.routed_count == 1
-                    || self.closing_count == self.routed_count && matches!(departure, Departure::Graceful(_));
+                let is_last = self.by_generation.len() == 1
+                    || self.closing_count == self.by_generation.len()
+                        && matches!(departure, Departure::Graceful(_));
                 if !is_last {
                     metrics::set_listener_state(app, self.listener.port, false, false);
                     metrics::record_drain_duration(app, now.saturating_duration_since(since));
                     self.remove_owner(app);
                     self.publish();
-                } else if let Some(until) = self.closes_at.filter(|at| *at > now && self.routed_count > 1) {
+                } else if let Some(until) =
+                    self.closes_at.filter(|at| *at > now && self.by_generation.len() > 1)
+                {
                     self.set_stage(app, OwnerStage::Closing { since, until });
                 } else if others_hold() {
-                    // Keep serving until the other apps that hold the port start to serve it.
+                    // The port stays open until the other apps that hold it start to serve it.
+                    self.keep_only_held_hosts(app);
                     self.set_stage(app, OwnerStage::Closing { since, until: now + horizon });
                 } else {
                     self.stage = PortStage::Releasing;
@@ -484,13 +508,22 @@ impl Port {
         false
     }
 
+    /// Ends the traffic of a closing app, except for the hosts that a waiting app will take over.
+    fn keep_only_held_hosts(&mut self, app: &Arc<str>) {
+        let Some(port_owner) = self.owners.get_mut(app) else { return };
+        let is_held =
+            |claim: &HostClaim| self.held.contains_key(claim) || self.held.contains_key(&HostClaim::Any);
+        let ended: HashSet<_> = port_owner.routed.extract_if(|claim| !is_held(claim)).collect();
+        port_owner.takes_all_alone &= ended.is_empty();
+        self.reassign_hosts(app, &ended);
+        self.publish();
+    }
+
     /// Whether an app that is being removed from a shared port disagrees with the remaining apps on settings that apply
     /// to the whole port.
     fn is_outdated(&self, leaving: &PortOwner) -> bool {
         let stays = |other: &&PortOwner| other.stage == OwnerStage::Serving && other.is_held();
-        // Prefer the app that introduced the new settings: all others may be about to leave as well.
-        let latest = self.last_switched.as_ref().and_then(|app| self.owner(app)).filter(stays);
-        let staying = latest.or_else(|| self.owners.values().map(Box::as_ref).find(stays));
+        let staying = self.by_generation.iter().rev().filter_map(|(_, app)| self.owner(app)).find(stays);
         let active = staying.and_then(|other| other.binding.active.load_full());
         active.is_some_and(|active| leaving.differs_from(&active, self.listener.key()))
     }
@@ -536,15 +569,16 @@ impl Port {
         for claim in &port_owner.holds {
             self.release_host(app, claim);
         }
-        self.routed_count -= usize::from(port_owner.stage.is_routed());
+        self.by_generation.remove(&(port_owner.generation, Arc::clone(app)));
         self.closing_count -= usize::from(matches!(port_owner.stage, OwnerStage::Closing { .. }));
     }
 
-    fn publish(&self) {
+    fn publish(&mut self) {
+        let Some(with_settings) = self.update_settings() else { return };
         let mut routed = self.owners.values().filter(|port_owner| port_owner.stage.is_routed());
         let Some(first) = routed.next() else { return };
         let is_http = first.binding.active.load().as_ref().is_some_and(|active| active.protocol.is_http());
-        let (app, is_alone) = (&first.binding.app, self.routed_count == 1);
+        let (app, is_alone) = (&first.binding.app, self.by_generation.len() == 1);
         let has_group = self.names.ownership.load().has_group(app);
         let is_reserved_for_others =
             self.reserving.iter().any(|other| *other != Claimant::App(Arc::clone(app)));
@@ -561,8 +595,9 @@ impl Port {
                 let open = open.or_else(|| all.min_by_key(|it| it.restrictions));
                 PortBindings {
                     exclusive: None,
-                    no_sni_default: (is_http || is_alone).then(|| Arc::clone(&open.unwrap_or(first).binding)),
-                    first: Arc::clone(&first.binding),
+                    no_sni_default: (is_http || is_alone && !first.routed.is_empty())
+                        .then(|| Arc::clone(&open.unwrap_or(first).binding)),
+                    first: with_settings,
                     hosts: self.names.clone(),
                     has_sole_app,
                 }

@@ -83,6 +83,7 @@ impl ControlState {
             removed: None,
             split: None,
             has_http3: false,
+            lacks_proxy_header: false,
             is_probe_listener: true,
             udp_responses: config.answers,
             balances_datagrams: config.answers > 0,

@@ -37,7 +37,8 @@ pub struct GenerationStatus {
     /// computed from the configuration that its ports actually use.
     pub digest: [u8; 32],
     pub ports: Vec<PortStatus>,
-    /// Also has the JWKS servers and OpenID providers whose keys are missing, in pools named `access:…`.
+    /// Also has the JWKS servers and OpenID providers whose keys are missing, in pools named `access:…`, and the filters
+    /// whose first calls have not ended, in pools named `filter:…`.
     pub targets: Vec<TargetStatus>,
     /// Number of sessions, requests and tunnels that still use this version of the app's configuration.
     pub pins: u64,
@@ -120,11 +121,10 @@ impl ControlState {
         let ports = self.entry(app, generation)?.generation.config.ports.iter();
         ports.filter(|config| config.proxy_protocol == ProxyProtocol::Off).find_map(|config| {
             let port = self.ports.get(&PortKey::from_config(config))?;
-            // A load balancer cannot stop sending a header that is required.
-            let is_optional = filters(port.owner(app)?)?.proxy_protocol == ProxyProtocol::Accept;
+            let takes_headers = filters(port.owner(app)?)?.proxy_protocol != ProxyProtocol::Off;
             // Any app of a shared port may supply the settings for a new connection.
             let mut all = port.owners.values().map(Box::as_ref).filter_map(filters);
-            (is_optional && all.any(|one| one.has_recent_header())).then_some(config.port)
+            (takes_headers && all.any(|one| one.has_recent_header())).then_some(config.port)
         })
     }
 }

@@ -40,7 +40,7 @@ impl Fixture {
                     Default::default(),
                     &self.strategies,
                     &Layers::default(),
-                    &Filters::default(),
+                    &Filters::new(crate::limit::memory::MemoryBudget::unlimited().into()),
                     1,
                 )
                 .unwrap(),
@@ -200,7 +200,7 @@ async fn a_port_moves_to_another_app_without_closing_but_not_while_it_is_served(
             Default::default(),
             &fixture.strategies,
             &Layers::default(),
-            &Filters::default(),
+            &Filters::new(crate::limit::memory::MemoryBudget::unlimited().into()),
             1,
         )
         .unwrap(),

@@ -3,7 +3,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 
@@ -14,7 +17,8 @@ use self::context::FilterContext;
 use super::state::Generation;
 use crate::{
     config::{AppConfig, FilterConfig},
-    limit::lock,
+    limit::{lock, memory::MemoryBudget},
+    upstream::{Resolution, TargetStatus},
 };
 
 pub(crate) mod context;
@@ -24,11 +28,15 @@ pub(crate) type Instance = flotilla_filter::Instance<FilterContext>;
 
 /// Maximum time that a WebAssembly filter may take to start. Some load thousands of rules.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a new filter waits for the calls that it made at its start. One of them may be a long poll.
+const FIRST_CALLS_TIMEOUT: Duration = Duration::from_secs(5);
+/// The memory that the compiler takes for each byte of code. A Go module with 5.4 MiB of code took 260 MiB.
+const COMPILE_BYTES_PER_BYTE: u64 = 48;
 
 /// The WebAssembly filters in use. Config generations with identical filters share them, including their runtime
 /// state.
-#[derive(Default)]
 pub(crate) struct Filters {
+    memory: Arc<MemoryBudget>,
     chains: Mutex<Vec<Weak<[Arc<Filter>]>>>,
     /// For each app, the generations whose filters run without requests. A filter calls the pools of the first that has it.
     pub(crate) running: Mutex<BTreeMap<Arc<str>, Vec<Arc<Generation>>>>,
@@ -44,6 +52,11 @@ pub(crate) struct Filter {
     /// The outcome of the latest attempt to start a spare instance of the WebAssembly filter: one that is started in
     /// advance, for a worker thread to take when needed.
     started: watch::Sender<StartOutcome>,
+    /// How many workers still wait for the calls that their first instance made at its start.
+    loading: watch::Sender<usize>,
+    /// Whether `concern` is raised, which takes a lock to find out.
+    is_bypassed: AtomicBool,
+    concern: crate::Concern,
 }
 
 /// Pre-started instances of a WebAssembly filter that no worker has taken yet.
@@ -59,6 +72,10 @@ pub(crate) enum StartOutcome {
 }
 
 impl Filters {
+    pub(crate) fn new(memory: Arc<MemoryBudget>) -> Self {
+        Self { memory, chains: Mutex::default(), running: Mutex::default(), stores: Stores::default() }
+    }
+
     /// Starts the WebAssembly filters of an app, or reuses running ones. Each filter needs one instance per worker
     /// thread.
     pub(crate) fn get_or_start(
@@ -86,12 +103,26 @@ impl Filters {
                 .flat_map(|chain| chain.iter())
                 .chain(&chain)
                 .find(|other| other.config.module.digest() == filter.module.digest());
-            let started = Filter::start(config, filter, same_code, &shared, workers);
+            let program =
+                same_code.map_or_else(|| self.compile(filter.module.bytes()), |it| Ok(it.program.clone()));
+            let started =
+                program.and_then(|program| Filter::start(config, filter, program, &shared, workers));
             chain.push(started.map_err(|error| format!("filter `{}`: {error}", filter.name))?);
         }
         let chain: Arc<[Arc<Filter>]> = chain.into();
         lock(&self.chains).push(Arc::downgrade(&chain));
         Ok(chain)
+    }
+
+    fn compile(&self, module: &[u8]) -> Result<Program<FilterContext>, String> {
+        let needed = code_bytes(module).unwrap_or(0) as u64 * COMPILE_BYTES_PER_BYTE;
+        let _reservation = self.memory.reserve(needed).ok_or_else(|| {
+            format!(
+                "not enough free memory: compiling the module takes about {} MiB",
+                needed.div_ceil(1 << 20)
+            )
+        })?;
+        Program::compile(module).map_err(|error| error.to_string())
     }
 
     /// Returns whether the app has or had running filters.
@@ -114,14 +145,10 @@ impl Filter {
     fn start(
         app: &AppConfig,
         config: &FilterConfig,
-        same_code: Option<&Arc<Filter>>,
+        program: Program<FilterContext>,
         shared: &Arc<Shared>,
         workers: usize,
     ) -> Result<Arc<Filter>, String> {
-        let program = match same_code {
-            Some(running) => running.program.clone(),
-            None => Program::compile(config.module.bytes()).map_err(|error| error.to_string())?,
-        };
         let program = program.with_options(config.module.options().clone());
         let setup = Arc::new(Setup {
             filter: Arc::clone(&config.name),
@@ -135,14 +162,49 @@ impl Filter {
         });
         // One extra instance, so that the first one to crash can be replaced immediately.
         let spares = (0..=workers).map(|_| Instance::start(&program, &setup));
-        let ready = spares.collect::<Result<_, _>>().map_err(|crash| crash.to_string())?;
+        let ready = spares.collect::<Result<Vec<_>, _>>().map_err(|crash| crash.to_string())?;
         Ok(Arc::new(Filter {
             config: config.clone(),
             program,
             setup,
+            loading: watch::Sender::new(if ready.iter().any(Instance::has_calls) { workers } else { 0 }),
+            is_bypassed: AtomicBool::new(false),
+            concern: crate::Concern::default(),
             spares: Mutex::new(Spares { ready, is_starting: false }),
             started: watch::Sender::new(StartOutcome::Started),
         }))
+    }
+
+    /// Describes the filter as an unresolved target until its first calls have ended, so that it gets no traffic before.
+    pub(crate) fn pending_target(&self) -> Option<TargetStatus> {
+        (*self.loading.borrow() > 0).then(|| TargetStatus {
+            pool: format!("filter:{}", self.config.name),
+            target: format!("the first calls of filter `{}`", self.config.name).into(),
+            resolution: Resolution::Pending,
+            endpoints: Vec::new(),
+        })
+    }
+
+    pub(crate) fn finish_first_calls(&self) {
+        self.loading.send_modify(|workers| *workers = workers.saturating_sub(1));
+    }
+
+    pub(crate) async fn wait_for_first_calls(&self) {
+        let mut loading = self.loading.subscribe();
+        drop(tokio::time::timeout(FIRST_CALLS_TIMEOUT, loading.wait_for(|workers| *workers == 0)).await);
+        self.loading.send_replace(0);
+    }
+
+    /// Records whether the latest request has continued after a failure of the filter.
+    pub(crate) fn set_bypassed(&self, is_bypassed: bool) {
+        if self.is_bypassed.load(Relaxed) != is_bypassed {
+            // Keeps the flag and the concern in step among workers.
+            let _spares = lock(&self.spares);
+            self.is_bypassed.store(is_bypassed, Relaxed);
+            let Setup { app, filter, .. } = &*self.setup;
+            let message = || format!("filter `{filter}` of app `{app}` fails, and requests pass unfiltered");
+            self.concern.set(is_bypassed.then(message));
+        }
     }
 
     /// Returns a receiver that is notified whenever an attempt to start a spare instance of the WebAssembly filter
@@ -191,5 +253,20 @@ impl Drop for SpareStart {
         spares.ready.extend(self.instance.take());
         spares.is_starting = false;
         self.filter.started.send_replace(outcome);
+    }
+}
+
+/// Returns the size of a module's code section. Data and debug information cost little to compile.
+fn code_bytes(module: &[u8]) -> Option<usize> {
+    const CODE_SECTION: u8 = 10;
+    let mut sections = module.get(8..)?;
+    loop {
+        let (id, rest) = sections.split_first()?;
+        let (leb128, rest) = rest.split_at(rest.iter().position(|byte| *byte < 0x80)? + 1);
+        let length = leb128.iter().rfold(0, |length, byte| (length << 7) | usize::from(byte & 0x7f));
+        sections = rest.get(length..)?;
+        if *id == CODE_SECTION {
+            return Some(length);
+        }
     }
 }

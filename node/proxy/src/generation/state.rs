@@ -14,7 +14,7 @@ use flotilla_http::head::Head;
 use super::listener_filters::ListenerFilters;
 use crate::{
     app_group::Membership,
-    config::{AppSettings, ClientAuth, PortConfig, Protocol},
+    config::{AppSettings, ClientAuth, PortConfig, Protocol, ProxyProtocol},
     generation::{filters::Filter, stats::SharedStats},
     limit::admission::ConnectionLimit,
     net::port_key::PortKey,
@@ -120,6 +120,9 @@ pub(crate) struct ActiveConfig {
     pub(crate) split: Option<TrafficSplit>,
     /// Whether the app serves HTTP/3 on the UDP port of the same number, which is then advertised to clients.
     pub(crate) has_http3: bool,
+    /// Whether this is the HTTP/3 port of a listener that takes PROXY headers. Its trusted proxies work at layer 4, so they
+    /// neither name the client of a datagram nor vouch for its headers.
+    pub(crate) lacks_proxy_header: bool,
     /// Whether this is a private loopback listener, used only by this node to probe a config generation.
     pub(crate) is_probe_listener: bool,
     /// Number of response datagrams expected for each client datagram; 0 = unknown.
@@ -152,14 +155,39 @@ pub(crate) struct TrafficSplit {
     /// The older of the two config generations between which a rollout splits traffic. It serves all clients that are
     /// not sent to the newer one. It never has a traffic split of its own.
     pub(crate) older: Arc<ActiveConfig>,
+    /// The hosts of the newer and of the older generation, if they differ.
+    pub(crate) hosts: Option<Arc<[HostClaims; 2]>>,
+}
+
+impl TrafficSplit {
+    pub(crate) fn new(newer: &ActiveConfig, percent: u8, older: ActiveConfig, key: PortKey) -> Self {
+        let [new, old] = [newer, &older].map(|active| {
+            let mut ports = active.generation.config.ports.iter().zip(&*active.generation.host_claims);
+            ports.find(|(port, _)| PortKey::from_config(port) == key).map(|(_, hosts)| hosts)
+        });
+        let hosts = new.zip(old).filter(|(new, old)| new.names != old.names);
+        let hosts = hosts.map(|(new, old)| Arc::new([new.clone(), old.clone()]));
+        Self { percent, older: Arc::new(older), hosts }
+    }
+
+    /// Returns the newer generation's share of a host and a path. What only one generation lists is not split, because the
+    /// other lacks its routes and access rules.
+    pub(crate) fn percent_of(&self, host: Option<&str>, path: Option<&str>) -> u8 {
+        let hosts = self.hosts.as_deref().zip(host);
+        match hosts.map(|(hosts, host)| hosts.each_ref().map(|hosts| hosts.matches(host, path))) {
+            Some([true, false]) => 100,
+            Some([false, true]) => 0,
+            _ => self.percent,
+        }
+    }
 }
 
 impl ActiveConfig {
     /// Returns a copy of the port's active configuration that marks the port as closing or not closing.
     pub(crate) fn with_closing(&self, closing: bool) -> ActiveConfig {
-        let split = self.split.as_ref().map(|TrafficSplit { percent, older }| TrafficSplit {
-            percent: *percent,
-            older: Arc::new(older.with_closing(closing)),
+        let split = self.split.as_ref().map(|split| TrafficSplit {
+            older: Arc::new(split.older.with_closing(closing)),
+            ..split.clone()
         });
         ActiveConfig { closing, split, ..self.clone() }
     }
@@ -181,7 +209,7 @@ impl ActiveConfig {
     ///
     /// HTTP requests are served by `successor`. TCP and UDP sessions keep their upstream targets, but use the IP allow
     /// and deny lists of `successor`. If `successor` requires credentials that this listener cannot check, all clients
-    /// are rejected.
+    /// are rejected. So they are if it has changed the guards of the listener, because its own were not written for this port.
     pub(crate) fn following(&self, successor: &Arc<Generation>, key: PortKey) -> ActiveConfig {
         let (last, ports) = (self.port_generation(), &successor.config.ports);
         let takes_requests = self.protocol.is_http() && ports.iter().any(|port| port.protocol.is_http());
@@ -196,7 +224,8 @@ impl ActiveConfig {
         };
         let is_enforceable = self.redirect.is_some()
             || (!successor.verifies_client_certificates || ports.iter().any(is_as_open))
-                && (takes_requests || !successor.policies.has_auth());
+                && (takes_requests || !successor.policies.has_auth())
+                && (last.config.guards.is_none() || last.config.guards == successor.config.guards);
         ActiveConfig {
             generation: Arc::clone(if takes_requests { successor } else { last }),
             access_rules: match is_enforceable {
@@ -252,10 +281,16 @@ impl ActiveConfig {
             .listener_filters
             .as_ref()
             .map(|filters| &filters.trusted_proxies)
-            .filter(|trusted| !trusted.is_empty());
+            .filter(|trusted| !trusted.is_empty() && !self.lacks_proxy_header);
         if trusted.is_some() || client_info.is_peer_trusted() {
             client_info.apply_forwarded_headers(request, trusted);
         }
+    }
+
+    /// Whether the address rules of either generation would be applied to a load balancer at `peer`, in place of its client.
+    pub(crate) fn lacks_client_address(&self, peer: IpAddr) -> bool {
+        self.lacks_proxy_header && self.generation.config.has_address_rules && self.trusts(peer)
+            || self.split.as_ref().is_some_and(|split| split.older.lacks_client_address(peer))
     }
 
     /// Whether `peer` is a trusted proxy.
@@ -288,8 +323,12 @@ impl ActiveConfig {
     /// list of ports.
     pub(crate) fn new(generation: &Arc<Generation>, index: usize) -> ActiveConfig {
         let port = &generation.config.ports[index];
-        let is_matching_http3 = |other: &PortConfig| {
-            other.protocol == Protocol::Http3 && (other.address, other.port) == (port.address, port.port)
+        let same_number = || {
+            generation
+                .config
+                .ports
+                .iter()
+                .filter(|other| (other.address, other.port) == (port.address, port.port))
         };
         ActiveConfig {
             generation: Arc::clone(generation),
@@ -303,7 +342,9 @@ impl ActiveConfig {
             split: None,
             has_http3: port.tls.is_some()
                 && port.protocol.is_http()
-                && generation.config.ports.iter().any(is_matching_http3),
+                && same_number().any(|other| other.protocol == Protocol::Http3),
+            lacks_proxy_header: port.protocol == Protocol::Http3
+                && same_number().any(|other| other.proxy_protocol != ProxyProtocol::Off),
             is_probe_listener: false,
             udp_responses: port.answers,
             balances_datagrams: port.answers > 0

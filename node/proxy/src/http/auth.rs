@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use flotilla_http::head::Head;
+use tokio::time::Instant;
 
 use super::{
     connection::{Connection, Downstream},
@@ -150,7 +151,7 @@ impl JwtAuth {
                 return Err(reject_token(JwtError::Malformed, metrics));
             }
             tokens.extend(cookies.next());
-            if cookies.next().is_some() {
+            if cookies.any(|other| Some(&other) != tokens.last()) {
                 return Err(ProxyError::BadRequest(BadRequest::RepeatedCredentials));
             }
         }
@@ -179,7 +180,7 @@ impl JwtAuth {
         loop {
             let watch = self.keys.subscribe();
             let is_current =
-                waited_since.is_some_and(|at| self.keys.is_current(at, self.config.refresh_floor));
+                || self.keys.is_current(waited_since.unwrap_or_else(Instant::now), self.config.refresh_floor);
             let set = self.keys.key_set();
             let checked = set
                 .as_ref()
@@ -187,7 +188,9 @@ impl JwtAuth {
             match checked {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(JwtError::UnknownKey)) | None if waited_since.is_none() => {}
-                Some(Err(reason)) if reason != JwtError::UnknownKey || is_current => {
+                // A new key may have the id of the old one.
+                Some(Err(JwtError::Signature)) if waited_since.is_none() && !is_current() => {}
+                Some(Err(reason)) if reason != JwtError::UnknownKey || is_current() => {
                     return Err(reject_token(reason, metrics));
                 }
                 Some(Err(_)) | None => {
@@ -195,7 +198,7 @@ impl JwtAuth {
                     return Err(ProxyError::AuthUnavailable);
                 }
             }
-            waited_since = Some(tokio::time::Instant::now());
+            waited_since = Some(Instant::now());
             with_timeout(connection, self.config.timeout, self.keys.refetch(watch)).await?;
         }
     }

@@ -21,6 +21,7 @@ use tokio::io::AsyncWrite;
 use super::{
     disconnect::{BlockedUpload, DisconnectWatch},
     splice::{self, RemainingBody},
+    upstream::ReplayBuffer,
 };
 use crate::{
     metrics::LocalCounter,
@@ -285,6 +286,8 @@ pub(crate) struct MessageWriter {
     /// The `splice(2)` pipe, which holds body bytes that have been read from the source but not yet written to the
     /// destination.
     pub(super) pipe: Option<Pipe>,
+    /// What a retry had yet to resend of the request body when the response head arrived.
+    pub(super) replay: Option<Box<ReplayBuffer>>,
     /// Number of bytes of the outgoing HTTP message written so far.
     written: u64,
 }
@@ -319,7 +322,7 @@ impl MessageWriter {
         self.suffix.clear();
         (self.prefix_sent, self.body_len, self.suffix_sent) = (0, 0, 0);
         (self.written, self.is_flushing) = (0, false);
-        self.pipe = None;
+        (self.pipe, self.replay) = (None, None);
     }
 
     /// Starts an outgoing HTTP message and returns the buffer for its start line and headers. Unsent messages without a
@@ -387,7 +390,11 @@ impl MessageWriter {
     pub(super) fn is_blocked(&self, source: &impl BodySource) -> bool {
         // On a framed stream, the head has been sent separately and stays in `prefix`.
         let has_text = self.has_pending() && !self.is_framed;
-        has_text || self.is_flushing || self.pipe.is_some() || !source.bytes().is_empty()
+        has_text
+            || self.is_flushing
+            || self.pipe.is_some()
+            || self.replay.is_some()
+            || !source.bytes().is_empty()
     }
 
     /// Sets whether large parts of an HTTP body may be moved between sockets with `splice(2)`, without copying through

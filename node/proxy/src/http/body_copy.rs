@@ -15,7 +15,7 @@ use super::{
     deadline::{Deadline, TimeoutKind},
     filter::{Direction, FilterChain, FilteredBody},
     splice,
-    upstream::{UploadState, UpstreamResponse},
+    upstream::{ReplayBody, UploadState, UpstreamResponse},
 };
 use crate::{
     config::Timeouts,
@@ -26,6 +26,9 @@ use crate::{
     upstream::conn::UpstreamIo,
     worker::Worker,
 };
+
+/// Ends a call whose target has failed. Clients reconnect after UNAVAILABLE, but report a reset as INTERNAL.
+const GRPC_UNAVAILABLE: &[u8] = b"grpc-status: 14\r\ngrpc-message: the target broke off the call\r\n";
 
 /// Forwards the request and response bodies between the client and the upstream, once the response head has been
 /// received. By then, the request head and the response head have each either been sent or been queued in the
@@ -55,6 +58,8 @@ pub(super) struct BodyCopy<'a, C> {
 pub(super) struct CopyState {
     /// Whether the upstream endpoint stopped sending the response before it was complete.
     pub(super) is_truncated: bool,
+    /// Whether the response can report that in gRPC trailers.
+    pub(super) is_grpc: bool,
     /// Whether copying the request and response bodies had to wait for I/O at least once.
     pub(super) has_waited: bool,
     /// Whether the rest of the request body cannot be sent because the upstream endpoint is not accepting more data.
@@ -191,14 +196,13 @@ impl<C: Downstream> BodyCopy<'_, C> {
         };
         let (to, sent) = (&mut upstream_response.conn.stream, &metrics.sent_upstream);
         let chain = chain.as_deref_mut().filter(|chain| chain.filters_body(Direction::Request));
-        let moved = match chain {
-            None => splice::poll_send(cx, &worker.pipes, request_writer, &mut reader, to, sent),
-            Some(chain) => {
-                let mut filtered_body =
-                    FilteredBody { source: &mut reader, chain, direction: Direction::Request };
-                request_writer.poll_write_message(cx, &mut filtered_body, to, sent)
-            }
+        let source: &mut dyn BodySource = match chain {
+            None => &mut reader,
+            Some(chain) => &mut FilteredBody { source: &mut reader, chain, direction: Direction::Request },
         };
+        let mut source = ReplayBody::resume(source, request_writer.replay.take());
+        let moved = splice::poll_send(cx, &worker.pipes, request_writer, &mut source, to, sent);
+        request_writer.replay = source.into_rest();
         match moved {
             Poll::Ready(Ok(())) => upstream_response.upload = UploadState::Done,
             Poll::Ready(Err(TransferError::Destination)) => upstream_response.upload = UploadState::Aborted,
@@ -227,6 +231,10 @@ impl<C: Downstream> BodyCopy<'_, C> {
                 Err(TransferError::Destination) => return Poll::Ready(Some(client_disconnected())),
                 Err(TransferError::Source(_)) => self.state.is_truncated = true,
             }
+        }
+        self.state.is_grpc &= self.filter_chain.as_ref().is_none_or(|chain| !chain.has_error());
+        if self.state.is_grpc {
+            self.state.is_grpc = ready!(self.io.poll_send_frame(cx, &[], Some(GRPC_UNAVAILABLE))).is_ok();
         }
         // The buffered part of the response is sent first, even if it is only the head.
         let sent = self.response_writer.poll_write_head(cx, self.io, &self.metrics.sent_client);

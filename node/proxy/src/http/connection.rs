@@ -46,7 +46,7 @@ use crate::{
         Worker,
         generation::{GenerationGuard, WorkerConfig},
         port::ListenerRef,
-        session::SourceLimitPermit,
+        session::ConnectionPermits,
     },
 };
 
@@ -247,8 +247,8 @@ pub(crate) struct Connection<C> {
     pub(crate) metrics: Rc<AppMetrics>,
     /// Upstream connections on which this client has logged in with NTLM or Negotiate.
     pub(crate) private_conns: PrivateConnections,
-    /// Counts the current request against the limit of its client, if a trusted proxy has forwarded it.
-    pub(super) forwarded_permit: Option<Box<SourceLimitPermit>>,
+    /// Counts the current request against the connection limits, if a trusted proxy has forwarded it.
+    pub(super) forwarded_permit: Option<Box<ConnectionPermits>>,
     /// How many bytes were received for a request whose app is not known yet.
     pub(super) uncounted_bytes: usize,
     /// How long the connection may stay idle between two requests; zero = no limit.

@@ -3,6 +3,7 @@
 //! Filters run on the worker's thread. A filter that waits for something pauses only the request that it is processing.
 
 use std::{
+    cell::Cell,
     future::poll_fn,
     pin::pin,
     rc::Rc,
@@ -70,6 +71,8 @@ pub(crate) struct FilterChain {
     memory: Reservation,
     /// The most that a filter can hold of the response body; 0 if its length is unknown.
     response_bytes: usize,
+    /// Whether the request has continued after the failure of a filter.
+    hides_failure: Cell<bool>,
 }
 
 /// The state of one WebAssembly filter for one request.
@@ -143,6 +146,7 @@ impl FilterChain {
             error: None,
             memory: worker_config.local.memory.reservation(),
             response_bytes: 0,
+            hides_failure: Cell::new(false),
         };
         chain.memory.resize(PIECE_BYTES as u64);
         for local in filters {
@@ -170,9 +174,9 @@ impl FilterChain {
                 }
                 Some((_, Err(crash))) => {
                     local.record_failure(&crash);
-                    ensure_fail_open(local)?;
+                    chain.fail_open(local)?;
                 }
-                None => ensure_fail_open(local)?,
+                None => chain.fail_open(local)?,
             }
         }
         Ok(chain)
@@ -399,13 +403,28 @@ impl FilterChain {
             local.record_failure(&Crash(format!(
                 "the filter set an invalid name or value for the header `{name}`"
             )));
-            ensure_fail_open(local)?;
+            self.fail_open(local)?;
         }
         result.or_else(|_crash| {
-            ensure_fail_open(&self.entries[index].local)?;
+            self.fail_open(&self.entries[index].local)?;
             self.entries[index].is_bypassed = true;
             Ok(Verdict::Go)
         })
+    }
+
+    /// Lets the request continue after the failure of a filter, unless that fails closed.
+    fn fail_open(&self, local: &LocalFilter) -> Result<(), ProxyError> {
+        if local.filter.config.failure == FilterFailure::Closed {
+            return Err(ProxyError::FilterFailed);
+        }
+        self.hides_failure.set(true);
+        local.filter.set_bypassed(true);
+        Ok(())
+    }
+
+    /// Returns the status by which a rollout judges the request, whether the filters fail open or closed.
+    pub(super) fn rollout_status(&self, sent: u16) -> u16 {
+        if self.hides_failure.get() { 500 } else { sent }
     }
 
     /// Converts a response that a WebAssembly filter generated itself (a local reply) into the response for the client.
@@ -670,20 +689,14 @@ fn frame_request(request: &mut Head, received: Framing, may_change: bool) -> Fra
     length.map_or(Framing::Chunked, Framing::Length)
 }
 
-/// Returns `Ok` if this WebAssembly filter is configured to fail open, so that requests continue without it after it
-/// has failed.
-fn ensure_fail_open(local: &LocalFilter) -> Result<(), ProxyError> {
-    match local.filter.config.failure {
-        FilterFailure::Closed => Err(ProxyError::FilterFailed),
-        FilterFailure::Open => Ok(()),
-    }
-}
-
 impl Drop for FilterChain {
     fn drop(&mut self) {
         for entry in &self.entries {
             if entry.instance.borrow().has_crashed() {
                 continue;
+            }
+            if entry.has_seen_request && !self.hides_failure.get() {
+                entry.local.filter.set_bypassed(false);
             }
             let closed = entry.instance.borrow_mut().close(entry.id);
             match closed {

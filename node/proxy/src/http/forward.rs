@@ -43,6 +43,7 @@ use crate::{
     metrics::AppMetrics,
     rules::{
         error::ProxyError,
+        headers::host_of,
         path::OriginalPath,
         phases,
         policy::Policy,
@@ -108,6 +109,8 @@ pub(super) struct RequestPolicyState {
     /// The claims of the request's verified JWT, or else of its OpenID Connect session.
     pub(super) claims: Option<Claims>,
     rate_limit_headers: RateLimitHeaders,
+    /// The `Host` of a mirrored request, if the route's own pool has replaced it.
+    mirror_host: Option<String>,
 }
 
 impl Recycle for RequestBuffers {
@@ -324,7 +327,10 @@ impl Drop for Exchange {
             // A rollout must see the failures that clients will get once the stale responses have expired.
             match self.cache.as_ref().is_some_and(|cache| cache.hides_failure) {
                 true => stats.record_request(502, served, Some(crate::cache::CacheResult::Miss)),
-                false => stats.record_request(self.status, served, cache_result),
+                false => {
+                    let status = self.filter_chain.as_ref().map(|chain| chain.rollout_status(self.status));
+                    stats.record_request(status.unwrap_or(self.status), served, cache_result);
+                }
             }
         }
         self.worker_config.port_metrics.record_request(self.route, self.status, elapsed_time);
@@ -363,7 +369,9 @@ pub(crate) async fn serve_request<C: Downstream>(
     let outcome = C::maybe_box(async {
         // Parse.
         let parsed = parse(connection, exchange, bufs)?;
-        if connection.client_info.is_peer_trusted() && exchange.worker_config.shared.access_rules.is_some() {
+        if connection.client_info.is_peer_trusted()
+            && (exchange.worker_config.shared.access_rules.is_some() || connection.is_pooled())
+        {
             Box::pin(limit_forwarded_client(connection, exchange)).await?;
         }
         exchange.reserve(&connection.worker, memory_needed(parsed.body))?;
@@ -410,6 +418,9 @@ pub(crate) async fn serve_request<C: Downstream>(
         };
         // All decisions on the path are made. The cache key and the signature must cover what the target receives.
         let pool = &exchange.worker_config.local.pools[routed.pool].config;
+        if pool.host.is_some() && exchange.route_filters().is_some_and(|filters| filters.mirror.is_some()) {
+            bufs.policy_state.get_or_insert_default().mirror_host = Some(host_of(&bufs.request).to_owned());
+        }
         phases::address_to_pool(pool, exchange.original_path.take().as_deref(), &mut bufs.request);
         // Cache.
         let is_cached = exchange.cache.is_some()
@@ -491,7 +502,9 @@ fn forward_upstream<C: Downstream>(
         let policy = worker_config.local.generation.policies.of(exchange.route);
         let worker = Rc::clone(&connection.worker);
         let Connection { io, read_buf, deadline, client_info, private_conns, requests, .. } = connection;
-        let RequestBuffers { request, response, upload, request_writer, response_writer, .. } = bufs;
+        let RequestBuffers {
+            request, response, upload, request_writer, response_writer, policy_state, ..
+        } = bufs;
         let has_body = routed.body != Framing::Length(0);
         for (auth, _) in &policy.auth {
             auth.sign(client_info, request)?;
@@ -502,7 +515,8 @@ fn forward_upstream<C: Downstream>(
         let has_length = matches!(routed.body, Framing::Length(_));
         request_writer
             .start_request(request, if has_length { BodyEncoding::Plain } else { BodyEncoding::Chunked });
-        let mut mirror_request = start_mirror(exchange, &worker, request, routed.body);
+        let mut mirror_request =
+            start_mirror(exchange, &worker, request, policy_state.as_deref(), routed.body);
         let mut source = DownstreamBody {
             is_first_request: *requests == 1 && io.is_first_stream(),
             body: BodyReader {
@@ -584,11 +598,13 @@ fn start_mirror(
     exchange: &Exchange,
     worker: &Rc<Worker>,
     request: &Head,
+    state: Option<&RequestPolicyState>,
     body: Framing,
 ) -> Option<MirrorRequest> {
     let mirror = exchange.route_filters().and_then(|route_filters| route_filters.mirror.as_ref());
     let mirror = mirror.filter(|_| !exchange.is_upgrade)?;
-    let mirror_request = MirrorRequest::start(mirror, worker, &exchange.worker_config, request, body)?;
+    let host = state.and_then(|state| state.mirror_host.as_deref());
+    let mirror_request = MirrorRequest::start(mirror, worker, &exchange.worker_config, request, host, body)?;
     if body == Framing::Length(0) {
         mirror_request.send(true);
         return None;

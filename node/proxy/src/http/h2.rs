@@ -250,7 +250,7 @@ impl Session {
                 }
                 Poll::Ready(Expiry::Aborted) => return Poll::Ready(CloseMode::Immediate(CloseReason::Cut)),
                 Poll::Ready(Expiry::Deadline) if self.state.is_draining => {
-                    if !self.is_graceful || !self.keep_lingering() {
+                    if !self.is_graceful || !self.keep_lingering(&flushed) {
                         return Poll::Ready(CloseMode::Immediate(CloseReason::Idle));
                     }
                 }
@@ -310,8 +310,8 @@ impl Session {
     }
 
     /// Schedules the next check of an HTTP/2 connection's lingering close, and returns whether the client may still be
-    /// reading responses.
-    fn keep_lingering(&mut self) -> bool {
+    /// reading responses. For what the socket has not accepted, it gets as much time as for any other part of them.
+    fn keep_lingering(&mut self, flushed: &Poll<io::Result<()>>) -> bool {
         let read_time = linger::read_time(self.mux.borrow().queued());
         let queued = self.mux.borrow().unsent().len() as u64 + u64::from(self.io.unacked_bytes());
         let ConnectionState { worker, streams, .. } = &self.state;
@@ -319,7 +319,10 @@ impl Session {
         // At the first deadline, the connection has already been idle for `GOAWAY_WAIT`.
         let linger = self.linger.get_or_insert_with(|| Linger::started_before(now, GOAWAY_WAIT));
         worker.clock.set(&streams.timer, worker.clock.after(linger::CHECK_INTERVAL));
+        let listener = self.state.stream_listener();
+        let timeout = listener.binding.current_config(worker).local.generation.config.timeouts.stream_idle;
         !linger.may_close(now, queued, read_time.min(linger::read_time_max(worker)))
+            || flushed.is_pending() && !linger.has_stalled(now, timeout)
     }
 
     /// Reads and processes all available HTTP/2 frames from the client. Returns `Ready` when reading must stop: the

@@ -48,10 +48,10 @@ pub(super) async fn send_hedged<F: RequestSource>(
         local.retries.record_request(worker.clock.now());
     }
     let expires_at = deadline.hard_deadline();
-    let start_attempt = || -> AttemptFuture<'_> {
-        Box::pin(run_attempt(worker, worker_config, expires_at, &upstream_request, &head, &tried))
+    let start_attempt = |may_queue| -> AttemptFuture<'_> {
+        Box::pin(run_attempt(worker, worker_config, expires_at, &upstream_request, &head, &tried, may_queue))
     };
-    let mut attempts_in_flight = vec![start_attempt()];
+    let mut attempts_in_flight = vec![start_attempt(true)];
     let mut delay = Box::pin(tokio::time::sleep(config.after));
     let mut hedges = 0;
     // Each attempt has its own deadlines; this one covers the request as a whole.
@@ -76,7 +76,8 @@ pub(super) async fn send_hedged<F: RequestSource>(
                 if local.retries.try_withdraw(worker.clock.now(), percent) {
                     local.metrics.hedged.inc();
                     hedges += 1;
-                    attempts_in_flight.push(start_attempt());
+                    // A hedge must not take a client's place in the queue.
+                    attempts_in_flight.push(start_attempt(false));
                     delay.set(tokio::time::sleep(config.after));
                     continue;
                 }
@@ -110,6 +111,7 @@ async fn run_attempt(
     upstream_request: &UpstreamRequest<'_>,
     head: &[u8],
     tried: &TriedEndpoints,
+    may_queue: bool,
 ) -> (Result<UpstreamResponse, ProxyError>, Head) {
     let mut deadline = Deadline::new(&worker.clock);
     deadline.set_hard_deadline(expires_at);
@@ -117,20 +119,12 @@ async fn run_attempt(
     let (mut up, mut response) = (MessageWriter::default(), Head::default());
     up.begin(BodyEncoding::Plain).extend_from_slice(head);
     let upstream_request = UpstreamRequest {
-        pool: upstream_request.pool,
-        policy: upstream_request.policy,
-        hash_key: upstream_request.hash_key,
-        request: upstream_request.request,
         request_writer: &mut up,
         response: &mut response,
-        has_body: false,
-        replay_bytes_max: 0,
-        is_idempotent: true,
-        may_queue: true,
-        expects_continue: false,
+        may_queue,
         tried: Some(tried),
-        attempt_log: upstream_request.attempt_log,
         owner: None,
+        ..*upstream_request
     };
     // The attempt does not watch for a client disconnect: `send_hedged` does that for all attempts.
     let mut empty_body = SubrequestBody::new(&[], |_| Poll::Pending);

@@ -61,6 +61,11 @@ impl Linger {
         self.received_at = now;
     }
 
+    /// Whether the client has received nothing for `timeout`; zero = no limit.
+    pub(super) fn has_stalled(&self, now: u64, timeout: Duration) -> bool {
+        !timeout.is_zero() && now >= self.progress_at.saturating_add(millis(timeout))
+    }
+
     /// Whether a client connection in a lingering close may now be closed. `queued` is the number of sent bytes that
     /// the client's TCP stack has not acknowledged. `read_time` is the time that the client application is given to
     /// read the bytes that were acknowledged.
@@ -72,7 +77,7 @@ impl Linger {
         }
         let queued = *self.queued_min.insert(queued.min(previous_min));
         if queued > 0 {
-            return now >= self.progress_at + millis(STALL_TIMEOUT);
+            return self.has_stalled(now, STALL_TIMEOUT);
         }
         let quiet_until = self.progress_at.max(self.received_at) + millis(QUIET_PERIOD);
         now >= quiet_until.min(self.progress_at + millis(SEND_TIME_MAX)) + millis(read_time)

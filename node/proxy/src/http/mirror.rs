@@ -52,6 +52,7 @@ impl MirrorRequest {
         worker: &Rc<Worker>,
         worker_config: &Rc<WorkerConfig>,
         request: &Head,
+        host: Option<&str>,
         body: Framing,
     ) -> Option<MirrorRequest> {
         if crate::upstream::scale_to(worker.random(), 100) >= usize::from(mirror.percent) {
@@ -72,18 +73,13 @@ impl MirrorRequest {
             return None;
         };
         let mut writer = MessageWriter::default();
-        let out = writer.begin(if matches!(body, Framing::Length(_)) {
-            BodyEncoding::Plain
-        } else {
-            BodyEncoding::Chunked
-        });
         let mut head = request.clone();
-        if let Some(host) = &worker_config.local.generation.pools[mirror.pool].config.host {
+        if let Some(host) = worker_config.local.generation.pools[mirror.pool].config.host.as_deref().or(host)
+        {
             crate::rules::headers::set_host(&mut head, host);
         }
-        head.write_request_line(out);
-        head.write_headers(out);
-        out.extend_from_slice(b"\r\n");
+        let has_length = matches!(body, Framing::Length(_));
+        writer.start_request(&head, if has_length { BodyEncoding::Plain } else { BodyEncoding::Chunked });
         Some(MirrorRequest {
             head,
             writer,

@@ -200,6 +200,7 @@ impl ConnectionState {
                 let local = app.current_config(&self.worker);
                 may_move && (app.shared.is_draining() || local.shared.closing)
                     || !local.shared.admits(self.client_info.ip)
+                    || local.is_banned(self.client_info.ip)
             }
             None => self.listener.shared.as_ref().is_some_and(|shared| shared.is_rejected()),
         };

@@ -49,10 +49,18 @@ impl<C: Downstream> Connection<C> {
         self.listener.shared.as_ref().is_some_and(|shared| !shared.is_admitted(&self.listener.binding))
     }
 
+    pub(super) fn is_pooled(&self) -> bool {
+        self.listener.shared.as_ref().is_some_and(|shared| shared.is_pooled.get())
+    }
+
     pub(super) async fn admit(&self, worker_config: &WorkerConfig) -> Result<(), CloseAction> {
         let (Some(shared), peer) = (&self.listener.shared, self.client_info.peer_address()) else {
             return Ok(());
         };
+        // The pipeline rejects and logs the request, and the connection stays open for other apps.
+        if worker_config.is_banned(peer.ip()) {
+            return Ok(());
+        }
         shared.admit(&self.worker, &self.listener.binding, worker_config, peer).await.map_err(|reason| {
             admit::record_rejection(&self.worker, worker_config, peer, reason);
             self.refuse(worker_config, reason.response())
@@ -74,6 +82,15 @@ impl<C: Downstream> Connection<C> {
     /// §6).
     fn check_http3_app(&self, request: &Head) -> Result<(), CloseAction> {
         let port = &self.listener.port;
+        if self.client_info.client_address().is_none()
+            && let Ok(Some(app)) = port.for_request(headers::host_of(request), request.path())
+            && app
+                .current_config(&self.worker)
+                .shared
+                .lacks_client_address(self.client_info.peer_address().ip())
+        {
+            return Err(FixedResponse::NO_HTTP3.into());
+        }
         // An app that has just turned HTTP/3 off still has the closing port.
         let has_port = |app: &str| {
             let binding = port.for_request(headers::host_of(request), request.path());

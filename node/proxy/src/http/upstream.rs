@@ -35,9 +35,8 @@ use crate::{
     runtime::clock::{Clock, Expiry},
     upstream::{
         conn::{UpstreamConn, UpstreamIo},
-        conn_pool::{InFlight, LocalEndpoint, PendingConnect},
+        conn_pool::{Holder, InFlight, LocalEndpoint, PendingConnect},
         connect::{Attempts, ConnectError, PickedEndpoint, ProvisionalSuccess},
-        dial::{TCP_USER_TIMEOUT, set_user_timeout},
         h2::ClientConn,
         pool::PickError,
         retry::{self, RetryBudget, RetryReason},
@@ -56,8 +55,7 @@ pub(crate) use private::{ConnectionOwner, PrivateConnections};
 use attempt::send;
 use failure::AttemptError;
 use private::Lease;
-pub(crate) use replay_body::REPLAY_BYTES_MAX;
-use replay_body::ReplayBody;
+pub(crate) use replay_body::{REPLAY_BYTES_MAX, ReplayBody, ReplayBuffer};
 
 /// The originator of an upstream request: supplies the request body and receives interim (1xx) responses.
 pub(crate) trait RequestSource: BodySource {
@@ -152,10 +150,7 @@ impl UpstreamResponse {
     /// Returns the upstream connection to its pool, or to the client that it is dedicated to, if it is reusable;
     /// otherwise closes it. `keep_alive` means that the response was read completely and does not close the connection.
     pub(crate) fn release(self, worker: &Worker, keep_alive: bool) {
-        let UpstreamResponse { mut conn, in_flight, upload, finishes_upload, lease, .. } = self;
-        if finishes_upload && let UpstreamIo::Http1(stream) = &conn.stream {
-            set_user_timeout(stream.tcp(), Some(TCP_USER_TIMEOUT));
-        }
+        let UpstreamResponse { mut conn, in_flight, upload, lease, .. } = self;
         conn.read_buf.release_if_empty(&worker.buffers);
         // Bytes after the response belong to no request, so such a connection is closed.
         let is_reusable = keep_alive && upload == UploadState::Done && conn.read_buf.is_empty();
@@ -208,6 +203,10 @@ pub(crate) fn send_upstream<F: RequestSource>(
             if conn.is_http2() && req.request.method() == b"CONNECT" {
                 return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 targets\n"));
             }
+            if matches!(&conn.stream, UpstreamIo::Http2(stream) if stream.needs_http1(req.request)) {
+                state.fallback = Some(Rc::clone(&state.picked.in_flight.0));
+                continue;
+            }
             let is_recorded = req.has_body && (conn.is_http2() || req.replay_bytes_max > 0);
             source.start_attempt(is_recorded);
             let sent = send(
@@ -247,7 +246,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
                     {
                         state.has_met_stale |= matches!(failure, AttemptError::Stale { .. });
                         let was_multiplexed = req.rewind(conn, is_recorded);
-                        state.retry_now(deadline, was_multiplexed).await;
+                        Box::pin(state.retry_now(deadline, was_multiplexed)).await;
                         continue;
                     }
                     state.handle_failure(failure, &req, can_resend)?;
@@ -256,6 +255,7 @@ pub(crate) fn send_upstream<F: RequestSource>(
             req.rewind(conn, is_recorded);
             Box::pin(state.retry_after_backoff(deadline, &mut source)).await?;
         };
+        req.request_writer.replay = source.into_rest();
         Ok(state.finish(&req, conn, upload))
     }
 }
@@ -265,7 +265,6 @@ struct RetryState<'a> {
     worker: &'a Worker,
     worker_config: &'a WorkerConfig,
     policy: &'a Policy,
-    retries: RetryPolicy<'a>,
     attempts: Attempts<'a>,
     picked: PickedEndpoint,
     /// An open connection to the picked endpoint; `None` if a new one must be opened.
@@ -273,8 +272,9 @@ struct RetryState<'a> {
     /// The lease on an upstream connection dedicated to this client, if the request needs one for NTLM or Negotiate
     /// authentication.
     lease: Option<Box<Lease>>,
+    owner: Option<ConnectionOwner<'a>>,
     required_protocol: UpstreamProtocol,
-    /// The endpoint that has not started HTTP/2 for this request, and gets it in HTTP/1.1 instead. It may just as well be
+    /// The endpoint that cannot take this request in HTTP/2, and gets it in HTTP/1.1 instead. It may just as well be
     /// down, so only its response is remembered.
     fallback: Option<Rc<LocalEndpoint>>,
     /// The number of the current attempt to send the request upstream, starting at 1.
@@ -341,25 +341,27 @@ impl<'a> RetryState<'a> {
             }
         }
         attempts.require_protocol(required_protocol);
-        let pooled = checkout(worker, &picked, required_protocol, lease.as_deref_mut()).await;
-        let retries =
-            RetryPolicy { config: &req.policy.retry, budget: &local.retries, metrics: &local.metrics };
-        let attempt_number = retries.record_request(worker);
+        let pooled = checkout(worker, &picked, required_protocol, req.owner, lease.as_deref_mut()).await;
+        let attempt_number = RetryPolicy::new(worker_config, req.policy).record_request(worker);
         Ok(Self {
             worker,
             worker_config,
             policy: req.policy,
-            retries,
             attempts,
             picked,
             pooled,
             lease,
+            owner: req.owner,
             required_protocol,
             fallback: None,
             attempt_number,
             has_met_stale: false,
             transparent_retries: 0,
         })
+    }
+
+    fn retries(&self) -> RetryPolicy<'a> {
+        RetryPolicy::new(self.worker_config, self.policy)
     }
 
     fn is_retry(&self) -> bool {
@@ -379,10 +381,7 @@ impl<'a> RetryState<'a> {
         req: &UpstreamRequest<'_>,
         source: &mut impl RequestSource,
     ) -> Result<Option<UpstreamConn>, ProxyError> {
-        let shared = &self.picked.in_flight.0.multiplexed;
-        let isolate =
-            |conn| if self.lease.is_some() { Some(conn) } else { shared.isolate(conn, req.request) };
-        if let Some(conn) = self.pooled.take().and_then(isolate) {
+        if let Some(conn) = self.pooled.take() {
             self.worker_config.local.metrics.pool_hit.inc();
             return Ok(Some(conn));
         }
@@ -399,9 +398,10 @@ impl<'a> RetryState<'a> {
         let (worker, metrics) = (self.worker, &self.worker_config.local.metrics);
         let endpoint = &self.picked.in_flight.0;
         let opening = match self.lease {
-            None if !self.is_fallback() => {
-                endpoint.begin_h2_connect(endpoint.protocol(self.required_protocol, worker.clock.now()))
-            }
+            None if !self.is_fallback() => endpoint.begin_h2_connect(
+                endpoint.protocol(self.required_protocol, worker.clock.now()),
+                holder(self.owner),
+            ),
             Some(_) | None => None,
         };
         let connecting = self.attempts.connect(worker, &deadline.timer, &mut self.picked);
@@ -411,12 +411,9 @@ impl<'a> RetryState<'a> {
                 if self.is_fallback() {
                     return Ok(Some(UpstreamConn::new(stream, metrics)));
                 }
-                let lease = self.lease.as_deref_mut();
-                let handshake =
-                    handshake(worker, metrics, &self.picked, self.required_protocol, stream, opening, lease);
                 let conn = worker
                     .clock
-                    .timeout_at(&deadline.timer, deadline.hard_deadline(), handshake)
+                    .timeout_at(&deadline.timer, deadline.hard_deadline(), self.handshake(stream, opening))
                     .await
                     .map_err(expiry_error)?;
                 self.fallback = conn.is_none().then(|| Rc::clone(&self.picked.in_flight.0));
@@ -429,12 +426,33 @@ impl<'a> RetryState<'a> {
             matches!(error, ConnectError::Failed | ConnectError::Timeout).then_some(RetryReason::Connect);
         if error == ConnectError::AtCapacity {
             self.continue_with(Err(PickError::AtCapacity), deadline, source).await?;
-        } else if self.retries.try_retry(worker, req, req.can_resend(), self.attempt_number, reason) {
+        } else if self.retries().try_retry(worker, req, req.can_resend(), self.attempt_number, reason) {
             self.retry_after_backoff(deadline, source).await?;
         } else {
             return Err(error.into());
         }
         Ok(None)
+    }
+
+    /// Performs the HTTP handshake on a new connection. Returns `None` if the endpoint has not started HTTP/2.
+    async fn handshake(&mut self, stream: Stream, opening: Option<PendingConnect>) -> Option<UpstreamConn> {
+        let (endpoint, metrics) = (&self.picked.in_flight.0, &self.worker_config.local.metrics);
+        let protocol = endpoint.protocol(self.required_protocol, self.worker.clock.now());
+        if !endpoint.detect_http2(&stream, protocol) {
+            let mut conn = UpstreamConn::new(stream, metrics);
+            conn.is_http1_forced = protocol == UpstreamProtocol::Http1;
+            return Some(conn);
+        }
+        let conn = ClientConn::open(self.worker, metrics, stream, opening);
+        if self.required_protocol == UpstreamProtocol::Http1 {
+            // Wait for the endpoint's first SETTINGS frame, which shows whether it supports WebSockets.
+            let _peer_is_http1 = Box::pin(conn.peer_is_http1()).await;
+        }
+        if let Some(lease) = &mut self.lease {
+            let is_http2 = Box::pin(endpoint.confirm_http2(&conn)).await;
+            return is_http2.then(|| lease.open_stream(conn));
+        }
+        Box::pin(endpoint.add_multiplexed(conn, holder(self.owner))).await
     }
 
     fn is_fallback(&self) -> bool {
@@ -454,7 +472,7 @@ impl<'a> RetryState<'a> {
     ) -> Result<(), ProxyError> {
         unless_disconnected(
             |cx| source.poll_disconnected(cx),
-            self.retries.backoff(self.worker, deadline, self.attempt_number),
+            self.retries().backoff(self.worker, deadline, self.attempt_number),
         )
         .await??;
         (self.attempt_number, self.has_met_stale) = (self.attempt_number + 1, false);
@@ -487,7 +505,9 @@ impl<'a> RetryState<'a> {
             }
         };
         self.fallback = None;
-        self.pooled = checkout(worker, &self.picked, self.required_protocol, self.lease.as_deref_mut()).await;
+        self.pooled =
+            checkout(worker, &self.picked, self.required_protocol, self.owner, self.lease.as_deref_mut())
+                .await;
         Ok(())
     }
 
@@ -500,7 +520,7 @@ impl<'a> RetryState<'a> {
         // Other idle connections may have been closed along with this one. Multiplexed ones are known to be open.
         let lease = self.lease.as_deref_mut();
         self.pooled = if was_multiplexed {
-            checkout(self.worker, &self.picked, self.required_protocol, lease).await
+            checkout(self.worker, &self.picked, self.required_protocol, self.owner, lease).await
         } else {
             None
         };
@@ -513,9 +533,10 @@ impl<'a> RetryState<'a> {
         let has_login = |lease: &Lease| lease.is_reused() || matches!(status, 401 | 407);
         let may_retry = status >= 400 && !self.lease.as_deref().is_some_and(has_login);
         let reason = may_retry.then_some(RetryReason::Status(status));
-        let should_retry = self.retries.try_retry(self.worker, req, can_resend, self.attempt_number, reason);
+        let should_retry =
+            self.retries().try_retry(self.worker, req, can_resend, self.attempt_number, reason);
         if should_retry {
-            self.attempts.report_response(self.worker, &self.picked, status);
+            self.attempts.report_response(self.worker, &self.picked, status, None);
         }
         should_retry
     }
@@ -533,7 +554,8 @@ impl<'a> RetryState<'a> {
             }
             self.attempts.report(self.worker, &self.picked, Outcome::Failed);
         }
-        if self.retries.try_retry(self.worker, req, can_resend, self.attempt_number, failure.retry_reason()) {
+        if self.retries().try_retry(self.worker, req, can_resend, self.attempt_number, failure.retry_reason())
+        {
             return Ok(());
         }
         if self.is_retry() {
@@ -545,11 +567,19 @@ impl<'a> RetryState<'a> {
         Err(failure.into())
     }
 
-    fn finish(self, req: &UpstreamRequest<'_>, conn: UpstreamConn, upload: UploadState) -> UpstreamResponse {
+    fn finish(
+        self,
+        req: &UpstreamRequest<'_>,
+        mut conn: UpstreamConn,
+        upload: UploadState,
+    ) -> UpstreamResponse {
         if self.is_retry() {
             self.worker_config.local.metrics.retries_ok.inc();
         }
-        let success = self.attempts.report_response(self.worker, &self.picked, req.response.status());
+        let is_trailers_only = conn.is_http2() && !req.response.framing().has_framed_body;
+        let grpc_status = if is_trailers_only { headers::grpc_status(req.response, &[]) } else { None };
+        let success =
+            self.attempts.report_response(self.worker, &self.picked, req.response.status(), grpc_status);
         if self.is_fallback() {
             self.picked.in_flight.0.mark_http1_only(self.worker.clock.now());
         }
@@ -559,10 +589,10 @@ impl<'a> RetryState<'a> {
         if req.response.has(KnownHeader::KeepAlive) {
             self.picked.in_flight.0.record_keep_alive(req.response);
         }
+        conn.may_get_stray_body = req.request.method() == b"HEAD"
+            && req.response.status() != 204
+            && req.response.framing().content_length != Some(0);
         let finishes_upload = upload == UploadState::Sending && self.expects_rest_of_body(req.response);
-        if finishes_upload && let UpstreamIo::Http1(stream) = &conn.stream {
-            set_user_timeout(stream.tcp(), None);
-        }
         UpstreamResponse {
             conn,
             in_flight: self.picked.in_flight,
@@ -588,12 +618,13 @@ impl<'a> RetryState<'a> {
     }
 }
 
-/// Takes an upstream connection from the connection pool, or waits for an HTTP/2 connection that another request is
+/// Takes an upstream connection from the connection pool, or waits for an HTTP/2 connection that the same client is
 /// opening. Returns `None` if the caller must open a new connection.
 async fn checkout(
     worker: &Worker,
     picked: &PickedEndpoint,
     required_protocol: UpstreamProtocol,
+    owner: Option<ConnectionOwner<'_>>,
     lease: Option<&mut Lease>,
 ) -> Option<UpstreamConn> {
     let endpoint = &picked.in_flight.0;
@@ -601,42 +632,21 @@ async fn checkout(
     if let Some(lease) = lease {
         return poll_fn(|cx| Poll::Ready(lease.checkout(cx, endpoint, protocol))).await;
     }
+    if protocol != UpstreamProtocol::Http1
+        && let Some(stream) = endpoint.checkout_stream(holder(owner))
+    {
+        return Some(stream);
+    }
     let may_join = || protocol != UpstreamProtocol::Http1 && endpoint.multiplexed.is_connecting();
     match poll_fn(|cx| Poll::Ready(endpoint.checkout(cx, protocol))).await {
         None if may_join() => {}
         taken => return taken,
     }
-    Box::pin(endpoint.multiplexed.wait_for_connect()).await.map(UpstreamConn::http2)
+    Box::pin(endpoint.wait_for_stream(holder(owner))).await
 }
 
-/// Performs the HTTP handshake on a new upstream connection. Returns `None` if the endpoint does not support the HTTP
-/// version that was tried, so the request must be sent with another.
-async fn handshake(
-    worker: &Worker,
-    metrics: &Rc<AppMetrics>,
-    picked: &PickedEndpoint,
-    required_protocol: UpstreamProtocol,
-    stream: Stream,
-    opening: Option<PendingConnect>,
-    lease: Option<&mut Lease>,
-) -> Option<UpstreamConn> {
-    let endpoint = &picked.in_flight.0;
-    let protocol = endpoint.protocol(required_protocol, worker.clock.now());
-    if !endpoint.detect_http2(&stream, protocol) {
-        let mut conn = UpstreamConn::new(stream, metrics);
-        conn.is_http1_forced = protocol == UpstreamProtocol::Http1;
-        return Some(conn);
-    }
-    let h2_conn = ClientConn::open(worker, metrics, stream, opening);
-    if required_protocol == UpstreamProtocol::Http1 {
-        // Wait for the endpoint's first SETTINGS frame, which shows whether it supports WebSockets.
-        let _peer_is_http1 = Box::pin(h2_conn.peer_is_http1()).await;
-    }
-    if let Some(lease) = lease {
-        let is_http2 = Box::pin(endpoint.confirm_http2(&h2_conn)).await;
-        return is_http2.then(|| lease.open_stream(h2_conn));
-    }
-    Box::pin(endpoint.add_multiplexed(h2_conn)).await
+fn holder(owner: Option<ConnectionOwner<'_>>) -> Holder {
+    owner.map_or(Holder::Request, ConnectionOwner::holder)
 }
 
 /// The app's retry settings and its retry budget.
@@ -646,7 +656,11 @@ struct RetryPolicy<'a> {
     metrics: &'a AppMetrics,
 }
 
-impl RetryPolicy<'_> {
+impl<'a> RetryPolicy<'a> {
+    fn new(WorkerConfig { local, .. }: &'a WorkerConfig, policy: &'a Policy) -> Self {
+        Self { config: &policy.retry, budget: &local.retries, metrics: &local.metrics }
+    }
+
     fn is_disabled(&self) -> bool {
         self.config.attempts <= 1
     }

@@ -57,6 +57,9 @@ pub(crate) struct Reservation {
     bytes: u64,
 }
 
+/// Like [`Reservation`], for bytes that belong to no worker.
+pub(crate) struct SharedReservation<'a>(&'a MemoryBudget, u64);
+
 /// The memory of a connection that holds data only while its peer does not read.
 #[derive(Default)]
 pub(crate) struct Backlog(Option<Reservation>);
@@ -89,6 +92,13 @@ impl MemoryBudget {
 
     pub(crate) fn reserved(&self) -> u64 {
         self.reserved.load(Relaxed)
+    }
+
+    /// Reserves memory for work outside of requests; `None` if less is free.
+    pub(crate) fn reserve(&self, bytes: u64) -> Option<SharedReservation<'_>> {
+        let add = |reserved: u64| Some(reserved + bytes).filter(|sum| *sum <= self.available.load(Relaxed));
+        self.reserved.fetch_update(Relaxed, Relaxed, add).ok()?;
+        Some(SharedReservation(self, bytes))
     }
 
     pub(crate) fn set_available(&self, bytes: u64) {
@@ -166,6 +176,12 @@ impl Reservation {
             (&*self.account, std::mem::replace(&mut self.bytes, bytes));
         reserved.set(reserved.get() - before + bytes);
         budget.set_reserved(budget.reserved.get() - before + bytes);
+    }
+}
+
+impl Drop for SharedReservation<'_> {
+    fn drop(&mut self) {
+        self.0.reserved.fetch_sub(self.1, Relaxed);
     }
 }
 

@@ -327,7 +327,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter("flotilla_rate_limited_total", &[APP], "Requests rejected by a rate limit"),
             gauge("flotilla_requests_pending", &[APP], "Requests and sessions queued at a concurrency limit"),
             counter("flotilla_limit_hits_total", &[("limit", &LIMITS)], "Times that a limit was reached"),
-            gauge("flotilla_memory_used_bytes", &[], "Anonymous memory of the process"),
+            gauge("flotilla_memory_used_bytes", &[], "Memory of the process and its sockets"),
             gauge("flotilla_memory_budget_bytes", &[], "Memory budget of the process"),
             gauge("flotilla_overloaded", &[], "1 while new connections are rejected because memory is low"),
         ],

@@ -238,26 +238,22 @@ impl From<Vec<OwnedFd>> for PortSockets {
 
 /// Sets a socket's receive and send buffer sizes, in bytes. The kernel doubles the value it is given (socket(7)).
 ///
-/// A size of 0 selects the kernel's default. A buffer whose size was never set then keeps the kernel's autotuning. A
-/// buffer whose size was set before gets the size that a new socket has, and is no longer autotuned.
+/// Setting a size locks it, and 0 restores autotuning. Before Linux 5.14 a lock cannot be lifted, so the size stays.
 fn set_buffers(socket: &Socket, receive: usize, send: usize) -> io::Result<()> {
-    let fresh = open_like(socket)?;
-    let (default_receive, default_send) = (fresh.recv_buffer_size()?, fresh.send_buffer_size()?);
-    match receive {
-        0 if socket.recv_buffer_size()? == default_receive => {}
-        0 => socket.set_recv_buffer_size(default_receive / 2)?,
-        bytes => socket.set_recv_buffer_size(bytes)?,
+    #[cfg(target_os = "linux")]
+    if let Ok(locks) = option::get(socket, libc::SOL_SOCKET, libc::SO_BUF_LOCK)
+        && let wanted = i32::from(send > 0) | (i32::from(receive > 0) << 1)
+        && locks & !wanted != 0
+    {
+        let fresh = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.set_recv_buffer_size(fresh.recv_buffer_size()? / 2)?;
+        socket.set_send_buffer_size(fresh.send_buffer_size()? / 2)?;
+        option::set(socket, libc::SOL_SOCKET, libc::SO_BUF_LOCK, wanted)?;
     }
-    match send {
-        0 if socket.send_buffer_size()? == default_send => Ok(()),
-        0 => socket.set_send_buffer_size(default_send / 2),
-        bytes => socket.set_send_buffer_size(bytes),
+    if receive > 0 {
+        socket.set_recv_buffer_size(receive)?;
     }
-}
-
-fn open_like(like: &Socket) -> io::Result<Socket> {
-    let domain = if like.local_addr()?.is_ipv6() { Domain::IPV6 } else { Domain::IPV4 };
-    Socket::new(domain, like.r#type()?, None)
+    if send > 0 { socket.set_send_buffer_size(send) } else { Ok(()) }
 }
 
 /// Makes a UDP socket drop all datagrams until [`take_datagrams`] is called. A socket that is only bound would queue
@@ -480,6 +476,10 @@ mod tests {
         sockets.set_options(&SocketOptions::default()).unwrap();
         let restored = accepted();
         assert_eq!((restored.tcp_nodelay().unwrap(), restored.keepalive().unwrap()), (true, false));
+        #[cfg(target_os = "linux")]
+        if let Ok(locks) = option::get(&restored, libc::SOL_SOCKET, libc::SO_BUF_LOCK) {
+            assert_eq!(locks, 0, "the buffers are autotuned again");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::{
     io::{self, IoSlice},
     pin::Pin,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use flotilla_http::copy::CHUNK_BYTES;
@@ -23,6 +24,15 @@ pub(crate) const UNSENT_BYTES_MAX: u32 = 128 * 1024;
 pub(crate) const TLS_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of slices in one write to a TLS stream: enough to fill its send buffer.
 const CHUNKS_MAX: usize = TLS_BUFFER_BYTES / CHUNK_BYTES + 2;
+
+/// Sets `TCP_USER_TIMEOUT`. It also expires while the peer does not read.
+pub(crate) fn set_user_timeout(stream: &TcpStream, timeout: Option<Duration>) {
+    // This fails for Unix sockets, which have no such timeout.
+    #[cfg(target_os = "linux")]
+    let _result = socket2::SockRef::from(stream).set_tcp_user_timeout(timeout);
+    #[cfg(not(target_os = "linux"))]
+    let _ = (stream, timeout);
+}
 
 /// A connection with or without TLS. Only the TLS variant is boxed, so that a plain one stays small. Connections to a
 /// Unix socket have the same type; see [`crate::upstream::connect()`].

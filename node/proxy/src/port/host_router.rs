@@ -10,15 +10,14 @@ use super::{
     ownership::Ownership,
 };
 use crate::{
-    certificate::select::{Request, Strictness},
-    config::CertificateSource,
+    certificate::select::HandshakeRank,
     rules::{
         headers::without_port,
         path,
         route::{HOST_BYTES_MAX, normalize_host},
         virtual_hosts::{HostClaim, PathError},
     },
-    tls::Tls,
+    tls::{Tls, client_auth::Policy},
 };
 
 type Found<'a> = Result<Option<&'a Arc<PortBinding>>, PathError>;
@@ -44,30 +43,37 @@ impl HostRouter {
         }
     }
 
-    /// Finds the app whose TLS settings are used for a handshake with the server name `host`. That is the app that
-    /// serves the whole host, or else the least strict app that serves a path prefix of it. A wildcard counts as the
-    /// whole host, unless it has no certificate for it, or would impose stricter settings on another group.
+    /// Finds the app whose TLS settings are used for a handshake with the server name `host`.
     pub(crate) fn find_for_handshake(&self, host: &str) -> Found<'_> {
         let mut lower = [0; HOST_BYTES_MAX];
         let Some(host) = normalize_host(without_port(host), &mut lower) else {
             return Ok(self.catch_all.as_ref());
         };
+        self.choose_for_prefixes(host)
+            .map_or_else(|| self.find(&self.ownership.load(), host, None), |(app, _)| Ok(Some(app)))
+    }
+
+    /// Returns the client policies of all apps of a host, unless one app has the whole host.
+    pub(crate) fn shared_policies(&self, host: &str) -> Option<Vec<Arc<Policy>>> {
+        let host = self.split_host(host)?;
+        self.choose_for_prefixes(&host).filter(|(_, is_whole)| !is_whole)?;
+        let rest = self.find(&self.ownership.load(), &host, None).ok().flatten();
+        let apps = self.apps.path_prefixes(&host)?.values().chain(rest);
+        Some(apps.filter_map(|app| with_tls(app, |tls| Some(Arc::clone(&tls.current().policy)))).collect())
+    }
+
+    fn choose_for_prefixes(&self, host: &str) -> Option<(&Arc<PortBinding>, bool)> {
+        let prefixes = self.apps.path_prefixes(host).filter(|_| self.apps.get(Key::Exact(host)).is_none())?;
         let ownership = self.ownership.load();
-        let whole = self.find(&ownership, host, None);
-        let prefixes = self.apps.path_prefixes(host).filter(|_| self.apps.get(Key::Exact(host)).is_none());
-        let order = |app: &&Arc<PortBinding>| {
-            with_tls(app, |tls| (tls.config.client_ca.is_some(), requirements(tls)))
-        };
-        let Some(prefix) = prefixes.and_then(|apps| apps.values().min_by_key(order)) else { return whole };
-        let covers = |app: &PortBinding| with_tls(app, |tls| tls.has_certificate_for(host));
-        let wildcard = whole.ok().flatten().filter(|wide| {
-            let imposes = ownership.is_foreign_to(&wide.app, &prefix.app)
-                && with_tls(wide, requirements) > with_tls(prefix, requirements);
-            let is_unsuitable = imposes || !covers(wide);
-            self.catch_all.as_ref().is_none_or(|other| other.id != wide.id)
-                && !(is_unsuitable && covers(prefix))
-        });
-        Ok(wildcard.or(Some(prefix)))
+        let rest = self.find(&ownership, host, None).ok().flatten();
+        let catch_all = rest.filter(|app| self.catch_all.as_ref().is_some_and(|other| other.id == app.id));
+        HandshakeRank::choose(
+            prefixes.values(),
+            rest.xor(catch_all),
+            catch_all,
+            |app| with_tls(app, |tls| tls.handshake_rank(host)),
+            |app, other| ownership.is_foreign_to(&app.app, &other.app),
+        )
     }
 
     /// `path` is as the client sent it.
@@ -118,12 +124,6 @@ impl HostRouter {
             .as_ref()
             .filter(|app| owners.is_none_or(|owners| ownership.admits(owners, &app.app))))
     }
-}
-
-/// What a handshake requires of clients: its settings, and whether they must trust the internal CA.
-fn requirements(tls: &Tls) -> (Strictness, bool) {
-    let source = tls.config.certificates.first();
-    (tls.strictness(), matches!(source, Some(CertificateSource::ByHost { request: Request::Internal, .. })))
 }
 
 fn with_tls<T: Default>(app: &PortBinding, read: impl FnOnce(&Tls) -> T) -> T {

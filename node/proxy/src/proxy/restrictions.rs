@@ -84,7 +84,7 @@ impl Proxy {
 
     /// Starts health checks in each upstream pool of a config generation in which no available endpoint has passed a
     /// check since the time `since`. Returns the names of these pools; call it repeatedly to see which have passed.
-    /// Pools without health checks or targets are skipped.
+    /// An endpoint that fails is down at once. Pools without health checks or targets are skipped.
     pub fn recheck_pools(&self, app: &str, generation: u64, since: Instant) -> Vec<String> {
         let state = self.0.state();
         let generations =

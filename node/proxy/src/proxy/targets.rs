@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use futures_util::future::{select_ok, try_join_all};
+use futures_util::future::join_all;
 
 use super::Proxy;
 use crate::{
@@ -37,7 +37,7 @@ impl Proxy {
     /// Returns the usage of an app's targets, each named as in the config or by the address of an endpoint.
     pub async fn target_usage(&self, app: &str, targets: &BTreeSet<String>) -> TargetUsage {
         // This comes first: a request that was sent to a target before it left the rotation is then counted.
-        let served = self.served_endpoints(app, targets);
+        let served = self.served_endpoints(app, None, targets);
         let any = |test: fn(&Endpoint) -> bool| served.iter().flatten().any(|one| test(&one.endpoint));
         let twins = served.iter().flatten().filter_map(|one| Some(one.endpoint.twin.as_ref()?.to_string()));
         let targets: BTreeSet<String> = twins.chain(targets.iter().cloned()).collect();
@@ -52,23 +52,33 @@ impl Proxy {
     /// Health-checks the endpoints of an app's targets now, and succeeds if each target has a healthy one. The regular checks
     /// may not have noticed that a backend has been restarted.
     pub async fn check_targets(&self, app: &str, targets: &BTreeSet<String>) -> Result<(), String> {
-        let check = |ServedEndpoint { endpoint, checker }| {
-            Box::pin(async move {
-                match checker {
-                    Some(upstream) => upstream.check_now(&endpoint).await,
-                    None => Ok(()),
-                }
-            })
+        self.check_targets_in(app, None, targets).await
+    }
+
+    /// Like [`Proxy::check_targets`], for one pool. With `None` any pool counts, because a server may pass only the check
+    /// of its role.
+    pub async fn check_targets_in(
+        &self,
+        app: &str,
+        pool: Option<&str>,
+        targets: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        let check = |ServedEndpoint { endpoint, checker }| async move {
+            match checker {
+                Some(upstream) => upstream.check_now(&endpoint).await,
+                None => Ok(()),
+            }
         };
         let mut by_target = BTreeMap::<_, Vec<_>>::new();
-        for served in self.served_endpoints(app, targets).into_iter().flatten() {
+        for served in self.served_endpoints(app, pool, targets).into_iter().flatten() {
             by_target.entry(served.endpoint.target.clone()).or_default().push(check(served));
         }
         if by_target.is_empty() {
             return Err("the serving version has no such endpoint".to_owned());
         }
-        let checks = Vec::from_iter(by_target.into_values().map(select_ok));
-        try_join_all(checks).await.map(drop)
+        // All checks are awaited, so that a drained endpoint is down wherever it fails before it is put back.
+        let checks = Vec::from_iter(by_target.into_values().map(join_all));
+        join_all(checks).await.into_iter().filter_map(|all| all.into_iter().reduce(Result::or)).collect()
     }
 
     /// Returns opaque ids of the healthy endpoints, for [`Proxy::presume_healthy`] in a proxy that replaces this one.
@@ -83,13 +93,19 @@ impl Proxy {
     }
 
     /// Returns `None` if no generation of the app serves.
-    fn served_endpoints(&self, app: &str, targets: &BTreeSet<String>) -> Option<Vec<ServedEndpoint>> {
+    fn served_endpoints(
+        &self,
+        app: &str,
+        only: Option<&str>,
+        targets: &BTreeSet<String>,
+    ) -> Option<Vec<ServedEndpoint>> {
         let serving = self.status_of([app]).into_iter().filter(|status| status.phase == Phase::Serving);
         let serving: Vec<_> = serving.map(|status| status.generation).collect();
         let (state, mut served) = (self.0.state(), Vec::new());
         let generations =
             state.generations_in_use(app).filter(|one| serving.contains(&one.config.generation));
-        for pool in generations.flat_map(|generation| &generation.pools) {
+        let pools = generations.flat_map(|generation| &generation.pools);
+        for pool in pools.filter(|pool| only.is_none_or(|only| *pool.name == *only)) {
             let checker = (pool.config.check.kind != CheckKind::None).then(|| Arc::clone(&pool.upstream));
             for endpoint in &pool.upstream.set().load().endpoints {
                 if is_named(targets, &endpoint.target, &endpoint.address) {

@@ -231,13 +231,13 @@ fn is_bracketed(host: &str) -> bool {
 
 /// Whether the message requests a protocol upgrade or, with status 101, accepts one.
 ///
-/// An upgrade to `h2c` does not count, because the client could then send HTTP/2 requests through the tunnel and bypass
+/// An upgrade to `h2c` or TLS does not count, because the client could then send requests through the tunnel and bypass
 /// all of the proxy's checks. In HTTP/1.0 the `Upgrade` header is ignored (RFC 9110 §7.8).
 pub(crate) fn is_upgrade(head: &Head) -> bool {
     head.has(KnownHeader::Upgrade)
         && head.framing().options.upgrade
         && !head.is_http10()
-        && head.tokens(KnownHeader::Upgrade).any(|token| !is_h2c(token))
+        && head.tokens(KnownHeader::Upgrade).any(|token| !carries_http(token))
 }
 
 /// Whether this is the sender's last message on the connection (RFC 9112 §9.3, §9.6).
@@ -454,20 +454,22 @@ fn is_listed(listed: &[Vec<u8>], header: &HeaderField<'_>) -> bool {
     listed.iter().any(|name| name.eq_ignore_ascii_case(header.name))
 }
 
-/// Returns the protocols in the request's `Upgrade` header, except `h2c`.
+/// Returns the protocols in the request's `Upgrade` header, except `h2c` and TLS.
 fn offered_protocols(head: &Head) -> Vec<u8> {
     let mut values = head.get_all(KnownHeader::Upgrade);
     match (values.next(), values.next()) {
-        (Some(only), None) if !tokens(only).any(is_h2c) => only.to_vec(),
+        (Some(only), None) if !tokens(only).any(carries_http) => only.to_vec(),
         _ => {
-            let kept: Vec<&[u8]> = head.tokens(KnownHeader::Upgrade).filter(|token| !is_h2c(token)).collect();
+            let kept: Vec<&[u8]> =
+                head.tokens(KnownHeader::Upgrade).filter(|token| !carries_http(token)).collect();
             kept.join(&b", "[..])
         }
     }
 }
 
-fn is_h2c(token: &[u8]) -> bool {
-    token.eq_ignore_ascii_case(b"h2c")
+fn carries_http(token: &[u8]) -> bool {
+    let name = token.split(|byte| *byte == b'/').next().unwrap_or_default();
+    name.eq_ignore_ascii_case(b"h2c") || name.eq_ignore_ascii_case(b"tls")
 }
 
 /// Whether a header may be sent to an authorization service or copied from a response: it must be end-to-end, not

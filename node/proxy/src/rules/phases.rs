@@ -227,6 +227,24 @@ pub(crate) fn route<'a>(
     Ok(action)
 }
 
+/// Whether a request that has ended before routing would have taken a route that is logged.
+pub(crate) fn is_logged(
+    rules: Rules<'_>,
+    client_info: &ClientInfo,
+    request: &Head,
+    eval_failures: &LocalCounter,
+) -> bool {
+    if rules.policies.are_all_logged() {
+        return true;
+    }
+    let (mut request, mut matched) = (request.clone(), RouteMatch::default());
+    if let Ok(parsed) = validate(rules, &mut request, false) {
+        replace_untrusted_headers(rules, client_info, None, &mut request);
+        let _action = route(rules, client_info, &mut request, &parsed, eval_failures, &mut matched);
+    }
+    rules.policies.of(matched.route).is_logged
+}
+
 /// Hides the host that a trusted proxy has reported from the targets of an app with an authorization service. Most
 /// balancers pass a client's value on, and the target must serve the host that the service has authorized.
 #[inline(always)]

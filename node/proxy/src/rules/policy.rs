@@ -217,6 +217,10 @@ impl Policies {
         self.app.rate_limits.iter().chain(own).map(Arc::as_ref)
     }
 
+    pub(crate) fn are_all_logged(&self) -> bool {
+        self.routes.iter().flatten().all(|policy| policy.is_logged)
+    }
+
     pub(crate) fn has_auth(&self) -> bool {
         !self.app.auth.is_empty() || self.routes.iter().flatten().any(|policy| !policy.auth.is_empty())
     }

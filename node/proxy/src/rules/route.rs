@@ -170,6 +170,16 @@ impl Router {
         pools: &[String],
         form: PathForm,
     ) -> Result<Self, CompileError> {
+        Self::with_filters(routes, pools, form, &[])
+    }
+
+    /// `filters` names the WebAssembly filters of the routes that list none.
+    fn with_filters(
+        routes: &[RouteConfig],
+        pools: &[String],
+        form: PathForm,
+        filters: &[String],
+    ) -> Result<Self, CompileError> {
         let pool = |name: &str| pools.iter().position(|pool| pool == name);
         let mut router = Self {
             rules: Vec::with_capacity(routes.len()),
@@ -184,7 +194,7 @@ impl Router {
                 .any(|route| route.path.is_some() || !route.other_paths.is_empty() || route.expr.is_some()),
             has_per_route_rate_limit: false,
         };
-        for (index, (route, role)) in routes.iter().zip(Role::of_each(routes)).enumerate() {
+        for (index, (route, role)) in routes.iter().zip(Role::of_each(routes, filters)).enumerate() {
             router.rules.push(Rule::compile(route, role, pool, form)?);
             if route.hosts.is_empty() {
                 router.any_host.push(index);
@@ -215,7 +225,9 @@ impl Router {
         let pools: Vec<String> = config.pools.keys().cloned().collect();
         let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
         let is_limited_by_route = config.limits.rates().any(|rate| rate.key == RateKey::Route);
-        let mut router = Self::compile(&config.routes, &pools, form)?;
+        let all = Vec::from_iter(config.filters.iter().map(|filter| filter.name.to_string()));
+        let filters = config.default_filters.as_ref().unwrap_or(&all);
+        let mut router = Self::with_filters(&config.routes, &pools, form, filters)?;
         for (rule, route) in router.rules.iter_mut().zip(&config.routes) {
             if let (RuleAction::Split(split), RouteTo::Split(split_config)) = (&mut rule.action, &route.to) {
                 split.keep_sticky_sessions(split_config, &config.pools);

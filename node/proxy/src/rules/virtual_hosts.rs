@@ -5,7 +5,11 @@ use std::{collections::BTreeSet, fmt};
 
 use ipnet::IpNet;
 
-use super::ip_host;
+use super::{
+    headers::without_port,
+    ip_host, path,
+    route::{HOST_BYTES_MAX, normalize_host},
+};
 use crate::config::{AppConfig, PortConfig, Protocol, ProxyProtocol, SocketOptions};
 
 /// A host name or wildcard that only one app can own on a port, in lower case and without a trailing dot.
@@ -77,6 +81,39 @@ impl HostClaims {
             BTreeSet::from([HostClaim::Any])
         };
         HostClaims { names, is_catch_all_if_exclusive: true }
+    }
+
+    /// Whether a name matches a host and every interpretation of a path, as a client sent them. Without a path, as in a
+    /// handshake, any prefix of the host does.
+    pub(crate) fn matches(&self, host: &str, path: Option<&str>) -> bool {
+        let (has, mut lower) = (|claim: HostClaim| self.names.contains(&claim), [0; HOST_BYTES_MAX]);
+        let host = normalize_host(without_port(host), &mut lower).unwrap_or_default();
+        let has_wildcard = |(dot, _): (usize, &str)| {
+            dot > 0
+                && (has(HostClaim::Suffix(host[dot + 1..].into()))
+                    || has(HostClaim::Prefix(host[..dot].into())))
+        };
+        if has(HostClaim::Any)
+            || has(HostClaim::Exact(host.into()))
+            || host.match_indices('.').any(has_wildcard)
+        {
+            return true;
+        }
+        let mut prefixes =
+            self.names.range(HostClaim::Path(format!("{host}/").into())..).map_while(|claim| {
+                let HostClaim::Path(claim) = claim else { return None };
+                claim.strip_prefix(host).filter(|prefix| prefix.starts_with('/'))
+            });
+        let Some(path) = path else { return prefixes.next().is_some() };
+        let is_below = |path: &str| {
+            prefixes
+                .clone()
+                .filter_map(|prefix| path.strip_prefix(prefix))
+                .any(|rest| rest.is_empty() || rest.starts_with('/'))
+        };
+        is_below(&path::normalize(path))
+            && (path::is_plain(path)
+                || path::interpretations(path).is_some_and(|mut all| all.all(|one| is_below(&one))))
     }
 }
 

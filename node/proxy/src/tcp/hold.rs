@@ -81,5 +81,7 @@ async fn hold(
     };
     let is_compatible =
         chosen.shared.protocol == Protocol::Tcp && routes_by_sni(&chosen) == routes_by_sni(&config);
-    Ok(if is_compatible { chosen } else { config })
+    let needs_host =
+        binding.current_config(worker).shared.split.as_ref().is_some_and(|split| split.hosts.is_some());
+    Ok(if is_compatible && !needs_host { chosen } else { config })
 }

@@ -22,7 +22,9 @@ fn worker() -> Worker {
     let shared = WorkerShared {
         strategies: Strategies::default(),
         layers: crate::generation::layers::Layers::default(),
-        filters: Default::default(),
+        filters: crate::generation::filters::Filters::new(
+            crate::limit::memory::MemoryBudget::unlimited().into(),
+        ),
         overload: Overload::new(Some(0)),
         admission: Arc::new(Admission::new(0, 0, 0)),
         handshake_limits: HandshakeLimits::from(&crate::ProxyConfig::default()),

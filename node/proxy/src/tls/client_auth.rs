@@ -24,6 +24,9 @@ use crate::{
     secret::Secret,
 };
 
+/// Above this, a handshake for several apps names no CAs, because clients limit the size of its messages.
+const CA_NAMES_BYTES_MAX: usize = 16 * 1024;
+
 /// The client certificate (mTLS) verification policy of one port.
 pub(crate) struct Policy {
     /// Unique id of a client certificate policy. A port keeps its policy for as long as its client CAs, CRLs and mode
@@ -85,6 +88,25 @@ impl Policy {
         };
         let verifier = source.as_deref().map(build).transpose()?;
         Ok(Arc::new(Policy { id: LAST_ID.fetch_add(1, Relaxed), verifier, source }))
+    }
+
+    /// Builds the policy of a handshake that requests a certificate for `policies`, which verify it at each request.
+    pub(super) fn deferred<'a>(policies: impl Iterator<Item = &'a Arc<Policy>>) -> Result<Policy, String> {
+        let verifiers = policies.filter_map(|policy| policy.verifier.as_ref());
+        let mut cas = Vec::from_iter(verifiers.flat_map(|it| it.root_hint_subjects()).cloned());
+        cas.sort_by(|one, other| one.as_ref().cmp(other.as_ref()));
+        cas.dedup_by(|one, other| one.as_ref() == other.as_ref());
+        // Tickets depend on the source, so a client is not resumed without having been offered these CAs.
+        let ca = Vec::from_iter(cas.iter().flat_map(|name| name.as_ref().iter().copied()));
+        if ca.len() > CA_NAMES_BYTES_MAX {
+            cas.clear();
+        }
+        let source = Some(Arc::new(ClientPolicy { mode: ClientAuth::Optional, ca, crls: None }));
+        Ok(Policy { id: 0, verifier: Some(client_verifier::deferred(cas)?), source })
+    }
+
+    pub(crate) fn is_deferred(&self) -> bool {
+        self.id == 0
     }
 
     pub(crate) fn requests_certificate(&self) -> bool {

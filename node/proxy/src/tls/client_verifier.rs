@@ -2,9 +2,10 @@
 //!
 //! webpki trusts every certificate of a bundle as a root, finds a CA's CRL by name alone, and checks its signature only
 //! when a client connects. This module adds what RFC 5280 §6.3 requires beyond that: a revoked CA is not trusted, and
-//! CAs with the same name have their own CRLs. It also rejects CRLs that do not belong to the bundle at load time.
+//! CAs with the same name have their own CRLs. It also rejects CRLs that do not belong to the bundle at load time. As in
+//! OpenSSL, only a CA within its validity period can be an issuer.
 
-use std::{fmt, sync::Arc};
+use std::{fmt, ops::RangeInclusive, sync::Arc};
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
@@ -62,7 +63,15 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
         }
     }
     let self_signed = cas.iter().filter_map(|ca| ca.as_client(&parsed_crls)).collect();
-    Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed }))
+    let issuers = cas.iter().filter_map(|ca| Some((ca.anchor.clone(), ca.period_as_issuer()?))).collect();
+    Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed, issuers, deferred_to: None }))
+}
+
+/// Builds a verifier that requests a certificate of one of `cas`, and verifies only that the client has its key.
+pub(super) fn deferred(cas: Vec<DistinguishedName>) -> Result<Verifier, String> {
+    let all = webpki_verifier(Vec::new(), Vec::new(), ClientAuth::Optional)?;
+    let (same_name_cas, self_signed, issuers) = Default::default();
+    Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed, issuers, deferred_to: Some(cas) }))
 }
 
 /// Returns the CRLs to pass to the client certificate verifier, or an error if they do not belong to the CA bundle.
@@ -180,6 +189,17 @@ struct Ca<'a> {
 }
 
 impl Ca<'_> {
+    /// Returns the validity period in seconds since the Unix epoch; `None` if this is not a CA.
+    fn period_as_issuer(&self) -> Option<RangeInclusive<i64>> {
+        let Some(it) = &self.certificate else { return Some(i64::MIN..=i64::MAX) };
+        let is_ca = match it.basic_constraints().ok()? {
+            Some(constraints) => constraints.value.ca,
+            // X.509 version 1 has no extensions.
+            None => it.version().0 == 0 || it.key_usage().ok()??.value.key_cert_sign(),
+        };
+        is_ca.then(|| it.validity().not_before.timestamp()..=it.validity().not_after.timestamp())
+    }
+
     fn is_revoked_by(&self, crl: &ParsedCrl<'_>) -> bool {
         self.certificate
             .as_ref()
@@ -233,8 +253,7 @@ struct SelfSigned {
 }
 
 impl SelfSigned {
-    fn verify(&self, now: UnixTime) -> Result<ClientCertVerified, Error> {
-        let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+    fn verify(&self, now: i64) -> Result<ClientCertVerified, Error> {
         let rejection = match Validity::at(now, self.not_before, self.not_after) {
             Validity::Valid => self.rejection.clone(),
             Validity::NotYetValid => Some(CertificateError::NotValidYet),
@@ -270,6 +289,9 @@ struct BundleVerifier {
     /// would reject a valid client.
     same_name_cas: Vec<Verifier>,
     self_signed: Vec<SelfSigned>,
+    issuers: Vec<(TrustAnchor<'static>, RangeInclusive<i64>)>,
+    /// See [`deferred`].
+    deferred_to: Option<Vec<DistinguishedName>>,
 }
 
 impl ClientCertVerifier for BundleVerifier {
@@ -279,22 +301,26 @@ impl ClientCertVerifier for BundleVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        match self.all.verify_client_cert(end_entity, intermediates, now) {
-            Ok(verified) => Ok(verified),
-            Err(Error::InvalidCertificate(error)) if error::is_ca_as_end_entity(&error) => {
-                match self.self_signed.iter().find(|listed| *listed.der == **end_entity) {
-                    Some(listed) => listed.verify(now),
-                    None => Err(CertificateError::Other(OtherError(Arc::new(CaAsClient))).into()),
-                }
-            }
-            Err(error) => {
-                let mut results = self
-                    .same_name_cas
-                    .iter()
-                    .map(|verifier| verifier.verify_client_cert(end_entity, intermediates, now));
-                results.find_map(Result::ok).ok_or(error)
-            }
+        if self.deferred_to.is_some() {
+            return Ok(ClientCertVerified::assertion());
         }
+        let seconds = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+        let listed = self.self_signed.iter().find(|listed| *listed.der == **end_entity);
+        let verify = |verifier: &Verifier| verifier.verify_client_cert(end_entity, intermediates, now);
+        let verified = verify(&self.all).or_else(|error| match error {
+            Error::InvalidCertificate(error) if error::is_ca_as_end_entity(&error) => match listed {
+                Some(listed) => listed.verify(seconds),
+                None => Err(CertificateError::Other(OtherError(Arc::new(CaAsClient))).into()),
+            },
+            error => self.same_name_cas.iter().find_map(|verifier| verify(verifier).ok()).ok_or(error),
+        })?;
+        let valid = self.issuers.iter().filter(|(_, period)| period.contains(&seconds));
+        if listed.is_some() || valid.clone().count() == self.all.root_hint_subjects().len() {
+            return Ok(verified);
+        }
+        // rustls does not report which root it has used.
+        let roots = valid.map(|(anchor, _)| anchor.clone()).collect();
+        verify(&webpki_verifier(roots, Vec::new(), ClientAuth::Required).map_err(Error::General)?)
     }
 
     fn client_auth_mandatory(&self) -> bool {
@@ -302,7 +328,7 @@ impl ClientCertVerifier for BundleVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.all.root_hint_subjects()
+        self.deferred_to.as_deref().unwrap_or(self.all.root_hint_subjects())
     }
 
     fn verify_tls12_signature(

@@ -5,6 +5,8 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_spec::certificate_names;
+
 use crate::{
     certificate::{pem::Pem, store::Entry},
     config::{CertificateSource, TlsConfig},
@@ -88,7 +90,7 @@ fn find_in_source(source: &CertificateSource) -> Result<Vec<CertificateLocation>
         CertificateSource::Named { directory, name } => Ok(vec![find_named(directory, name)?]),
         CertificateSource::Directory(directory) => find_all(directory),
         CertificateSource::Stored { store, name } => {
-            let entry = store.get(name).or_else(|| store.get(strip_extension(name)?));
+            let entry = certificate_names(name).find_map(|name| store.get(name));
             Ok(vec![CertificateLocation::Stored(
                 entry.ok_or_else(|| format!("there is no certificate `{name}`"))?,
             )])
@@ -114,8 +116,8 @@ fn find_named(directory: &Path, name: &str) -> Result<CertificateLocation, Strin
         let mut paths = EXTENSIONS.iter().map(|extension| directory.join(format!("{name}.{extension}")));
         paths.find(|path| watch::is_file(path)).map(|chain| (name.to_owned(), chain))
     };
-    let Some((name, chain)) = in_directory(name).or_else(|| in_directory(strip_extension(name)?)) else {
-        let name = strip_extension(name).unwrap_or(name);
+    let Some((name, chain)) = certificate_names(name).find_map(in_directory) else {
+        let name = certificate_names(name).last().unwrap_or(name);
         return Err(format!(
             "there is no certificate `{name}` in {}: no file {name}.pem, {name}.crt or {name}.cer",
             directory.display()
@@ -123,10 +125,6 @@ fn find_named(directory: &Path, name: &str) -> Result<CertificateLocation, Strin
     };
     let key = Some(directory.join(format!("{name}.key"))).filter(|path| watch::is_file(path));
     Ok(CertificateLocation::Files { name, chain, key, is_optional: false })
-}
-
-fn strip_extension(name: &str) -> Option<&str> {
-    name.rsplit_once('.').filter(|(_, extension)| EXTENSIONS.contains(extension)).map(|(name, _)| name)
 }
 
 /// Returns the path to read for a CA or CRL file, correcting a doubled extension. The configuration names such files

@@ -108,9 +108,9 @@ impl Resolver {
         }
     }
 
-    /// Whether any of the port's TLS certificates covers the given host name or IP address.
-    pub(super) fn covers(&self, host: &str) -> bool {
-        !self.covering(host, certificate::now()).is_empty()
+    /// Returns the rank of the best certificate for a host name or IP address; `None` if none covers it.
+    pub(super) fn best(&self, host: &str) -> Option<Rank> {
+        self.covering(host, certificate::now()).first().map(|(rank, _)| *rank)
     }
 
     /// Returns the TLS certificates currently served to clients, possibly with duplicates. `scanned` records the

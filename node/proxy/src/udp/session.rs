@@ -7,7 +7,7 @@ use crate::{
     metrics::{AppMetrics, Outcome, UdpMetrics},
     net::{address::Address, close::CloseReason, datagrams::LocalAddr},
     runtime::clock::millis,
-    upstream::{conn::UpstreamGuard, connect::SessionEndpoint},
+    upstream::{concurrency_limit::Permit, conn::UpstreamGuard, connect::SessionEndpoint},
     worker::{
         Worker,
         generation::{GenerationGuard, WorkerConfig},
@@ -20,6 +20,8 @@ use crate::{
 const RETRY_BYTES_MAX: usize = 2_048;
 /// How long a target may take to prove with a response that it still serves a session.
 const SILENT_AFTER_MILLIS: u64 = 1_000;
+/// Further pending requests of one session do not count for the limits of its target.
+const PERMITS_MAX: usize = 1 << 16;
 
 /// The key that identifies a UDP session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -61,6 +63,8 @@ pub(super) struct SessionState {
     /// Number of response datagrams expected for each client datagram; 0 = unknown.
     responses_per_request: u32,
     pending_responses: u64,
+    /// The target's concurrency permits of the pending requests beyond the first.
+    permits: Vec<Permit>,
     has_response: bool,
     /// Since when a response has been outstanding.
     unanswered_since: Option<u64>,
@@ -113,6 +117,7 @@ impl SessionState {
             generation_guard: local.users.acquire(),
             responses_per_request: config.shared.udp_responses,
             pending_responses: 0,
+            permits: Vec::new(),
             has_response: false,
             unanswered_since: None,
             unconfirmed_since: None,
@@ -128,6 +133,13 @@ impl SessionState {
 
     pub(super) fn generation(&self) -> u64 {
         self.generation_guard.generation()
+    }
+
+    /// Keeps the permit of a further request on this socket.
+    pub(super) fn join(&mut self, picked: SessionEndpoint) {
+        if self.pending_responses > 0 && self.permits.len() < PERMITS_MAX {
+            self.permits.extend(picked.into_permit());
+        }
     }
 
     /// Records a datagram from the client of a UDP session.
@@ -155,6 +167,8 @@ impl SessionState {
         self.udp.received_upstream.add(datagrams);
         self.sent += length as u64;
         self.pending_responses = self.pending_responses.saturating_sub(datagrams);
+        let further = self.pending_responses.saturating_sub(1) / u64::from(self.responses_per_request.max(1));
+        self.permits.truncate(usize::try_from(further).unwrap_or(usize::MAX));
         if !self.has_response {
             self.has_response = true;
             self.picked.report(worker, Outcome::Success);

@@ -161,6 +161,18 @@ fn sample(candidates: &Candidates<'_>, except: Option<usize>, random: u64) -> Op
     None
 }
 
+/// Returns the effective weights of the available endpoints, in tenths. The least reduced keep their configured weight,
+/// so that a step of one endpoint's slow start moves no keys between the others.
+fn hash_weights(set: &EndpointSet) -> impl Iterator<Item = (u32, u32)> + '_ {
+    let effective = move |entry| set.weighted_index.span(entry).1;
+    let ratios = set.eligible().enumerate().map(|(entry, (_, weight))| (effective(entry), u64::from(weight)));
+    let (full, configured) = ratios.max_by(|a, b| (a.0 * b.1).cmp(&(b.0 * a.1))).unwrap_or((1, 1));
+    set.available.iter().enumerate().map(move |(entry, &endpoint)| {
+        let tenths = (effective(entry) * configured).saturating_mul(10).div_ceil(full.max(1));
+        (endpoint, u32::try_from(tenths).unwrap_or(u32::MAX))
+    })
+}
+
 /// Picks an endpoint by weight, using the hash key as the random number so that equal keys get the same endpoint. This
 /// is the fallback of hash strategies when there is no lookup data, or when it yields no untried endpoint.
 fn sample_by_key(candidates: &Candidates<'_>) -> Option<u32> {

@@ -25,7 +25,6 @@ use crate::{
         batch::BatchedSocket, body_io::BodyIo, close::reset_on_close, raw_io::undelivered, stream::Stream,
     },
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
-    upstream::dial::set_user_timeout,
 };
 
 /// Maximum size of one read while waiting for an upstream response head. This keeps most of a large body in the socket,
@@ -38,8 +37,10 @@ pub(crate) struct UpstreamConn {
     pub(crate) read_buf: ReadBuffer,
     /// Whether HTTP/2 was not offered, so that the connection does not show what the endpoint would negotiate.
     pub(crate) is_http1_forced: bool,
+    /// Some servers send the body even for HEAD, and the next request would read it as its response.
+    pub(crate) may_get_stray_body: bool,
     /// Whether any response byte has been received on this upstream connection since the current request started.
-    has_received: bool,
+    pub(super) has_received: bool,
     /// Guard that counts the upstream connection as open in the metrics. `None` for an HTTP/2 stream, whose shared
     /// connection is counted only once.
     active: Option<UpstreamGuard>,
@@ -60,6 +61,7 @@ impl UpstreamConn {
             stream: UpstreamIo::Http1(stream),
             read_buf: ReadBuffer::default(),
             is_http1_forced: false,
+            may_get_stray_body: false,
             has_received: false,
             active,
         }
@@ -72,6 +74,7 @@ impl UpstreamConn {
             stream: UpstreamIo::Http2(Box::new(io)),
             read_buf: ReadBuffer::default(),
             is_http1_forced: false,
+            may_get_stray_body: false,
             has_received: false,
             active: None,
         }
@@ -167,12 +170,8 @@ impl UpstreamConn {
         buffers: &ReadBufferPool,
     ) -> Option<(UpstreamIo, Bytes, Option<UpstreamGuard>)> {
         let UpstreamConn { stream, read_buf, active, .. } = self;
-        match &stream {
-            UpstreamIo::Http1(stream) => set_user_timeout(stream.tcp(), None),
-            UpstreamIo::Http2(stream) if stream.is_tunnel() => {}
-            UpstreamIo::Http2(_) => return None,
-        }
-        Some((stream, read_buf.into_bytes(buffers), active))
+        let is_tunnel = !matches!(&stream, UpstreamIo::Http2(stream) if !stream.is_tunnel());
+        is_tunnel.then(|| (stream, read_buf.into_bytes(buffers), active))
     }
 }
 

@@ -30,7 +30,7 @@ use crate::{
 
 mod multiplexed;
 
-pub(crate) use multiplexed::{MultiplexedPool, PendingConnect};
+pub(crate) use multiplexed::{Checkout, Holder, MultiplexedPool, PendingConnect};
 
 /// One worker's connection pools and other state for the upstream endpoints of one app. An address has an entry for each
 /// name under which it is a target, and for each version of its settings.
@@ -321,7 +321,9 @@ impl LocalEndpoint {
 
     /// Records that the endpoint has not started HTTP/2, and has then responded to the request in HTTP/1.
     pub(crate) fn mark_http1_only(&self, now: u64) {
-        self.force_h1_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+        if self.settings.protocol == UpstreamProtocol::Auto {
+            self.force_h1_until.set(now + PROTOCOL_FALLBACK_MILLIS);
+        }
     }
 
     /// After a failure, the next server at this address may be another one.
@@ -345,13 +347,8 @@ impl LocalEndpoint {
         has_choice
     }
 
-    /// Takes an open connection from the pool. Closed connections are discarded.
+    /// Takes an open HTTP/1.1 connection from the pool. Closed connections are discarded.
     pub(crate) fn checkout(&self, cx: &mut Context<'_>, protocol: UpstreamProtocol) -> Option<UpstreamConn> {
-        if protocol != UpstreamProtocol::Http1
-            && let Some(conn) = self.multiplexed.checkout()
-        {
-            return Some(UpstreamConn::http2(conn));
-        }
         if protocol == UpstreamProtocol::Http2 {
             return None;
         }
@@ -378,18 +375,14 @@ impl LocalEndpoint {
     /// Returns how many more connections to this endpoint should be opened in advance.
     pub(crate) fn preconnects_needed(&self, now: u64) -> usize {
         let preconnect = self.settings.preconnect;
-        // A multiplexed connection carries all requests, so no further one is needed.
-        if preconnect == 0 || now < self.preconnect_backoff_until.get() || !self.multiplexed.is_empty() {
+        if preconnect == 0 || now < self.preconnect_backoff_until.get() {
             return 0;
         }
         let timeout = self.idle_millis();
         let renewal = RENEWAL_MILLIS.min(timeout / 4);
         let is_fresh = |idle: &&IdleConn| timeout == 0 || now.saturating_sub(idle.since) + renewal < timeout;
         let idle = self.idle.borrow().iter().filter(is_fresh).count();
-        // The first connection shows whether the endpoint supports multiplexing.
-        let wanted =
-            if idle == 0 && self.preconnect_protocol() != UpstreamProtocol::Http1 { 1 } else { preconnect };
-        wanted.saturating_sub(idle + self.pending_preconnects.get())
+        preconnect.saturating_sub(idle + self.multiplexed.idle_count() + self.pending_preconnects.get())
     }
 
     /// Records that an upstream connection is being opened in advance, before a request needs it.
@@ -408,12 +401,16 @@ impl LocalEndpoint {
         self.settings.preconnect_protocol()
     }
 
-    /// Registers an upstream connection attempt so that other requests can wait for it and share the connection, if it
+    /// Registers an upstream connection attempt so that the client's other requests can wait for it, if it
     /// is expected to use HTTP/2.
-    pub(crate) fn begin_h2_connect(self: &Rc<Self>, protocol: UpstreamProtocol) -> Option<PendingConnect> {
+    pub(crate) fn begin_h2_connect(
+        self: &Rc<Self>,
+        protocol: UpstreamProtocol,
+        holder: Holder,
+    ) -> Option<PendingConnect> {
         let is_multiplexed =
             protocol == UpstreamProtocol::Http2 || protocol == UpstreamProtocol::Auto && self.is_http2.get();
-        is_multiplexed.then(|| PendingConnect::new(self))
+        (is_multiplexed && holder != Holder::Request).then(|| PendingConnect::new(self, holder))
     }
 
     /// Returns whether a new upstream connection uses HTTP/2, and records the result as the expected protocol of later
@@ -424,17 +421,6 @@ impl LocalEndpoint {
             self.is_http2.set(uses_http2);
         }
         uses_http2
-    }
-
-    /// Adds an upstream HTTP/2 connection to the pool and opens one stream on it. Returns `None` if the connection was
-    /// opened with prior knowledge of HTTP/2, but the endpoint did not start it.
-    pub(crate) async fn add_multiplexed(&self, mut client_conn: ClientConn) -> Option<UpstreamConn> {
-        if !self.confirm_http2(&client_conn).await {
-            return None;
-        }
-        let conn = client_conn.new_stream();
-        self.multiplexed.add(client_conn);
-        Some(UpstreamConn::http2(conn))
     }
 
     /// Checks that a new upstream connection really uses HTTP/2. Returns false if HTTP/2 was assumed rather than
@@ -456,8 +442,11 @@ impl LocalEndpoint {
     /// the next periodic cleanup. This is deliberate: connections opened for a burst are often needed again right away,
     /// and their number never exceeds the peak number of concurrent requests.
     pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
-        if self.settings.max_idle > 0 && !conn.is_http2() {
-            self.idle.borrow_mut().push(IdleConn { conn, since: now });
+        if self.settings.max_idle > 0 && !conn.is_http2() && !conn.may_get_stray_body {
+            // Unused connections are taken oldest first, the order in which a server's blocking workers wait on them.
+            let mut idle = self.idle.borrow_mut();
+            let index = if conn.has_received { idle.len() } else { 0 };
+            idle.insert(index, IdleConn { conn, since: now });
         } else {
             conn.close();
         }
@@ -492,7 +481,7 @@ impl LocalEndpoint {
     fn sweep(&self, now: u64) {
         let timeout = self.idle_millis();
         let mut cx = Context::from_waker(Waker::noop());
-        self.multiplexed.sweep(now, timeout, usize::from(self.settings.preconnect > 0));
+        self.multiplexed.sweep(now, timeout, self.settings.preconnect, self.settings.max_idle);
         let mut idle = self.idle.borrow_mut();
         let unneeded = self.min_idle_since_sweep.get().saturating_sub(self.settings.max_idle).min(idle.len());
         idle.drain(..unneeded);
@@ -515,8 +504,8 @@ impl InFlight {
         InFlight(Rc::clone(endpoint), permit)
     }
 
-    pub(super) fn release_permit(&mut self) {
-        self.1 = None;
+    pub(super) fn release_permit(&mut self) -> Option<Permit> {
+        self.1.take()
     }
 }
 
@@ -569,6 +558,7 @@ mod tests {
             );
             peers.push(listener.accept().await.unwrap());
         }
+        assert_eq!(endpoint.idle.borrow().last().unwrap().since, 5_000, "the oldest unused one is next");
         assert_eq!(endpoint.preconnects_needed(9_000), 0);
         assert_eq!(endpoint.preconnects_needed(5_000 + 29_000), 0, "only the surplus connection is expiring");
         assert_eq!(endpoint.preconnects_needed(7_100 + 29_000), 2, "expiring connections are replaced early");
@@ -585,28 +575,6 @@ mod tests {
         endpoint.record_keep_alive(&response);
         endpoint.sweep(7_000 + 29_000);
         assert_eq!(endpoint.idle.borrow().len(), 1, "the endpoint is about to close the older one");
-    }
-
-    #[test]
-    fn only_one_preconnect_is_pending_if_connections_may_be_multiplexed() {
-        let (registry, app) = (Registry::default(), Arc::from("app"));
-        let app_metrics = registry.add(AppMetrics::new(&app, metrics::Counter::noop()));
-        let target_metrics = registry.add(TargetMetrics::new(&app, &Arc::from("a")));
-        let pool = PoolConfig { warm: 3, protocol: UpstreamProtocol::Http2, ..PoolConfig::default() };
-        let transport = UpstreamTransport::compile(&pool, true).unwrap();
-        let address = Address::Inet((Ipv4Addr::LOCALHOST, 1).into());
-        let endpoint = LocalEndpoint::new(
-            DialKey {
-                address,
-                target: "a:1".into(),
-                settings: EndpointSettings::new(&pool, transport.as_ref()),
-            },
-            app_metrics,
-            target_metrics,
-        );
-        assert_eq!(endpoint.preconnects_needed(0), 1);
-        endpoint.begin_preconnect();
-        assert_eq!(endpoint.preconnects_needed(0), 0, "the preconnect is pending");
     }
 
     #[test]

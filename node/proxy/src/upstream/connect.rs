@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access_log::AttemptLog,
+    access_log::{AttemptLog, is_grpc_error},
     config::{Limits, UpstreamProtocol},
     limit::{memory::SHARE_FACTOR, semaphore::Lane},
     metrics::{AppMetrics, Outcome},
@@ -60,7 +60,7 @@ const FAMILY_PREFERENCE_TTL: Duration = Duration::from_secs(60);
 /// How long to keep retrying if every endpoint refuses connections, as a server does briefly while it restarts.
 const REFUSED_RETRY_MAX: Duration = Duration::from_secs(1);
 /// Initial backoff before retrying when every endpoint refuses connections; it doubles each time.
-const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(50);
+const REFUSED_BACKOFF_MIN: Duration = Duration::from_millis(67);
 /// Maximum number of sessions and requests per app and worker that may be waiting to retry after every upstream endpoint
 /// refused the connection. Any further ones fail without that retry.
 const CONNECT_RETRIES_WAITING_MAX: usize = 1_000;
@@ -262,6 +262,10 @@ pub(crate) struct SessionEndpoint {
 }
 
 impl SessionEndpoint {
+    pub(crate) fn into_permit(mut self) -> Option<Permit> {
+        self.in_flight.release_permit()
+    }
+
     pub(crate) fn endpoint(&self) -> &Rc<LocalEndpoint> {
         &self.in_flight.0
     }
@@ -520,11 +524,18 @@ impl<'a> Attempts<'a> {
         services: &Services,
         picked: &PickedEndpoint,
         status: u16,
+        grpc_status: Option<u32>,
     ) -> ProvisionalSuccess {
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_status(&picked.in_flight.0.address, status);
         }
-        self.report(services, picked, Outcome::from_status(status))
+        let outcome = match grpc_status {
+            // UNAVAILABLE, which corresponds to 503.
+            Some(14) => Outcome::Failed,
+            Some(code) if is_grpc_error(code) => Outcome::Error,
+            _ => Outcome::from_status(status),
+        };
+        self.report(services, picked, outcome)
     }
 
     /// Reports the success or failure of an attempt at the picked endpoint. Call this once per attempt.
@@ -614,6 +625,7 @@ impl<'a> Attempts<'a> {
                     ConnectError::Failed
                 }
                 Err(AttemptError::Expired(Expiry::Deadline)) => {
+                    self.pool.upstream.failures.record(None);
                     had_other_failure = true;
                     ConnectError::Timeout
                 }
@@ -658,7 +670,7 @@ impl<'a> Attempts<'a> {
     /// Returns `None` if time has run out or too many requests are already backing off.
     async fn back_off(&mut self, services: &Services, timer: &Timer) -> Option<()> {
         let delay = if self.backoff.is_zero() { REFUSED_BACKOFF_MIN } else { self.backoff * 2 };
-        if delay * 2 > REFUSED_RETRY_MAX {
+        if delay > REFUSED_RETRY_MAX {
             return None;
         }
         self.backoff = delay;

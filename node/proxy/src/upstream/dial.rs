@@ -4,8 +4,6 @@ use std::{
     future::poll_fn, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, task::Poll, time::Duration,
 };
 
-#[cfg(target_os = "linux")]
-use socket2::SockRef;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::{
     io::Interest,
@@ -28,9 +26,6 @@ use crate::{
     worker_services::Services,
 };
 
-/// How long sent data may stay unacknowledged before the connection is dropped, regardless of the response timeout
-/// (tcp(7), TCP_USER_TIMEOUT).
-pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// ALPN protocol ID of HTTP/1.1 (RFC 7301 §6).
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 /// Delay before retrying a connect to a Unix socket whose listen backlog is full.
@@ -175,8 +170,6 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
     if options.purpose == Purpose::Http {
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]
-        socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-        #[cfg(target_os = "linux")]
         socket.set_tcp_notsent_lowat(crate::net::stream::UNSENT_BYTES_MAX)?;
         if let Some(keepalive) = &endpoint.keepalive() {
             socket.set_tcp_keepalive(keepalive)?;
@@ -199,16 +192,6 @@ async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOption
         return Err(error);
     }
     Ok(stream)
-}
-
-/// Sets `TCP_USER_TIMEOUT`. It also expires while the endpoint does not read, which in a tunnel or a full-duplex
-/// exchange may only be waiting for the client.
-pub(crate) fn set_user_timeout(stream: &TcpStream, timeout: Option<Duration>) {
-    // This fails for Unix sockets, which have no such timeout.
-    #[cfg(target_os = "linux")]
-    let _result = SockRef::from(stream).set_tcp_user_timeout(timeout);
-    #[cfg(not(target_os = "linux"))]
-    let _ = (stream, timeout);
 }
 
 /// Connects to a Unix socket. This completes immediately unless the server's listen backlog is full, in which case
@@ -240,41 +223,4 @@ fn open(domain: Domain, protocol: Option<Protocol>) -> io::Result<Socket> {
     let socket = Socket::new(domain, Type::STREAM, protocol)?;
     socket.set_nonblocking(true)?;
     Ok(socket)
-}
-
-#[cfg(all(test, target_os = "linux"))]
-mod tests {
-    use std::net::Ipv4Addr;
-
-    use tokio::net::TcpListener;
-
-    use super::*;
-    use crate::{
-        config::PoolConfig,
-        metrics::{AppMetrics, Registry, TargetMetrics},
-        upstream::conn_pool::EndpointSettings,
-    };
-
-    #[tokio::test]
-    async fn tcp_user_timeout_is_set_on_connect_and_disabled_for_tunnels() {
-        let (registry, app) = (Registry::default(), Arc::from("app"));
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let address = listener.local_addr().unwrap();
-        let endpoint = LocalEndpoint::new(
-            DialKey {
-                address: address.into(),
-                target: "a:1".into(),
-                settings: EndpointSettings::new(&PoolConfig::default(), None),
-            },
-            registry.add(AppMetrics::new(&app, metrics::Counter::noop())),
-            registry.add(TargetMetrics::new(&app, &Arc::from("a"))),
-        );
-        let stream =
-            dial_tcp(address, &endpoint, SocketOptions { purpose: Purpose::Http, ceiling: Ceiling::NONE })
-                .await
-                .unwrap();
-        assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(TCP_USER_TIMEOUT));
-        set_user_timeout(&stream, None);
-        assert_eq!(SockRef::from(&stream).tcp_user_timeout().unwrap(), None);
-    }
 }

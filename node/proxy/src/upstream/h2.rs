@@ -1,5 +1,5 @@
 //! The HTTP/2 client for upstream connections. It presents each HTTP/2 stream to the rest of the proxy as if it were a
-//! connection of its own, as the `stream` module does for streams from clients. Many requests share one [`ClientConn`],
+//! connection of its own, as the `stream` module does for streams from clients. A client's requests share one [`ClientConn`],
 //! which has its own task.
 
 use std::{
@@ -16,7 +16,7 @@ use flotilla_http::{
 };
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::net::body_io::BodyIo;
+use crate::{net::body_io::BodyIo, upstream::conn_pool::Checkout};
 
 mod connection;
 mod keepalive;
@@ -42,10 +42,11 @@ pub(crate) struct ClientStreamIo {
     /// The end of this stream's data, as a byte offset in the upstream HTTP/2 connection's output.
     /// [`ClientStreamIo::poll_delivered`] waits until the endpoint has read up to this offset.
     end_offset: Option<u64>,
+    _checkout: Option<Checkout>,
 }
 
 impl ClientStreamIo {
-    fn new(state: Rc<RefCell<SharedState>>) -> ClientStreamIo {
+    fn new(state: Rc<RefCell<SharedState>>, checkout: Option<Checkout>) -> ClientStreamIo {
         ClientStreamIo {
             state,
             slot: None,
@@ -54,6 +55,7 @@ impl ClientStreamIo {
             websocket_accept: None,
             is_tunnel: false,
             end_offset: None,
+            _checkout: checkout,
         }
     }
 
@@ -62,10 +64,15 @@ impl ClientStreamIo {
         self.is_tunnel
     }
 
+    /// Whether `request` is a WebSocket handshake that only HTTP/1.1 can carry. With TLS, ALPN has already ruled that out.
+    pub(crate) fn needs_http1(&self, request: &Head) -> bool {
+        let SharedState { streams, is_secure, .. } = &*self.state.borrow();
+        !is_secure && !streams.mux.peer_supports_websockets && websocket::accept_key(request).is_some()
+    }
+
     /// Sends the request head to the endpoint on this HTTP/2 stream.
     pub(crate) fn send_request(&mut self, head: &Head) -> Result<(), HeadError> {
-        let SharedState { streams, is_secure, is_exclusive, .. } = &mut *self.state.borrow_mut();
-        *is_exclusive = needs_own_connection(head);
+        let SharedState { streams, is_secure, .. } = &mut *self.state.borrow_mut();
         if streams.mux.peer_supports_websockets {
             self.websocket_accept = websocket::accept_key(head);
         }
@@ -107,14 +114,6 @@ impl ClientStreamIo {
         self.is_sending = end.is_none() || n < bytes.len();
         Poll::Ready(Ok(n))
     }
-}
-
-/// Whether a request may exceed the 8 KiB at which nginx and Tomcat close the connection, with all its streams.
-pub(crate) fn needs_own_connection(request: &Head) -> bool {
-    const SHARED_BYTES_MAX: usize = 7 << 10;
-    let fields = request.iter().map(|field| field.name.len() + field.value.len());
-    request.len() > SHARED_BYTES_MAX
-        && fields.sum::<usize>() + request.path_and_query_bytes().len() > SHARED_BYTES_MAX
 }
 
 impl Drop for ClientStreamIo {

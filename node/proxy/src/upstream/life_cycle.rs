@@ -148,7 +148,7 @@ pub(super) struct Publisher {
     pub(super) sender: watch::Sender<NameState>,
     /// For the task that stores the state. A receiver would count as a pool.
     pub(super) changed: Notify,
-    /// Notified while clients are refused for lack of an address.
+    /// Notified when a client or a health check finds no server.
     pub(super) wanted: Notify,
     /// The name from the DNS search list that resolved last.
     pub(super) full_name: Mutex<Option<String>>,

@@ -226,6 +226,7 @@ impl PoolTask {
                 .chain(self.rounds.next_at(self.check.interval))
                 .min();
             let timer = async { tokio::time::sleep_until(due.unwrap_or_else(Instant::now)).await };
+            let mut rechecked_at = None;
             // All arms are cancel-safe: a token, sets that keep their pending futures, notifications and a timer.
             let has_changed = tokio::select! {
                 () = stop.cancelled() => return,
@@ -240,10 +241,7 @@ impl PoolTask {
                     while let Some(Some((address, outcome))) = checks.next().now_or_never() {
                         has_changed |= self.record_check(address, outcome);
                     }
-                    match has_changed && self.config.resolve.mode == ResolveMode::First {
-                        true => self.update_targets(),
-                        false => self.settle_targets(),
-                    }
+                    self.settle_targets();
                     has_changed
                 }
                 Some((address, result)) = extra_checks.next() => self.record_extra_check(&address, result),
@@ -262,18 +260,12 @@ impl PoolTask {
                     false
                 }
                 () = upstream.recheck_requested.notified(), if rechecks.is_empty() => {
-                    let usable = self.endpoints.iter().filter(|(_, endpoint_state)| endpoint_state.is_usable());
-                    rechecks.extend(usable.take(CHECKS_PER_UPSTREAM_MAX).map(|(address, _)| {
-                        let now = Instant::now();
-                        self.recheck(address).map(move |result| result.is_ok().then_some(now))
-                    }));
+                    rechecks.push(self.recheck_usable());
                     false
                 }
-                Some(passed_at) = rechecks.next() => {
-                    if passed_at.is_some() {
-                        *crate::limit::lock(&upstream.recheck_passed_at) = passed_at;
-                    }
-                    false
+                Some((started_at, results)) = rechecks.next() => {
+                    rechecked_at = self.record_rechecks(results).then_some(started_at);
+                    true
                 }
                 Some(()) = self.session_checks.next() => false,
                 () = outcome_notify.notified() => self.evaluate_outcomes(),
@@ -285,6 +277,9 @@ impl PoolTask {
                 // ejection.
                 () = timer, if due.is_some() => self.evaluate_outcomes() | self.is_in_slow_start(),
             };
+            if has_changed && self.config.resolve.mode == ResolveMode::First {
+                self.update_targets();
+            }
             if has_changed {
                 // An endpoint that has become usable may allow the ejection of another one.
                 self.evaluate_outcomes();
@@ -292,6 +287,10 @@ impl PoolTask {
             let log_messages = std::mem::take(&mut self.log_messages);
             if has_changed && self.publish() || !log_messages.is_empty() {
                 changed(&log_messages);
+            }
+            // Only now, because held clients are released on it.
+            if rechecked_at.is_some() {
+                *crate::limit::lock(&upstream.recheck_passed_at) = rechecked_at;
             }
         }
     }
@@ -615,6 +614,12 @@ impl PoolTask {
     fn record_check(&mut self, address: NamedAddress, outcome: CheckOutcome) -> bool {
         let CheckOutcome { result, mut next_at, .. } = outcome;
         self.checking.remove(&address);
+        if let Some(state) = self.endpoints.get(&address).filter(|_| result.is_err()) {
+            self.targets
+                .iter()
+                .filter(|target| target.label == state.target)
+                .for_each(Target::request_lookup);
+        }
         let counter = metrics::target_checks(&self.app, result.is_ok());
         counter.increment(1);
         // The endpoint may have been removed or denied while its check was running.
@@ -631,8 +636,9 @@ impl PoolTask {
             Some(delay) => next_at = next_at.min(now + delay),
             None => *starting_since = None,
         }
-        let has_changed =
-            self.record_health(&address, result, if was_starting { 1 } else { self.check.rise });
+        let rise = if was_starting { 1 } else { self.check.rise };
+        let needed = if result.is_ok() { rise } else { self.check.fall };
+        let has_changed = self.record_health(&address, result, needed);
         let Some(EndpointState { health, subscription, is_suspended, .. }) = self.endpoints.get_mut(&address)
         else {
             return false;
@@ -652,7 +658,8 @@ impl PoolTask {
         has_changed || was_starting
     }
 
-    fn record_health(&mut self, address: &NamedAddress, result: Result<(), String>, rise: u32) -> bool {
+    /// `needed` is the number of such results in a row that changes the endpoint's state.
+    fn record_health(&mut self, address: &NamedAddress, result: Result<(), String>, needed: u32) -> bool {
         let Some(EndpointState {
             health,
             healthy_guard,
@@ -671,7 +678,7 @@ impl PoolTask {
             ejection.expire(Instant::now());
         }
         let before = health.available();
-        let has_changed = health.record(result, rise, self.check.fall);
+        let has_changed = health.record(result, needed, needed);
         let insert = || {
             self.upstream.services.healthy.insert(known_healthy::id(&self.app, &self.config, host, address))
         };

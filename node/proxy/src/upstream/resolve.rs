@@ -8,7 +8,7 @@ use std::{
     collections::HashMap,
     convert::Infallible,
     hash::{BuildHasher, RandomState},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
@@ -58,9 +58,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 const NO_RESPONSE_BACKOFF_MAX: Duration = Duration::from_secs(2);
 /// Timeout of a whole DNS lookup. It bounds the sum of the timeouts of all servers, attempts and search domains.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delay between the lookups of a failing name while clients are refused for lack of its addresses.
+/// Minimum delay before a lookup that a failed connect or health check causes.
 const URGENT_RETRY: Duration = Duration::from_millis(500);
 const SOCKETS_MAX: usize = 1_024;
+/// Docker's embedded DNS server, and the TTL that it gives the name of every container.
+const DOCKER_DNS: (Ipv4Addr, Duration) = (Ipv4Addr::new(127, 0, 0, 11), Duration::from_secs(600));
 
 /// A DNS name to resolve, with its resolver settings. Apps with the same name and settings share one resolver task and
 /// its lookups.
@@ -93,6 +95,13 @@ impl Query {
     pub(super) fn new(host: &str, kind: QueryKind, config: &ResolveConfig) -> Self {
         let ResolveConfig { mode: _, family, min_ttl, max_ttl, stale } = *config;
         Self { host: host.into(), kind, family, min_ttl, max_ttl, stale, is_udp: false }
+    }
+
+    /// Returns the `max_ttl` for a name that `servers` have resolved with this `ttl`. Docker's TTL promises nothing:
+    /// the next container that starts gets the address of one that has stopped.
+    fn max_ttl_from(&self, servers: &[SocketAddr], ttl: Duration) -> Duration {
+        let is_container = servers.iter().any(|server| server.ip() == DOCKER_DNS.0 && ttl == DOCKER_DNS.1);
+        if is_container { self.min_ttl } else { self.max_ttl }
     }
 }
 
@@ -275,7 +284,7 @@ async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -
     let (mut schedule, mut family_cache) = (Schedule::default(), FamilyCache::default());
     family_cache.candidate.clone_from(&lock(&publisher.full_name));
     let random = RandomState::new();
-    let mut system = shared.system.subscribe();
+    let (mut system, mut effective) = (shared.system.subscribe(), query.clone());
     loop {
         let config = Arc::clone(&system.borrow_and_update());
         // Abandon the lookup if the resolver configuration changes.
@@ -284,20 +293,23 @@ async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -
             Ok(()) = system.changed() => continue,
         };
         lock(&publisher.full_name).clone_from(&family_cache.candidate);
-        let (report, wait) = schedule.update(answer, query);
+        if let Ok(answer) = &answer {
+            effective.max_ttl = query.max_ttl_from(&config.servers.addresses, answer.ttl);
+        }
+        let (report, wait) = schedule.update(answer, &effective);
         let before = publisher.sender.borrow().resolution.clone();
         publisher.report(report);
         log_change(&query.host, &before, &publisher.sender.borrow());
         let wait = with_jitter(wait, random.hash_one(Instant::now()));
         let wanted = async {
-            sleep(URGENT_RETRY).await;
+            sleep(if schedule.failures > 0 { URGENT_RETRY } else { query.min_ttl.max(URGENT_RETRY) }).await;
             publisher.wanted.notified().await;
         };
         // All arms are cancel-safe: timers, and waits for conditions.
         tokio::select! {
             () = sleep(wait.min(publisher.time_left().unwrap_or(wait))) => {}
             Ok(()) = system.changed() => {}
-            () = wanted, if schedule.failures > 0 => {}
+            () = wanted => {}
         }
     }
 }

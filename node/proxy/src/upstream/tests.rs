@@ -539,3 +539,23 @@ async fn a_held_address_without_a_server_is_dropped_before_its_next_regular_chec
     server.set("db.test", "");
     fixture.wait_until("dropped", |upstream| available(upstream).is_empty()).await;
 }
+
+#[tokio::test]
+async fn a_failed_check_or_connect_ends_the_ttl_of_a_name() {
+    for (kind, is_refused) in
+        [(CheckKind::Tcp, None), (CheckKind::None, Some(true)), (CheckKind::None, Some(false))]
+    {
+        let (server, (_up, new)) = (NameServer::start().await, origin().await);
+        let old = SocketAddr::from(([127, 0, 0, 9], new.port()));
+        server.set_alias("web.test", "host.test", 200, "127.0.0.9");
+        let mut pool = pool(&[format!("web.test:{}", new.port())], kind);
+        (pool.resolve.family, pool.resolve.max_ttl) = (Family::V4, Duration::from_secs(200));
+        let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
+        fixture.wait_until("resolved", |upstream| !upstream.status()[0].endpoints.is_empty()).await;
+        server.set("web.test", "127.0.0.1");
+        if let Some(is_refused) = is_refused {
+            fixture.upstream.failures.record(is_refused.then_some(old));
+        }
+        fixture.wait_until("moved", |upstream| available(upstream) == [new]).await;
+    }
+}

@@ -12,10 +12,9 @@ use socket2::SockRef;
 use super::{
     generation::WorkerConfig,
     port::{LocalBinding, LocalPort},
-    session::{AdmittedConnection, SourceLimitPermit},
+    session::{AdmittedConnection, AppPermits, SourceLimitPermit},
 };
 use crate::{
-    app_group::GroupFull,
     config::Protocol,
     limit::{
         admission::{ConnectionPermit, LimitReached},
@@ -117,7 +116,7 @@ pub(crate) async fn admit_to_app_or_wait(
     is_new_to_group: bool,
 ) -> Result<AdmittedConnection, RejectReason> {
     let (config, ip) = (&worker_config.shared, client.ip());
-    check_restrictions(binding, worker_config, ip)?;
+    check_restrictions(worker_config, ip)?;
     worker_config.limit_session_rate(worker, ip).await?;
     let mut leased = None;
     if let Some(shared) = config.access_rules.as_ref().and_then(|rules| rules.shared_limits.as_ref())
@@ -140,7 +139,7 @@ pub(crate) fn admit_to_app(
     permit: ConnectionPermit,
     client: SocketAddr,
 ) -> Result<AdmittedConnection, RejectReason> {
-    check_restrictions(binding, worker_config, client.ip())?;
+    check_restrictions(worker_config, client.ip())?;
     Ok(admit_with_lease(binding, worker_config, &permit, client, None, true)?.holding(permit))
 }
 
@@ -180,9 +179,8 @@ fn admit_with_lease(
     // The limits are for clients: an app that has reached one is not unhealthy.
     if worker_config.shared.is_probe_listener {
         permit.unassigned.take();
-        return Ok(AdmittedConnection::new(worker_config, None));
+        return Ok(AdmittedConnection::new(worker_config, (None, None)));
     }
-    let generation = &worker_config.shared.generation;
     // An app that has used up its share with connections to its targets must not take the rest with clients.
     let held = worker_config.local.metrics.upstream_active.get();
     if held > u64::from(permit.descriptors_left) * SHARE_FACTOR {
@@ -204,37 +202,35 @@ fn admit_with_lease(
             ));
         }
     }
-    let app = generation
-        .connection_limit
-        .try_acquire(generation.config.limits.max_connections)
-        .ok_or(RejectReason::AppLimit)?;
-    let on_port = binding
-        .shared
-        .connection_limit
-        .try_acquire(worker_config.shared.max_connections)
-        .ok_or(RejectReason::AppLimit)?;
-    let in_group = if is_new_to_group { generation.membership.admit() } else { Ok(None) };
-    let in_group = in_group.map_err(|GroupFull| RejectReason::AppLimit)?;
+    let (app, on_port, in_group) =
+        acquire_app_permits(binding, worker_config, is_new_to_group).ok_or(RejectReason::AppLimit)?;
     // The share of a group is larger than that of an app, so that the group's other apps find room in it.
     let held = app.others().max(in_group.as_ref().map_or(0, |group| group.others() / GROUP_SHARES));
     if !permit.is_within_share(held) {
         return Err(RejectReason::NodeLimit);
     }
     permit.unassigned.take();
-    Ok(AdmittedConnection::new(worker_config, Some((app, on_port, in_group, source))))
+    Ok(AdmittedConnection::new(worker_config, (Some((app, on_port, in_group)), source)))
+}
+
+/// Returns `None` if a limit is reached.
+pub(crate) fn acquire_app_permits(
+    binding: &LocalBinding,
+    worker_config: &WorkerConfig,
+    is_new_to_group: bool,
+) -> Option<AppPermits> {
+    let generation = &worker_config.shared.generation;
+    Some((
+        generation.connection_limit.try_acquire(generation.config.limits.max_connections)?,
+        binding.shared.connection_limit.try_acquire(worker_config.shared.max_connections)?,
+        if is_new_to_group { generation.membership.admit().ok()? } else { None },
+    ))
 }
 
 /// Rejects the connection of a banned client, and a TCP or UDP session of an app in maintenance.
-fn check_restrictions(
-    binding: &LocalBinding,
-    worker_config: &WorkerConfig,
-    ip: IpAddr,
-) -> Result<(), RejectReason> {
+fn check_restrictions(worker_config: &WorkerConfig, ip: IpAddr) -> Result<(), RejectReason> {
     let is_http = worker_config.shared.protocol.is_http();
-    // A connection that may carry requests for other apps is accepted, and each request is checked.
-    if worker_config.is_banned(ip)
-        && (!is_http || binding.is_exclusive() || worker_config.is_banned_from_all_apps(ip))
-    {
+    if worker_config.is_banned(ip) {
         return Err(RejectReason::Banned);
     }
     if !is_http && matches!(worker_config.suspension(ip), Decision::Reject(_)) {

@@ -4,13 +4,13 @@
 //! [`crate::limit::memory`]. Memory that requests did not reserve, such as that of idle connections, can still fill the
 //! budget. New connections are then rejected, before the OOM killer ends the process.
 //!
-//! Only anonymous memory counts: file-backed pages can be reclaimed.
+//! Anonymous memory and the kernel's objects for sockets count; file-backed pages can be reclaimed.
 
 use std::{
     fmt::Display,
     path::{Path, PathBuf},
     sync::{
-        Arc, OnceLock,
+        Arc, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
@@ -19,7 +19,11 @@ use std::{
 use arc_swap::ArcSwap;
 use flotilla_http::window_budget::WindowBudget;
 
-use crate::{cache::Caches, limit::memory::MemoryBudget, runtime::descriptors::Ceiling};
+use crate::{
+    cache::Caches,
+    limit::{admission::Admission, memory::MemoryBudget},
+    runtime::descriptors::Ceiling,
+};
 
 mod claims;
 
@@ -42,6 +46,8 @@ const TRAFFIC_PERCENT: u64 = 85;
 const PROCESSES_PERCENT: u64 = 75;
 /// The most that the cache leaves free for the requests that arrive before it can be evicted.
 const CACHE_HEADROOM_MAX: u64 = 1 << 30;
+/// What the kernel charges to the control group for an idle socket: about 3 KiB, depending on its version and on IPv6.
+const SOCKET_BYTES: u64 = 4 << 10;
 
 /// The overload state of the process: whether new connections are rejected because of memory pressure.
 pub(crate) struct Overload {
@@ -57,6 +63,7 @@ pub(crate) struct Overload {
     /// The ids of the other processes that share the budget.
     siblings: ArcSwap<Vec<u32>>,
     claims: OnceLock<Option<Claims>>,
+    pub(crate) admission: Weak<Admission>,
 }
 
 impl Overload {
@@ -73,6 +80,7 @@ impl Overload {
             unreserved: AtomicU64::new(0),
             siblings: ArcSwap::default(),
             claims: OnceLock::new(),
+            admission: Weak::new(),
         }
     }
 
@@ -82,7 +90,8 @@ impl Overload {
 
     /// Samples memory usage, and adapts the limits to it. Returns the time until the next sample is due.
     pub(crate) fn sample(&self, caches: &Caches) -> Duration {
-        let (Some(budget), Some(used)) = (self.budget, memory_used("self")) else {
+        let connections = self.admission.upgrade().map_or(0, |admission| admission.open_connections());
+        let (Some(budget), Some(used)) = (self.budget, memory_used("self", connections)) else {
             return SAMPLE_INTERVAL_MIN;
         };
         let (before, reserved) = (self.unreserved.load(Relaxed), self.requests.reserved());
@@ -91,7 +100,7 @@ impl Overload {
         let (claims, siblings) = (self.claims.get().and_then(Option::as_ref), self.siblings.load());
         claims.inspect(|claims| claims.set(std::process::id(), other + reserved + caches.evictable_bytes()));
         let (other, used) = siblings.iter().fold((other, used), |(other, used), id| {
-            let Some(resident) = memory_used(id) else { return (other, used) };
+            let Some(resident) = memory_used(id, 0) else { return (other, used) };
             (other + resident.max(claims.map_or(0, |claims| claims.get(*id))), used + resident)
         });
         self.requests.set_available((budget / 100 * TRAFFIC_PERCENT).saturating_sub(other));
@@ -112,7 +121,7 @@ impl Overload {
     }
 
     pub(crate) fn has_room_for_successor(&self) -> bool {
-        let siblings = self.siblings.load().iter().filter_map(memory_used).sum();
+        let siblings = self.siblings.load().iter().filter_map(|id| memory_used(id, 0)).sum();
         self.budget.is_none_or(|budget| successor_fits(self.unreserved.load(Relaxed), siblings, budget))
     }
 
@@ -153,9 +162,13 @@ fn should_shed(was_shedding: bool, used: u64, budget: u64) -> bool {
     u128::from(used) * 100 >= u128::from(budget) * u128::from(percent)
 }
 
-/// Returns the anonymous memory of a process, in bytes; `None` if the system does not report it.
-fn memory_used(process: impl Display) -> Option<u64> {
-    parse_kb_field(&std::fs::read_to_string(format!("/proc/{process}/status")).ok()?, "RssAnon:")
+/// Returns the memory of a process and its sockets, in bytes; `None` if the system does not report it.
+fn memory_used(process: impl Display, connections: usize) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    // Since Linux 6.2, the size of this directory is the number of descriptors. Listing it would be too slow.
+    let descriptors = std::fs::metadata(format!("/proc/{process}/fd")).map_or(0, |directory| directory.len());
+    let sockets = if descriptors == 0 { 2 * connections as u64 } else { descriptors };
+    Some(parse_kb_field(&status, "RssAnon:")? + sockets * SOCKET_BYTES)
 }
 
 /// Returns the memory that this process may use, in bytes: the smallest of the machine's memory and the limits of its
@@ -244,13 +257,28 @@ mod tests {
 
     #[test]
     fn the_memory_of_sibling_processes_counts_against_the_budget() {
-        let (budget, caches) = (memory_used("self").unwrap() * 100, Caches::new(None, None));
+        let (budget, caches) = (memory_used("self", 0).unwrap() * 100, Caches::new(None, None));
         let overload = Overload::new(Some(budget));
         for (siblings, is_shedding) in [(0, false), (1_000, true), (0, false)] {
             overload.siblings.store(Arc::new(vec![std::process::id(); siblings]));
             overload.sample(&caches);
             assert_eq!((overload.is_shedding(), overload.requests.free() == 0), (is_shedding, is_shedding));
         }
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn descriptors_count_as_memory() {
+        use std::{io::Read as _, process::Stdio};
+
+        let script = "for _ in {1..800}; do exec {fd}<&0; done; echo; read";
+        let mut shell = std::process::Command::new("bash");
+        let mut child =
+            shell.args(["-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdout.take().unwrap().read_exact(&mut [0]).unwrap();
+        let used = memory_used(child.id(), 400);
+        child.wait().unwrap();
+        assert!(used > Some(800 * SOCKET_BYTES), "{used:?}");
     }
 
     #[test]
@@ -280,8 +308,8 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn this_process_uses_less_than_its_memory_limit() {
-        assert!(memory_used("self").unwrap() > 0);
-        assert!(memory_used("self").unwrap() < memory_limit().unwrap());
+        assert!(memory_used("self", 0).unwrap() > 0);
+        assert!(memory_used("self", 0).unwrap() < memory_limit().unwrap());
         assert_eq!(Overload::new(Some(0)).budget, None);
         assert_eq!(Overload::new(Some(7)).budget, Some(7));
     }

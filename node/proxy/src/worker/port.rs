@@ -81,14 +81,15 @@ pub(crate) struct ListenerRef {
 
 impl ListenerRef {
     /// Returns the client identity under which an HTTP connection is checked against the ban list; `None` if the
-    /// connection is exempt, such as one from a trusted proxy. On a port that several apps share, only bans that cover
-    /// all apps apply.
+    /// connection is exempt, such as one from a trusted proxy. A ban from one app applies only if no other has admitted
+    /// the connection.
     pub(crate) fn client(&self, client_info: &ClientInfo) -> Option<Client> {
         let is_probe = || {
             self.binding.active.borrow_mut().load().as_ref().is_some_and(|active| active.is_probe_listener)
         };
         let ip = client_info.client_address().filter(|_| !client_info.is_peer_trusted() && !is_probe())?;
-        Some(Client { ip, app: self.port.exclusive().map(|binding| binding.shared.app_id) })
+        let app = self.port.exclusive().or_else(|| self.shared.as_ref()?.only_app().cloned());
+        Some(Client { ip, app: app.map(|binding| binding.shared.app_id) })
     }
 
     /// Returns the connection properties that WebAssembly filters can read, for the client at `peer`.
@@ -216,7 +217,7 @@ impl LocalPort {
         }
         let mut cache = self.bindings.borrow_mut();
         let bindings = cache.load().as_ref()?;
-        Some(self.local_binding(bindings.hosts.catch_all.as_ref().unwrap_or(&bindings.first)))
+        Some(self.local_binding(&bindings.first))
     }
 
     fn local_binding(self: &Rc<Self>, binding: &Arc<PortBinding>) -> Rc<LocalBinding> {
@@ -262,11 +263,6 @@ impl LocalBinding {
         LocalBinding { shared, listener, active, current: RefCell::default() }
     }
 
-    /// Whether this app is the only one on its port.
-    pub(crate) fn is_exclusive(&self) -> bool {
-        self.listener.bindings.load().as_ref().is_some_and(|bindings| bindings.exclusive.is_some())
-    }
-
     fn release_stale(&self) {
         let mut cache = self.active.borrow_mut();
         let active = cache.load();
@@ -284,7 +280,16 @@ impl LocalBinding {
     /// choice depends on `split_key`, which identifies the client. As long as the configuration is unchanged, a call
     /// costs one atomic load and a comparison.
     pub(crate) fn choose(&self, worker: &Worker, split_key: SplitKey) -> Rc<WorkerConfig> {
-        self.apply_split(worker, self.current_config(worker), split_key)
+        self.choose_for_host(worker, split_key, None)
+    }
+
+    pub(crate) fn choose_for_host(
+        &self,
+        worker: &Worker,
+        split_key: SplitKey,
+        host: Option<&str>,
+    ) -> Rc<WorkerConfig> {
+        self.apply_split(worker, self.current_config(worker), split_key, host, None)
     }
 
     /// Chooses the config generation that serves a request. In a traffic split the choice can depend on the client
@@ -300,17 +305,31 @@ impl LocalBinding {
         if first.split.is_none() {
             return first;
         }
-        let chosen = self.apply_split(worker, first, client_info.split_key());
+        let (host, path) = (crate::rules::headers::host_of(request), request.path());
+        let chosen = self.apply_split(worker, first, client_info.split_key(), Some(host), Some(path));
         // Each generation has its own list of trusted proxies, so the headers are parsed again for the chosen one.
         chosen.shared.read_forwarded(client_info, request);
         chosen
     }
 
-    fn apply_split(&self, worker: &Worker, first: Rc<WorkerConfig>, split_key: SplitKey) -> Rc<WorkerConfig> {
-        let Some((percent, rest)) = &first.split else { return first };
+    fn apply_split(
+        &self,
+        worker: &Worker,
+        first: Rc<WorkerConfig>,
+        split_key: SplitKey,
+        host: Option<&str>,
+        path: Option<&str>,
+    ) -> Rc<WorkerConfig> {
+        let (Some((_, rest)), Some(split)) = (&first.split, &first.shared.split) else { return first };
         let newer = first.shared.generation.config.generation;
         let heavy_hitters = self.shared.heavy_hitters.get_or_init(Box::default);
-        match split::selects_newer(newer, *percent, split_key, heavy_hitters, worker.random()) {
+        match split::selects_newer(
+            newer,
+            split.percent_of(host, path),
+            split_key,
+            heavy_hitters,
+            worker.random(),
+        ) {
             true => first,
             false => Rc::clone(rest),
         }

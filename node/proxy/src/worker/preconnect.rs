@@ -16,7 +16,11 @@ use tokio::task::JoinSet;
 
 use crate::{
     upstream::{
-        EndpointSet, conn::UpstreamConn, conn_pool::LocalEndpoint, dial::preconnect, h2::ClientConn,
+        EndpointSet,
+        conn::UpstreamConn,
+        conn_pool::{Holder, LocalEndpoint},
+        dial::preconnect,
+        h2::ClientConn,
         pool::RunningPool,
     },
     worker::Worker,
@@ -92,7 +96,7 @@ async fn preconnect_one(worker: Rc<Worker>, endpoint: Rc<LocalEndpoint>) {
     endpoint.finish_preconnect(true, now);
     if endpoint.detect_http2(&stream, endpoint.preconnect_protocol()) {
         let client_conn = ClientConn::open(&worker, &endpoint.app_metrics, stream, None);
-        let _first_stream = endpoint.add_multiplexed(client_conn).await;
+        let _first_stream = endpoint.add_multiplexed(client_conn, Holder::Request).await;
     } else {
         endpoint.checkin(UpstreamConn::new(stream, &endpoint.app_metrics), now);
     }

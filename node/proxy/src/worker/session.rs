@@ -25,13 +25,15 @@ pub(crate) struct AdmittedConnection {
     stats: Option<Rc<LocalStats>>,
     accepted_at: Instant,
     close_reason: CloseReason,
-    _permits: ConnectionPermits,
+    pub(super) permits: ConnectionPermits,
     /// `None` while a [`super::shared_connection::SharedConnection`] holds it.
     node_permit: Option<ConnectionPermit>,
 }
 
-/// The permits for the connection limits of an app: in all, on the port, in its group, and per client. A probe has none.
-pub(crate) type ConnectionPermits = Option<(Permit, Permit, Option<Permit>, Option<SourceLimitPermit>)>;
+/// The permits for the connection limits of an app: in all, on the port, and in its group.
+pub(crate) type AppPermits = (Permit, Permit, Option<Permit>);
+/// A probe has none.
+pub(crate) type ConnectionPermits = (Option<AppPermits>, Option<SourceLimitPermit>);
 
 /// A permit for one connection under an app's connection limit per client address.
 #[expect(dead_code, reason = "the permit is released on drop")]
@@ -50,7 +52,7 @@ impl AdmittedConnection {
             stats: config.stats.clone().filter(|_| !config.shared.protocol.is_http()),
             accepted_at: Instant::now(),
             close_reason: CloseReason::Aborted,
-            _permits: permits,
+            permits,
             node_permit: None,
         }
     }

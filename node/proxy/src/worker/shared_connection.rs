@@ -40,12 +40,23 @@ pub(crate) struct SharedConnection {
     /// Keeps concurrent streams from each waiting for a permit of their own.
     turn: Mutex<()>,
     was_rejected: Cell<bool>,
+    /// Whether a trusted proxy uses the connection for several apps. Its requests then hold the apps' permits, or each
+    /// app would be charged for the whole pool of that proxy.
+    pub(crate) is_pooled: Cell<bool>,
 }
 
 impl ConnectionGuard {
     pub(crate) fn new_shared(permit: ConnectionPermit) -> Self {
-        let (first, others, memberships, turn, was_rejected) = Default::default();
-        Self::Shared(Rc::new(SharedConnection { permit, first, others, memberships, turn, was_rejected }))
+        let (first, others, memberships, turn, was_rejected, is_pooled) = Default::default();
+        Self::Shared(Rc::new(SharedConnection {
+            permit,
+            first,
+            others,
+            memberships,
+            turn,
+            was_rejected,
+            is_pooled,
+        }))
     }
 
     pub(crate) fn shared(&self) -> Option<&Rc<SharedConnection>> {
@@ -80,6 +91,10 @@ impl ConnectionGuard {
 impl SharedConnection {
     pub(crate) fn first_app(&self) -> Option<&Rc<LocalBinding>> {
         self.first.get().map(|(binding, _)| binding)
+    }
+
+    pub(crate) fn only_app(&self) -> Option<&Rc<LocalBinding>> {
+        self.first_app().filter(|_| self.others.borrow().is_empty())
     }
 
     /// Whether an app has rejected the connection, and none has admitted it.
@@ -128,6 +143,11 @@ impl SharedConnection {
         let admitted = admitted.inspect_err(|_| self.was_rejected.set(true))?;
         self.memberships.borrow_mut().push(Arc::clone(membership));
         if let Err((_, admitted)) = self.first.set((Rc::clone(binding), RefCell::new(admitted))) {
+            if worker_config.shared.trusts(peer.ip()) {
+                self.is_pooled.set(true);
+                admitted.borrow_mut().permits.0.take();
+                self.first.get().and_then(|(_, first)| first.borrow_mut().permits.0.take());
+            }
             self.others.borrow_mut().insert(binding.shared.id, admitted.into_inner());
         }
         Ok(())

@@ -72,7 +72,11 @@ impl TlsClient {
             chain: chain.into(),
             certificate_requested: policy.requests_certificate(),
             last: Cell::new(admission),
-            apps: RefCell::new(vec![(Arc::clone(binding), admission)]),
+            apps: RefCell::new(if policy.is_deferred() {
+                Vec::new()
+            } else {
+                vec![(Arc::clone(binding), admission)]
+            }),
             abort_handle: RefCell::default(),
             identity: OnceCell::new(),
         });
@@ -141,6 +145,9 @@ impl TlsClient {
     /// certificate.
     fn revalidate(&self, ended: &mut BTreeSet<u64>) -> bool {
         let mut apps = self.apps.borrow_mut();
+        if apps.is_empty() {
+            return true;
+        }
         for (binding, admission) in &mut *apps {
             let active = binding.active.load();
             let Some(active) = active.as_deref() else { continue };

@@ -204,8 +204,8 @@ async fn jwts_are_verified_with_a_jwks_that_is_refetched_for_unknown_keys() {
     let later = jsonwebtoken::get_current_timestamp() + 600;
     // The first request waits for the first keys.
     assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later)).await.0, 200);
-    let before = fetches.load(SeqCst);
     assert_eq!(get_with_headers(&mut client, &bearer("one", "other", later)).await.0, 401);
+    let before = fetches.load(SeqCst);
     assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later - 1200)).await.0, 401);
     let (code, head, _) = get_with_headers(&mut client, "").await;
     assert_eq!((code, header_value(&head, "www-authenticate")), (401, Some("Bearer")));
@@ -549,6 +549,7 @@ async fn ext_authz_service() -> Origin {
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 calls.spawn(async move {
                     assert_eq!(request.uri().path(), "/envoy.service.auth.v3.Authorization/Check");
+                    assert_eq!(request.uri().host(), Some("authz.test"));
                     assert_eq!(request.headers()["content-type"], "application/grpc");
                     let mut body = request.into_body();
                     let mut bytes = Vec::new();
@@ -615,7 +616,11 @@ async fn ext_authz_service() -> Origin {
 async fn ext_authz_authorizes_requests_over_grpc() {
     let service = ext_authz_service().await;
     let (_proxy, _origin, listen) = serve_with_auth(|app| {
-        let grpc = PoolConfig { protocol: UpstreamProtocol::Http2, ..pool(&[service.address]) };
+        let grpc = PoolConfig {
+            host: Some("authz.test".to_owned()),
+            protocol: UpstreamProtocol::Http2,
+            ..pool(&[service.address])
+        };
         app.pools.insert("authz".to_owned(), grpc);
         app.access.grpc = Some(GrpcAuthConfig { pool: "authz".to_owned(), timeout: TIMEOUT });
     })

@@ -147,6 +147,7 @@ async fn the_target_gets_only_verified_tokens_and_each_header_the_claims_of_its_
         ("authorization: Bearer\tforged", 401),
         ("authorization: JWT forged", 401),
         ("cookie: a.t=forged", 400),
+        (valid.lines().next().unwrap(), 200),
     ] {
         let mut client = connect(listen).await;
         send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{valid}\r\n{header}\r\n\r\n")).await;
@@ -199,6 +200,44 @@ async fn a_token_with_a_new_key_is_rejected_only_by_a_current_key_set() {
         (NO_KEYS, short, short, HOUR, 401),
     ];
     futures_util::future::join_all(cases.map(check)).await;
+}
+
+#[tokio::test]
+async fn a_replaced_key_is_noticed_whatever_its_id_and_its_cache_headers() {
+    let short = Duration::from_millis(100);
+    let signed = |kid: &str, secret: &str| {
+        let (header, claims) =
+            (Header { kid: Some(kid.to_owned()), ..Header::default() }, json!({ "exp": u32::MAX }));
+        format!("Bearer {}", encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes())).unwrap())
+    };
+    for kid in ["a", "b"] {
+        for (age, refresh, token, expected) in [
+            (0, HOUR, signed(kid, "new"), 200),
+            (0, short, signed("a", "old"), 401),
+            (3600, HOUR, signed("a", "old"), 401),
+        ] {
+            let key = Arc::new(Mutex::new(("a", "old")));
+            let served = Arc::clone(&key);
+            let server = Origin::new(move |mut stream| {
+                let (kid, secret) = *served.lock().unwrap();
+                Box::pin(async move {
+                    let Ok(_) = read_head(&mut stream).await else { return };
+                    let body = json!({ "kty": "oct", "kid": kid, "k": STANDARD.encode(secret) }).to_string();
+                    let head = format!("HTTP/1.1 200 OK\r\ncache-control: max-age=3600\r\nage: {age}");
+                    send(&mut stream, format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()))
+                        .await;
+                })
+            })
+            .await;
+            let (proxy, origin) = (proxy(), Origin::http("ok").await);
+            let (mut config, listen) = app(Http, &[origin.address]);
+            config.access.jwt = Some(JwtConfig { refresh, ..jwt(format!("http://{}/", server.address)) });
+            serve(&proxy, &config).await;
+            wait_for_status(listen, &signed("a", "old"), 200).await;
+            *key.lock().unwrap() = (kid, "new");
+            wait_for_status(listen, &token, expected).await;
+        }
+    }
 }
 
 #[tokio::test]

@@ -508,3 +508,52 @@ async fn no_tls_setting_of_one_group_rejects_the_clients_of_another() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_path_prefix_of_another_group_changes_nothing_for_the_clients_of_a_host() {
+    let (pki, origin, partners) = (Pki::new(), head_echo_origin().await, TestCa::new());
+    let (host, partners_ca) = ("a.corp.test", partners.root_file());
+    partners.issue("eve", &["eve.partners"]);
+    partners.issue("private", &[host]);
+    pki.servers.issue("valid", &[host]);
+    pki.servers.issue_with(
+        "expired",
+        Params::leaf(&[host]).with(|it| it.not_after = rcgen::date_time_ymd(2020, 1, 1)),
+    );
+    let (mut internal, store) = (partners.tls(&["private"]), Default::default());
+    internal
+        .certificates
+        .insert(0, CertificateSource::ByHost { store, request: Request::Internal, hosts: [].into() });
+    let [open, expired, elsewhere] = ["valid", "expired", "web"].map(|name| pki.servers.tls(&[name]));
+    let for_partners = TlsConfig { client_ca: Some(partners_ca.1.clone()), ..open.clone() };
+    let neighbours = [open.clone(), expired, elsewhere, internal, for_partners];
+    for claim in [None, Some("*.corp.test"), Some("a.corp.test/pay")] {
+        for own in [open.clone(), pki.requires_staff("valid")] {
+            let (proxy, listen, is_open) = (proxy(), free_addr(), own.client_ca.is_none());
+            let mut group = GroupConfig::default();
+            group.apps.insert("pay".into());
+            group.networks.0.push("127.0.0.0/8".parse().unwrap());
+            proxy.set_groups([("pay".to_owned(), group)].into());
+            let mut pay = site("pay", listen, &origin, own);
+            pay.ports[0].hosts = Vec::from_iter(claim.map(str::to_owned));
+            serve(&proxy, &pay).await;
+            for (generation, settings) in (1..).zip(&neighbours) {
+                let mut api = AppConfig { generation, ..site("api", listen, &origin, settings.clone()) };
+                api.ports[0].hosts = vec![format!("{host}/api")];
+                serve(&proxy, &api).await;
+                let partner = pki.servers.client().with_client_cert(&partners, "eve").connector();
+                for (name, client) in [("ann", pki.client("ann")), ("eve", partner), ("", pki.anonymous())] {
+                    let case = format!("{claim:?}, open: {is_open}, neighbour {generation}, client `{name}`");
+                    let (mut stream, mut response) =
+                        (tls(&client, listen, host).await.expect(&case), String::new());
+                    let request = format!("GET /pay HTTP/1.1\r\nhost: {host}\r\nconnection: close\r\n\r\n");
+                    stream.write_all(request.as_bytes()).await.expect(&case);
+                    let _closed = stream.read_to_string(&mut response).await;
+                    assert_eq!(status(&response), if is_open || name == "ann" { 200 } else { 421 }, "{case}");
+                    assert_eq!(response.contains("ann.staff"), !is_open && name == "ann", "{case}");
+                    assert!(!response.contains("eve.partners"), "{case}");
+                }
+            }
+        }
+    }
+}

@@ -261,3 +261,52 @@ async fn an_early_response_announces_a_close_or_keeps_the_http1_connection() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_upload_arrives_intact_whichever_attempt_gets_an_early_response() {
+    let body: Vec<u8> = (0..251).cycle().take(4_000_000).collect();
+    for (failures, response) in [(0, ""), (1, ""), (1, "done"), (2, "done")] {
+        let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[target.local_addr().unwrap()]));
+        (app.retry.attempts, app.retry.on) = (3, vec![flotilla_proxy::config::RetryOn::GatewayError]);
+        (app.limits.buffers_requests, app.limits.max_body_bytes) = (true, 8 << 20);
+        serve(&proxy, &app).await;
+        let mut client = connect(listen).await;
+        send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len()))
+            .await;
+        send(&mut client, &body).await;
+        let success = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n", response.len());
+        let failure = ("", "HTTP/1.1 503 x\r\ncontent-length: 0\r\n\r\n");
+        for (early, late) in std::iter::repeat_n(failure, failures).chain([(&*success, response)]) {
+            let (mut stream, _) = timeout(TIMEOUT, target.accept()).await.unwrap().unwrap();
+            read_head(&mut stream).await.unwrap();
+            send(&mut stream, early).await;
+            if !early.is_empty() {
+                assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
+            }
+            assert!(receive(&mut stream, body.len()).await == body, "after {failures} failures");
+            send(&mut stream, late).await;
+        }
+        assert_eq!(receive(&mut client, response.len()).await, response.as_bytes());
+    }
+}
+
+#[tokio::test]
+async fn a_tunnel_starts_after_the_body_of_its_request() {
+    let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[target.local_addr().unwrap()]).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: tcp\r\ncontent-length: 16000000\r\n\r\n").await;
+    let (mut stream, _) = target.accept().await.unwrap();
+    read_head(&mut stream).await.unwrap();
+    let bytes = [&vec![0; 16_000_000][..], b"tunnel"].concat();
+    let mut rest = &bytes[..];
+    // Fill the buffers on the way.
+    while timeout(Duration::from_millis(100), client.write_buf(&mut rest)).await.is_ok_and(|n| n.unwrap() > 0)
+    {
+    }
+    send(&mut stream, "HTTP/1.1 101 x\r\nconnection: upgrade\r\nupgrade: tcp\r\n\r\n").await;
+    let _early = timeout(Duration::from_millis(100), client.peek(&mut [0])).await;
+    assert!(tokio::join!(send(&mut client, rest), receive(&mut stream, bytes.len())).1 == bytes);
+    assert_eq!(status(&read_head(&mut client).await.unwrap()), 101);
+}

@@ -276,7 +276,7 @@ async fn the_window_of_a_distant_target_grows_and_a_client_that_stops_reading_bl
         unread.push(stalled.start_request(request, true).await.0.await.unwrap());
     }
     client.transfer(1 << 20, 3 << 20).await;
-    assert_eq!(target.accepted(), 1);
+    assert_eq!(target.accepted(), 2, "one for each client");
 }
 
 /// Tests flow control with concurrent uploads to a backend that waits until all have started, and then reads one

@@ -57,7 +57,7 @@ async fn the_service_gets_credentials_but_no_forged_description_and_no_precondit
     app.routes.push(route);
     serve(&proxy, &app).await;
     let dropped = "X-Original-URL X_Original_URI x-original-method X-Rewrite-URL X-Auth-Request-Redirect X-Forwarded-Uri \
-                   X-Tenant X_Tenant Client-Cert ssl-client-verify If-Match If_None_Match If-Modified-Since Range";
+                   X-Envoy-Internal X-Tenant X_Tenant Client-Cert ssl-client-verify If-Match If_None_Match If-Modified-Since Range";
     let (_, forwarded) = exchange(listen, &format!("{dropped} authorization cookie x-api-key")).await;
     let request = service.requests.recv().await.unwrap();
     let of_client: Vec<_> = request.lines().filter_map(|line| line.strip_suffix(": client")).collect();

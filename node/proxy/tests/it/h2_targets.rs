@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::{behind_haproxy_nginx, frames::*, support::*, tls_support::TestCa};
+use crate::{behind_haproxy_nginx, frames::*, h2::Client, support::*, tls_support::TestCa};
 
 const OK: &[u8] = b"\x88";
 const GET: u8 = 0x82;
@@ -98,6 +98,13 @@ async fn request_status(client: &mut TcpStream, method: &str, body: &str) -> u16
     let length = body.len();
     send(client, format!("{method} / HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}")).await;
     status(&read_response(client).await.0)
+}
+
+async fn start_stream(client: &Client, method: &str) -> h2::client::ResponseFuture {
+    client
+        .start_request(http::Request::builder().method(method).uri("http://a/").body(()).unwrap(), true)
+        .await
+        .0
 }
 
 /// How a test HTTP/2 upstream server aborts a request that it has started to process.
@@ -256,15 +263,14 @@ async fn more_connections_are_opened_when_long_responses_reach_the_stream_limit(
     })
     .await;
     let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
-    let mut clients = Vec::new();
+    let (client, mut responses, mut open) = (Client::plain(listen).await, Vec::new(), Vec::new());
     for _ in 0..4 * STREAMS {
-        let mut client = connect(listen).await;
-        send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        clients.push(client);
+        responses.push(start_stream(&client, "GET").await);
     }
-    for client in &mut clients {
-        assert_eq!(status(&read_head(client).await.unwrap()), 200);
+    for response in responses {
+        open.push(timeout(TIMEOUT, response).await.unwrap().unwrap());
     }
+    assert!(open.iter().all(|response| response.status() == 200));
     assert_eq!(max_open.load(SeqCst), STREAMS);
     assert!(origin.accepted() <= 5, "{} connections for four times the stream limit", origin.accepted());
 }
@@ -339,7 +345,7 @@ async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
                     count.fetch_add(payload.len(), SeqCst);
                 }
                 // The endpoint sends no WINDOW_UPDATE for data that it has not read.
-                if kind == DATA && payload.starts_with(b"small") && flags & END_STREAM != 0 {
+                if kind == DATA && flags & END_STREAM != 0 {
                     peer.respond(stream).await;
                 }
             }
@@ -347,22 +353,30 @@ async fn an_upload_that_an_endpoint_does_not_read_blocks_no_other_upload() {
     })
     .await;
     let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
-    let mut large = connect(listen).await;
-    send(&mut large, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 200000\r\n\r\n").await;
-    send(&mut large, "x".repeat(200_000)).await;
+    let client = Client::plain(listen).await;
+    let upload = async |body: String| {
+        let (response, mut stream) = client
+            .start_request(
+                http::Request::post("http://a/").header("content-length", body.len()).body(()).unwrap(),
+                false,
+            )
+            .await;
+        stream.send_data(body.into(), true).unwrap();
+        (response, stream)
+    };
+    let _large = upload("x".repeat(100_000)).await;
     eventually("the upload has used its window", || received.load(SeqCst) == 65_535).await;
     // Long enough for the proxy to detect that the upload is stalled.
     sleep(Duration::from_millis(600)).await;
-    let mut client = connect(listen).await;
     for _ in 0..3 {
-        assert_eq!(request_status(&mut client, "POST", "small").await, 200);
+        assert_eq!(timeout(TIMEOUT, upload("small".into()).await.0).await.unwrap().unwrap().status(), 200);
     }
     assert_eq!(origin.accepted(), 2);
 }
 
 #[tokio::test]
 async fn connections_that_received_goaway_do_not_accumulate() {
-    const CLIENTS: usize = 12;
+    const STREAMS: usize = 12;
     let (open, max_open) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
     let (count, peak) = (Arc::clone(&open), Arc::clone(&max_open));
     let origin = Origin::new(move |stream| {
@@ -386,13 +400,13 @@ async fn connections_that_received_goaway_do_not_accumulate() {
     })
     .await;
     let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
-    let mut clients = JoinSet::new();
-    for number in 0..CLIENTS {
+    let (client, mut clients) = (Arc::new(Client::plain(listen).await), JoinSet::new());
+    for number in 0..STREAMS {
+        let client = Arc::clone(&client);
         clients.spawn(async move {
-            let mut client = connect(listen).await;
             for _ in 0..100 {
-                let (method, body) = if number % 2 == 0 { ("GET", "") } else { ("POST", "body") };
-                assert_eq!(request_status(&mut client, method, body).await, 200);
+                let response = start_stream(&client, if number % 2 == 0 { "GET" } else { "POST" }).await;
+                assert_eq!(timeout(TIMEOUT, response).await.unwrap().unwrap().status(), 200);
             }
         });
     }
@@ -401,8 +415,8 @@ async fn connections_that_received_goaway_do_not_accumulate() {
     }
     let max_open = max_open.load(SeqCst);
     assert!(
-        max_open <= CLIENTS,
-        "{max_open} concurrent connections for {CLIENTS} clients, {} in total",
+        max_open <= STREAMS,
+        "{max_open} concurrent connections for {STREAMS} streams, {} in total",
         origin.accepted()
     );
     eventually("the connections that received GOAWAY are closed", || open.load(SeqCst) <= 2).await;
@@ -469,13 +483,13 @@ async fn a_malformed_response_fails_only_its_own_stream() {
     })
     .await;
     let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
-    let (mut pending_client, mut failing_client) = (connect(listen).await, connect(listen).await);
+    let client = Client::plain(listen).await;
     for (number, (what, _)) in (1..).zip(cases) {
-        send(&mut pending_client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
+        let post = start_stream(&client, "POST").await;
         eventually("the POST is pending at the origin", || pending.load(SeqCst) == number).await;
-        assert_eq!(request_status(&mut failing_client, "GET", "").await, 502, "{what}");
+        assert_eq!(client.get("/").await.unwrap().0, 502, "{what}");
         assert_eq!(
-            status(&read_response(&mut pending_client).await.0),
+            timeout(TIMEOUT, post).await.unwrap().unwrap().status(),
             200,
             "the request concurrent with {what}"
         );
@@ -902,7 +916,11 @@ async fn a_websocket_reaches_an_http2_only_endpoint() {
             assert!(received.unwrap() == long.len() && back == long);
         }
         let connections = if has_tls { 2 } else { 1 };
-        assert_eq!(origin.accepted(), connections, "{configured:?}: WebSockets share one connection");
+        assert_eq!(
+            origin.accepted(),
+            connections,
+            "{configured:?}: the second WebSocket reuses the connection"
+        );
         assert_eq!(
             get(&mut connect(listen).await, "/").await.0,
             418,
@@ -961,13 +979,15 @@ async fn a_shutdown_waits_until_the_target_has_read_a_websocket_or_an_upload() {
 }
 
 #[tokio::test]
-async fn the_response_of_an_http2_endpoint_without_websocket_support_is_forwarded() {
-    let origin = Origin::new(|stream| Box::pin(serve_http2_only(stream, false))).await;
-    let (_proxy, listen) =
-        start_proxy_with(origin.address, |app| app.pools.get_mut("default").unwrap().protocol = Http2).await;
+async fn only_websockets_use_http1_if_a_cleartext_endpoint_lacks_support_for_them() {
+    let (origin, http2_requests) = cleartext_origin(Auto).await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
     let mut client = connect(listen).await;
-    send(&mut client, WEBSOCKET).await;
-    assert_eq!(status(&read_head(&mut client).await.unwrap()), 418);
+    for round in 0..2 {
+        send(&mut client, WEBSOCKET).await;
+        assert_eq!((status(&read_response(&mut client).await.0), http2_requests.load(SeqCst)), (200, round));
+        assert_eq!((get(&mut client, "/").await.0, http2_requests.load(SeqCst)), (200, round + 1));
+    }
 }
 
 #[tokio::test]
@@ -988,7 +1008,7 @@ async fn unusual_but_unambiguous_response_headers_are_accepted() {
     })
     .await;
     let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
-    let client = crate::h2::Client::over(connect(listen).await).await;
+    let client = Client::over(connect(listen).await).await;
     let (response, _) = client.start_request(http::Request::get("http://a/").body(()).unwrap(), true).await;
     let (head, body) = response.await.unwrap().into_parts();
     let values =
@@ -1140,22 +1160,81 @@ async fn a_call_that_times_out_during_the_handshake_is_not_sent() {
 }
 
 #[tokio::test]
-async fn a_request_with_a_large_head_shares_its_connection_with_no_other() {
-    let large = "a".repeat(9_000);
-    for paths in [["", &*large], [&*large, ""]] {
-        let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), |_| ()).await;
-        let mut open = Vec::new();
-        for path in paths {
-            let mut client = connect(listen).await;
-            send(&mut client, format!("GET /{path} HTTP/1.1\r\nhost: a\r\n\r\n")).await;
-            let (stream, _) = timeout(TIMEOUT, target.accept()).await.expect("a new connection").unwrap();
-            let mut server = RawServer::handshake(stream, 100).await.unwrap();
-            let (id, _) = server.next_request().await.unwrap();
-            server.send(&frame(HEADERS, END_HEADERS, id, OK)).await;
-            assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
-            open.push((client, server));
-        }
+async fn a_connection_carries_the_requests_of_one_client_at_a_time() {
+    // Each response names its connection, and never ends.
+    let (connections, resets) = (AtomicUsize::new(0), Arc::<AtomicUsize>::default());
+    let count = Arc::clone(&resets);
+    let origin = Origin::new(move |stream| {
+        let head =
+            header_block(&[(":status", "200"), ("conn", &connections.fetch_add(1, SeqCst).to_string())]);
+        let resets = Arc::clone(&count);
+        Box::pin(async move {
+            let Some(mut peer) = RawServer::handshake(stream, 100).await else { return };
+            while let Some((kind, _, stream, payload)) = peer.next_frame().await {
+                resets.fetch_add(usize::from(kind == RST_STREAM), SeqCst);
+                match kind {
+                    HEADERS => peer.send(&frame(HEADERS, END_HEADERS, stream, &head)).await,
+                    PING => peer.send(&frame(PING, ACK, 0, &payload)).await,
+                    _ => {}
+                }
+            }
+        })
+    })
+    .await;
+    let (_proxy, listen) = start_proxy_with(origin.address, |_| ()).await;
+    let multiplexed = [Client::plain(listen).await, Client::plain(listen).await];
+    let (mut random, mut cancelled, mut peak) = (Random(1), 0, 0);
+    let mut open: Vec<(usize, String, Box<dyn std::any::Any>)> = Vec::new();
+    for step in 2..50 {
+        // Each HTTP/1 request is a client of its own.
+        let client = random.pick(&[0, 1, step]);
+        let (conn, handle): (_, Box<dyn std::any::Any>) = if let Some(client) = multiplexed.get(client) {
+            let response = timeout(TIMEOUT, start_stream(client, "GET").await).await.unwrap().unwrap();
+            (response.headers()["conn"].to_str().unwrap().to_owned(), Box::new(response))
+        } else {
+            let mut stream = connect(listen).await;
+            stream.set_zero_linger().unwrap();
+            send(&mut stream, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+            let head = read_head(&mut stream).await.unwrap();
+            (header_value(&head, "conn").unwrap().to_owned(), Box::new(stream))
+        };
+        assert!(open.iter().all(|other| (other.0 == client) == (other.1 == conn)), "step {step}");
+        open.push((client, conn, handle));
+        peak = peak.max(std::collections::BTreeSet::from_iter(open.iter().map(|one| one.0)).len());
+        let before = open.len();
+        open.retain(|_| random.below(4) > 0);
+        cancelled += before - open.len();
+        eventually("the streams are cancelled", || resets.load(SeqCst) == cancelled).await;
+    }
+    assert_eq!(origin.accepted(), peak, "idle connections pass to other clients");
+}
+
+#[tokio::test]
+async fn max_idle_applies_to_http2() {
+    let (origin, _) = cleartext_origin(Auto).await;
+    let (_proxy, listen) =
+        start_proxy_with(origin.address, |app| app.pools.get_mut("default").unwrap().max_idle = 0).await;
+    let mut client = connect(listen).await;
+    for requests in 1..3 {
+        assert_eq!((get(&mut client, "/").await.0, origin.accepted()), (200, requests));
+    }
+}
+
+#[tokio::test]
+async fn a_broken_response_ends_with_unavailable_for_grpc_and_otherwise_with_a_reset() {
+    let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), |_| ()).await;
+    let client = Client::plain(listen).await;
+    for (kind, expected) in [("application/grpc", Some(14.into())), ("text/plain", None)] {
+        let response = start_stream(&client, "POST").await;
+        let mut peer = RawServer::handshake(target.accept().await.unwrap().0, 100).await.unwrap();
+        let (stream, _) = peer.next_request().await.unwrap();
+        let head = header_block(&[(":status", "200"), ("content-type", kind)]);
+        peer.send(&frame(HEADERS, END_HEADERS, stream, &head)).await;
+        let body = timeout(TIMEOUT, response).await.unwrap().unwrap().into_body();
+        drop(peer);
+        let ended = crate::h2::read_body(body).await.ok();
+        assert_eq!(ended.map(|(_, trailers)| trailers.unwrap()["grpc-status"].clone()), expected);
     }
 }
 

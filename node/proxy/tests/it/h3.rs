@@ -166,6 +166,36 @@ async fn echo_request_origin() -> Origin {
 }
 
 #[tokio::test]
+async fn a_client_behind_a_layer_4_balancer_has_neither_its_trust_nor_its_address() {
+    use flotilla_proxy::config::ProxyProtocol::{Accept, Off, Require};
+    let (ca, origin) = (TestCa::new(), echo_request_origin().await);
+    ca.issue("web", &["web.test"]);
+    for (mode, trusted, allow, expected) in [
+        (Off, "127.0.0.0/8", Some("192.0.2.0/24"), 200),
+        (Accept, "127.0.0.0/8", None, 200),
+        (Accept, "127.0.0.0/8", Some("192.0.2.0/24"), 421),
+        (Require, "127.0.0.0/8", Some("127.0.0.0/8"), 421),
+        (Accept, "10.0.0.0/8", Some("127.0.0.0/8"), 200),
+    ] {
+        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
+        (app.ports[0].proxy_protocol, app.ports[0].trusted_proxies) = (mode, vec![trusted.parse().unwrap()]);
+        app.access.allow = allow.iter().map(|network| network.parse().unwrap()).collect();
+        serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
+        let (client, mut request) = (Client::new(&ca, listen).await, request("GET", "/"));
+        request.headers_mut().insert("x-forwarded-for", "192.0.2.1".parse().unwrap());
+        let mut stream = client.begin(request).await.unwrap();
+        let _already_answered = stream.finish().await;
+        let (response, body, _) = collect_response(&mut stream).await.unwrap();
+        let is_trusted = String::from_utf8(body).unwrap().contains("192.0.2.1");
+        assert_eq!(
+            (response.status().as_u16(), is_trusted),
+            (expected, mode == Off),
+            "{mode:?} {trusted} {allow:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn an_http3_request_is_forwarded_like_any_other() {
     let origin = echo_request_origin().await;
     let (_proxy, listen, ca) = start_http3_proxy(&origin).await;

@@ -144,6 +144,7 @@ async fn an_endpoint_that_refuses_connections_is_skipped() {
 async fn responses_without_a_body_keep_the_connection_open() {
     for (request, reply, want) in [
         ("HEAD / HTTP/1.1", "HTTP/1.1 200 OK\r\ncontent-length: 500\r\n\r\n", Some("500")),
+        ("HEAD / HTTP/1.1", "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n", Some("0")),
         ("GET / HTTP/1.1", "HTTP/1.1 204 No Content\r\n\r\n", None),
         ("GET / HTTP/1.1", "HTTP/1.1 304 Not Modified\r\netag: \"x\"\r\n\r\n", None),
     ] {
@@ -162,7 +163,8 @@ async fn responses_without_a_body_keep_the_connection_open() {
             let head = read_head(&mut client).await.unwrap();
             assert_eq!(header_value(&head, "content-length"), want, "{head}");
         }
-        assert_eq!(origin.accepted(), 1, "{reply}");
+        // The target might still send the body that it has announced.
+        assert_eq!(origin.accepted(), if want == Some("500") { 3 } else { 1 }, "{reply}");
     }
 }
 

@@ -309,6 +309,25 @@ async fn the_client_address_from_a_trusted_proxy_is_forwarded() {
 }
 
 #[tokio::test]
+async fn a_generation_without_the_proxy_protocol_knows_that_headers_still_arrive() {
+    for mode in [ProxyProtocol::Accept, ProxyProtocol::Require] {
+        let (origin, proxy) = (raw_echo_origin().await, proxy());
+        let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
+        let plain = AppConfig { generation: 2, ..app.clone() };
+        enable_proxy_protocol(&mut app, mode);
+        serve(&proxy, &app).await;
+        proxy.prepare(plain).await.unwrap();
+        assert_eq!(proxy.port_with_proxy_headers("web", 2), None);
+        let send_headers = async {
+            while proxy.port_with_proxy_headers("web", 2).is_none() {
+                exchange(listen, b"PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\nhi!").await.unwrap();
+            }
+        };
+        tokio::time::timeout(TIMEOUT, send_headers).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
     let origin = raw_echo_origin().await;
     let proxy = proxy_with(|config| config.proxy_header_timeout = TIMEOUT * 3);

@@ -394,3 +394,32 @@ async fn a_log_without_queries_has_none_in_the_referer() {
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nreferer: http://a/b?secret\r\n\r\n").await;
     eventually("the referer is logged", || lines(file.path()).concat().contains(r#" "http://a/b" "#)).await;
 }
+
+#[tokio::test]
+async fn an_unlogged_route_leaves_no_record_or_span_in_whichever_phase_its_request_ends() {
+    use flotilla_proxy::config::{RouteConfig, RoutePolicy, TraceConfig};
+
+    const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+    let (directory, origin) = (TempDir::new().unwrap(), crate::route::echo_head().await);
+    for expected in [200, 308] {
+        // One worker keeps the records in order.
+        let (proxy, path) = (proxy_with(|it| it.workers = 1), directory.path().join(expected.to_string()));
+        let (_traces, (mut app, listen)) = (proxy.traces(), app(Protocol::Http, &[origin.address]));
+        let policy = Some(Box::new(RoutePolicy { skips_log: true, ..RoutePolicy::default() }));
+        app.routes = vec![RouteConfig { policy, ..crate::route::route("reset", "/reset") }];
+        app.trace = Some(TraceConfig { sample: 1.0 });
+        app.ports[0].redirect_https = (expected == 308).then_some(443);
+        serve(&proxy, &with_log(app, LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() }))
+            .await;
+        for target in ["/reset/token", "/%72eset/token", "/other"] {
+            let mut client = connect(listen).await;
+            send(&mut client, format!("GET {target} HTTP/1.1\r\nhost: a\r\ntraceparent: {PARENT}\r\n\r\n"))
+                .await;
+            let (head, body) = read_response(&mut client).await;
+            let is_kept = body.contains(PARENT);
+            assert_eq!((status(&head), is_kept), (expected, expected == 200 && target != "/other"));
+        }
+        eventually("the last request is logged", || lines(&path).concat().contains("/other")).await;
+        assert_eq!(lines(&path).len(), 1);
+    }
+}

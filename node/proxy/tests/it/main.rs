@@ -60,6 +60,7 @@ mod limits;
 mod linger;
 mod listener_filters;
 mod log;
+mod login;
 mod metrics;
 mod namespace;
 mod neighbours;

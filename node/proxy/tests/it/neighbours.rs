@@ -243,3 +243,83 @@ async fn the_only_app_of_a_tcp_port_gets_no_host_of_another_owner_through_its_ro
         assert_eq!(tls(&ca.client().connector(), listen, host).await.is_ok(), is_served, "{host}");
     }
 }
+
+#[tokio::test]
+async fn a_banned_client_holds_no_permit_of_the_app() {
+    let (origin, ca) = (Origin::http("").await, TestCa::new());
+    ca.issue("web", &["a.test"]);
+    for has_tls in [false, true] {
+        let (proxy, listen, connector) = (proxy(), free_addr(), ca.client().connector());
+        let mut app = app_for_hosts("a", Http, listen, &["a.test"], origin.address);
+        (app.ports[0].tls, app.limits.max_connections) = (has_tls.then(|| ca.tls(&["web"])), 1);
+        app.timeouts.request_header = HOUR;
+        serve(&proxy, &app).await;
+        if has_tls {
+            let _idle = tls(&connector, listen, "a.test").await.unwrap();
+            assert!(proxy.bans().ban_client(LOCALHOST, &app.app, HOUR));
+            eventually("the idle connection is closed", || proxy.connections() == 0).await;
+            assert!(tls(&connector, listen, "a.test").await.is_err());
+        } else {
+            assert!(proxy.bans().ban_client(LOCALHOST, &app.app, HOUR));
+            for client in &mut [connect(listen).await, connect(listen).await] {
+                assert_eq!(get_host(client, "a.test").await.0, 403);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn the_pool_of_a_trusted_proxy_counts_for_an_app_only_during_its_requests() {
+    let (origin, listen) = (crate::bans::web_origin().await, free_addr());
+    let proxy = proxy_with(|config| config.workers = 1);
+    for name in ["a", "b"] {
+        let mut app = app_for_hosts(name, Http, listen, &[name], origin.address);
+        (app.ports[0].trusted_proxies, app.limits.max_connections) =
+            (vec!["127.0.0.0/8".parse().unwrap()], 1);
+        serve(&proxy, &app).await;
+    }
+    let mut pool = Vec::new();
+    for hosts in [["a", "b", "a"], ["b", "a", "b"], ["a", "a", "b"]] {
+        let mut client = connect(listen).await;
+        for host in hosts {
+            assert_eq!(get_host(&mut client, host).await.0, 200, "{hosts:?}");
+        }
+        pool.push(client);
+    }
+    send(
+        &mut pool[0],
+        "GET /socket HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
+    )
+    .await;
+    assert_eq!(status(&read_head(&mut pool[0]).await.unwrap()), 101);
+    assert_eq!(get_host(&mut pool[1], "b").await.0, 200);
+    assert_eq!(get_host(&mut pool[1], "a").await.0, 503);
+}
+
+#[tokio::test]
+async fn the_handshake_timeout_of_an_app_does_not_apply_to_the_clients_of_others() {
+    let (origin, ca, listen) = (Origin::http("").await, TestCa::new(), free_addr());
+    let proxy = proxy_with(|config| config.workers = 1);
+    ca.issue("web", &["a.test", "b.test"]);
+    for (name, host, limit) in [("a", "a.test", Duration::from_millis(100)), ("b", "b.test", HOUR)] {
+        let mut app = app_for_hosts(name, Http, listen, &[host], origin.address);
+        (app.ports[0].tls, app.timeouts.tls_handshake) = (Some(ca.tls(&["web"])), limit);
+        serve(&proxy, &app).await;
+    }
+    let start = async |has_sni| {
+        let (mut config, mut hello, mut stream) = (ca.client().config(), Vec::new(), connect(listen).await);
+        config.enable_sni = has_sni;
+        let mut session = rustls::ClientConnection::new(config.into(), "a.test".try_into().unwrap()).unwrap();
+        session.write_tls(&mut hello).unwrap();
+        send(&mut stream, hello).await;
+        stream.readable().await.unwrap();
+        stream
+    };
+    let without_sni = start(false).await;
+    for _ in 0..2 {
+        let _timed_out = read_to_end(&mut start(true).await).await;
+    }
+    while let Ok(length) = without_sni.try_read(&mut [0; 4096]) {
+        assert_ne!(length, 0, "the connection is closed");
+    }
+}

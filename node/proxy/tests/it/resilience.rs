@@ -456,3 +456,50 @@ async fn each_attempt_is_resent_once_after_a_pooled_http2_connection_fails() {
         assert_eq!((status, requests.load(SeqCst)), expected, "{replies:?}");
     }
 }
+
+#[tokio::test]
+async fn hedges_leave_the_queue_to_clients() {
+    let (silent, requests) = origin(&Arc::new(AtomicUsize::new(1)), "").await;
+    let (_proxy, mut first) = serve_and_connect(&[&silent], |app| {
+        (app.limits.target_hard, app.limits.max_pending, app.limits.pending_timeout) = (1, 2, 6 * TIMEOUT);
+        app.retry.hedge = Some(HedgeConfig { after: Duration::from_millis(1), max: 1 });
+        app.retry.budget_percent = 100;
+    })
+    .await;
+    send(&mut first, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    eventually("the target is busy", || requests.load(SeqCst) == 1).await;
+    let listen = first.peer_addr().unwrap();
+    for client in &mut [connect(listen).await, connect(listen).await] {
+        let response = tokio::time::timeout(Duration::from_millis(200), get(client, "/")).await;
+        assert!(response.is_err(), "{response:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_target_that_rejects_grpc_calls_as_unavailable_is_ejected() {
+    let target = |code: u16| {
+        Origin::new(move |stream| {
+            Box::pin(async move {
+                let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+                while let Some(Ok((_, mut respond))) = connection.accept().await {
+                    let head =
+                        http::Response::builder().header("grpc-status", code).header("content-length", 0);
+                    respond.send_response(head.body(()).unwrap(), true).unwrap();
+                }
+            })
+        })
+    };
+    let (not_found, unavailable) = (target(5).await, target(14).await);
+    let (proxy, mut client) = serve_and_connect(&[&not_found, &unavailable], |app| {
+        let pool = app.pools.get_mut("default").unwrap();
+        (pool.protocol, pool.outlier.consecutive_failures) = (UpstreamProtocol::Http2, 2);
+    })
+    .await;
+    for _ in 0..6 {
+        assert_eq!(request_status(&mut client, "POST").await, 200);
+    }
+    eventually("only the second is ejected", || {
+        proxy.status()[0].targets.iter().map(|target| target.endpoints[0].ejected).eq([false, true])
+    })
+    .await;
+}

@@ -119,7 +119,11 @@ async fn serve_faulty_stream(
         return;
     }
     match fault {
-        3 => send.send_reset(h2::Reason::CANCEL),
+        3 => {
+            // A reset discards what is queued, and a retry would hide a failure that comes before the head.
+            tokio::time::sleep(SLOW).await;
+            send.send_reset(h2::Reason::CANCEL);
+        }
         4 => drop(send.send_trailers(http::HeaderMap::new())),
         _ => {}
     }
@@ -455,4 +459,20 @@ async fn check_response_isolation(
     assert!(whole > 3 * requests && broken > 10 && generations > 10, "{whole} {broken} {generations}");
     let (again, copied) = (received.duplicates.load(SeqCst), copies.nonces.lock().unwrap().len());
     assert!(again > 3 && copied > requests, "{again} requests were sent again, and {copied} were mirrored");
+}
+
+#[tokio::test]
+async fn a_mirror_does_not_get_the_host_of_another_pool() {
+    let (main, shadow) =
+        (Origin::http("ok").await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
+    let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[main.address]));
+    app.pools.get_mut("default").unwrap().host = Some("main.internal".into());
+    app.pools.insert("shadow".to_owned(), pool(&[shadow.local_addr().unwrap()]));
+    let mirror = MirrorConfig { pool: "shadow".to_owned(), percent: 100, body_bytes_max: 1024 };
+    app.routes = vec![RouteConfig { mirror: Some(mirror), ..RouteConfig::hosts("all", ["a"], "default") }];
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let (mut copy, _) = timeout(TIMEOUT, shadow.accept()).await.unwrap().unwrap();
+    assert_eq!(header_value(&read_head(&mut copy).await.unwrap(), "host"), Some("a"));
 }

@@ -384,3 +384,32 @@ async fn one_failed_check_marks_a_healthy_target_down_only_if_the_check_is_new()
         eventually("decided", || target().endpoints[0].available == Some(path == "/")).await;
     }
 }
+
+#[tokio::test]
+async fn a_failed_check_on_demand_marks_a_target_down_if_it_was_drained_or_paused() {
+    for state in ["in use", "drained", "paused"] {
+        let ((origin, is_healthy), (other, _)) = (switchable_origin().await, switchable_origin().await);
+        let ((mut config, _), proxy) = (app(Protocol::Tcp, &[]), proxy());
+        for (name, kind) in [("default", http("/")), ("ws", CheckKind::Tcp)] {
+            let targets = pool(&[origin.address, other.address]).targets;
+            config
+                .pools
+                .insert(name.to_owned(), PoolConfig { targets, ..checked(origin.address, kind, NEVER) });
+        }
+        serve(&proxy, &config).await;
+        let is_checked = || proxy.status()[0].targets.iter().all(|one| !one.has_unchecked_endpoint());
+        eventually("all are checked", is_checked).await;
+        is_healthy.store(false, SeqCst);
+        let (named, since) = ([origin.address.to_string()].into(), Instant::now());
+        if state == "paused" {
+            let may_resume = || proxy.recheck_pools("web", config.generation, since).is_empty();
+            eventually("the app may resume", may_resume).await;
+        } else if state == "drained" {
+            proxy.set_weights("web", &[(origin.address.to_string(), 0)].into());
+            while proxy.target_usage("web", &named).await.is_in_rotation {}
+        }
+        assert_eq!(proxy.check_targets("web", &named).await, Ok(()));
+        assert!(proxy.check_targets_in("web", Some("default"), &named).await.is_err());
+        assert_eq!(available(&proxy, "web"), Some(state == "in use"), "{state}");
+    }
+}

@@ -496,3 +496,46 @@ async fn tls_passthrough_routes_sessions_by_sni() {
     let _end = stream.read_to_string(&mut received).await;
     assert_eq!(received, "a");
 }
+
+#[tokio::test]
+async fn the_newest_generation_has_the_settings_of_the_port_whichever_rollouts_fail() {
+    let origin = Origin::http("").await;
+    let apps = [("a", &["a"][..]), ("b", &["b"]), ("c", &[])];
+    for failed in 0..8 {
+        let (proxy, listen) =
+            (proxy_with(|config| config.names = NamesPolicy::NewestGeneration), free_addr());
+        for (generation, balancer) in [(1, "127.0.0.0/8"), (2, "10.0.0.0/8")] {
+            for (name, hosts) in apps {
+                let mut app =
+                    AppConfig { generation, ..app_for_hosts(name, Http, listen, hosts, origin.address) };
+                app.ports[0].proxy_protocol = ProxyProtocol::Accept;
+                app.ports[0].trusted_proxies = vec![balancer.parse().unwrap()];
+                app.access.allow = vec!["192.0.2.0/24".parse().unwrap()];
+                serve(&proxy, &app).await;
+            }
+        }
+        for (_, (name, _)) in apps.iter().enumerate().filter(|(bit, _)| failed & (1 << bit) != 0) {
+            proxy.serve(name, 1).unwrap();
+        }
+        for (host, _) in apps {
+            let mut client = connect(listen).await;
+            send(&mut client, "PROXY TCP4 192.0.2.7 192.0.2.1 5 80\r\n").await;
+            let expected = if failed == 0b111 { 200 } else { 403 };
+            assert_eq!(get_host(&mut client, host).await.0, expected, "{host}, failed: {failed:b}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_removed_app_keeps_only_the_hosts_that_a_waiting_app_takes_over() {
+    let (old, new, listen) = (Origin::http("old").await, Origin::http("new").await, free_addr());
+    let proxy = proxy_with(|config| config.names = NamesPolicy::NewestGeneration);
+    serve(&proxy, &app_for_hosts("old", Http, listen, &["ends", "moves"], old.address)).await;
+    proxy.prepare(app_for_hosts("new", Http, listen, &["moves"], new.address)).await.unwrap();
+    proxy.remove("old", 1, None).unwrap();
+    let ended = async { while get_host_once(listen, "ends").await.0 != 404 {} };
+    tokio::time::timeout(TIMEOUT, ended).await.expect("the host is no longer served");
+    assert_eq!(get_host_once(listen, "moves").await, (200, "old".into()));
+    proxy.serve("new", 1).unwrap();
+    assert_eq!(get_host_once(listen, "moves").await, (200, "new".into()));
+}

@@ -95,8 +95,7 @@ async fn a_204_loses_its_content_length_and_a_304_keeps_it() {
 async fn a_body_after_the_response_to_a_head_request_reaches_no_client() {
     const HEAD: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
     const BODY: &str = "5\r\nstray\r\n0\r\n\r\n";
-    // A body that arrives only after the connection was reused is indistinguishable from a malformed response.
-    for (is_late, expected) in [(false, 200), (true, 502)] {
+    for is_late in [false, true] {
         let origin = Origin::new(move |mut stream| {
             Box::pin(async move {
                 if read_head(&mut stream).await.unwrap().starts_with("GET") {
@@ -114,7 +113,7 @@ async fn a_body_after_the_response_to_a_head_request_reaches_no_client() {
         send(&mut client, "HEAD / HTTP/1.1\r\nhost: a\r\n\r\n").await;
         assert_eq!(status(&read_head(&mut client).await.unwrap()), 200);
         let (status, body) = get(&mut client, "/").await;
-        assert!(status == expected && !body.contains("stray"), "{status} {body}");
+        assert!(status == 200 && !body.contains("stray"), "{status} {body}");
     }
 }
 

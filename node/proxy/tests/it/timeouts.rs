@@ -330,7 +330,7 @@ async fn read_slowly(stream: &mut TcpStream, length: usize, period: Duration) {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn the_kernel_does_not_time_out_a_full_duplex_exchange() {
+async fn no_user_timeout_overrides_keepalive_or_ends_a_full_duplex_exchange() {
     if passed_in_own_process().await {
         return;
     }
@@ -346,11 +346,9 @@ async fn the_kernel_does_not_time_out_a_full_duplex_exchange() {
         .find(|fd| socket2::SockRef::from(fd).local_addr().is_ok_and(|local| local.as_socket() == Some(from)))
         .unwrap();
     let has_timeout = || socket2::SockRef::from(&upstream).tcp_user_timeout().unwrap().is_some();
+    assert!(!has_timeout());
     read_head(&mut target).await.unwrap();
     send(&mut target, "HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n").await;
     read_head(&mut client).await.unwrap();
     assert!(!has_timeout());
-    send(&mut client, "b").await;
-    send(&mut target, "c").await;
-    eventually("the pooled connection has its timeout again", has_timeout).await;
 }

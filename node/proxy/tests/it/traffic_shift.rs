@@ -332,6 +332,63 @@ async fn a_removed_port_has_the_policy_of_the_serving_generation_until_it_closes
 }
 
 #[tokio::test]
+async fn between_any_two_versions_a_request_is_served_only_if_one_of_them_alone_serves_it() {
+    let origin = Origin::http("page").await;
+    let hosts: [&[&str]; 4] = [&["a.test"], &["a.test", "b.test"], &["*.test"], &["a.test", "b.test/x"]];
+    let requests =
+        [("a.test", "/"), ("B.test:80", "/"), ("b.test", "/x/y"), ("b.test", "/xy"), ("c.test", "/")];
+    // The hosts on the public port if the version has it, and whether it denies the client.
+    let versions = Vec::from_iter(
+        hosts.map(Some).into_iter().chain([None]).flat_map(|hosts| [(hosts, false), (hosts, true)]),
+    );
+    let config = |generation, (hosts, is_guarded): (Option<&[&str]>, bool), public| {
+        let (mut config, _) = app(Http, &[origin.address]);
+        config.access.allow = Vec::from_iter(is_guarded.then(|| "192.0.2.0/24".parse().unwrap()));
+        if let Some(hosts) = hosts {
+            let hosts = hosts.iter().map(ToString::to_string).collect();
+            config.ports = vec![PortConfig { hosts, ..PortConfig::new(public, Http) }];
+        }
+        AppConfig { generation, ..config }
+    };
+    let served = async |public: SocketAddr| {
+        let mut served = std::collections::BTreeSet::new();
+        for (host, path) in requests {
+            let Ok(mut client) = TcpStream::connect(public).await else { continue };
+            let _reset =
+                client.write_all(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n\r\n").as_bytes()).await;
+            served.extend(
+                read_head(&mut client).await.is_ok_and(|head| status(&head) == 200).then_some((host, path)),
+            );
+        }
+        served
+    };
+    let mut alone = Vec::new();
+    for version in versions {
+        let (proxy, public) = (proxy(), free_addr());
+        serve(&proxy, &config(1, version, public)).await;
+        alone.push((version, served(public).await));
+    }
+    for (old, by_old) in &alone {
+        let proxy = proxy_with(|config| config.close_horizon = Some(HOUR));
+        for (number, (new, by_new)) in alone.iter().enumerate() {
+            let (name, public) = (format!("app{number}"), free_addr());
+            serve(&proxy, &AppConfig { app: name.as_str().into(), ..config(1, *old, public) }).await;
+            proxy.prepare(AppConfig { app: name.as_str().into(), ..config(2, *new, public) }).await.unwrap();
+            for percent in [1, 99, 100] {
+                match percent {
+                    100 => proxy.serve(&name, 2).unwrap(),
+                    _ => proxy.share(&name, 2, percent, 1).unwrap(),
+                }
+                let served = served(public).await;
+                let is_between =
+                    served.is_subset(&(by_old | by_new)) && served.is_superset(&(by_old & by_new));
+                assert!(is_between, "{old:?} to {new:?} at {percent} %: {served:?}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_port_in_use_fails_prepare_and_the_other_ports_are_released() {
     let proxy = proxy();
     let (mut config, listen) = app(Tcp, &[free_addr()]);

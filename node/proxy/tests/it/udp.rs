@@ -658,3 +658,22 @@ async fn later_responses_do_not_keep_the_session_of_a_lost_one() {
     let client = client(listen).await;
     eventually("another session begins", || client.try_send(b"query").is_ok() && target.clients() > 1).await;
 }
+
+#[tokio::test]
+async fn each_pending_request_of_a_socket_counts_for_the_target_limit() {
+    let (target, proxy) = (UdpSocket::bind(ANY).await.unwrap(), proxy());
+    let (mut app, listen) = udp(&[target.local_addr().unwrap()], 1);
+    app.limits.target_hard = 2;
+    serve(&proxy, &app).await;
+    let client = client(listen).await;
+    for request in [b"1", b"2", b"3"] {
+        client.send(request).await.unwrap();
+    }
+    let (_, session) = timeout(TIMEOUT, target.recv_from(&mut [0])).await.unwrap().unwrap();
+    assert_eq!(recv_response(&target).await, "2");
+    assert!(timeout(Duration::from_millis(200), target.recv(&mut [0])).await.is_err());
+    target.send_to(b"1", session).await.unwrap();
+    assert_eq!(recv_response(&client).await, "1");
+    client.send(b"4").await.unwrap();
+    recv_response(&target).await;
+}

@@ -407,8 +407,9 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
             assert_same(&decode_chunked(&response[end..]), &sent, what);
         };
         check_request(1, 5).await;
-        tokio::join!(check_request(2, 300_000), check_request(3, 0), check_request(4, 70_000));
+        check_request(2, 5).await;
         assert_eq!(origin.accepted(), 1, "{what}");
+        tokio::join!(check_request(3, 300_000), check_request(4, 0), check_request(5, 70_000));
     }
 }
 

@@ -214,7 +214,6 @@ async fn warm_connections_complete_the_tls_handshake_in_advance() {
         pool.tls = Some(UpstreamTls { server_name, ca: ca_file, identity: None });
     })
     .await;
-    // The first connection did not negotiate HTTP/2, so more are opened.
     eventually("three handshakes are complete", || finished.load(SeqCst) == 3).await;
     proxy.serve("web", 1).unwrap();
     let mut client = connect(listen).await;
@@ -225,7 +224,7 @@ async fn warm_connections_complete_the_tls_handshake_in_advance() {
 }
 
 #[tokio::test]
-async fn http2_keeps_one_warm_connection_past_the_idle_timeout() {
+async fn http2_keeps_warm_connections_past_the_idle_timeout() {
     // The endpoint is a second proxy, which speaks HTTP/2.
     let origin = Origin::http("hello").await;
     let backend = proxy_with(|config| config.workers = 1);
@@ -244,15 +243,15 @@ async fn http2_keeps_one_warm_connection_past_the_idle_timeout() {
         pool.idle_timeout = Duration::from_millis(100);
     })
     .await;
-    eventually("one connection is open", || relay.accepted() == 1).await;
+    eventually("three connections are open", || relay.accepted() == 3).await;
     proxy.serve("web", 1).unwrap();
-    // The same connection is still open several sweeps later.
+    // The same connections are still open several sweeps later.
     tokio::time::sleep(Duration::from_millis(1_600)).await;
+    assert_eq!(relay.accepted(), 3);
     let mut client = connect(listen).await;
     for _ in 0..3 {
         assert_eq!(get(&mut client, "/").await, (200, "hello".to_owned()));
     }
-    assert_eq!(relay.accepted(), 1);
 }
 
 #[tokio::test]

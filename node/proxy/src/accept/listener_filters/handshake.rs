@@ -215,16 +215,26 @@ async fn negotiate(
         send_unrecognized_name(hello.io.tcp());
         return Err(HandshakeError::UnknownName);
     };
-    let worker_config =
-        progress.worker_config.insert(binding.choose(worker, client.split_key(worker, initial)));
-    let own_deadline = worker.clock.after(worker_config.local.generation.config.timeouts.tls_handshake);
-    worker.clock.set(timer, own_deadline.min(progress.deadline));
-    let settings = worker_config.shared.tls().ok_or(HandshakeError::UnknownName)?.current();
-    let unassigned =
-        || worker_config.shared.protocol.is_http().then(|| port.unassigned_share(name)).flatten();
+    let worker_config = progress.worker_config.insert(binding.choose_for_host(
+        worker,
+        client.split_key(worker, initial),
+        progress.server_name.as_deref(),
+    ));
+    let unassigned = worker_config.shared.protocol.is_http().then(|| port.unassigned_share(name)).flatten();
+    // The requests may be for other apps, whose clients neither the timeout nor the client policy of this one may reject.
+    let policies = if unassigned.is_some() {
+        let bindings = port.listener.bindings.load_full().zip(progress.server_name.as_deref());
+        bindings.and_then(|(bindings, host)| bindings.hosts.shared_policies(host)).unwrap_or_default()
+    } else {
+        let own_deadline = worker.clock.after(worker_config.local.generation.config.timeouts.tls_handshake);
+        worker.clock.set(timer, own_deadline.min(progress.deadline));
+        Vec::new()
+    };
+    let tls = worker_config.shared.tls().ok_or(HandshakeError::UnknownName)?;
+    let settings = tls.for_policies(&policies).map_err(io::Error::other)?;
     if let Some(shared) = progress.guard.shared()
         && let Err(reason) =
-            shared.admit_handshake(worker, &binding, worker_config, client.peer, unassigned()).await
+            shared.admit_handshake(worker, &binding, worker_config, client.peer, unassigned).await
     {
         reject(worker, worker_config, hello.io.tcp(), client.peer, reason);
         return Err(HandshakeError::AlreadyHandled);

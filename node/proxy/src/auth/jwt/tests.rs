@@ -329,9 +329,12 @@ async fn keys_are_refreshed_on_time_and_never_before_the_floor() {
     use tokio::time::{Instant, advance, sleep, timeout};
     for floor in [1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
         let (interval, never) = (floor * 3, floor * 99);
-        for (max_age, requested_after, expected) in
-            [(None, never, interval), (Some(Duration::ZERO), never, floor), (None, Duration::ZERO, floor)]
-        {
+        for (max_age, requested_after, expected) in [
+            (None, never, interval),
+            (Some(never), never, interval),
+            (Some(Duration::ZERO), never, floor),
+            (None, Duration::ZERO, floor),
+        ] {
             advance(floor / 7).await;
             let times = std::cell::RefCell::new(Vec::new());
             let fetch = || {

@@ -202,7 +202,9 @@ pub(super) async fn authorize<C: Downstream>(
 ) -> Result<(), ProxyError> {
     let message = encode_message(&build_check_request(connection, worker_config, bufs, route));
     let mut head = new_request("POST", METHOD)?;
-    for (name, value) in [("Host", "ext-authz"), ("Content-Type", "application/grpc"), ("TE", "trailers")] {
+    let service = &worker_config.local.pools[pool];
+    let host = service.config.host.as_deref().unwrap_or_else(|| service.default_host());
+    for (name, value) in [("Host", host), ("Content-Type", "application/grpc"), ("TE", "trailers")] {
         head.add(name, &[value.as_bytes()]);
     }
     head.set_content_length(message.len() as u64);
@@ -342,11 +344,7 @@ impl HeaderOption {
 fn encode_message(message: &CheckRequest) -> Vec<u8> {
     let bytes = message.encode_to_vec();
     let length = u32::try_from(bytes.len()).expect("a request head is far smaller than 4 GiB");
-    let mut framed = Vec::with_capacity(PREFIX_BYTES + bytes.len());
-    framed.push(0);
-    framed.extend_from_slice(&length.to_be_bytes());
-    framed.extend_from_slice(&bytes);
-    framed
+    [&[0][..], &length.to_be_bytes(), &bytes].concat()
 }
 
 /// Decodes a length-prefixed gRPC message. `None`: it is incomplete, malformed, or compressed, which was not requested.

@@ -125,17 +125,18 @@ impl HeaderMutations {
         for (name, value, action) in &self.headers {
             head.protect(name.as_bytes());
             let exists = || head.iter().any(|header| header.name.eq_ignore_ascii_case(name.as_bytes()));
-            let (should_add, replaces) = match action {
-                AppendAction::Append => (true, false),
-                AppendAction::AddIfAbsent => (!exists(), false),
-                AppendAction::Overwrite => (true, true),
-                AppendAction::OverwriteIfExists => (exists(), true),
-            };
-            if should_add && replaces {
-                head.retain(|header| !header.name.eq_ignore_ascii_case(name.as_bytes()));
+            match action {
+                AppendAction::AddIfAbsent if exists() => continue,
+                AppendAction::OverwriteIfExists if !exists() => continue,
+                AppendAction::Append | AppendAction::AddIfAbsent => {}
+                AppendAction::Overwrite | AppendAction::OverwriteIfExists => head.remove(name.as_bytes()),
             }
-            if should_add {
-                head.add(name, &[value]);
+            head.add(name, &[value]);
+            // Many servers read only one such line (RFC 6265 §5.4).
+            if name.eq_ignore_ascii_case("cookie") {
+                let joined = head.get_all_named(b"cookie").collect::<Vec<_>>().join(&b"; "[..]);
+                head.remove_named(b"cookie");
+                head.add(name, &[&joined]);
             }
         }
     }
@@ -156,6 +157,15 @@ impl HeaderMutations {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn appended_cookies_are_one_line() {
+        let (mut mutations, mut request) = (HeaderMutations::default(), Head::default());
+        request.add("Cookie", &[b"a=1"]);
+        mutations.push("cookie".to_owned(), b"b=2".to_vec(), AppendAction::Append);
+        mutations.apply(&mut request);
+        assert_eq!(Vec::from_iter(request.get_all_named(b"cookie")), [b"a=1; b=2"]);
+    }
 
     #[test]
     fn no_response_with_a_cookie_of_a_service_is_public() {

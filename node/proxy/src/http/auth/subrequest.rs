@@ -33,7 +33,7 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Besides `X-Forwarded-*`, the headers in which authorization services expect a proxy to describe the request.
 const ORIGINAL_REQUEST_HEADERS: [&[u8]; 10] = [
     b"x-original-*",
-    b"x-envoy-original-*",
+    b"x-envoy-*",
     b"x-auth-request-*",
     b"x-rewrite-url",
     b"x-request-uri",

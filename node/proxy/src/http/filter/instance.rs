@@ -10,6 +10,7 @@ use std::{
 };
 
 use flotilla_filter::{Call, Crash};
+use futures_util::{FutureExt as _, future::join_all};
 use tokio::time::{Instant, sleep_until};
 
 use super::http_call;
@@ -56,6 +57,13 @@ impl LocalFilter {
                 local.instance.borrow_mut().take_if(|current| Rc::as_ptr(current) == instance.as_ptr());
             }
         });
+        if let Some(config) = self.root_config().filter(|_| self.starts.get() == 1) {
+            let calls = fresh.borrow_mut().take_calls().into_iter().map(|call| {
+                run_http_call(Rc::clone(self), Rc::clone(worker), Rc::clone(&config), Rc::clone(&fresh), call)
+            });
+            let filter = Arc::clone(&self.filter);
+            spawn_detached(join_all(calls).map(move |_| filter.finish_first_calls()));
+        }
         self.dispatch_pending(worker, None, &fresh);
         Some(fresh)
     }

@@ -34,7 +34,10 @@ use crate::{
         route::Split,
     },
     tls::identity::Identity,
-    worker::{admit::admit_forwarded, generation::WorkerConfig},
+    worker::{
+        admit::{RejectReason, acquire_app_permits, admit_forwarded, record_rejection},
+        generation::WorkerConfig,
+    },
 };
 
 /// Where a request goes after it has passed the access checks and filters: to an upstream pool, or to a response that
@@ -125,14 +128,29 @@ pub(super) fn parse<C: Downstream>(
     Ok(parsed)
 }
 
-/// Applies the limit on connections per client to a request that a trusted proxy has forwarded.
-pub(super) async fn limit_forwarded_client<C>(
+/// Applies the connection limits to a request that a trusted proxy has forwarded.
+pub(super) async fn limit_forwarded_client<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
 ) -> Result<(), ProxyError> {
-    let Some(client) = connection.client_info.client_address() else { return Ok(()) };
-    let permit = admit_forwarded(&connection.worker, &exchange.worker_config, client).await;
-    connection.forwarded_permit = permit.map_err(|_| ProxyError::ConcurrencyLimited)?.map(Box::new);
+    let (worker, config, mut permits) = (&connection.worker, &exchange.worker_config, (None, None));
+    if let Some(client) = connection.client_info.client_address() {
+        permits.1 =
+            admit_forwarded(worker, config, client).await.map_err(|_| ProxyError::ConcurrencyLimited)?;
+    }
+    if connection.is_pooled() {
+        permits.0 =
+            Some(acquire_app_permits(&connection.listener.binding, config, true).ok_or_else(|| {
+                record_rejection(
+                    worker,
+                    config,
+                    connection.client_info.peer_address(),
+                    RejectReason::AppLimit,
+                );
+                ProxyError::ConcurrencyLimited
+            })?);
+    }
+    connection.forwarded_permit = Some(Box::new(permits));
     Ok(())
 }
 
@@ -164,6 +182,7 @@ pub(super) fn match_route<C: Downstream>(
     let action = phases::route(rules, &connection.client_info, request, &parsed, failures, &mut matched);
     let RouteMatch { route, original_path, is_preflight } = matched;
     (exchange.route, exchange.original_path, exchange.is_preflight) = (route, original_path, is_preflight);
+    exchange.log_record.iter_mut().for_each(|record| record.set_routed(rules.policies.of(route).is_logged));
     let action = action.inspect_err(|error| count_rejection(connection, exchange, error))?;
     let (ParsedRequest { method, body, is_from_proxy, .. }, policy) = (parsed, rules.policies.of(route));
     if rules.policies.apply_after_routing() {

@@ -214,20 +214,23 @@ pub(super) fn look_up<C: Downstream>(
     let lookup = cache.lookup(policy, request, now);
     let resource = policy.app.partition.load().get(lookup.key);
     let stored = resource.as_ref().and_then(|all| all.select(lookup.selector, request, lookup.credentials));
-    match stored.map(|stored| (stored, lookup.staleness(stored))) {
+    let usable = match stored.map(|stored| (stored, lookup.staleness(stored))) {
         Some((stored, None)) => return cache.respond(stored, CacheResult::Hit, now, bufs),
         Some((stored, Some(staleness))) if staleness < stored.metadata.freshness.while_revalidating => {
-            let number = generation.config.generation;
-            let context = FetchContext::new(connection, &worker_config, route, exchange.client_host.clone());
-            let context = context.into_background(routed.pool, &mut stored.backoff(), now);
-            if let Some(context) = context {
-                RepeatedRequest::new(request, *client_info, cache.destination)
-                    .revalidate(context, &lookup, stored);
-            }
-            cache.hides_failure = stored.backoff().hides_failure(number);
-            return cache.respond(stored, CacheResult::Stale, now, bufs);
+            Some(stored)
         }
-        Some(_) | None => {}
+        Some(_) | None => None,
+    };
+    if let Some(stored) = usable.filter(|_| cache.may_repeat(request)) {
+        let number = generation.config.generation;
+        let context = FetchContext::new(connection, &worker_config, route, exchange.client_host.clone());
+        let context = context.into_background(routed.pool, &mut stored.backoff(), now);
+        if let Some(context) = context {
+            RepeatedRequest::new(request, *client_info, cache.destination)
+                .revalidate(context, &lookup, stored);
+        }
+        cache.hides_failure = stored.backoff().hides_failure(number);
+        return cache.respond(stored, CacheResult::Stale, now, bufs);
     }
     let variant = resource.as_ref().and_then(|all| all.any_variant(lookup.selector));
     let collapse = cache.collapse(resource.as_deref(), variant, request, now);
@@ -240,9 +243,14 @@ pub(super) fn look_up<C: Downstream>(
     // The response to HEAD has no body to store.
     if is_head || bufs.request.method() == b"HEAD" {
         cache.stale = stored.cloned();
-        Next::Forward
-    } else {
-        cache.start(policy, collapse, now, bufs)
+        return Next::Forward;
+    }
+    match (cache.start(policy, collapse, now, bufs), usable) {
+        (Next::Wait(_), Some(stale)) => {
+            cache.reason = None;
+            cache.respond(stale, CacheResult::Stale, now, bufs)
+        }
+        (next, _) => next,
     }
 }
 
@@ -328,8 +336,16 @@ pub(super) fn handle_response<C: Downstream>(
     };
     cache.endpoint = Some(upstream.in_flight.0.clone());
     let status = bufs.response.status();
+    let is_error = store::is_server_error(status)
+        || cache.stale.is_some()
+            && headers::check_response(&bufs.response, exchange.is_head || matches!(status, 204 | 304))
+                .is_err();
     let fetched = match cache.fetch.take() {
-        Some(fetch) if !upstream.is_private() && fetch.lacks_only_body(&bufs.response, now) => {
+        Some(fetch)
+            if !upstream.is_private()
+                && fetch.lacks_only_body(&bufs.response, now)
+                && cache.may_repeat(&bufs.request) =>
+        {
             if let Some(context) =
                 context().into_background(cache.destination.pool, &mut Backoff::default(), now)
             {
@@ -355,9 +371,7 @@ pub(super) fn handle_response<C: Downstream>(
     let (response, result, keep_readable) = match fetched {
         Fetched::Stored(response, cursor) => (response, CacheResult::Miss, Some(cursor)),
         Fetched::Revalidated(response) => (response, CacheResult::Revalidated, None),
-        Fetched::Unstored(_)
-            if store::is_server_error(status) && cache.serve_stale(policy, |it| it.if_error, now, bufs) =>
-        {
+        Fetched::Unstored(_) if is_error && cache.serve_stale(policy, |it| it.if_error, now, bufs) => {
             return Ok(None);
         }
         Fetched::Unstored(upstream) => {
@@ -396,6 +410,13 @@ impl CacheExchange {
             self.conditions = Conditions::of(request);
         }
         true
+    }
+
+    /// Whether the request may be sent in the background, where a renewed cookie would not reach its client.
+    fn may_repeat(&self, request: &Head) -> bool {
+        self.shares_cache
+            || self.credentials == Credentials::None
+            || request.get_all_named(b"cookie").next().is_none()
     }
 
     fn lookup<'a>(&'a self, policy: &'a Arc<CachePolicy>, request: &'a Head, now: u64) -> Lookup<'a> {

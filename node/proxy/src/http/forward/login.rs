@@ -28,11 +28,13 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum body size of an OpenID Connect back-channel logout request, in bytes.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
-/// The origin and path prefix under which the browser has reached the app, and the time of its request.
-struct Site<'a> {
+/// A request as the browser has sent it.
+struct BrowserRequest<'a> {
+    head: &'a Head,
     origin: String,
     base: &'a str,
-    now: u64,
+    path: &'a str,
+    headers: Vec<(&'a [u8], &'a [u8])>,
 }
 
 /// Responds to a request for one of the app's OpenID Connect endpoints, such as the login callback, which ends the
@@ -52,11 +54,10 @@ pub(super) async fn serve_endpoint<C: Downstream>(
         let expects_continue = !bufs.request.is_http10() && headers::expects_continue(&bufs.request);
         body = read_body(connection, exchange, bufs, expects_continue, (0, BODY_BYTES_MAX)).await?;
     }
-    let (site, headers) =
-        (Site::of(&bufs.request, &connection.client_info, logins)?, header_list(&bufs.request));
-    let request = site.request(&bufs.request, &headers);
-    let response = Box::pin(client.serve(endpoint, &request, &body));
-    Err(respond(with_timeout(connection, TIMEOUT, response).await?))
+    let sent = BrowserRequest::of(&bufs.request, &connection.client_info, exchange, logins)?;
+    let (request, others) = (sent.request(), sent.other_prefixes(logins));
+    let response = Box::pin(client.serve_among(&logins.clients, endpoint, &request, &body));
+    Err(respond(with_timeout(connection, TIMEOUT, response).await?.map(|it| it.with_cookies_for(&others))))
 }
 
 /// Whether a request is for the app's OpenID Connect logout or back-channel logout endpoint.
@@ -119,10 +120,13 @@ async fn authenticate<C: Downstream>(
     logins: &Logins,
     client: &Arc<RelyingParty>,
 ) -> Result<User, ProxyError> {
-    let (site, headers) = (Site::of(head, &connection.client_info, logins)?, header_list(head));
-    let request = site.request(head, &headers);
+    let sent = BrowserRequest::of(head, &connection.client_info, exchange, logins)?;
+    let request = sent.request();
     let reason = match with_timeout(connection, TIMEOUT, client.authenticate(&request)).await? {
-        Some(Ok(user)) => return Ok(user),
+        Some(Ok(mut user)) => {
+            user.renewed_cookies.iter_mut().for_each(|cookies| cookies.copy_to(&sent.other_prefixes(logins)));
+            return Ok(user);
+        }
         Some(Err(reason)) => reason,
         None => return Err(ProxyError::AuthUnavailable),
     };
@@ -150,9 +154,10 @@ fn deny<C>(
     client: &RelyingParty,
 ) -> ProxyError {
     let forbidden = challenge::forbidden("");
-    let Ok(site) = Site::of(head, &connection.client_info, logins) else { return forbidden };
-    let headers = header_list(head);
-    let request = site.request(head, &headers);
+    let Ok(sent) = BrowserRequest::of(head, &connection.client_info, exchange, logins) else {
+        return forbidden;
+    };
+    let request = sent.request();
     match request.may_be_displayed() && !has_error_page(exchange, &forbidden, head) {
         true => respond(Some(client.access_denied_page(&request))),
         false => forbidden,
@@ -168,8 +173,13 @@ fn count_denial(exchange: &Exchange) {
     exchange.worker_config.local.auth_metrics.iter().for_each(|metrics| metrics.oidc_denied.inc());
 }
 
-impl<'s> Site<'s> {
-    fn of(head: &Head, client_info: &ClientInfo, logins: &'s Logins) -> Result<Self, ProxyError> {
+impl<'a> BrowserRequest<'a> {
+    fn of(
+        head: &'a Head,
+        client_info: &ClientInfo,
+        exchange: &'a Exchange,
+        logins: &'a Logins,
+    ) -> Result<Self, ProxyError> {
         let scheme = if client_info.is_secure() { "https" } else { "http" };
         let origin = match headers::original_host(head, client_info) {
             "" => return Err(ProxyError::BadRequest(BadRequest::MissingHost)),
@@ -180,26 +190,23 @@ impl<'s> Site<'s> {
                 None => format!("{scheme}://{}", host.to_ascii_lowercase()),
             },
         };
+        let base = logins.prefixes.base(headers::host_name(head), head.path());
+        // A browser sends the cookies only to this spelling of the prefix.
+        let is_below_base = |path: &&str| !path.starts_with("//") && path.starts_with(&format!("{base}/"));
+        let path = exchange.original_path.as_ref().map(|it| it.sent.as_str()).filter(is_below_base);
+        let headers = head.iter().map(|header| (header.name, header.value)).collect();
+        Ok(Self { head, origin, base, path: path.unwrap_or(head.path()), headers })
+    }
+
+    fn request(&self) -> Request<'_> {
+        let Self { head, origin, base, path, headers } = self;
         let now = Duration::from_secs_f64(unix_time()).as_secs();
-        Ok(Site { origin, base: logins.prefixes.base(headers::host_name(head), head.path()), now })
+        Request { method: head.method(), origin, base, path, query: head.query(), headers, now }
     }
 
-    fn request<'a>(&'a self, head: &'a Head, headers: &'a [(&'a [u8], &'a [u8])]) -> Request<'a> {
-        let Site { origin, base, now } = self;
-        Request {
-            method: head.method(),
-            origin,
-            base,
-            path: head.path(),
-            query: head.query(),
-            headers,
-            now: *now,
-        }
+    fn other_prefixes(&self, logins: &'a Logins) -> Vec<&'a str> {
+        logins.prefixes.others(headers::host_name(self.head), self.head.path())
     }
-}
-
-fn header_list(head: &Head) -> Vec<(&[u8], &[u8])> {
-    head.iter().map(|header| (header.name, header.value)).collect()
 }
 
 /// Wraps a response from the proxy's OpenID Connect handler, such as a login redirect, in a `ProxyError`. Returning

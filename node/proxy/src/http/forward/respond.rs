@@ -284,6 +284,8 @@ pub(super) fn stream_body<C: Downstream>(
             timeouts: &policy.timeouts,
             state: body_copy::CopyState::default(),
         };
+        transfer.state.is_grpc =
+            C::IS_FRAMED && response.framing().has_framed_body && headers::is_grpc(response);
         let (mut reserved, memory) = (exchange.memory.bytes(), &mut exchange.memory);
         let abort = poll_fn(|cx| {
             let progress = transfer.poll(cx);
@@ -295,6 +297,7 @@ pub(super) fn stream_body<C: Downstream>(
                 }
                 if download_buf.is_released()
                     && transfer.read_buf.is_released()
+                    && transfer.request_writer.replay.is_none()
                     && !transfer.response_writer.is_flushing
                     && transfer.filter_chain.as_mut().is_none_or(|chain| chain.release_if_idle())
                 {
@@ -335,7 +338,8 @@ pub(super) fn stream_body<C: Downstream>(
         let compressed = compressor.map(|_| response_writer.bytes_written());
         record_body(exchange, (upload.bytes(), download.bytes()), compressed, abort.as_ref());
         if let Some(close) = abort {
-            return KeepAlive::Close(close);
+            let has_ended = state.is_grpc && matches!(close, CloseAction::ResetAfterDelivery);
+            return KeepAlive::Close(if has_ended { CloseAction::Linger } else { close });
         }
         let sent = upstream_response.upload;
         let is_request_consumed = (sent == UploadState::Done || sent != UploadState::AwaitingContinue && upload.discard_buffered(read_buf))
@@ -493,6 +497,11 @@ pub(super) async fn send_local_response<C: Downstream>(
     bufs: &mut RequestBuffers,
     mut error: ProxyError,
 ) -> KeepAlive {
+    exchange.log_record.take_if(|record| {
+        let (config, client) = (&exchange.worker_config, &connection.client_info);
+        let (rules, failures) = (config.shared.rules(), &config.local.metrics.expression_failures);
+        !record.is_routed && !crate::rules::phases::is_logged(rules, client, &bufs.request, failures)
+    });
     let ends_connection = error.closes_connection();
     let pages = &exchange.worker_config.local.generation.config.error_pages;
     let mut page = error_page::for_proxy_error(pages, &error, &bufs.request);

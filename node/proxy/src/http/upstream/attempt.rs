@@ -22,8 +22,9 @@ use crate::{
     },
     metrics::AppMetrics,
     net::body_io::BodyIo as _,
-    rules::headers,
+    rules::{headers, policy::Policy},
     runtime::clock::Expiry,
+    tcp::linger::undelivered,
     upstream::{
         conn::{UpstreamConn, UpstreamIo},
         conn_pool::LocalEndpoint,
@@ -40,10 +41,11 @@ const INTERIM_BYTES_MAX: usize = 256 * 1024;
 /// The fixed overhead, in bytes, that each interim (1xx) response adds to the size of its headers when counted against
 /// the limit on interim responses.
 const INTERIM_OVERHEAD: usize = 32;
-/// How long sending a request body to an endpoint may stall before the request fails with 504. It is shorter than the
-/// connection's `TCP_USER_TIMEOUT`. If that expired first, the failure would look like a connection reset and cause a
-/// 502 instead.
+/// How long sending a request body to an endpoint may stall before the request fails with 504.
 const SEND_TIMEOUT: Duration = Duration::from_secs(55);
+/// When to check that the endpoint's host has acknowledged a request, in milliseconds. Until it has, the kernel sends no
+/// keepalive probes. `TCP_USER_TIMEOUT` would cover this, but overrides their count (tcp(7)).
+const ACK_CHECK_MILLIS: u64 = 5_000;
 
 struct Attempt<'a, F> {
     worker: &'a Worker,
@@ -59,15 +61,19 @@ struct Attempt<'a, F> {
     /// How many bytes of the request had been written upstream before the current attempt to send it.
     written_before: u64,
     interim_bytes: usize,
+    /// Whether a 101 has arrived. The new protocol starts only after the request body (RFC 9110 §7.8).
+    is_switching: bool,
     /// Whether sending the request body is waiting for the upstream endpoint to accept data, rather than for the client
     /// to provide it.
     is_blocked: bool,
     /// How long the client may pause while sending the request body.
     read_timeout: Duration,
-    /// How long sending the request body to the upstream endpoint may stall.
-    send_timeout: Duration,
-    /// How long the endpoint may take to respond after it has received the request.
-    response_timeout: Duration,
+    policy: &'a Policy,
+    is_stream: bool,
+    /// When the response timeout expires; 0 until the request is sent.
+    response_deadline: u64,
+    /// Bytes of the request that were not acknowledged at the last check.
+    unacked: u32,
 }
 
 /// The shorter of two timeouts; zero = no limit.
@@ -108,13 +114,13 @@ pub(super) fn send<'a, F: RequestSource>(
         upload: if *expects_continue { UploadState::AwaitingContinue } else { UploadState::Sending },
         has_body: *has_body,
         interim_bytes: 0,
+        is_switching: false,
+        response_deadline: 0,
+        unacked: 0,
         is_blocked: false,
-        send_timeout: match is_stream {
-            true => policy.timeouts.stream_idle,
-            false => min_timeout(policy.timeouts.response_header, SEND_TIMEOUT),
-        },
+        policy,
+        is_stream,
         read_timeout: if is_stream { policy.timeouts.stream_idle } else { policy.timeouts.request_body },
-        response_timeout: min_timeout(policy.timeouts.response_header, policy.retry.per_try_timeout),
         deadline,
         source,
         conn,
@@ -169,12 +175,12 @@ impl<F: RequestSource> Attempt<'_, F> {
                 self.source.send_continue();
             }
         }
-        let timeout = match (self.has_body, self.upload) {
-            (true, UploadState::AwaitingContinue) => EXPECT_WAIT,
-            (true, _) => self.read_timeout,
-            (false, _) => self.response_timeout,
-        };
-        self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
+        let timeout =
+            if self.upload == UploadState::AwaitingContinue { EXPECT_WAIT } else { self.read_timeout };
+        match self.has_body {
+            true => self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout),
+            false => self.start_response_timeout(),
+        }
         self.request_writer.allow_splice(self.has_body && self.conn.stream.is_plain_tcp());
         self.conn.start_request();
         Ok(())
@@ -238,13 +244,16 @@ impl<F: RequestSource> Attempt<'_, F> {
             match self.upload {
                 UploadState::Done | UploadState::Aborted => {
                     self.has_body = false;
-                    self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.response_timeout);
+                    self.start_response_timeout();
                 }
                 UploadState::Sending => {
                     let is_blocked = self.request_writer.is_blocked(self.source);
                     if progress(self) != before || is_blocked != self.is_blocked {
                         self.is_blocked = is_blocked;
-                        let timeout = if is_blocked { self.send_timeout } else { self.read_timeout };
+                        let timeout = match is_blocked && !self.is_stream {
+                            true => min_timeout(self.policy.timeouts.response_header, SEND_TIMEOUT),
+                            false => self.read_timeout,
+                        };
                         self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
                     }
                 }
@@ -257,6 +266,9 @@ impl<F: RequestSource> Attempt<'_, F> {
     /// Reads a response head from the upstream connection. Returns `true` for the final response, `false` for an
     /// interim (1xx) one.
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, AttemptError>> {
+        if self.is_switching {
+            return if self.upload == UploadState::Sending { Poll::Pending } else { Poll::Ready(Ok(true)) };
+        }
         match ready!(self.conn.poll_head(cx, &self.worker.buffers, self.metrics, self.response)) {
             Ok(()) => {}
             Err(HeadError::Stale) if !self.conn.is_http2() => {
@@ -268,14 +280,15 @@ impl<F: RequestSource> Attempt<'_, F> {
         }
         match self.response.status() {
             100 if self.upload == UploadState::AwaitingContinue => self.start_body(),
-            // A target that starts a stream has accepted the request, and may need its body to go on.
+            // A target that starts a stream has accepted the request, and may need its body to continue.
             200 if self.upload == UploadState::AwaitingContinue
                 && !self.response.has(KnownHeader::ContentLength) =>
             {
                 self.start_body();
                 return Poll::Ready(Ok(true));
             }
-            101 | 200.. => return Poll::Ready(Ok(true)),
+            101 => self.is_switching = true,
+            200.. => return Poll::Ready(Ok(true)),
             status => {
                 self.interim_bytes += self.response.len() + INTERIM_OVERHEAD;
                 if self.interim_bytes > INTERIM_BYTES_MAX {
@@ -297,9 +310,36 @@ impl<F: RequestSource> Attempt<'_, F> {
         self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.read_timeout);
     }
 
+    fn start_response_timeout(&mut self) {
+        let clock = &self.worker.clock;
+        let timeout = min_timeout(self.policy.timeouts.response_header, self.policy.retry.per_try_timeout);
+        self.deadline.start(clock, TimeoutKind::Upstream, timeout);
+        self.response_deadline = self.deadline.timer.deadline();
+        clock.set(&self.deadline.timer, self.response_deadline.min(clock.now() + ACK_CHECK_MILLIS));
+    }
+
+    /// Fails if the endpoint's host has acknowledged nothing since the last check. HTTP/2 has PINGs instead.
+    fn check_acknowledged(&mut self) -> Result<(), AttemptError> {
+        let (clock, mut next) = (&self.worker.clock, self.response_deadline);
+        if let UpstreamIo::Http1(stream) = &self.conn.stream
+            && let unacked @ 1.. = undelivered(stream.socket())
+        {
+            if std::mem::replace(&mut self.unacked, unacked) == unacked {
+                self.conn.stream.reset_on_drop();
+                return Err(AttemptError::Stale { is_unsent: false });
+            }
+            next = next.min(clock.after(SEND_TIMEOUT));
+        }
+        clock.set(&self.deadline.timer, next);
+        Ok(())
+    }
+
     fn on_timeout(&mut self, expired: Expiry) -> Result<(), AttemptError> {
         match (expired, self.upload) {
             (Expiry::Aborted, _) => Err(AttemptError::Aborted),
+            (Expiry::Deadline, _) if self.worker.clock.now() < self.response_deadline => {
+                self.check_acknowledged()
+            }
             // The timeout of the whole request has expired while the client was waiting for the endpoint.
             (Expiry::Deadline, UploadState::AwaitingContinue)
                 if self.worker.clock.now() >= self.deadline.hard_deadline() =>

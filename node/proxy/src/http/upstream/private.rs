@@ -28,7 +28,11 @@ use crate::{
         error::ProxyError,
     },
     runtime::clock::{Expiry, millis},
-    upstream::{conn::UpstreamConn, conn_pool::LocalEndpoint, h2::ClientConn},
+    upstream::{
+        conn::UpstreamConn,
+        conn_pool::{Holder, LocalEndpoint},
+        h2::ClientConn,
+    },
     worker::{Worker, generation::WorkerConfig},
 };
 
@@ -132,6 +136,14 @@ impl PrivateConnections {
 }
 
 impl ConnectionOwner<'_> {
+    pub(super) fn holder(self) -> Holder {
+        let client = |table: &Rc<Table>| Holder::Client {
+            connection: Rc::as_ptr(table).addr(),
+            address: *self.address,
+        };
+        self.connections.0.get().map_or(Holder::Request, client)
+    }
+
     /// Whether the client has a dedicated (NTLM or Negotiate) upstream connection to this pool.
     pub(crate) fn has_connection(self, generation: &Generation, pool: usize) -> bool {
         let is_for_pool = |Entry { scope, .. }: &Entry| {
@@ -239,7 +251,7 @@ impl Lease {
     /// Dedicates an upstream HTTP/2 connection to one client, for NTLM or Negotiate authentication, and opens a stream
     /// on it.
     pub(super) fn open_stream(&mut self, connection: ClientConn) -> UpstreamConn {
-        UpstreamConn::http2(self.http2.insert(connection).new_stream())
+        UpstreamConn::http2(self.http2.insert(connection).new_stream(None))
     }
 
     /// Updates the NTLM or Negotiate authentication status of the upstream connection from this response.

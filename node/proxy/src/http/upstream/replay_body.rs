@@ -18,7 +18,7 @@ pub(crate) const REPLAY_BYTES_MAX: usize = 64 * 1024;
 
 /// A wrapper around the source of a request body that buffers the bytes read so far, so that they can be sent again on
 /// a retry.
-pub(super) struct ReplayBody<'a, F> {
+pub(crate) struct ReplayBody<'a, F: ?Sized> {
     source: &'a mut F,
     bytes_max: usize,
     /// The request body bytes sent so far, kept for a retry; `None` if nothing is buffered.
@@ -29,7 +29,7 @@ pub(super) struct ReplayBody<'a, F> {
 }
 
 #[derive(Default)]
-struct ReplayBuffer {
+pub(crate) struct ReplayBuffer {
     bytes: Vec<u8>,
     /// Number of request body bytes in the retry buffer that have been sent on the current upstream connection.
     position: usize,
@@ -43,9 +43,19 @@ impl ReplayBuffer {
     }
 }
 
-impl<'a, F: RequestSource> ReplayBody<'a, F> {
+impl<'a, F: ?Sized> ReplayBody<'a, F> {
     pub(super) fn new(source: &'a mut F, bytes_max: usize) -> ReplayBody<'a, F> {
         ReplayBody { source, bytes_max, buffer: None, is_truncated: false }
+    }
+
+    /// Continues the last attempt after its response head, with the result of [`ReplayBody::into_rest`].
+    pub(crate) fn resume(source: &'a mut F, buffer: Option<Box<ReplayBuffer>>) -> ReplayBody<'a, F> {
+        ReplayBody { source, bytes_max: 0, buffer, is_truncated: true }
+    }
+
+    /// Returns the bytes that must still be sent before those of the source.
+    pub(crate) fn into_rest(self) -> Option<Box<ReplayBuffer>> {
+        self.buffer.filter(|buffer| !buffer.remaining().is_empty())
     }
 
     /// Prepares the request body for a retry on another upstream connection. `is_recording` selects whether the bytes
@@ -73,7 +83,7 @@ impl<'a, F: RequestSource> ReplayBody<'a, F> {
     }
 }
 
-impl<F: RequestSource> BodySource for ReplayBody<'_, F> {
+impl<F: BodySource + ?Sized> BodySource for ReplayBody<'_, F> {
     fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
         if self.pending_replay().is_empty() { self.source.poll_bytes(cx) } else { Poll::Ready(Ok(())) }
     }

@@ -212,6 +212,7 @@ fn an_upgrade_needs_both_headers_and_an_allowed_protocol() {
         ("Connection: keep-alive\nConnection: upgrade\nUpgrade: x", true),
         ("Connection: upgrade\nUpgrade: h2c, websocket", true),
         ("Connection: upgrade\nUpgrade: h2c", false),
+        ("Connection: upgrade\nUpgrade: TLS/1.2", false),
         ("Connection: upgrade\nUpgrade: H2C", false),
         ("Connection: upgrade\nUpgrade: h2c\nUpgrade: h2c", false),
         ("Connection: upgrade\nUpgrade:", false),

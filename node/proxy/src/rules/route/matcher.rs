@@ -1,6 +1,6 @@
 //! The header, query and CEL matchers of a route.
 
-use std::{cell::Cell, convert::identity};
+use std::{cell::Cell, collections::BTreeSet, convert::identity};
 
 use flotilla_http::{
     head::{Head, protected::is_same_variable},
@@ -123,7 +123,7 @@ pub(super) struct Matchers {
 pub(super) enum Role {
     /// The route restricts requests, so it matches if any reading does.
     Guard,
-    /// The route spares requests the access rules of the app or of a later route, so every reading must match.
+    /// The route spares requests the access rules or filters of the app or a later route, so every reading must match.
     Exemption,
     /// The route's access rules replace others. Neither may be the stricter ones, so readings that differ are rejected.
     Both,
@@ -175,23 +175,32 @@ impl OnFailure {
 }
 
 impl Role {
-    pub(super) fn of_each(routes: &[RouteConfig]) -> impl Iterator<Item = Role> {
-        let denies = |route: &RouteConfig| {
-            matches!(route.to, RouteTo::Respond(RespondConfig { status: 400.., .. }))
-                || route.policy.as_ref().is_some_and(|policy| policy.access != AccessConfig::default())
-        };
-        let last_denying = routes.iter().rposition(denies);
-        routes.iter().enumerate().map(move |(index, route)| {
-            let exempts = Some(index) < last_denying
-                || route.policy.as_ref().is_some_and(|policy| policy.skips_app_access);
-            match OnFailure::of(route) {
+    /// Compares each route with those that a request could take instead: the later ones, and the app itself.
+    pub(super) fn of_each<'a>(routes: &'a [RouteConfig], app_filters: &'a [String]) -> Vec<Role> {
+        let (mut roles, mut any_denies) = (vec![Role::Neutral; routes.len()], false);
+        let mut in_any = BTreeSet::from_iter(app_filters);
+        let mut in_all = in_any.clone();
+        for (route, role) in routes.iter().zip(&mut roles).rev() {
+            let policy = route.policy.as_deref();
+            let filters =
+                BTreeSet::from_iter(policy.and_then(|it| it.filters.as_deref()).unwrap_or(app_filters));
+            let denies = matches!(route.to, RouteTo::Respond(RespondConfig { status: 400.., .. }))
+                || policy.is_some_and(|it| it.access != AccessConfig::default());
+            let guards = denies || !filters.is_subset(&in_all);
+            let exempts =
+                any_denies || policy.is_some_and(|it| it.skips_app_access) || !filters.is_superset(&in_any);
+            *role = match OnFailure::of(route) {
                 OnFailure::Match => Role::Guard,
-                _ if exempts && denies(route) => Role::Both,
+                _ if exempts && guards => Role::Both,
                 _ if exempts => Role::Exemption,
-                OnFailure::Reject => Role::Guard,
-                OnFailure::Skip => Role::Neutral,
-            }
-        })
+                OnFailure::Skip if !guards => Role::Neutral,
+                OnFailure::Reject | OnFailure::Skip => Role::Guard,
+            };
+            any_denies |= denies;
+            in_all.retain(|name| filters.contains(name));
+            in_any.extend(filters);
+        }
+        roles
     }
 }
 

@@ -164,3 +164,24 @@ fn no_way_of_joining_files_loses_a_crl() {
         }
     }
 }
+
+#[test]
+fn only_a_ca_within_its_validity_period_can_be_an_issuer() {
+    use rcgen::{BasicConstraints, IsCa};
+    let staff = root("staff");
+    for kind in [IsCa::Ca(BasicConstraints::Unconstrained), IsCa::ExplicitNoCa, IsCa::NoCa] {
+        let (is_ca, case) = (matches!(kind, IsCa::Ca(_)), format!("{kind:?}"));
+        let period = (date_time_ymd(2020, 1, 1), date_time_ymd(2022, 1, 1));
+        let listed = ca_params("ann")
+            .with(|it| (it.is_ca, (it.not_before, it.not_after)) = (kind, period))
+            .self_signed();
+        let verifier = policy(&[&staff, &listed], "").unwrap().verifier.clone().unwrap();
+        for year in [2019, 2021, 2023] {
+            let now =
+                UnixTime::since_unix_epoch(std::time::Duration::from_secs((year - 1970) * 365 * 86_400));
+            let admitted = [client(1, &staff), listed.der().clone(), client(1, &listed)]
+                .map(|leaf| verifier.verify_client_cert(&leaf, &[], now).is_ok());
+            assert_eq!(admitted, [true, year == 2021, year == 2021 && is_ca], "{case} in {year}");
+        }
+    }
+}

@@ -4,7 +4,7 @@
 //! This is the most evenly balanced hash strategy, and a pick is one array access. When an endpoint is removed, its
 //! slots are reassigned to the others, and few other slots change.
 
-use super::{Balance, Candidates, mix, sample_by_key};
+use super::{Balance, Candidates, hash_weights, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct Maglev;
@@ -65,9 +65,8 @@ impl Table {
             .into_iter()
             .find(|(endpoints, _)| set.endpoints.len() <= *endpoints)
             .expect("the last table size has no endpoint limit");
-        let max_weight = set.eligible().map(|(_, weight)| weight).max().unwrap_or(1);
-        let mut permutations: Vec<Permutation> = set
-            .eligible()
+        let max_weight = hash_weights(set).map(|(_, weight)| weight).max().unwrap_or(1);
+        let mut permutations: Vec<Permutation> = hash_weights(set)
             .map(|(endpoint, weight)| {
                 let identity = set.endpoints[endpoint as usize].identity();
                 Permutation {

@@ -5,7 +5,7 @@
 //! it must. For pools of up to 128 endpoints, the winners are precomputed for each of 65,536 key buckets. Larger pools
 //! compute the scores on each pick, which is O(n); `maglev` and `ring_hash` are better for those.
 
-use super::{Balance, Candidates, mix, sample_by_key};
+use super::{Balance, Candidates, hash_weights, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct Rendezvous;
@@ -58,7 +58,7 @@ impl Scores {
             identity: set.endpoints[endpoint as usize].identity(),
             weight: f64::from(weight),
         };
-        let endpoints: Vec<ScoredEndpoint> = set.eligible().map(candidate).collect();
+        let endpoints: Vec<ScoredEndpoint> = hash_weights(set).map(candidate).collect();
         let is_uniform = endpoints.windows(2).all(|pair| pair[0].weight == pair[1].weight);
         let mut scores = Self { endpoints, is_uniform, winners: Vec::new() };
         if set.endpoints.len() <= PRECOMPUTED_ENDPOINTS_MAX {

@@ -4,7 +4,7 @@
 //! When an endpoint is removed, only its own keys are remapped, each to a neighbour. The shares are less even than with
 //! Maglev.
 
-use super::{Balance, Candidates, mix, sample_by_key};
+use super::{Balance, Candidates, hash_weights, mix, sample_by_key};
 use crate::upstream::EndpointSet;
 
 pub(super) struct RingHash;
@@ -15,7 +15,7 @@ pub(super) struct Ring(Vec<(u64, u32)>);
 /// Number of points on the consistent hash ring for an endpoint with the default weight of 100. The endpoints' traffic
 /// shares then vary by about 1/sqrt(160) = 8 %.
 const POINTS_PER_ENDPOINT: u64 = 160;
-const DEFAULT_WEIGHT: u64 = 100;
+const DEFAULT_WEIGHT_TENTHS: u64 = 1_000;
 /// Maximum number of points on a consistent hash ring, at 16 bytes each. Larger pools get fewer points per endpoint.
 const POINTS_MAX: usize = 1 << 20;
 
@@ -39,11 +39,10 @@ impl Ring {
         // The number depends on all endpoints and not only on the available ones, so that no points move when another
         // endpoint fails.
         let per_endpoint = (POINTS_MAX / set.endpoints.len().max(1)) as u64;
-        let mut points: Vec<(u64, u32)> = set
-            .eligible()
+        let mut points: Vec<(u64, u32)> = hash_weights(set)
             .flat_map(|(endpoint, weight)| {
-                let count =
-                    (u64::from(weight) * POINTS_PER_ENDPOINT / DEFAULT_WEIGHT).clamp(1, per_endpoint.max(1));
+                let count = (u64::from(weight) * POINTS_PER_ENDPOINT / DEFAULT_WEIGHT_TENTHS)
+                    .clamp(1, per_endpoint.max(1));
                 let identity = set.endpoints[endpoint as usize].identity();
                 (0..count).map(move |number| (mix(identity ^ mix(number)), endpoint))
             })

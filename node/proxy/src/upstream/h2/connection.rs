@@ -29,7 +29,10 @@ use crate::{
     metrics::AppMetrics,
     net::{body_io::poll_flush_frames, stream::Stream},
     runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer, task::spawn_detached},
-    upstream::{conn::UpstreamGuard, conn_pool::PendingConnect},
+    upstream::{
+        conn::UpstreamGuard,
+        conn_pool::{Checkout, PendingConnect},
+    },
     worker_services::Services,
 };
 
@@ -52,7 +55,7 @@ const WINDOW_GROWTH_MAX: u64 = 16 * GROWN_BYTES_MAX;
 /// The pool's handle to an upstream HTTP/2 connection. Once it is dropped, the connection closes after its last request.
 pub(crate) struct ClientConn {
     state: Rc<RefCell<SharedState>>,
-    /// Whether the upstream HTTP/2 connection has been used since the last idle check, [`ClientConn::is_idle`].
+    /// Whether the upstream HTTP/2 connection has been used since the last idle check, [`ClientConn::idle_millis`].
     is_used: bool,
     /// When the upstream HTTP/2 connection was last observed in use, as a timestamp in milliseconds.
     last_used_at: u64,
@@ -66,8 +69,6 @@ pub(super) struct SharedState {
     pub(super) is_secure: bool,
     /// Number of requests on this upstream HTTP/2 connection that are in flight or about to be sent.
     active_requests: u32,
-    /// Whether the latest request must have the connection to itself.
-    pub(super) is_exclusive: bool,
     /// Number of request bodies that are blocked by backpressure from the endpoint.
     blocked_bodies: usize,
     /// When the request bodies on this upstream HTTP/2 connection stalled on flow control; `None` if no body is
@@ -115,7 +116,6 @@ impl ClientConn {
             streams,
             is_secure: matches!(io, Stream::Tls(_)),
             active_requests: 0,
-            is_exclusive: false,
             blocked_bodies: 0,
             stalled_since: None,
             refused_at: None,
@@ -154,22 +154,10 @@ impl ClientConn {
     /// Whether the upstream HTTP/2 connection can take another request: it is below its stream limit, and its request
     /// bodies are not stalled by flow control. No task is woken when the result changes.
     pub(crate) fn has_capacity(&self) -> bool {
-        let SharedState {
-            streams,
-            active_requests,
-            stalled_since,
-            refused_at,
-            speaks_h2,
-            keepalive,
-            is_exclusive,
-            ..
-        } = &*self.state.borrow();
+        let SharedState { streams, active_requests, stalled_since, refused_at, speaks_h2, keepalive, .. } =
+            &*self.state.borrow();
         // Only one request is sent before the endpoint has advertised its stream limit.
-        let max = if speaks_h2.is_some() && !is_exclusive {
-            streams.mux.peer_streams_max.min(STREAMS_MAX)
-        } else {
-            1
-        };
+        let max = if speaks_h2.is_some() { streams.mux.peer_streams_max.min(STREAMS_MAX) } else { 1 };
         // Further bodies would block together with the stalled ones (RFC 9113 §5.2.2).
         let is_stalled = streams.mux.is_backlogged()
             || keepalive.is_suspect()
@@ -185,10 +173,10 @@ impl ClientConn {
 
     /// Creates the stream handle for a new request on the upstream HTTP/2 connection, even if the connection is at its
     /// stream limit.
-    pub(crate) fn new_stream(&mut self) -> ClientStreamIo {
+    pub(crate) fn new_stream(&mut self, checkout: Option<Checkout>) -> ClientStreamIo {
         self.is_used = true;
         self.state.borrow_mut().active_requests += 1;
-        ClientStreamIo::new(Rc::clone(&self.state))
+        ClientStreamIo::new(Rc::clone(&self.state), checkout)
     }
 
     /// Whether the upstream HTTP/2 connection accepts further requests. Some servers never return the share of the window that
@@ -199,13 +187,13 @@ impl ClientConn {
             && (streams.mux.has_send_window() && !keepalive.is_suspect() || *active_requests > 0)
     }
 
-    /// Whether the upstream HTTP/2 connection has been idle for `timeout` milliseconds. Requests only set a flag; this
+    /// Returns how long the upstream HTTP/2 connection has been idle. Requests only set a flag; this
     /// method updates the time of last use when it finds the flag set or a request in flight.
-    pub(crate) fn is_idle(&mut self, now: u64, timeout: u64) -> bool {
+    pub(crate) fn idle_millis(&mut self, now: u64) -> u64 {
         if std::mem::take(&mut self.is_used) || self.state.borrow().active_requests > 0 {
             self.last_used_at = now;
         }
-        now.saturating_sub(self.last_used_at) >= timeout
+        now.saturating_sub(self.last_used_at)
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::{collections::HashSet, net::SocketAddr, sync::Mutex, time::Duration};
 
-use futures_util::FutureExt as _;
+use futures_util::{FutureExt as _, future::join_all};
 use tokio::{
     sync::{Notify, oneshot},
     time::{Instant, sleep_until, timeout},
@@ -23,6 +23,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
+type CheckResults = Vec<(NamedAddress, Result<(), String>)>;
+
 /// Tells a pool's task that requests or sessions have found no server.
 #[derive(Default)]
 pub(in crate::upstream) struct ClientFailures {
@@ -31,7 +33,7 @@ pub(in crate::upstream) struct ClientFailures {
 }
 
 impl ClientFailures {
-    /// `refused_by` is `None` if there was no endpoint to try.
+    /// `refused_by` is `None` if there was no endpoint to try, or the connect has timed out.
     #[cold]
     pub(in crate::upstream) fn record(&self, refused_by: Option<SocketAddr>) {
         if let Some(endpoint) = refused_by {
@@ -115,9 +117,8 @@ impl PoolTask {
         self.withdraw(None, |endpoint, _| refusing.contains(&endpoint));
         if self.lacks_healthy_endpoint() {
             self.rounds.refused_at = self.has_health_checks().then_some(now);
-            let sources = self.targets.iter().filter_map(|target| target.source.as_ref());
-            sources.for_each(|(publisher, _)| publisher.wanted.notify_one());
         }
+        self.targets.iter().for_each(super::Target::request_lookup);
     }
 
     /// Returns the checks of a round, if one is due.
@@ -160,11 +161,46 @@ impl PoolTask {
 
     /// Records the result of a requested check, and returns whether the endpoint has changed.
     pub(super) fn answer(&mut self, request: CheckRequest, result: Result<(), String>) -> bool {
-        let has_changed = self.record_extra_check(&request.address, result.clone());
+        let mut has_changed = self.record_extra_check(&request.address, result.clone());
+        let set = self.upstream.set.load_full();
+        if set.endpoints.iter().any(|one| one.weight == 0 && one.key() == request.address) {
+            has_changed |= result.clone().is_err_and(|error| self.mark_down(&request.address, error));
+        }
         let is_usable = self.endpoints.get(&request.address).is_some_and(EndpointState::is_usable);
         let recovering = || "it passes its check, but is still down or ejected".to_owned();
         drop(request.reply.send(result.and_then(|()| is_usable.then_some(()).ok_or_else(recovering))));
         has_changed
+    }
+
+    /// Checks every endpoint that would get the held clients of a paused app, and yields when it began.
+    pub(super) fn recheck_usable(&mut self) -> impl Future<Output = (Instant, CheckResults)> + use<> {
+        // Held clients need an endpoint as soon as refused ones do.
+        self.record_client_failures(&[]);
+        let now = Instant::now();
+        let usable = self.endpoints.iter().filter(|(_, state)| state.is_usable()).map(|(one, _)| one.clone());
+        let checks = Vec::from_iter(usable.map(|one| self.recheck(&one).map(|result| (one, result))));
+        join_all(checks).map(move |results| (now, results))
+    }
+
+    /// Returns whether any has passed.
+    pub(super) fn record_rechecks(&mut self, results: CheckResults) -> bool {
+        let has_passed = results.iter().any(|(_, result)| result.is_ok());
+        for (address, result) in results {
+            if let Err(error) = result {
+                self.mark_down(&address, error);
+            }
+        }
+        has_passed
+    }
+
+    /// `fall` is for hiccups of a server in use. One that was drained or paused has probably been restarted.
+    fn mark_down(&mut self, address: &NamedAddress, error: String) -> bool {
+        let Some(state) = self.endpoints.get_mut(address).filter(|state| state.is_usable()) else {
+            return false;
+        };
+        // A pool that leaves its checks to another would not learn that they pass.
+        state.subscription = None;
+        self.record_health(address, Err(error), 1)
     }
 
     /// Reports the stale endpoints that are vacant to their life cycle, which takes them from all pools that use or

@@ -37,7 +37,8 @@ impl PoolTask {
             }
             let mut set = EndpointSet::from_selection(endpoints, selection.clone());
             if let Some(layout) = &self.layout {
-                let is_same_layout = old.endpoints == set.endpoints && old.available == set.available;
+                let is_same_layout = old.endpoints == set.endpoints
+                    && self.published.as_ref().is_some_and(|before| before.chosen == selection.chosen);
                 set = if is_same_layout { set.with_layout_of(&old) } else { set.with_layout(layout) };
             }
             self.upstream.publish(set);
@@ -66,6 +67,7 @@ impl PoolTask {
         let (listings, mut fallbacks) = (self.listings(), Vec::new());
         let mut endpoints = Vec::with_capacity(self.endpoints.len());
         let mut candidates = Vec::with_capacity(self.endpoints.len());
+        let same_port = self.pool.strip_prefix("port-").and_then(|port| port.parse().ok());
         let has_ready_primary = self.has_ready_endpoint(|target| !target.is_backup);
         let has_ready_backup = self.has_ready_endpoint(|target| target.is_backup);
         for target in &self.targets {
@@ -108,11 +110,13 @@ impl PoolTask {
                 endpoints.push(Endpoint {
                     name: address.name.clone(),
                     shares_address: names.nth(1).is_some_and(|(second, _)| second.address == address.address),
+                    is_same_port: address.inet().is_some_and(|at| Some(at.port()) == same_port),
                     stats: endpoint_state.stats.clone(),
                     down_token: endpoint_state.session_token.clone(),
                     removal: endpoint_state.removal.clone(),
                     is_half_open: endpoint_state.circuit.state.is_half_open(),
                     keeps_sessions: self.config.sticky_cookie.is_some()
+                        && !(has_ready_primary && (target.is_backup || is_outranked && !is_terminating))
                         && endpoint_state.is_usable()
                         && !endpoint_state.circuit.state.is_open()
                         && !endpoint_state.circuit.state.is_half_open(),

@@ -33,6 +33,8 @@ pub(super) struct Target {
     pub(super) source: Option<(Arc<Publisher>, watch::Receiver<NameState>)>,
     pub(super) resolution: Resolution,
     pub(super) addresses: Vec<TargetAddress>,
+    /// The addresses that `resolve.mode` has selected last.
+    selected: Vec<IpAddr>,
     /// The zones of discovered endpoints, which override the zone of the target.
     pub(super) zones: Arc<Zones>,
     /// Whether any address is stale.
@@ -98,6 +100,7 @@ impl Target {
                 "invalid target: expected `host:port`, `unix:/path` or `srv:_service._proto.name`".to_owned(),
             ),
             addresses: Vec::new(),
+            selected: Vec::new(),
             zones: Arc::default(),
             is_stale: false,
             replaced_priority: None,
@@ -141,20 +144,27 @@ impl Target {
         let NameState { resolution, answer, withdrawn } = name.borrow_and_update().clone();
         let is_withdrawn =
             |at: SocketAddr| withdrawn.contains(&at) || withdrawn.contains(&with_port(at, pool.check.port));
-        let endpoint =
-            |one: &ResolvedAddress| (one.ip, one.service.map_or(self.port, |service| service.port)).into();
-        let listed: Vec<_> = answer
-            .addresses
-            .iter()
-            .copied()
-            .filter(|one| !(one.is_stale && is_withdrawn(endpoint(one))))
-            .collect();
-        let working = self.addresses.iter().filter(|one| !endpoints[&one.address].is_down());
-        let current: Vec<IpAddr> = working.filter_map(|one| Some(one.address.inet()?.ip())).collect();
-        let chosen = resolve::select_addresses(pool.resolve.mode, &listed, &current);
+        let endpoint = |one: &ResolvedAddress| {
+            SocketAddr::new(one.ip, one.service.map_or(self.port, |service| service.port))
+        };
+        let listed =
+            answer.addresses.iter().copied().filter(|one| !(one.is_stale && is_withdrawn(endpoint(one))));
+        let (down, others): (Vec<_>, Vec<_>) = listed.partition(|one| {
+            let key = NamedAddress { address: endpoint(one).into(), name: self.name.clone() };
+            endpoints.get(&key).is_some_and(EndpointState::is_down)
+        });
+        let mut chosen = resolve::select_addresses(pool.resolve.mode, &others, &self.selected);
+        self.selected = chosen.iter().map(|one| one.ip).collect();
+        // These stay endpoints in every mode, so that their checks continue.
+        chosen.extend(down);
         self.addresses = target_addresses(&chosen, self);
         (self.resolution, self.zones, self.is_stale) =
             (resolution, answer.zones, chosen.iter().any(|one| one.is_stale));
+    }
+
+    /// Has a DNS name resolved again before its answer expires, because its server may have moved.
+    pub(super) fn request_lookup(&self) {
+        self.source.iter().for_each(|(publisher, _)| publisher.wanted.notify_one());
     }
 
     pub(super) fn best_priority(&self, is_wanted: impl Fn(&TargetAddress) -> bool) -> Option<u32> {

@@ -5,9 +5,12 @@ use std::net::IpAddr;
 use tokio_util::task::TaskTracker;
 
 use super::*;
-use crate::upstream::{
-    life_cycle::{Answer, Report},
-    resolve::{ResolvedAddress, SrvData},
+use crate::{
+    config::{StickyCookieConfig, StickyKey},
+    upstream::{
+        life_cycle::{Answer, Report},
+        resolve::{ResolvedAddress, SrvData},
+    },
 };
 
 const BACKUP: u16 = 9;
@@ -98,7 +101,7 @@ async fn a_passed_check_ends_an_ejection_only_after_a_restart() {
         let task = &mut with_backup("127.0.0.1:1");
         task.record_health(&address(1), Ok(()), 1);
         assert!(task.eject(&[address(1)], Instant::now()));
-        task.record_health(&address(1), Err(error.to_owned()), 1);
+        task.record_health(&address(1), Err(error.to_owned()), 3);
         task.record_health(&address(1), Ok(()), 1);
         task.evaluate_outcomes();
         assert_eq!(task.has_ejected, is_ejected, "{error}");
@@ -122,5 +125,59 @@ async fn a_stale_endpoint_is_checked_often_and_withdrawn_from_the_pools_that_use
             pool.endpoints.contains_key(&address(1))
         });
         assert_eq!(kept, [false, port.is_some()], "{target}");
+    }
+}
+
+#[tokio::test]
+async fn a_backup_keeps_its_sticky_sessions_only_while_no_primary_is_available() {
+    let task = &mut with_backup("127.0.0.1:1");
+    let cookie = flotilla_spec::StickyCookie::new("srv");
+    task.config.sticky_cookie = Some(StickyCookieConfig { cookie, key: StickyKey::default() });
+    for primary in [Err("status 503".to_owned()), Ok(())] {
+        task.record_health(&address(1), primary.clone(), 1);
+        task.publish();
+        let kept = Vec::from_iter(task.upstream.set.load().endpoints.iter().map(|one| one.keeps_sessions));
+        assert_eq!(kept, [primary.is_ok(), primary.is_err()]);
+    }
+}
+
+#[tokio::test]
+async fn a_host_has_one_identity_in_the_pools_of_its_ports() {
+    let identities = |pool: &str, port: u16| {
+        let task = &mut with_backup(&address(port).to_string());
+        task.pool = pool.to_owned();
+        task.record_health(&address(port), Ok(()), 1);
+        task.publish();
+        Vec::from_iter(task.upstream.set.load().endpoints.iter().map(crate::upstream::Endpoint::identity))
+    };
+    let of_first = identities("port-21", 21);
+    assert_eq!(of_first, identities("port-22", 22));
+    assert_ne!(of_first[0], of_first[1]);
+    assert_ne!(identities("default", 21), identities("default", 22));
+}
+
+#[tokio::test]
+async fn every_mode_finds_the_best_server_that_is_up_after_any_failures() {
+    let modes = [ResolveMode::All, ResolveMode::First];
+    for (target, mode) in TARGETS.into_iter().flat_map(|one| modes.map(|mode| (one, mode))) {
+        for priorities in [[0, 0, 0], [0, 0, 1], [1, 0, 1], [0, 1, 2]] {
+            let (task, listed) = (&mut with_backup(target), Vec::from_iter((1..=3_u16).zip(priorities)));
+            (task.config.resolve.mode, task.check.fall, task.config.balance.panic_threshold) = (mode, 1, 0);
+            task.targets.pop();
+            for up in (0..64_u16).flat_map(|pair| [pair / 8, pair % 8]) {
+                let (is_up, mut chosen) = (|port: u16| up & (1 << (port - 1)) != 0, Vec::new());
+                for port in (1..=3).cycle().take(12) {
+                    task.record_health(&address(port), is_up(port).then_some(()).ok_or_else(String::new), 1);
+                    chosen = step(task, &listed, &[]);
+                }
+                let working = || listed.iter().filter(|one| is_up(one.0));
+                let best = Vec::from_iter(
+                    working().filter(|one| working().all(|other| one.1 <= other.1)).map(|one| one.0),
+                );
+                let count = if mode == ResolveMode::All { best.len() } else { best.len().min(1) };
+                let is_right = chosen.len() == count && chosen.iter().all(|port| best.contains(port));
+                assert!(is_right, "{target} {mode:?} {listed:?} {up:03b}: {chosen:?}");
+            }
+        }
     }
 }

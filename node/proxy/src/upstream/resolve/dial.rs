@@ -9,18 +9,14 @@ use std::{
     time::Duration,
 };
 
-use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::{
-    net::{TcpSocket, TcpStream},
-    time::{Instant, sleep, timeout},
+    net::TcpStream,
+    time::{Instant, timeout},
 };
 
 use super::{FamilyCache, Query, QueryKind, Resolver};
-use crate::{app_group::Membership, config::ResolveConfig, limit::lock};
+use crate::{app_group::Membership, config::ResolveConfig, limit::lock, net::happy_eyeballs::race};
 
-/// How long to wait for a connection to one address before also trying the next one (RFC 8305 §5, Connection Attempt
-/// Delay).
-const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// How long a caller waits for a lookup before it uses the previous answer (RFC 8767 §5).
 const ANSWER_WAIT: Duration = Duration::from_millis(500);
 
@@ -59,34 +55,8 @@ pub(crate) async fn connect_within(membership: &Membership, host: &str, port: u1
 }
 
 async fn connect_any(source: Option<IpAddr>, addresses: Vec<IpAddr>, port: u16) -> io::Result<TcpStream> {
-    let addresses = interleave_families(addresses);
-    let attempt = async |(number, ip): (u32, IpAddr)| {
-        if number > 0 {
-            sleep(ATTEMPT_DELAY * number).await;
-        }
-        let to = SocketAddr::new(ip, port);
-        match source
-            .filter(|source| source.is_ipv4() == ip.is_ipv4() && source.is_loopback() == ip.is_loopback())
-        {
-            Some(source) => bind_socket(source)?.connect(to).await,
-            None => TcpStream::connect(to).await,
-        }
-    };
-    let mut attempts: FuturesUnordered<_> = (0..).zip(addresses).map(attempt).collect();
-    let mut last_error = io::ErrorKind::AddrNotAvailable.into();
-    while let Some(connected) = attempts.next().await {
-        match connected {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(last_error)
-}
-
-fn bind_socket(source: IpAddr) -> io::Result<TcpSocket> {
-    let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind(SocketAddr::new(source, 0))?;
-    Ok(socket)
+    race(source, interleave_families(addresses).into_iter().map(|ip| SocketAddr::new(ip, port)).collect())
+        .await
 }
 
 /// Returns the addresses of a host, given as a name or an IP address, as [`connect`] resolves it. The caller must apply
@@ -165,7 +135,7 @@ fn interleave_families(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
 mod tests {
     use std::net::{Ipv4Addr, Ipv6Addr};
 
-    use tokio::net::TcpListener;
+    use tokio::{net::TcpListener, time::sleep};
 
     use super::*;
 

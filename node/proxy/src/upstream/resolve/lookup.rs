@@ -10,7 +10,10 @@ use std::{
 
 use futures_util::future::join_all;
 use hickory_proto::rr::{Name, RData, RecordType};
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, timeout},
+};
 
 use super::{
     Query, QueryKind, ResolvedAddress, SrvData,
@@ -24,6 +27,8 @@ use crate::{
 
 /// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;
+/// How much longer than its SRV record a host with cached addresses may take to resolve, while it delays other hosts.
+const SRV_HOST_WAIT: Duration = Duration::from_millis(1_500);
 /// The TTL given to addresses from `/etc/hosts`, in seconds. It is effectively infinite, because they stay valid until
 /// the file changes.
 const HOSTS_FILE_TTL: u32 = u32::MAX;
@@ -56,6 +61,12 @@ struct HostAnswer {
 }
 
 impl FamilyCache {
+    fn contains(&self, name: &str) -> bool {
+        [RecordType::A, RecordType::AAAA]
+            .into_iter()
+            .any(|kind| self.answers.contains_key(&(name.to_owned(), kind)))
+    }
+
     fn record_absent(&mut self, name: &str) {
         for kind in [RecordType::A, RecordType::AAAA] {
             if let Some((_, until)) = self.answers.get_mut(&(name.to_owned(), kind)) {
@@ -127,6 +138,7 @@ async fn look_up_srv(
     query: &Query,
     family_cache: &mut FamilyCache,
 ) -> Result<DnsAnswer, LookupError> {
+    let started = Instant::now();
     let Records { all, mut ttl, .. } =
         search(system, sockets, &query.host, &[RecordType::SRV], &mut family_cache.candidate).await?;
     let mut hosts: Vec<(SrvData, String)> = Vec::new();
@@ -140,9 +152,14 @@ async fn look_up_srv(
     }
     // DNS servers rotate their answers, so sort the records into a stable order.
     hosts.sort();
-    let lookups = hosts
-        .iter()
-        .map(|(_, name)| async { look_up_host(system, sockets, name, query.family, &mut None).await });
+    let wait = started.elapsed() + SRV_HOST_WAIT;
+    let lookups = hosts.iter().map(|(_, name)| {
+        let limit = if hosts.len() > 1 && family_cache.contains(name) { wait } else { Duration::MAX };
+        async move {
+            let answer = timeout(limit, look_up_host(system, sockets, name, query.family, &mut None)).await;
+            answer.unwrap_or_else(|_| Err(LookupError::NoResponse("no response".to_owned())))
+        }
+    });
     let answers = join_all(lookups).await;
     let (mut addresses, mut failure, mut problem, mut is_partial) = (Vec::new(), None, None, false);
     for (((service, name), answer), number) in hosts.iter().zip(answers).zip(0..) {

@@ -465,3 +465,12 @@ fn the_first_address_is_one_of_the_lowest_priority() {
     });
     assert_eq!(select_addresses(ResolveMode::First, &[terminating, ready], &[terminating.ip]), [ready]);
 }
+
+#[test]
+fn the_name_of_a_container_is_cached_only_for_min_ttl() {
+    for (server, ttl, max_ttl) in
+        [("127.0.0.11:53", 600, 1), ("127.0.0.11:53", 300, 60), ("127.0.0.53:53", 600, 60)]
+    {
+        assert_eq!(query().max_ttl_from(&[server.parse().unwrap()], SECOND * ttl), SECOND * max_ttl);
+    }
+}

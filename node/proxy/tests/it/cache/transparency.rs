@@ -182,3 +182,71 @@ async fn a_compressed_response_is_cut_only_for_a_client_that_names_it() {
         assert_eq!(status(&read_head(&mut client).await.unwrap()), expected, "{range}");
     }
 }
+
+#[tokio::test]
+async fn a_link_outlives_its_signature_only_by_a_lifetime_that_was_chosen_for_it() {
+    for ttl in [Duration::ZERO, HOUR] {
+        let site = Cached::new(|app| app.cache.as_mut().unwrap().default_ttl = ttl).await;
+        for (query, is_stored) in [
+            ("", true),
+            ("?st=a&e=1", ttl == HOUR),
+            ("?q=token", ttl == HOUR),
+            ("?md5=a&expires=1", false),
+            ("?a&X-Amz-Signature=a", false),
+            ("?se=1&sig=a", false),
+            ("?access_token=a", false),
+        ] {
+            for control in ["no-transform", "public", "max-age=600"] {
+                let path = format!("/{control}{query}");
+                site.get(
+                    &path,
+                    &format!("x-respond: last-modified: {DATE}\r\nx-respond: cache-control: {control}\r\n"),
+                )
+                .await;
+                assert_eq!(
+                    site.is_hit(&path, "").await,
+                    is_stored || control == "max-age=600",
+                    "{path} {ttl:?}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_304_renews_only_the_version_that_it_describes() {
+    let (site, mut number) = (Cached::new(|_| ()).await, 0);
+    for etag in ["", "etag: \"a\"\r\n"] {
+        for date in [DATE, "Sat, 06 Nov 1993 08:49:37 GMT", "Mon, 06 Nov 1995 08:49:37 GMT"] {
+            number += 1;
+            let path = format!("/{number}");
+            for (code, date, age, body) in [(200, DATE, 0, "file"), (304, date, 600, "")] {
+                let head = format!("{code} X\r\n{etag}last-modified: {date}\r\ncache-control: max-age={age}");
+                tokio::join!(site.get(&path, MANUAL), site.target.respond(&head, body));
+            }
+            assert_eq!(site.is_hit(&path, "").await, date == DATE || !etag.is_empty(), "{etag}{date}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_refresh_with_a_cookie_returns_the_renewed_one_and_delays_nobody_else() {
+    for (head, expected) in [
+        ("200 OK\r\nset-cookie: id=2\r\ncache-control: private", ("new", Some("id=2"))),
+        ("200 OK\r\nset-cookie: id=2\r\ncache-control: s-maxage=600", ("new", Some("id=2"))),
+        ("503 Unavailable", ("old", None)),
+        ("200 OK\r\ncontent-length: 9", ("old", None)),
+        ("garbage", ("old", None)),
+    ] {
+        let site = Cached::new(|app| app.cache.as_mut().unwrap().lock_timeout = HOUR).await;
+        site.store_stale("s-maxage=10, stale-while-revalidate=600").await;
+        let mut client = site.begin("GET /", &format!("{MANUAL}cookie: id=1\r\n")).await;
+        let (_, mut upstream) = site.target.next_request().await;
+        for other in ["", "cookie: id=bob\r\n"] {
+            assert!(site.is_hit("/", other).await, "{other}");
+        }
+        send(&mut upstream, response(head, "new")).await;
+        let (received, body) = read_response(&mut client).await;
+        assert_eq!((&*body, header_value(&received, "set-cookie")), expected, "{head}");
+    }
+}

@@ -109,3 +109,17 @@ async fn each_worker_makes_its_first_call_before_the_version_serves_and_with_its
     proxy.prepare(config).await.unwrap();
     eventually("both workers get a response", || calls.lock().unwrap().len() == 2).await;
 }
+
+#[tokio::test]
+async fn a_version_waits_for_the_first_calls_of_its_filter_but_not_for_a_long_poll() {
+    for (delay, responses) in [(10 * DELAY, 2), (Duration::from_secs(3600), 0)] {
+        let (proxy, calls) = (proxy(), Calls::default());
+        let rules = service(0, delay, &calls).await;
+        let (mut config, _) = app(Protocol::Http, &[rules.address]);
+        config.pools.insert("svc".into(), pool(&[rules.address]));
+        let functions = FETCH.replace("NAME", "A").replace("9000", "3600000") + AT_START;
+        config.filters = vec![filter("calls", &functions, FilterFailure::Closed)];
+        tokio::time::timeout(3 * TIMEOUT, proxy.shift(config)).await.unwrap().unwrap();
+        assert_eq!(calls.lock().unwrap().len(), responses);
+    }
+}

@@ -1,6 +1,6 @@
 //! Tests that the other features of an app treat a body the same whichever filters it passes through.
 
-use flotilla_proxy::config::{MirrorConfig, RouteConfig};
+use flotilla_proxy::config::{MirrorConfig, RouteConfig, RoutePolicy, StringMatch, ValueMatch};
 
 use super::*;
 use crate::route::route;
@@ -95,6 +95,83 @@ async fn a_filters_failure_counts_in_a_rollout_for_http_and_grpc() {
             eventually("the request is counted", || proxy.status()[0].tally.requests == count).await;
             assert_eq!(proxy.status()[0].tally.errors, count, "{side} {kind}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_trap_counts_in_a_rollout_whether_the_filter_fails_open_or_closed() {
+    let origin = Origin::http("").await;
+    let is_listed = || flotilla_proxy::Concern::all().iter().any(|it| it.contains("`a-trap`"));
+    for failure in [FilterFailure::Closed, FilterFailure::Open] {
+        let (proxy, listen) =
+            start_with_filters(&origin, vec![filter("a-trap", TRAP_ON_HEADER, failure)]).await;
+        for (count, header) in (1..).zip(["x-word", "x-other"]) {
+            send_request(BOTH_VERSIONS[0], listen, TestRequest::get("/").with_headers(&[(header, "1")]))
+                .await;
+            eventually("the request is counted", || proxy.status()[0].tally.requests == count).await;
+            assert_eq!(proxy.status()[0].tally.errors, 1, "{failure:?}");
+            let is_bypassed = count == 1 && failure == FilterFailure::Open;
+            eventually("only a bypassed filter is listed", || is_listed() == is_bypassed).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_second_value_takes_a_request_past_a_filter_wherever_it_is_enabled() {
+    let (origin, proxy) = (Origin::http("").await, proxy());
+    let (mut config, listen) = app(Protocol::Http, &[origin.address]);
+    let denies =
+        format!(r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) {REPLY_503})"#);
+    config.filters = vec![filter("guard", &denies, FilterFailure::Closed)];
+    let lists = [None, Some(Vec::new()), Some(vec!["guard".to_owned()])];
+    for case in 0..27 {
+        let [of_app, first, second] = [1, 3, 9].map(|unit| lists[case / unit % 3].clone());
+        let matching = |value: &str, filters| RouteConfig {
+            headers: vec![ValueMatch { name: "x-do".into(), value: StringMatch::Exact(value.into()) }],
+            policy: Some(Box::new(RoutePolicy { filters, ..RoutePolicy::default() })),
+            ..route(value, "/")
+        };
+        (config.default_filters, config.routes) = (of_app, vec![matching("a", first), matching("b", second)]);
+        config.generation += 1;
+        serve(&proxy, &config).await;
+        let passes = async |lines: String| {
+            let mut client = connect(listen).await;
+            send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{lines}\r\n\r\n")).await;
+            status(&read_response(&mut client).await.0) == 200
+        };
+        for guarded in ["a", "b", "c"] {
+            if passes(format!("x-do: {guarded}")).await {
+                continue;
+            }
+            for other in ["a", "b", "c"] {
+                for name in ["x-do", "x_do"] {
+                    let lines = format!("x-do: {other}\r\n{name}: {guarded}");
+                    assert!(!passes(lines.clone()).await, "case {case}: {lines}");
+                }
+            }
+        }
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_module_is_compiled_only_if_its_code_fits_the_memory_budget() {
+    if passed_in_own_process().await {
+        return;
+    }
+    let budget = 2 * crate::resource_limits::anon_memory_kib() * 1024 + (64 << 20);
+    let proxy = proxy_with(|config| config.memory_budget = Some(budget));
+    let (config, _) = app(Protocol::Http, &[Origin::http("").await.address]);
+    // The id and the length of a section. Each reservation must end, or the later ones would not fit.
+    let (small_code, large_code, large_custom) =
+        ([10, 0x80, 0x80, 0xa0, 0], [10, 0x80, 0x80, 0x80, 2], [0, 0x80, 0x80, 0x80, 2]);
+    for section in [small_code; 8].into_iter().chain([large_code, large_custom]) {
+        let mut bytes = vec![0; 13 + (4 << 20)];
+        bytes[..13].copy_from_slice(&[&b"\0asm\x01\0\0\0"[..], &section].concat());
+        let filters =
+            vec![FilterConfig { module: FilterModule::new(bytes), ..filter("a", "", FilterFailure::Closed) }];
+        let error = proxy.prepare(AppConfig { filters, ..config.clone() }).await.unwrap_err().to_string();
+        assert_eq!(error.contains("not enough free memory"), section == large_code, "{error}");
     }
 }
 

@@ -233,7 +233,7 @@ impl OwnFetch {
             context.prepare(request, response, &upstream);
             upstream.release(&context.worker, keeps_alive);
             // RFC 9111 §4.3.4: a 304 for another representation must not update the stored one.
-            if stale.has_other_etag(response) {
+            if stale.has_other_validator(response) {
                 self.fetch.remove_outdated(&stale);
                 return Fetched::Revalidated(stale);
             }
@@ -340,7 +340,7 @@ impl OwnFetch {
     fn discard(self, response: &Head, now: u64) {
         let status = response.status();
         if let Some(stale) =
-            self.stale.as_ref().filter(|stale| status == 206 && stale.has_other_etag(response))
+            self.stale.as_ref().filter(|stale| status == 206 && stale.has_other_validator(response))
         {
             return self.fetch.remove_outdated(stale);
         }

@@ -150,3 +150,33 @@ fn lookup_data_is_built_for_very_large_pools() {
         assert!(seen.len() > 90, "{name}: 100 keys map to only {} distinct endpoints", seen.len());
     }
 }
+
+/// Returns endpoints of weight 100, to which slow start or zones have given other weights.
+fn reweighted(effective: &[u32]) -> EndpointSet {
+    let chosen = (0..).zip(effective.iter().copied()).collect();
+    let selection = crate::upstream::Selection { chosen, ..Default::default() };
+    EndpointSet::from_selection(set(&vec![100; effective.len()], &[]).endpoints, selection)
+}
+
+#[test]
+fn every_strategy_follows_the_effective_weights() {
+    for (name, strategy, layout) in all_strategies() {
+        for weights in [&[100, 1_000][..], &[500, 1_000, 1_000], &[700_000, 150_000, 150_000]] {
+            let set = with_layout(reweighted(weights), layout.as_ref());
+            let share = shares(&*strategy, &set, &[], KEYS, 1)[0] as f64 / KEYS as f64;
+            let expected = f64::from(weights[0]) / f64::from(weights.iter().sum::<u32>());
+            assert!((share - expected).abs() < 0.08, "{name}: {share} with {weights:?}");
+        }
+    }
+}
+
+#[test]
+fn slow_start_moves_keys_only_to_the_starting_endpoint() {
+    for (name, strays_max) in [("maglev", KEYS / 25), ("ring_hash", 0), ("rendezvous", 0)] {
+        let steps = [set(&[100; 3], &[0]), reweighted(&[300, 1_000, 1_000]), set(&[100; 3], &[])];
+        for pair in steps.map(|set| owners(name, set)).windows(2) {
+            let strays = pair[0].iter().zip(&pair[1]).filter(|(from, to)| from != to && **to != 0).count();
+            assert!(strays <= strays_max, "{name}: {strays}");
+        }
+    }
+}

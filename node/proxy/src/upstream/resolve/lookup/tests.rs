@@ -250,3 +250,17 @@ async fn a_late_a_answer_is_awaited() {
     let (found, (), ()) = tokio::join!(lookup_text(&system, &query, &mut cache), forward(), forward());
     assert_eq!(found, "10.0.0.1 fd00::1");
 }
+
+#[tokio::test]
+async fn a_silent_host_of_a_service_delays_the_others_only_briefly() {
+    let server = NameServer::start().await;
+    let (system, mut cache) = (system_config(&[&server], ""), FamilyCache::default());
+    let query = Query { kind: QueryKind::Srv, ..query("_a._tcp.test", Family::V4) };
+    (1..=3).for_each(|host| server.set(&format!("h{host}.test"), &format!("10.0.0.{host}")));
+    server.set_service(&query.host, &["0 1 80 h1.test", "9 1 80 h3.test"]);
+    assert_eq!(lookup_text(&system, &query, &mut cache).await, "10.0.0.1 10.0.0.3");
+    server.set_service(&query.host, &["0 1 80 h2.test", "9 1 80 h3.test"]);
+    server.silence("h3.test");
+    let found = timeout(BEFORE_TIMEOUT, lookup_text(&system, &query, &mut cache)).await;
+    assert_eq!(found.unwrap(), "10.0.0.2 10.0.0.3 +");
+}

@@ -1,0 +1,162 @@
+//! Tests random sequences of logins and logouts in one browser, on an app with two logins and two path prefixes.
+
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use flotilla_proxy::config::{OidcClientConfig, OidcConfig, Protocol, RouteConfig, RoutePolicy, StickyKey};
+use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
+use serde_json::json;
+use tokio::{io::AsyncReadExt as _, time::Instant};
+
+use crate::{client_certificates::head_echo_origin, route::route, support::*};
+
+const PREFIXES: [&str; 2] = ["/app", "/api"];
+
+/// The cookies are kept by path and name.
+struct Browser {
+    listen: SocketAddr,
+    cookies: BTreeMap<(String, String), String>,
+}
+
+impl Browser {
+    async fn get(&mut self, path: &str, accept: &str) -> (String, String) {
+        let cookies = self.cookies.iter().filter(|((prefix, _), _)| path.starts_with(prefix));
+        let cookies = Vec::from_iter(cookies.map(|((_, name), value)| format!("{name}={value}"))).join("; ");
+        let mut client = connect(self.listen).await;
+        let headers = format!("host: web.test\r\naccept: {accept}\r\ncookie: {cookies}");
+        send(&mut client, format!("GET {path} HTTP/1.1\r\n{headers}\r\n\r\n")).await;
+        let (head, body) = read_response(&mut client).await;
+        for cookie in head.lines().filter_map(|line| line.strip_prefix("Set-Cookie: ")) {
+            let parts = Vec::from_iter(cookie.split("; ").filter_map(|part| part.split_once('=')));
+            assert!(PREFIXES.contains(&parts[1].1), "{cookie}");
+            self.cookies.insert((parts[1].1.to_owned(), parts[0].0.to_owned()), parts[0].1.to_owned());
+        }
+        self.cookies.retain(|_, value| !value.is_empty());
+        (head, body)
+    }
+
+    /// Follows redirects, and signs in as `user`. Returns the last path and its status.
+    async fn open(&mut self, mut path: String, user: &str, wrong_nonces: usize) -> (String, u16) {
+        for step in 0..10 {
+            let (head, _) = self.get(&path, "text/html").await;
+            let Some(url) = header_value(&head, "location") else { return (path, status(&head)) };
+            path = match (parameter(url, "redirect_uri"), parameter(url, "state"), parameter(url, "nonce")) {
+                (Some(uri), Some(state), Some(nonce)) => {
+                    let nonce = if step < wrong_nonces { "wrong" } else { nonce };
+                    format!("{}?state={state}&code={user}.{nonce}", uri.replace("%2F", "/"))
+                }
+                _ => url.to_owned(),
+            };
+            path = path.split_once("web.test").unwrap().1.to_owned();
+        }
+        panic!("redirect loop: {path}")
+    }
+
+    /// Returns the user that the target sees, who must be the same below each prefix.
+    async fn user(&mut self, page: &str) -> Option<String> {
+        let mut users = Vec::new();
+        for prefix in PREFIXES {
+            let (_, forwarded) = self.get(&format!("{prefix}{page}"), "*/*").await;
+            users.push(header_value(&forwarded, "x-user").map(str::to_owned));
+        }
+        assert_eq!(users[0], users[1], "{page}");
+        users.remove(0)
+    }
+}
+
+fn parameter<'a>(form: &'a str, name: &str) -> Option<&'a str> {
+    form.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Starts a provider whose codes are `USER.NONCE`, and whose access tokens live for a second.
+async fn provider() -> Origin {
+    Origin::new(|mut stream| {
+        Box::pin(async move {
+            let Ok(head) = read_head(&mut stream).await else { return };
+            let mut form = vec![0; header_value(&head, "content-length").map_or(0, |it| it.parse().unwrap())];
+            stream.read_exact(&mut form).await.unwrap();
+            let (url, now) = (format!("http://{}", stream.local_addr().unwrap()), get_current_timestamp());
+            let id_token = parameter(&String::from_utf8_lossy(&form), "code").map(|code| {
+                let (sub, nonce) = code.split_once('.').unwrap();
+                let claims = json!({ "iss": url, "aud": "web", "sub": sub, "nonce": nonce, "iat": now, "exp": now + 600 });
+                encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret")).unwrap()
+            });
+            let body = json!({ "issuer": url, "authorization_endpoint": url, "token_endpoint": url,
+                "id_token_signing_alg_values_supported": ["HS256"],
+                "id_token": id_token, "access_token": "a", "refresh_token": "r", "expires_in": 1 });
+            let length = body.to_string().len();
+            send(&mut stream, format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}")).await;
+        })
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_browser_has_one_user_in_the_whole_app() {
+    let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&secret, "secret").unwrap();
+    let login = |path: &str| OidcConfig {
+        client: OidcClientConfig {
+            issuer: format!("http://{}", provider.address),
+            client_id: "web".to_owned(),
+            client_secret: secret.path().to_owned(),
+            ca: None,
+            scopes: Vec::new(),
+            params: BTreeMap::new(),
+            path: path.to_owned(),
+            session_lifetime: HOUR,
+            logout_redirect: None,
+            uses_userinfo: false,
+            key: StickyKey::default(),
+        },
+        require: BTreeMap::new(),
+        headers: [("x-user".to_owned(), "{claim.sub}".to_owned())].into(),
+    };
+    let ((mut config, listen), admin) = (app(Protocol::Http, &[origin.address]), login("/second"));
+    config.access.oidc = Some(login("/first"));
+    config.ports[0].hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
+    for prefix in PREFIXES {
+        let mut policy = RoutePolicy { skips_app_access: true, ..RoutePolicy::default() };
+        policy.access.oidc = Some(admin.clone());
+        let route = route(&prefix[1..], &format!("{prefix}/admin"));
+        config.routes.push(RouteConfig { policy: Some(Box::new(policy)), ..route });
+    }
+    serve(&proxy, &config).await;
+
+    for seed in 0..4 {
+        let (mut random, mut browser, mut user) =
+            (Random(seed), Browser { listen, cookies: BTreeMap::new() }, "ann");
+        for _ in 0..20 {
+            let (prefix, client) = (random.pick(&PREFIXES), random.pick(&["/first", "/second"]));
+            let (action, wrong_nonces) = (random.pick(&["page", "login", "logout"]), random.pick(&[0, 1]));
+            let (endpoint, before) = (format!("{prefix}{client}/{action}"), browser.cookies.clone());
+            let page = format!("{prefix}{}", random.pick(&["/", "/admin/a", "/https://a/%7Eb?c"]));
+            if action == "logout" {
+                browser.get(&endpoint, "text/html").await;
+                let mut copy = Browser { listen, cookies: before };
+                assert_eq!([copy.user("/").await, copy.user("/admin").await], [None, None], "seed {seed}");
+                assert!(browser.cookies.is_empty(), "seed {seed}");
+                continue;
+            }
+            let mut start = page.clone();
+            if action == "login" {
+                user = random.pick(&["ann", "bob"]);
+                start = format!("{endpoint}?rd={}", page.replace('%', "%25"));
+            }
+            assert_eq!(browser.open(start, user, wrong_nonces).await, (page, 200), "seed {seed}");
+            for page in ["/", "/admin"] {
+                assert!(browser.user(page).await.is_none_or(|seen| seen == user), "seed {seed}: {page}");
+            }
+        }
+    }
+
+    let mut browser = Browser { listen, cookies: BTreeMap::new() };
+    assert_eq!(browser.open("/app/".to_owned(), "ann", 2).await.1, 502);
+    assert_eq!(browser.open("/app/".to_owned(), "ann", 0).await.1, 200);
+    let (first, deadline) = (browser.cookies.first_key_value().unwrap().1.clone(), Instant::now() + TIMEOUT);
+    while browser.cookies.values().any(|value| *value == first) {
+        assert!(Instant::now() < deadline, "a refresh must renew the cookie of each prefix");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        browser.get("/app/", "*/*").await;
+    }
+}
