@@ -70,6 +70,8 @@ pub const WARNING_KEY: &str = "flotilla-warning";
 pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
 /// The request metadata key with which a caller of `SteerRollout` aborts although a route of the stable version is down.
 pub const FORCE_KEY: &str = "flotilla-force";
+/// Metadata of `GetTargetActivity`: the only pool whose health check counts.
+pub const POOL_KEY: &str = "flotilla-pool";
 /// The request metadata key with which `ClusterStatus` only names a leader that a majority confirms, or fails. Nodes
 /// before version 0.5 ignore it.
 pub const CONFIRM_KEY: &str = "flotilla-confirm-leader";

@@ -7,6 +7,7 @@ pub mod data_dir;
 pub mod fd_limit;
 pub mod http_client;
 pub mod local_socket;
+pub mod program;
 pub mod resync;
 pub mod sockets;
 pub mod token_file;

@@ -62,6 +62,11 @@ impl OtlpSection {
             OtlpProtocol::Grpc => 4317,
             OtlpProtocol::Http => 4318,
         };
+        ensure!(
+            !endpoint.contains('?')
+                && !endpoint.split('/').nth(2).is_some_and(|authority| authority.contains('@')),
+            "[otlp] endpoint cannot have a user or a query: put credentials into `headers`"
+        );
         let receiver = Remote::parse(&endpoint, ca, Some(default_port)).context("invalid [otlp] endpoint")?;
         ensure!(
             protocol == OtlpProtocol::Http || receiver.path.is_empty(),
@@ -117,6 +122,8 @@ mod tests {
     fn an_invalid_section_is_rejected_with_the_reason() {
         for (text, reason) in [
             ("protocol = \"http\"", "[otlp] has no endpoint"),
+            ("endpoint = \"http://u:p@collector\"", "a user or a query"),
+            ("endpoint = \"http://collector/?k=v\"", "a user or a query"),
             ("endpoint = \"collector:4317\"", "is not http://HOST:PORT"),
             ("endpoint = \"ftp://collector\"", "is not http://HOST:PORT"),
             ("endpoint = \"http://collector\"\nca = \"a.pem\"", "this one is http"),

@@ -7,7 +7,7 @@ use std::{
 };
 
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Fleet, Object};
+use flotilla_raft_store::{Fleet, Object, Origin};
 use flotilla_spec::{ANY_HOST, AppName, Protocol, claims};
 
 use super::{
@@ -88,6 +88,7 @@ fn audit<'a>(fleet: &'a Fleet, names: &ResolvedNames) -> BTreeMap<(&'a Object, &
                     let info = fleet
                         .certificates
                         .get(name)
+                        .filter(|certificate| certificate.origin == Origin::Imported)
                         .and_then(|certificate| CertificateInfo::of(&certificate.chain))
                         .unwrap_or_default();
                     own.missing = missing_hosts(fleet, team, info.hosts.iter().map(String::as_str));

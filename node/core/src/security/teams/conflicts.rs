@@ -4,7 +4,7 @@
 //! A resource that the caller's apps already use in the same way stays allowed: either a more privileged user
 //! configured it, or the caller's app used it first.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::PathBuf};
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
@@ -12,7 +12,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, spli
 
 use super::{
     Denial, granted_hosts, has_certificate_for, has_port,
-    pattern::{covers, identified_app, is_narrower},
+    pattern::{covers, identified_app, is_narrower, normalize_path},
 };
 use crate::security::app_certificates;
 
@@ -34,6 +34,7 @@ struct UsedResources<'a> {
     apps: BTreeSet<&'a AppName>,
     resources: BTreeSet<Resource<'a>>,
     hosts: BTreeSet<String>,
+    files: BTreeSet<PathBuf>,
     /// The host patterns of a set of apps that have a wildcard or a path prefix, and so may overlap with other host
     /// names.
     wildcards: BTreeSet<String>,
@@ -157,7 +158,7 @@ impl<'a> Conflicts<'a> {
                 check_shared(self.others.has_secret(name), *usage == Usage::TrustAnchor)
             }
             (Resource::File(path, usage), None) => check_shared(
-                self.others.has(|usage| Resource::File(path, usage)),
+                self.others.files.contains(&normalize_path(path)),
                 matches!(usage, Usage::TrustAnchor | Usage::ServeHosts),
             ),
             // A team needs grants for these. For a limited deployer `flotilla check` lists them.
@@ -364,6 +365,8 @@ impl<'a> UsedResources<'a> {
         for Reference { resource, .. } in flotilla_spec::resources(spec) {
             if let Resource::Host(host) = &resource {
                 self.add_host(spec, host.clone());
+            } else if let Resource::File(path, _) = &resource {
+                self.files.insert(normalize_path(path));
             }
             self.resources.insert(resource);
         }

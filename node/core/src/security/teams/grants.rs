@@ -7,7 +7,7 @@ use std::{
 
 use flotilla_proxy::Networks;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
-use flotilla_spec::{ANY_HOST, AppSpec, Reference, Resource};
+use flotilla_spec::{ANY_HOST, AppSpec, Reference, Resource, certificate_names};
 
 use super::{
     Denial,
@@ -161,7 +161,10 @@ impl<'a> Grants<'a> {
     fn may_use(&self, object: fn(String) -> Object, kind: GrantKind, name: &str) -> bool {
         match self.fleet.teams.team_of(&object(name.to_owned())) {
             Some(owner) => owner == self.name || self.patterns(kind).any(|pattern| pattern == name),
-            None => self.patterns(kind).any(|pattern| matches(pattern, name)),
+            None => self.patterns(kind).any(|pattern| {
+                matches(pattern, name)
+                    || kind == GrantKind::Certificate && certificate_names(pattern).any(|it| it == name)
+            }),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Matches names against permission patterns. These patterns define which resources a team may use, and which apps a
 //! user may change.
 
-use std::path::{Component, Path};
+use std::path::{Component, Path, PathBuf};
 
 use flotilla_spec::{ANY_HOST, split_claim};
 
@@ -22,6 +22,19 @@ pub(super) fn matches(pattern: &str, name: &str) -> bool {
 pub(super) fn matches_path(pattern: &str, path: &str) -> bool {
     pattern == path
         || matches(pattern, path) && Path::new(path).components().all(|part| part != Component::ParentDir)
+}
+
+/// Removes `.`, `..` and repeated slashes. Symbolic links are known only to each node.
+pub(super) fn normalize_path(path: &str) -> PathBuf {
+    let mut normal = PathBuf::new();
+    for part in Path::new(path).components() {
+        match part {
+            Component::CurDir => {}
+            Component::ParentDir => _ = normal.pop(),
+            Component::Prefix(_) | Component::RootDir | Component::Normal(_) => normal.push(part),
+        }
+    }
+    normal
 }
 
 /// Whether the host pattern `pattern` matches every host and path that the host pattern `claim` matches. Both may be

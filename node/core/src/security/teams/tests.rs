@@ -545,3 +545,30 @@ fn no_rollback_gets_a_secret_or_certificate_that_a_team_has_taken_since() {
     }
     assert!(checked >= 9, "{checked}");
 }
+
+#[test]
+fn no_spelling_of_a_certificate_or_a_key_file_passes_a_guard() {
+    let presents = |certificate: Value| json!({ "upstream": { "tls": { "certificate": certificate } } });
+    for extension in ["", ".pem", ".crt", ".cer"] {
+        let mut fixture = TestFleet::with_teams();
+        let named = |name: &str| presents(json!(format!("{name}{extension}")));
+        fixture.grant("shop", &format!("cert=nobody{extension}"));
+        fixture.check(&team("shop"), named("nobody"), "");
+        fixture.grant("shop", "cert=*");
+        for scope in [team("shop"), limited("shop-*")] {
+            fixture.check(&scope, named("ledger.app.internal"), "the identity of another app");
+            fixture.check(&scope, named("bank"), "certificate bank");
+        }
+        fixture.deploy(None, spec("site", named("site")));
+        check(team("shop").check_import(&fixture.0.fleet, "site", &[]), "does not belong");
+    }
+    let paths = ["/etc/a.key", "/etc/./a.key", "//etc//a.key", "/../run/../etc/a.key"];
+    let files = paths.map(|path| presents(json!({ "cert": path, "key": path })));
+    for used in &files {
+        let mut fixture = TestFleet::without_teams();
+        fixture.deploy(None, spec("bank", used.clone()));
+        for wanted in &files {
+            fixture.check(&limited("shop-*"), wanted.clone(), "in use by others");
+        }
+    }
+}
