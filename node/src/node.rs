@@ -194,6 +194,8 @@ struct Node {
     /// The tasks that use the node's Raft replica and stop with it; `None` while the node belongs to no cluster.
     member_tasks: Option<MemberTasks>,
     serving: watch::Sender<Option<ServingState>>,
+    /// See [`LocalReadiness::with_peer_index`].
+    peer_index: u64,
     /// The file that stores the cluster state that this node last served (its last known good state). It is held here
     /// until the task that writes it takes ownership.
     last_known_good_file: Option<LastKnownGoodFile>,
@@ -267,6 +269,7 @@ impl Node {
             stop: CancellationToken::new(),
             member_tasks: None,
             serving,
+            peer_index: 0,
             last_known_good_file: None,
             opening: JoinSet::new(),
             postponed_rejoin: JoinSet::new(),
@@ -465,6 +468,7 @@ impl Node {
                 self.shared.checks.clone(),
                 start,
             )
+            .with_peer_index(self.peer_index)
             .with_workers(self.shared.proxy.clone()),
         );
         let agent = agent.with_readiness(readiness.clone());

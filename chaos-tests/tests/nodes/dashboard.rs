@@ -219,6 +219,8 @@ async fn each_action_needs_one_confirmation() {
         .await;
 
     browser.click("[aria-label='Drain n2']").await;
+    browser.wait_for_text("#confirm-text", "n2 will finish").await;
+    assert!(!browser.text("#confirm-text").await.contains("last node"));
     browser.click("#confirm-yes").await;
     browser
         .wait_until(

@@ -176,6 +176,14 @@ async fn a_node_that_reports_to_the_leader_but_blocks_its_cluster_port_is_a_prob
     }
     cli.run(["app", "rollback", "web"]).await.assert_exit(0);
     assert_eq!(get(fleet.node(leader).port(8080), "/").await.unwrap().1.trim(), "old");
+    // It also reports to a leader from which it has never heard.
+    let leader = (leader + 2) % 3;
+    cli.run(["cluster", "transfer-leader", fleet.node(leader).name()]).await.assert_exit(0);
+    eventually("the new leader has its reports", SOON, async || {
+        let status = run(&fleet, leader, "status -o json").await.stdout;
+        status.contains("node_unreachable").then_some(()).ok_or(status)
+    })
+    .await;
     nft("delete table ip block").await;
     eventually("the node catches up", SOON, async || get(blocked.port(8080), "/").await).await;
     wait_for_status(&fleet, leader, "healthy", &[]).await;

@@ -7,10 +7,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_proxy::{AppConfig, GenerationStatus, Proxy, config::Additions};
-use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId, spec_digest};
-use flotilla_spec::{AppName, AppSpec};
-use tokio::{sync::watch, time::Instant};
+use flotilla_proxy::{GenerationStatus, Proxy};
+use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId};
+use flotilla_spec::AppName;
+use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
@@ -18,19 +18,22 @@ use self::translate::NodeSettings;
 use crate::{
     agent::{
         awaited::AwaitedApps,
-        plan::{Action, Assignments, CompiledDigests},
+        plan::{Action, Assignments},
         probe::Probes,
         stand_in::{Loaded, StandIns},
         standing::Standing,
         state::{GenerationRecords, GenerationRejection},
         wasm_modules::ModuleCache,
     },
-    balancer::{local::LocalReadiness, readiness::is_given_up},
+    balancer::{
+        local::{Lag, LocalReadiness},
+        readiness::is_given_up,
+    },
     certificates,
     cluster::observed::{GenerationKey, RunningState, app_range},
     config::Config,
     host::resync,
-    security::{self, DecryptedSecrets, teams},
+    security::{DecryptedSecrets, teams},
     telemetry::metrics,
     withdrawal,
 };
@@ -38,6 +41,7 @@ use crate::{
 mod acme_challenges;
 pub(crate) mod awaited;
 mod claims;
+mod compile;
 mod crash_journal;
 mod drain;
 pub mod extensions;
@@ -76,12 +80,6 @@ const RECONCILE_BATCH_SIZE: usize = 64;
 /// the restart, crash-loop protection (`crash_journal`) falls back to the previous generation. A stall at any other
 /// time causes no abort, because a restart would not help.
 const STALL_MAX: Duration = Duration::from_secs(5);
-/// Timeout for compiling one version of an app's configuration, which normally takes milliseconds. Without a timeout,
-/// one slow compilation would keep all other apps from being compiled.
-const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
-/// start-up.
-const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node that has just joined a cluster keeps running the apps that it already had, although the cluster has
 /// not assigned them to it. The cluster assigns apps one at a time, and may still assign these.
 const INHERITED_GRACE_PERIOD: Duration = Duration::from_secs(60);
@@ -140,6 +138,10 @@ pub struct Agent {
     acme_challenges: acme_challenges::ChallengeResponder,
     /// WebAssembly modules of the filters that run on this node.
     modules: ModuleCache,
+    /// At most one, because compiling a module takes much memory.
+    compilation: JoinSet<compile::Compilation>,
+    /// The generation of `compilation`, and those that wait for their turn.
+    compiling: BTreeSet<GenerationKey>,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
     drain_mode: drain::DrainMode,
     /// Apps whose connections the proxy drains, because other nodes serve them better or are taking over.
@@ -190,6 +192,8 @@ impl Agent {
                 started: Instant::now(),
                 acme_challenges: acme_challenges::ChallengeResponder::default(),
                 modules: ModuleCache::default(),
+                compilation: JoinSet::new(),
+                compiling: BTreeSet::new(),
                 drain_mode: drain::DrainMode::default(),
                 outranked: BTreeSet::new(),
                 moving: BTreeSet::new(),
@@ -199,7 +203,7 @@ impl Agent {
         )
     }
 
-    /// Keeps a port closed while its targets are down and `readiness` shows that the node may have missed their successors.
+    /// Keeps ports closed while `readiness` shows that the node has missed changes.
     pub fn with_readiness(self, readiness: Arc<LocalReadiness>) -> Self {
         Self { readiness: Some(readiness), ..self }
     }
@@ -239,14 +243,14 @@ impl Agent {
                 probes.borrow_and_update();
                 let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
                 self.secrets.update(&fleet);
-                // The node must not become ready with credentials that were revoked while it was down.
-                if self.readiness.as_ref().is_some_and(|readiness| readiness.is_catching_up())
-                    && let (Some(new), Some(old)) = (&fleet.trust, &self.applied_fleet.trust)
-                    && new.secrets != old.secrets
-                {
+                let is_first = self.running.borrow().applied == 0;
+                // Credentials may have been revoked while the node was down, or this process prepared to take over.
+                let trusts = fleet.trust.as_ref().zip(self.applied_fleet.trust.as_ref());
+                let has_missed = self.lag(&self.applied_fleet) != Lag::None
+                    && trusts.is_some_and(|(new, old)| new.secrets != old.secrets);
+                if has_missed || is_first && self.is_upgrade {
                     self.proxy.reload_files().await;
                 }
-                let is_first = self.running.borrow().applied == 0;
                 if is_first || fleet.teams != self.applied_fleet.teams {
                     self.proxy.set_groups(teams::groups(&fleet));
                 }
@@ -277,11 +281,15 @@ impl Agent {
             let premature = self.premature.iter().filter(|(app, _)| apps.contains(app));
             let matured: Vec<_> = premature.filter(|key| !self.is_premature(&fleet, key)).cloned().collect();
             self.dirty.extend(matured.into_iter().map(|(app, _)| app));
-            // Cancel-safe: watch channels and intervals keep their state.
+            if self.compilation.is_empty() {
+                self.dirty.extend(self.compiling.pop_first().map(|(app, _)| app));
+            }
+            // Cancel-safe: watch channels, sets of tasks and intervals keep their state.
             tokio::select! {
                 changed = self.desired_state.changed() => changed?,
                 () = proxy.changed() => {}
                 changed = probes.changed() => changed?,
+                Some(done) = self.compilation.join_next() => self.finish_compilation(done?).await,
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
                     let (now, stand_ins) = (Instant::now(), self.stand_ins.apps());
@@ -297,6 +305,10 @@ impl Agent {
                 () = tokio::task::yield_now(), if self.has_pending_work() => {}
             }
         }
+    }
+
+    fn lag(&self, fleet: &Fleet) -> Lag {
+        self.readiness.as_ref().map_or(Lag::None, |readiness| readiness.lag(fleet.index))
     }
 
     fn update_claims(&self, fleet: &Fleet, me: NodeId, is_first: bool) {
@@ -329,7 +341,7 @@ impl Agent {
             }
         }
         // An app that is awaited but unchanged has to pass through the batches too.
-        if has_member_changed {
+        if has_member_changed || self.lag(previous) != self.lag(&fleet) {
             self.pending.extend(fleet.apps.keys().filter(|app| self.awaited.contains(app)).cloned());
         }
         let released = self.update_deferred_ports();
@@ -374,17 +386,9 @@ impl Agent {
     async fn recover_digests(&mut self) {
         let fleet = self.desired_state.borrow().fleet.clone();
         for key in self.proxy.status().iter().filter_map(plan::key) {
-            let (generation, assigned) =
-                (fleet.generations.get(&key), fleet.assignment(self.me, &key.0, key.1));
-            let (Some(generation), Some(assigned)) = (generation, assigned) else { continue };
-            let Ok(code) = self.modules.load(&fleet, &generation.spec).await else { continue };
-            let config =
-                translate::translate(&generation.spec, key.1, &assigned.ports, &code, &self.node_settings);
-            if let Ok(Ok(compiled)) = self.compile(config, generation.spec.clone()).await {
-                let digests =
-                    CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
-                self.records.get_or_default(key).runtime.compiled = Some(digests);
-            }
+            let Ok(compiling) = self.compile(&fleet, key.clone()).await else { continue };
+            self.records.get_or_default(key).runtime.compiled =
+                compiling.await.result.ok().map(|(_, digests)| digests);
         }
     }
 
@@ -489,11 +493,11 @@ impl Agent {
             let actions: Vec<_> = plan::plan(
                 &desired,
                 &plan::running(&status),
-                |key| self.records.rejection(key).is_some() || self.premature.contains(key),
+                |key| self.is_held(key) || self.premature.contains(key),
                 |key| plan::drain_timeout(fleet, key),
             )
             .into_iter()
-            .filter(|action| self.records.rejection(action.key()).is_none())
+            .filter(|action| !self.is_held(action.key()))
             .filter(|action| !self.inherited.contains(&action.key().0))
             .filter_map(|action| drain::defer_removal(fleet, self.me, &status, action))
             .collect();
@@ -517,24 +521,28 @@ impl Agent {
             for action in actions {
                 let key = action.key().clone();
                 // A generation that failed to prepare cannot serve either; report only the first error.
-                if self.records.rejection(&key).is_some() {
+                if self.is_held(&key) {
                     continue;
                 }
                 debug!(?action, "executing action");
                 let is_shift = matches!(action, Action::Serve { .. } | Action::Share { .. });
-                let acted = self.execute(fleet, action).await;
-                if is_shift || acted.is_err() {
-                    metrics::record_config_apply(acted.is_ok());
-                }
-                if let Err(rejection) = acted {
-                    let reason = &rejection.reason;
-                    warn!(app = %key.0, generation = %key.1, error = %reason, "generation rejected");
-                    let index = index(&key);
-                    self.records.get_or_default(key).rejection =
-                        Some(GenerationRejection { index, ..rejection });
+                match self.execute(fleet, action).await {
+                    Ok(()) if is_shift => metrics::record_config_apply(true),
+                    Ok(()) => {}
+                    Err(rejection) => self.reject(&key, index(&key), rejection),
                 }
             }
         }
+    }
+
+    fn is_held(&self, key: &GenerationKey) -> bool {
+        self.records.rejection(key).is_some() || self.compiling.contains(key)
+    }
+
+    fn reject(&mut self, key: &GenerationKey, index: u64, rejection: GenerationRejection) {
+        metrics::record_config_apply(false);
+        warn!(app = %key.0, generation = %key.1, error = %rejection.reason, "generation rejected");
+        self.records.get_or_default(key.clone()).rejection = Some(GenerationRejection { index, ..rejection });
     }
 
     fn is_premature(&self, fleet: &Fleet, key: &GenerationKey) -> bool {
@@ -617,7 +625,7 @@ impl Agent {
 
     async fn execute(&mut self, fleet: &Fleet, action: Action) -> Result<(), GenerationRejection> {
         match action {
-            Action::Prepare { key } => self.prepare(fleet, key).await,
+            Action::Prepare { key } => self.start_preparing(fleet, key).await,
             Action::Serve { key: (app, generation) } => {
                 info!(%app, %generation, "serving generation");
                 self.start_bake(fleet, &(app.clone(), generation));
@@ -648,49 +656,6 @@ impl Agent {
     fn close_ports_if_deleted(&self, fleet: &Fleet, app: &AppName) {
         if fleet.apps.get(app).is_some_and(|app| app.deleted) {
             self.proxy.evict(app.as_str());
-        }
-    }
-
-    async fn prepare(&mut self, fleet: &Fleet, key: GenerationKey) -> Result<(), GenerationRejection> {
-        let assignment = self.stand_ins.assignments.get(&key).or(fleet.assignment(self.me, &key.0, key.1));
-        let (Some(generation), Some(assignment)) = (fleet.generations.get(&key), assignment.cloned()) else {
-            return Err("the generation was not found in the fleet".to_owned().into());
-        };
-        let code = self.modules.load(fleet, &generation.spec).await?;
-        let config =
-            translate::translate(&generation.spec, key.1, &assignment.ports, &code, &self.node_settings);
-        let config = translate::with_version(config, fleet, &key.0);
-        let compiled = match self.compile(config, generation.spec.clone()).await {
-            Ok(compiled) => compiled?,
-            // Compiling the generation again would fail in the same way.
-            Err(reason) => return Err(GenerationRejection { is_permanent: true, ..reason.into() }),
-        };
-        let digests = CompiledDigests { spec: spec_digest(&generation.spec), proxy: compiled.digest() };
-        self.proxy.prepare_compiled(compiled).await?;
-        self.records.get_or_default(key).runtime.compiled = Some(digests);
-        Ok(())
-    }
-
-    /// Compiles an app's configuration on a blocking thread, so that a hang or a panic only causes that config
-    /// generation to be rejected. The outer error is a timeout or a panic; the inner error is an invalid configuration.
-    async fn compile(
-        &self,
-        config: AppConfig,
-        spec: Arc<AppSpec>,
-    ) -> Result<Result<flotilla_proxy::Compiled, String>, String> {
-        let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
-        let additions = Additions::from_spec(&spec, &self.node_settings.secrets);
-        let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
-        let compiling = tokio::task::spawn_blocking(move || {
-            #[cfg(feature = "test-hooks")]
-            crate::failpoints::trigger(crate::failpoints::Failpoint::Compile, &spec.labels, &|| {});
-            trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
-            proxy.compile_with(config, additions).map_err(|err| err.to_string())
-        });
-        match tokio::time::timeout(time_limit, compiling).await {
-            Ok(Ok(compiled)) => Ok(compiled),
-            Ok(Err(panic)) => Err(format!("compilation panicked: {}", panic_message(panic))),
-            Err(_) => Err(format!("compilation timed out after {}", humantime::format_duration(time_limit))),
         }
     }
 
@@ -791,12 +756,6 @@ async fn sleep_until_or_forever(at: Option<Instant>) {
         Some(at) => tokio::time::sleep_until(at).await,
         None => std::future::pending().await,
     }
-}
-
-fn panic_message(panic: tokio::task::JoinError) -> String {
-    let Ok(payload) = panic.try_into_panic() else { return "the task was cancelled".to_owned() };
-    let text = payload.downcast_ref::<String>().map(String::as_str);
-    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no panic message").to_owned()
 }
 
 #[cfg(test)]

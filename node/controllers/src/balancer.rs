@@ -42,6 +42,7 @@ pub mod desired;
 pub(crate) mod envoy;
 pub mod export;
 mod haproxy;
+pub mod hosts;
 pub mod leaderless;
 pub mod leaving;
 pub mod local;

@@ -23,6 +23,7 @@ mod autoscale;
 pub mod change;
 mod dirty_set;
 pub(crate) mod liveness;
+mod overrides;
 pub mod pace;
 pub mod placement;
 pub mod plan;
@@ -177,6 +178,7 @@ struct Coordinator {
     demands: autoscale::DemandHistory,
     windows: BakeWindows,
     dirty_set: DirtySet,
+    overrides: overrides::ContainerOverrides,
     /// When the rollout coordinator began deferring the Raft commands that clean up old config generations, in order to
     /// batch them; `None` if none are deferred.
     cleanup_deferred_since: Option<Instant>,
@@ -226,6 +228,7 @@ impl Coordinator {
             demands,
             windows,
             dirty_set: DirtySet::default(),
+            overrides: overrides::ContainerOverrides::default(),
             resynced_at: now,
             cleanup_deferred_since: None,
             in_control_since: None,
@@ -254,7 +257,7 @@ impl Coordinator {
         self.windows.suspended = context.suspended.borrow().clone();
         observed.lost_after = Some(context.lost_after);
         let now = replica.now();
-        let mut plan = self.plan(&fleet, &mut observed, now);
+        let (mut plan, resets) = self.plan(&fleet, &mut observed, now);
         self.paused_until = blocking::pause_after(started);
         if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
             self.sampled_at = Instant::now();
@@ -297,7 +300,7 @@ impl Coordinator {
         };
         let mut commands = plan.commands.into_iter();
         let first = commands.by_ref().take(COMMANDS_MAX).chain(liveness_changes).chain(events);
-        let mut is_known = self.propose(replica, first.map(to_change)).await;
+        let mut is_known = self.propose(replica, first.map(to_change).chain(resets)).await;
         // The pause is used for the rest of a large plan. What is left after it is planned again.
         while is_known && commands.len() > 0 && self.paused_until.is_some_and(|until| Instant::now() < until)
         {
@@ -325,7 +328,13 @@ impl Coordinator {
         Some(Change::TakeControl { term: self.term, node: replica.me(), day_offset })
     }
 
-    fn plan(&mut self, fleet: &Arc<Fleet>, observed: &mut ObservedState, now: Timestamp) -> Plan {
+    /// Also returns the changes that end overrides of targets.
+    fn plan(
+        &mut self,
+        fleet: &Arc<Fleet>,
+        observed: &mut ObservedState,
+        now: Timestamp,
+    ) -> (Plan, Vec<Change>) {
         let mut names = self.dirty_set.dirty_apps(fleet, observed);
         let elapsed = self.resynced_at.elapsed().min(SAMPLE_INTERVAL);
         if let Some(names) = names.as_mut().filter(|_| elapsed >= TICK) {
@@ -349,7 +358,10 @@ impl Coordinator {
         let mut plan = if replicas > INLINE_PLAN_REPLICAS_MAX { blocking::in_place(plan) } else { plan() };
         let active = std::mem::take(&mut plan.active);
         self.dirty_set.set_active(active);
-        plan
+        match &names {
+            Some(names) => (plan, self.overrides.expire(fleet, observed, names)),
+            None => (plan, self.overrides.expire(fleet, observed, fleet.apps.keys())),
+        }
     }
 
     /// Polls the background task that plans which apps to move between nodes to even out the load. Returns the planned

@@ -125,11 +125,12 @@ impl Node {
 
     /// A node fetches bans and pauses from the peers in its last known good state before it serves. If that state was
     /// missing or named no peer, the apps come from the store, and so do the peers.
-    async fn fetch_restrictions_if_skipped(&self, replica: &Replica) {
+    async fn fetch_restrictions_if_skipped(&mut self, replica: &Replica) {
         let has_peers = |serving: &ServingState| serving.desired.borrow().fleet.members.len() > 1;
         if !self.serving.borrow().as_ref().is_some_and(has_peers) {
             let stored = LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() };
-            self.shared.restrictions.fetch(&stored, self.shared.membership.connector.clone()).await;
+            self.peer_index =
+                self.shared.restrictions.fetch(&stored, self.shared.membership.connector.clone()).await;
         }
     }
 

@@ -2,7 +2,7 @@
 //! upgrade, and the old process after an upgrade has failed:
 //!
 //! 1. Restore the local state: the identity, the last known good state, and the node key that decrypts its secrets.
-//! 2. Fetch the bans, pauses and maintenance from a peer, and serve the last known good state.
+//! 2. Fetch the bans, pauses, maintenance and log index from a peer, and load the last known good state.
 //! 3. Open the cluster port, then the store in the background; or join a cluster, or wait for one.
 //! 4. Start the admin port and the remaining tasks.
 //!
@@ -191,7 +191,8 @@ impl Node {
         if let Some(last_known_good) = last_known_good {
             Store::ensure_unlocked(&config.data_dir)?;
             if !is_upgrade {
-                shared.restrictions.fetch(&last_known_good, shared.membership.connector.clone()).await;
+                self.peer_index =
+                    shared.restrictions.fetch(&last_known_good, shared.membership.connector.clone()).await;
             }
             info!(index = last_known_good.fleet.index, "serving the last known good state");
             self.start_agent(last_known_good, if is_upgrade { Start::Upgrade } else { Start::Cold });

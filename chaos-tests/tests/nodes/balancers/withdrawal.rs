@@ -95,7 +95,6 @@ async fn a_node_that_starts_with_replaced_targets_accepts_no_client_before_it_ha
     let absent = (fleet.leader().await + 1) % 3;
     fleet.node_mut(absent).stop().await;
     fleet.apply(&web(&[&new], CHECK)).await.assert_exit(0);
-    old.fail_with(StatusCode::INTERNAL_SERVER_ERROR);
 
     let port = fleet.node(absent).port(8080);
     let first_response = eventually("the port opens", SOON, async || get(port, "/").await);

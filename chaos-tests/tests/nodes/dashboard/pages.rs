@@ -113,6 +113,11 @@ route = [
         go_to(&mut browser, page).await;
         browser.wait_for_text("#page", text).await;
     }
+    go_to(&mut browser, "nodes").await;
+    browser.click("[aria-label='Drain n1']").await;
+    browser.wait_for_text("#confirm-text", "last node that can serve").await;
+    browser.click("#confirm-yes").await;
+    browser.wait_for_text("#notice", "last node that can serve").await;
     assert_eq!(browser.errors, Vec::<String>::new());
 }
 

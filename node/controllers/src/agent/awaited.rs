@@ -15,9 +15,12 @@ use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
 use flotilla_spec::{AppName, Replicas};
 use tokio::time::Instant;
 
-use super::app_range;
+use super::{app_range, plan::target_reports};
 use crate::{
-    balancer::readiness::{fixed_ports, ports_of},
+    balancer::{
+        local::Lag,
+        readiness::{fixed_ports, ports_of},
+    },
     cluster::{
         eligibility::may_run,
         observed::{Readiness, RunningState},
@@ -51,12 +54,12 @@ enum Stage {
     Warming,
 }
 
-/// What a loaded app still needs before it has an endpoint.
+/// What a loaded app still needs before it gets clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pending {
     /// A first lookup, health check or fetch of keys.
     Check,
-    /// Its targets are down, and a change that the node has missed may have replaced them.
+    /// A change that the node has missed. If its targets are down, the possibility of one is enough.
     CatchUp,
     /// Its targets are down.
     Target,
@@ -64,17 +67,23 @@ pub(crate) enum Pending {
 
 impl Pending {
     pub(crate) fn of(
+        fleet: &Fleet,
+        name: &AppName,
         generation: GenerationId,
-        targets: Targets<'_>,
         status: &[TargetStatus],
-        is_catching_up: bool,
+        lag: Lag,
     ) -> Option<Self> {
+        let app = fleet.apps.get(name)?;
+        if lag == Lag::Known || app.serving > Some(generation) {
+            return Some(Self::CatchUp);
+        }
         // A backup must not get the clients of a primary whose lookup or check is slower.
         if is_unchecked(status) {
             return Some(Self::Check);
         }
-        let is_behind = is_catching_up || targets.app.serving > Some(generation);
-        targets.empty_pools().next().map(|_| if is_behind { Self::CatchUp } else { Self::Target })
+        let spec = &fleet.generation(name, generation).ok()?.spec;
+        let targets = Targets { app, spec, reports: &target_reports(spec, status) };
+        targets.empty_pools().next().map(|_| if lag == Lag::Possible { Self::CatchUp } else { Self::Target })
     }
 }
 

@@ -409,16 +409,31 @@ fn describe_unhealthy_pools(
     };
     let reports = &target_reports(replaced.spec, replaced.targets);
     let (old_pools, old_targets) = (required_pools(replaced.spec, reports), Vec::from_iter(replaced.targets));
+    let old = Targets { spec: replaced.spec, reports, ..new };
+    let (new_primaries, old_primaries) = (primaries(new.spec, targets), primaries(old.spec, &old_targets));
     let describe = |pool: &str| {
-        let missing = evaluate(new, targets, pool);
-        let is_unchanged = || {
-            (old_pools.contains(pool) || filter_pools(replaced.spec).contains(pool))
-                && !evaluate(Targets { spec: replaced.spec, reports, ..new }, &old_targets, pool).is_empty()
-        };
-        (!missing.is_empty() && !is_unchanged()).then(|| format!("pool `{pool}`: {missing}"))
+        let was_used = old_pools.contains(pool) || filter_pools(old.spec).contains(pool);
+        let levels = [
+            (evaluate(new, targets, pool), evaluate(old, &old_targets, pool)),
+            // A backup may be only a maintenance page.
+            (evaluate(new, &new_primaries, pool), evaluate(old, &old_primaries, pool)),
+        ];
+        let worse =
+            levels.into_iter().find(|(now, before)| !now.is_empty() && (!was_used || before.is_empty()));
+        worse.map(|(missing, _)| format!("pool `{pool}`: {missing}"))
     };
     let pools = &required_pools(new.spec, new.reports) | &filter_pools(new.spec);
     pools.into_iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+}
+
+fn primaries<'a>(spec: &AppSpec, targets: &[&'a TargetStatus]) -> Vec<&'a TargetStatus> {
+    let backups: BTreeSet<_> = spec
+        .pools()
+        .flat_map(|pool| {
+            pool.targets.iter().filter(|one| one.backup).map(move |one| (pool.name, &*one.address))
+        })
+        .collect();
+    targets.iter().copied().filter(|one| !backups.contains(&(&*one.pool, &*one.target))).collect()
 }
 
 /// Returns the pools that the app's filters are taken to call: all named ones, except mirrors and members of a split.
@@ -547,6 +562,37 @@ mod tests {
                     describe_unhealthy_pools(new, &[&down[0]], ReplacedGeneration { spec: &spec, targets });
                 assert_eq!(reason.contains(&format!("pool `{name}`: 0 of 1")), waits, "{reason}");
             }
+        }
+    }
+
+    #[test]
+    fn a_healthy_backup_does_not_replace_a_healthy_primary() {
+        let pool =
+            r#","route":[{"pool":"p"}],"pool":{"p":{"targets":["a:1",{"address":"b:1","backup":true}]}}"#;
+        let (spec, mut log) =
+            (crate::testing::spec("web", r#""http:80""#, pool), crate::testing::TestLog::new());
+        let placed = vec![flotilla_raft_store::NodeId(1)];
+        let apps = vec![flotilla_raft_store::ApplyApp { spec: spec.clone(), if_version: None, placed }];
+        log.apply(flotilla_raft_store::Change::ApplyApps { apps }).unwrap();
+        let target = |name: &str, is_up| TargetStatus {
+            pool: "p".to_owned(),
+            target: name.into(),
+            resolution: flotilla_proxy::Resolution::Resolved,
+            endpoints: vec![EndpointStatus {
+                address: std::net::SocketAddr::from(([127, 0, 0, 1], 1)).into(),
+                available: Some(is_up),
+                is_terminating: false,
+                last_error: None,
+                ejected: false,
+            }],
+        };
+        for [was_up, is_up] in [[false, false], [false, true], [true, false], [true, true]] {
+            let [old, new] = [was_up, is_up].map(|is_up| [target("a:1", is_up), target("b:1", true)]);
+            let app = &log.fleet.apps[&key("web", 0).0];
+            let usable = Targets { app, spec: &spec, reports: &target_reports(&spec, &new) };
+            let replaced = ReplacedGeneration { spec: &spec, targets: &old };
+            let reason = describe_unhealthy_pools(usable, &new.each_ref(), replaced);
+            assert_eq!(reason.contains("pool `p`: 0 of 1"), was_up && !is_up, "{reason}");
         }
     }
 

@@ -21,7 +21,6 @@ use crate::{
     certificates,
     cluster::observed::{GenerationReport, Readiness, RunningState},
     host::clock,
-    withdrawal::Targets,
 };
 
 type Running<'a> = BTreeMap<GenerationKey, &'a GenerationStatus>;
@@ -30,7 +29,7 @@ impl Agent {
     /// Records which of the awaited apps are now loaded, and have an endpoint.
     pub(super) fn observe_awaited(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         let waits_for_targets = !self.is_upgrade || self.running.borrow().applied > 0;
-        let is_catching_up = self.readiness.as_ref().is_some_and(|readiness| readiness.is_catching_up());
+        let lag = self.lag(fleet);
         for app in apps {
             if !self.awaited.contains(app) {
                 continue;
@@ -39,10 +38,8 @@ impl Agent {
             let is_serving = loaded.iter().any(|status| status.phase == Phase::Serving);
             let pending = |status: &GenerationStatus| {
                 let id = GenerationId(status.generation);
-                let spec = &fleet.generation(app, id).ok()?.spec;
-                let reports = &plan::target_reports(spec, &status.targets);
-                let targets = Targets { app: fleet.apps.get(app)?, spec, reports };
-                Pending::of(id, targets, &status.targets, is_catching_up).or_else(|| {
+                Pending::of(fleet, app, id, &status.targets, lag).or_else(|| {
+                    let spec = &fleet.generation(app, id).ok()?.spec;
                     probe::pending(&spec.probe, &self.probes.reports_for(&(app.clone(), id)))
                         .filter(|_| is_serving)
                 })
@@ -194,8 +191,9 @@ impl Agent {
             && let Some(port) = self.proxy.port_with_proxy_headers(key.0.as_str(), key.1.0)
         {
             report.readiness = Readiness::Preparing;
-            report.detail =
-                format!("port {port} still gets PROXY headers: turn them off in the load balancer");
+            report.detail = format!(
+                "port {port} still gets PROXY headers: turn them off in the load balancer while `proxy_protocol` is `accept`"
+            );
         }
         report.taken_ports = rejection.map_or(Vec::new(), |rejection| rejection.taken_ports.clone());
         Some(report)

@@ -9,9 +9,11 @@ use std::{
     time::Duration,
 };
 
+use flotilla_api::v1::CanvassRequest;
 use flotilla_proxy::{GenerationStats, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
 use flotilla_spec::AppName;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +32,7 @@ use crate::{
         reports::{GenerationReports, Report, Reports},
     },
     raft::{
+        elections::is_voter,
         liveness::STUCK_AFTER,
         peer::channel::{PeerChannel, response_timeout},
         replica::Replica,
@@ -41,6 +44,8 @@ const STORE_SIZE_INTERVAL: Duration = Duration::from_secs(10);
 /// The recent traffic of a generation spans at least this time and this many requests, if it has had them.
 const MARK_INTERVAL: Duration = Duration::from_secs(2);
 const MARK_REQUESTS_MIN: u64 = 200;
+/// How many members a node without a leader queries at once: the voters that it knows, and some that may have become one.
+const SEARCHED_PEERS_MAX: usize = 8;
 
 /// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
 pub async fn report(
@@ -72,16 +77,21 @@ pub async fn report(
     let mut load = measure(&mut meter, BTreeMap::new());
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
+        let known = metrics.borrow_and_update().current_leader;
+        // Cancel-safe: the search changes nothing, and a watch channel keeps its state.
+        let leader = tokio::select! {
+            biased;
+            leader = find_leader(&replica, first_report.map(|(to, _)| to)) => leader,
+            Ok(()) = leader_changed(&mut metrics, known) => continue,
+        };
+        first_report.take_if(|(to, _)| Some(*to) != leader);
         let state = running.borrow_and_update().clone();
         let rotation =
             balancers.local.rotation(&state, (proxy.sessions_started() > 0).then_some(load.quiet_for));
         let RunningState { applied, generations, .. } = state;
-        let known = metrics.borrow_and_update().current_leader;
-        let leader = replica.leader().or(known);
         // The leader must not rely on a node that rejects its log entries.
-        if let Some(leader) = leader.filter(|_| !replica.consistency.is_stale()) {
+        if let Some(leader) = leader.or(known).filter(|_| !replica.consistency.is_stale()) {
             sequence += 1;
-            first_report.take_if(|(to, _)| *to != leader);
             let reported_for = first_report.get_or_insert_with(|| (leader, Instant::now())).1.elapsed();
             let previous = last_ack.take().filter(|last_ack| last_ack.acked_by == leader);
             let report = Report {
@@ -261,6 +271,25 @@ fn compared_generations(fleet: &Fleet, app: &AppName) -> Option<[GenerationKey; 
     let from = rollout.from.filter(|_| rollout.state == RolloutState::Progressing)?;
     let bakes = fleet.generation(app, to).is_ok_and(|to| !to.spec.rollout.min_healthy.is_zero());
     bakes.then(|| [(app.clone(), from), (app.clone(), to)])
+}
+
+/// Queries the other members if Raft has no leader, because a node that no entries reach must still learn that it is behind.
+async fn find_leader(replica: &Replica, last: Option<NodeId>) -> Option<NodeId> {
+    if let Some(leader) = replica.leader() {
+        return Some(leader);
+    }
+    let mut nodes = Vec::from_iter(replica.fleet().current_members().map(|(node, _)| node));
+    nodes.retain(|node| *node != replica.me());
+    nodes.sort_by_cached_key(|node| (Some(*node) != last, !is_voter(replica, *node), rand::random::<u32>()));
+    nodes.truncate(SEARCHED_PEERS_MAX);
+    let query = |node: NodeId| async move {
+        let request = CanvassRequest { envelope: replica.peers.envelope(node), last_log_id: None };
+        let mut client = replica.peers.client_on(node, PeerChannel::Forwarded).ok()?;
+        let reply = tokio::time::timeout(replica.heartbeat, client.canvass(request)).await.ok()?.ok()?;
+        reply.into_inner().leads.then_some(node)
+    };
+    let queries: FuturesUnordered<_> = nodes.into_iter().map(query).collect();
+    queries.filter_map(std::future::ready).next().await
 }
 
 async fn leader_changed<N: openraft::Node>(

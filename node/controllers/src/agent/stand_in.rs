@@ -4,7 +4,8 @@
 //! - a node that the leader has given up keeps its apps, and starts those that run on all nodes;
 //! - a node that drains keeps its apps until the last one is withdrawn, so that its ports close for all at once, and
 //!   until then starts those that run on all nodes and share one of its ports;
-//! - a node that an app has left switches to the current generation while the ports close.
+//! - a node that an app has left switches to the current generation while the ports close, unless that drops a guard
+//!   and excludes the node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,7 @@ use std::{
 
 use flotilla_proxy::{GenerationStatus, Phase};
 use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId};
-use flotilla_spec::{AppName, AppSpec, Replicas};
+use flotilla_spec::{Access, AppName, AppSpec, Replicas};
 use tokio::time::Instant;
 
 use super::{app_range, awaited::required_ports, plan::Assignments};
@@ -84,7 +85,9 @@ impl StandIns {
                 true => kept(fleet, me, app, current, &loaded),
                 false => self.switch(fleet, app, current, &loaded, now).map(|ports| (current, ports)),
             };
-            if let Some((generation, ports)) = chosen {
+            if let Some((generation, ports)) =
+                chosen.filter(|(id, _)| !would_expose(fleet, me, app, *id, &loaded))
+            {
                 let assignment =
                     Assignment { desired: Desired::Serve, percent: 100, ports, index: 0, since: fleet.time };
                 self.assignments.insert((app.clone(), generation), Arc::new(assignment));
@@ -151,6 +154,41 @@ fn kept(
     open_ports(spec, loaded).map(|ports| (current, ports)).or_else(own)
 }
 
+/// Whether a generation that is not meant for this node lacks a guard of one that the node has.
+fn would_expose(fleet: &Fleet, me: NodeId, app: &AppName, id: GenerationId, loaded: &Loaded) -> bool {
+    let spec = |id: &GenerationId| fleet.generation(app, *id).ok().map(|record| &*record.spec);
+    let is_excluded =
+        |new: &&AppSpec| fleet.members.get(&me).is_some_and(|member| !member.matches(&new.placement));
+    spec(&id).filter(is_excluded).is_some_and(|new| {
+        loaded.phases.keys().filter_map(spec).any(|old| !guards(old).is_subset(&guards(new)))
+    })
+}
+
+/// Describes each guard of an app. Credentials are left out, so that a revocation reaches the node.
+fn guards(spec: &AppSpec) -> BTreeSet<String> {
+    let mut guards = BTreeSet::from_iter(spec.layers.iter().cloned());
+    guards.extend((0..spec.filter.len()).map(|index| format!("filter {index}")));
+    let verifying =
+        spec.listen.iter().filter(|it| it.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()));
+    guards.extend(verifying.map(|listen| format!("client_ca {}", listen.port)));
+    let routes = spec.route.iter().map(|route| (Some(&route.matches), &route.access));
+    for (scope, access) in routes.chain([(None, &spec.access)]) {
+        let Access { allow, deny, basic, jwt, forward, ext_authz, api_key, oidc, .. } = access;
+        let methods = [
+            basic.is_some(),
+            jwt.is_some(),
+            forward.is_some(),
+            ext_authz.is_some(),
+            api_key.is_some(),
+            oidc.is_some(),
+        ];
+        guards.extend(methods.contains(&true).then(|| format!("{scope:?} authentication")));
+        guards.extend((!allow.is_empty()).then(|| format!("{scope:?} allow {allow:?}")));
+        guards.extend(deny.iter().map(|network| format!("{scope:?} deny {network}")));
+    }
+    guards
+}
+
 /// Picks an open port for each listener of `spec`; `None` if one needs a port that is not open.
 fn open_ports(spec: &AppSpec, loaded: &Loaded) -> Option<Vec<u16>> {
     let open = loaded.ports.iter().copied();
@@ -172,6 +210,34 @@ mod tests {
         balancer::testing::{Scenario, shared},
         testing::app,
     };
+
+    #[test]
+    fn a_node_that_an_app_excludes_switches_unless_that_drops_a_guard() {
+        let (guard, internal) =
+            (r#","access":{"allow":["192.0.2.0/24"]}"#, r#","placement":{"require":{"a":"b"}}"#);
+        for (old, new, placement, switches) in [
+            (guard, "", internal, false),
+            (guard, guard, internal, true),
+            ("", guard, internal, true),
+            (guard, "", r#","placement":{"replicas":1}"#, true),
+        ] {
+            let (mut scenario, mut stand_ins) = (Scenario::default(), StandIns::default());
+            let first = scenario.apply("web", "80", old, &[NodeId(1)]);
+            scenario.roll_out("web");
+            scenario.apply("web", "80", &format!("{new}{placement}"), &[NodeId(2)]);
+            scenario.roll_out("web");
+            let loaded =
+                Loaded { phases: [(first, Phase::Serving)].into(), ports: vec![80], is_paused: false };
+            stand_ins.update(
+                &scenario.log.fleet,
+                NodeId(1),
+                &[app("web")].into(),
+                |_| loaded.clone(),
+                Instant::now(),
+            );
+            assert_eq!(stand_ins.apps().count(), usize::from(switches), "{old} to {new}{placement}");
+        }
+    }
 
     #[test]
     fn a_draining_node_serves_the_current_version_of_each_app_whose_clients_it_gets() {

@@ -53,7 +53,7 @@ struct Node {
     reports: watch::Receiver<RunningState>,
     proxy: Proxy,
     listen: SocketAddr,
-    _agent: JoinSet<anyhow::Result<()>>,
+    agent: JoinSet<anyhow::Result<()>>,
 }
 
 impl Node {
@@ -61,23 +61,8 @@ impl Node {
         let proxy = Proxy::start(ProxyConfig { workers: 2, ..ProxyConfig::default() }).unwrap();
         let listen = flotilla_panics::free_addr();
         let published = watch::Sender::new(desired_state(Fleet::default()));
-        let file = format!(
-            "name = 'n1'\ndata_dir = '/nowhere'\n[cluster]\nlisten = '127.0.0.1:7400'\n[traffic]\naddress = '{}'",
-            listen.ip()
-        );
-        let config = toml::from_str::<ConfigFile>(&file).unwrap().resolve().unwrap();
-        let secrets =
-            DecryptedSecrets::new(Arc::default(), format!("secret:{}", rand::random::<u64>()).into());
-        let (agent, reports) = Agent::new(
-            published.subscribe(),
-            proxy.clone(),
-            &config,
-            Arc::new(secrets),
-            CrashJournal::default(),
-        );
-        let mut tasks = JoinSet::new();
-        tasks.spawn(agent.run(CancellationToken::new()));
-        let mut node = Self { fleet: Fleet::default(), published, reports, proxy, listen, _agent: tasks };
+        let (tasks, reports) = start_agent(&proxy, listen, &published);
+        let mut node = Self { fleet: Fleet::default(), published, reports, proxy, listen, agent: tasks };
         let (id, name) = (ClusterId("c".to_owned()), "c".to_owned());
         node.apply(Change::InitCluster { id, name, member: member("n1") });
         node.apply(Change::TakeControl { term: 1, node: ME, day_offset: WallClockOffset::default() });
@@ -129,6 +114,24 @@ impl Node {
             panic!("timed out waiting for `{what}`: {:?}", self.reports.borrow().generations.get(key));
         }
     }
+}
+
+fn start_agent(
+    proxy: &Proxy,
+    listen: SocketAddr,
+    published: &watch::Sender<LastKnownGood>,
+) -> (JoinSet<anyhow::Result<()>>, watch::Receiver<RunningState>) {
+    let file = format!(
+        "name = 'n1'\ndata_dir = '/nowhere'\n[cluster]\nlisten = '127.0.0.1:7400'\n[traffic]\naddress = '{}'",
+        listen.ip()
+    );
+    let config = toml::from_str::<ConfigFile>(&file).unwrap().resolve().unwrap();
+    let secrets = DecryptedSecrets::new(Arc::default(), format!("secret:{}", rand::random::<u64>()).into());
+    let (agent, reports) =
+        Agent::new(published.subscribe(), proxy.clone(), &config, Arc::new(secrets), CrashJournal::default());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(agent.run(CancellationToken::new()));
+    (tasks, reports)
 }
 
 fn desired_state(fleet: Fleet) -> LastKnownGood {
@@ -206,4 +209,28 @@ async fn the_serving_digest_is_reported_and_drift_is_repaired_and_counted() {
     let serving = node.proxy.status().into_iter().find(|status| status.generation == second.1.0).unwrap();
     assert_eq!(serving.phase, flotilla_proxy::Phase::Serving);
     assert_eq!(node.proxy.audit().await, []);
+}
+
+#[tokio::test]
+async fn an_agent_that_takes_over_serves_with_the_current_credentials() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let (mut node, origin, keys) =
+        (Node::start(), Origin::start().await, tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(&keys, "revoked-0123456789abcdef").unwrap();
+    let access =
+        format!(r#","access":{{"api_key":{{"keys":"{}","header":"x-key"}}}}"#, keys.path().display());
+    let key = node.app(&origin, &access);
+    node.wait_until("ready", &key, |report| report.readiness == Readiness::Ready).await;
+    node.agent.shutdown().await;
+    node.assign_serve(&key);
+    std::fs::write(&keys, "other-0123456789abcdef").unwrap();
+    (node.agent, node.reports) = start_agent(&node.proxy, node.listen, &node.published);
+    node.wait_until("serving", &key, |report| report.readiness == Readiness::Serving).await;
+    let (mut client, mut status) = (tokio::net::TcpStream::connect(node.listen).await.unwrap(), [0; 12]);
+    client
+        .write_all(b"GET /smoke HTTP/1.1\r\nhost: a\r\nx-key: revoked-0123456789abcdef\r\n\r\n")
+        .await
+        .unwrap();
+    client.read_exact(&mut status).await.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 401");
 }

@@ -89,6 +89,13 @@ pub(super) struct Node<'a> {
     pub weight: u32,
 }
 
+impl<'a> Node<'a> {
+    fn new(id: NodeId, member: &'a Member) -> Option<Self> {
+        let address = member.traffic_address.parse().ok()?;
+        Some(Self { id, member, address, weight: member.weight.clamp(1, WEIGHT_MAX) })
+    }
+}
+
 impl Service {
     pub(crate) fn is_udp(&self) -> bool {
         self.protocol == Protocol::Udp
@@ -132,6 +139,14 @@ impl Service {
         let Err(at) = self.endpoints.binary_search_by_key(&endpoint.node, |other| other.node) else { return };
         self.proxy_protocol = if self.endpoints.is_empty() { mode } else { self.proxy_protocol.min(mode) };
         self.endpoints.insert(at, endpoint);
+    }
+
+    /// A balancer knows an endpoint by its address, so a failed node must not hide a replacement that has the same.
+    fn drop_replaced(&mut self) {
+        let is_silent = |endpoint: &Endpoint| endpoint.state == EndpointState::Silent;
+        let taken =
+            Vec::from_iter(self.endpoints.iter().filter(|one| !is_silent(one)).map(|one| one.address));
+        self.endpoints.retain(|one| !is_silent(one) || !taken.contains(&one.address));
     }
 
     /// With an empty server list, a balancer would fail all traffic. Its own health checks still detect which endpoints
@@ -199,6 +214,9 @@ pub(super) fn compute<'a>(
     let (nodes, problems) = nodes(fleet);
     let readiness = |node: &Node<'_>| NodeReadiness { fleet, node: node.id, status: status_of(node.id) };
     let nodes: Vec<_> = nodes.iter().map(|node| (node, readiness(node))).collect();
+    let expected = fleet.recovery.expected.iter();
+    let expected: Vec<_> =
+        expected.filter_map(|(id, one)| Some((Node::new(*id, fleet.members.get(id)?)?, &one.apps))).collect();
     let mut builder =
         Builder { unreported, services: BTreeMap::new(), ambiguous: BTreeSet::new(), ports: BTreeMap::new() };
     for (name, app) in &fleet.apps {
@@ -210,6 +228,22 @@ pub(super) fn compute<'a>(
             for listener in readiness.listeners(name) {
                 let key = (listener.generation, listener.entry);
                 listeners.entry(key).or_default().push(OnNode { node, readiness: *readiness, listener });
+            }
+        }
+        // Until a member serves the app, it stays with the nodes that a recovery has removed, which may still run.
+        if let Some(generation) = app.serving.filter(|_| listeners.is_empty() && !app.deleted) {
+            for (node, _) in expected.iter().filter(|(_, apps)| apps.contains(name)) {
+                let reserved = fleet.port_reservations.get(name).and_then(|all| all.get(&node.member.name));
+                for (entry, listen) in spec.listen.iter().enumerate() {
+                    let ports = [Some(&listen.port), reserved.and_then(|ports| ports.get(entry))];
+                    let Some(&port) = ports.into_iter().flatten().find(|port| **port != 0) else { continue };
+                    let listener = Listener { generation, spec, entry, port, health: Health::Ready };
+                    builder.add_listener(
+                        spec,
+                        entry,
+                        &[OnNode { node, readiness: readiness(node), listener }],
+                    );
+                }
             }
         }
         for on_nodes in listeners.values() {
@@ -241,11 +275,9 @@ pub(super) fn nodes(fleet: &Fleet) -> (Vec<Node<'_>>, Vec<String>) {
     let (mut nodes, mut problems) = (Vec::new(), Vec::new());
     for (&id, member) in fleet.members.iter().filter(|(_, member)| member.availability != Availability::Left)
     {
-        match member.traffic_address.parse() {
-            Ok(address) => {
-                nodes.push(Node { id, member, address, weight: member.weight.clamp(1, WEIGHT_MAX) })
-            }
-            Err(_) => problems.push(format!(
+        match Node::new(id, member) {
+            Some(node) => nodes.push(node),
+            None => problems.push(format!(
                 "node {} has no IP address for traffic (\"{}\"): set [traffic] advertise there",
                 member.name, member.traffic_address
             )),
@@ -308,6 +340,7 @@ impl<'a> Builder<'a> {
                 service.add(Endpoint { generation: GenerationId(0), ..endpoint }, mode);
             }
         }
+        self.services.values_mut().for_each(Service::drop_replaced);
         self.services.values_mut().for_each(Service::fail_open);
         (self.services.into_values().collect(), self.ambiguous)
     }

@@ -21,6 +21,7 @@ use super::{
 };
 
 mod admin;
+mod quic;
 pub(super) mod serve;
 mod session;
 

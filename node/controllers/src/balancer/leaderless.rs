@@ -1,19 +1,21 @@
 //! Keeps a node that serves in the managed balancers while it has no leader, whatever the last leader left there.
 //!
 //! A node that may only be cut off from the leader changes nothing but its own servers. Where it alone can reach a
-//! balancer, and for the Envoy that connects to it, it presumes that all nodes serve what they are assigned. The
-//! balancer's own checks and retries then find those that do not.
+//! balancer, and for an Envoy that has no endpoints, it presumes that all nodes serve what they are assigned. The
+//! balancer's own checks and retries then find those that do not. xDS cannot change a single endpoint, so a running
+//! Envoy gets that presumption too, but only for the services that this node can answer for.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use flotilla_raft_store::{Balancer, BalancerKind, LastKnownGood};
+use flotilla_raft_store::{Balancer, BalancerKind, Fleet, LastKnownGood, NodeId};
 use tokio::time::Instant;
 use tracing::{debug, info};
 
 use super::{
     Balancers,
     desired::{self, EndpointState, Service, Services},
-    readiness::NodeStatus,
+    local::Subject,
+    readiness::{Health, NodeReadiness, NodeStatus},
     sync::Authority,
 };
 use crate::cluster::observed::ImpairedApps;
@@ -54,9 +56,7 @@ pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
             status.leader.is_none() && status.since.elapsed() >= state.replica.heartbeat * DELAY_HEARTBEATS;
         let presumed = if is_alone { presume(&state) } else { None };
         state.presumed.send_if_modified(|current| {
-            let new =
-                presumed.clone().filter(|presumed| presumed.has_all_nodes).map(|presumed| presumed.services);
-            let new = new.unwrap_or_default();
+            let new = presumed.as_ref().and_then(|presumed| presumed.own.clone()).unwrap_or_default();
             let has_changed = *current != new;
             *current = new;
             has_changed
@@ -76,29 +76,37 @@ pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
     }
 }
 
-#[derive(Clone)]
-struct Presumed {
-    services: Arc<Services>,
-    /// False if the store lags behind the last known good state, which has the assignments of this node only.
-    has_all_nodes: bool,
-}
-
-/// Returns the services of all nodes as far as this node knows them.
-pub(super) fn services(state: &Balancers) -> Option<Arc<Services>> {
-    presume(state).filter(|presumed| presumed.has_all_nodes).map(|presumed| presumed.services)
+pub(super) struct Presumed {
+    pub services: Services,
+    /// The services that this node can answer for, with the endpoints of all nodes. `None` if it has only its last known
+    /// good state, which lacks the assignments of the others.
+    own: Option<Arc<Services>>,
 }
 
 /// Returns `None` until this node has loaded its apps.
-fn presume(state: &Balancers) -> Option<Presumed> {
+pub(super) fn presume(state: &Balancers) -> Option<Presumed> {
     let (snapshot, applied) = (state.local.snapshot(), state.replica.fleet());
     let (status, LastKnownGood { identity, fleet: served }) = (snapshot.status()?, &snapshot.served);
-    let has_all_nodes = applied.index >= served.index && applied.cluster.id == served.cluster.id;
-    let fleet = if has_all_nodes { &applied } else { served };
-    // Without a leader, no other node is known to have a newer version.
-    let status = NodeStatus { impaired: &ImpairedApps::default(), ..status };
-    let services =
-        desired::compute(fleet, |node| (node == identity.node).then_some(status), EndpointState::Ready);
-    Some(Presumed { services: Arc::new(services), has_all_nodes })
+    let is_applied = applied.index >= served.index && applied.cluster.id == served.cluster.id;
+    let store = Some(&*applied).filter(|_| is_applied && state.replica.store_error.is_none());
+    Some(Presumed::new(store, served, identity.node, status))
+}
+
+impl Presumed {
+    fn new(store: Option<&Fleet>, served: &Fleet, me: NodeId, status: NodeStatus<'_>) -> Self {
+        let fleet = store.unwrap_or(served);
+        // Without a leader, no other node is known to have a newer version.
+        let status = NodeStatus { impaired: &ImpairedApps::default(), ..status };
+        let services = desired::compute(fleet, |node| (node == me).then_some(status), EndpointState::Ready);
+        let (readiness, mut own) =
+            (NodeReadiness { fleet, node: me, status: Some(status) }, services.clone());
+        own.services.retain(|service| {
+            let subject = service.app.clone().map_or(Subject::Port(service.port_id()), Subject::App);
+            readiness.of(&subject).is_some_and(|health| health != Health::Down)
+        });
+        let has_all_nodes = store.is_some() || fleet.current_members().count() == 1;
+        Self { services, own: has_all_nodes.then(|| Arc::new(own)) }
+    }
 }
 
 /// Returns whether it has changed a balancer that a leader may reach too.
@@ -107,7 +115,7 @@ async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &P
     let mut services = presumed.services.for_apps(&settings.apps);
     let authority = match (&settings.kind, settings.bound_node()) {
         (_, Some(node)) if node != me => return false,
-        (_, Some(_)) if presumed.has_all_nodes => Authority::Sole,
+        (_, Some(_)) if presumed.own.is_some() => Authority::Sole,
         (BalancerKind::Haproxy(_), _) => {
             // The other nodes may have no targets either, and the last server must not be removed for that.
             let is_own =
@@ -137,6 +145,25 @@ async fn update(state: &Balancers, name: &str, settings: &Balancer, presumed: &P
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::balancer::testing::{NODES, Scenario};
+
+    #[test]
+    fn a_node_replaces_only_services_that_it_answers_for_and_whose_nodes_it_knows() {
+        for (placed, me) in (1..=3).flat_map(|count| NODES.map(|me| (&NODES[..count], me))) {
+            let mut scenario = Scenario::default();
+            scenario.apply("web", "8080", "", placed);
+            scenario.roll_out("web");
+            scenario.deploy("down", "8081", "");
+            scenario.fail_targets(me, "down");
+            let (fleet, status) = (&scenario.log.fleet, NodeStatus::from(&scenario.observed.reports[&me]));
+            let served = fleet.node_view(me);
+            assert_eq!(Presumed::new(None, &served, me, status).own, None);
+            let own = Presumed::new(Some(fleet), &served, me, status).own.unwrap();
+            let mut expected = scenario.services().services;
+            expected.retain(|service| service.port == 8080 && placed.contains(&me));
+            assert_eq!(own.services, expected, "{me} of {placed:?}");
+        }
+    }
 
     #[test]
     fn a_node_yields_to_a_leader_but_repairs_occasional_reloads() {

@@ -131,22 +131,31 @@ impl LeavingNode<'_> {
         }
     }
 
-    /// Returns why the node should keep a surplus replica: another app keeps its port ready, and the balancers check
-    /// only that port, so they would keep sending the app's clients.
+    /// Returns why the node should keep a surplus replica: another app keeps its port ready, and a balancer may check
+    /// only that port, so it would keep sending the app's clients.
     pub(crate) fn missing_backend(&self, app: &AppName) -> Option<String> {
-        let checks = self.own_report()?.rotation.checks.as_ref()?;
         let spec = self.fleet.current_spec(self.fleet.apps.get(app)?);
+        // A node that restarts will get the same checks as the others.
+        let own = self.own_report();
+        let others =
+            || self.others().filter(|_| own.is_none()).filter_map(|other| self.observed.recent_report(other));
         let port = fixed_ports(spec).find(|port| {
-            checks.current_ports.contains(port)
-                && self.fleet.ports.get(&(self.node, *port)).is_some_and(|owners| owners.apps.len() > 1)
+            let mut checks = others().chain(own).filter_map(|report| report.rotation.checks.as_ref());
+            self.fleet.ports.get(&(self.node, *port)).is_some_and(|owners| owners.apps.len() > 1)
+                && checks.any(|it| {
+                    it.is_incomplete || it.recent_ports.contains(port) && !it.placed_apps.contains(app)
+                })
         })?;
-        let is_up = |name: &String| {
-            let backends = self.balancers_of(app).filter_map(|balancer| balancer.routes.as_ref()?.get(name));
-            backends.flatten().any(|(_, route)| *route == Route::Up)
-        };
-        let mut backends = (0..spec.listen.len()).map(|entry| names::of_listener(spec, entry));
-        let is_followed = checks.placed_apps.contains(app)
-            || backends.any(|[_, own, legacy]| is_up(&own) || is_up(&legacy));
+        let backends = Vec::from_iter((0..spec.listen.len()).map(|entry| names::of_listener(spec, entry)));
+        // Of each managed balancer that has the port or the app: whether the app's own backend is up.
+        let managed = self.balancers_of(app).filter_map(|balancer| {
+            let routes = balancer.routes.as_ref()?;
+            let is_up =
+                |name: &String| routes.get(name).into_iter().flatten().any(|(_, route)| *route == Route::Up);
+            let has_own = backends.iter().any(|[_, own, legacy]| is_up(own) || is_up(legacy));
+            (has_own || is_up(&names::of_port(port))).then_some(has_own)
+        });
+        let is_followed = managed.min() == Some(true);
         let keeps_port = self.fleet.members.get(&self.node)?.wants_traffic();
         (is_restricted(self.fleet, spec) && keeps_port && !is_followed).then(|| {
             format!("no balancer checks `{app}` itself on port {port}: run `flotilla balancer export` again")

@@ -52,11 +52,22 @@ pub enum Start {
     Upgrade,
 }
 
+/// Whether a node that has just started lacks changes that it is about to get.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lag {
+    None,
+    /// No leader has replied yet.
+    Possible,
+    Known,
+}
+
 struct History {
     /// `None` after an upgrade.
     started_at: Option<Instant>,
     /// The log index that the leader had applied at its first reply.
     leader_index: Option<u64>,
+    /// Takes the place of `leader_index` until then, because reports need the store. 0 if no peer had a leader.
+    peer_index: u64,
     /// Whether the node neither starts nor leaves, and when that last changed.
     is_present: bool,
     changed_at: Option<Instant>,
@@ -142,7 +153,13 @@ impl LocalReadiness {
         // No report is sent during an upgrade, so the last reply before it has to last until the leader is found again.
         checks.lock().outranked_until = Some(Instant::now() + LEADER_WAIT);
         let started_at = (start == Start::Cold).then(Instant::now);
-        let history = History { started_at, leader_index: None, is_present: true, changed_at: started_at };
+        let history = History {
+            started_at,
+            leader_index: None,
+            peer_index: 0,
+            is_present: true,
+            changed_at: started_at,
+        };
         Self {
             proxy: None,
             served,
@@ -161,6 +178,13 @@ impl LocalReadiness {
         Self { proxy: Some(proxy), ..self }
     }
 
+    /// Sets the log index that a peer with a leader had applied when this node started.
+    #[must_use]
+    pub fn with_peer_index(self, index: u64) -> Self {
+        self.history().peer_index = index;
+        self
+    }
+
     pub fn evaluate(&self, subject: &Subject) -> Verdict {
         if self.is_stalled() {
             return Verdict::absent("a worker thread has stalled".to_owned());
@@ -172,9 +196,8 @@ impl LocalReadiness {
         self.proxy.as_ref().is_some_and(|proxy| proxy.stalled_for() >= WORKER_STALL_MAX)
     }
 
-    pub(crate) fn is_catching_up(&self) -> bool {
-        let applied = self.running.borrow().applied;
-        self.history().is_catching_up(applied, Instant::now())
+    pub(crate) fn lag(&self, applied: u64) -> Lag {
+        self.history().lag(applied, Instant::now())
     }
 
     pub fn record_check(&self, source: IpAddr, subject: Subject, check: Check) {
@@ -227,9 +250,19 @@ impl LocalReadiness {
         let (snapshot, now) = (self.snapshot_of(running.clone()), Instant::now());
         let is_present =
             snapshot.evaluate(&Subject::Node).health.is_some_and(|health| health < Health::Starting);
-        let (fleet, mut placed_apps) = (&snapshot.served.fleet, self.pollers.named_apps(now));
-        let spec_of = |app: &AppName| fleet.apps.get(app).map(|app| fleet.current_spec(app));
-        placed_apps.retain(|app| spec_of(app).is_some_and(|spec| is_restricted(fleet, spec)));
+        let fleet = &snapshot.served.fleet;
+        let placed_apps = self.pollers.named_apps(now, |app| {
+            let spec = fleet.current_spec(fleet.apps.get(app)?);
+            // On a port of its own, the check of the port follows the app.
+            let is_shared = |port: &PortId| {
+                fleet
+                    .members
+                    .keys()
+                    .filter_map(|node| fleet.ports.get(&(*node, *port)))
+                    .any(|owners| owners.apps.len() > 1)
+            };
+            is_restricted(fleet, spec).then(|| fixed_ports(spec).filter(is_shared).collect())
+        });
         let mut history = self.history();
         // The first apps of an upgrade load while the old process still serves.
         if is_present != history.is_present && running.applied > 0 {
@@ -259,7 +292,7 @@ impl LocalReadiness {
 
     /// The fleet is read after `running`, so it has every generation of the report that is still assigned.
     fn snapshot_of(&self, running: RunningState) -> Snapshot {
-        let is_catching_up = self.history().is_catching_up(running.applied, Instant::now());
+        let is_catching_up = self.lag(running.applied) != Lag::None;
         let outranked = self.outranked();
         Snapshot {
             served: self.served.borrow().clone(),
@@ -276,11 +309,13 @@ impl LocalReadiness {
 }
 
 impl History {
-    fn is_catching_up(&self, applied: u64, now: Instant) -> bool {
-        self.started_at.is_some_and(|at| match self.leader_index {
-            Some(index) => applied < index && now - at < CATCH_UP_WAIT,
-            None => now - at < LEADER_WAIT,
-        })
+    fn lag(&self, applied: u64, now: Instant) -> Lag {
+        let is_behind = applied < self.leader_index.unwrap_or(self.peer_index);
+        match self.started_at.map(|at| now - at) {
+            Some(age) if is_behind && age < CATCH_UP_WAIT => Lag::Known,
+            Some(age) if self.leader_index.is_none() && age < LEADER_WAIT => Lag::Possible,
+            Some(_) | None => Lag::None,
+        }
     }
 }
 
@@ -383,6 +418,29 @@ impl Snapshot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_start_waits_for_the_changes_that_a_peer_has_unless_the_node_cannot_get_them() {
+        let now = Instant::now();
+        for (peer_index, leader_index, age, expected) in [
+            (0, None, Duration::ZERO, Lag::Possible),
+            (0, None, LEADER_WAIT, Lag::None),
+            (8, None, LEADER_WAIT, Lag::Known),
+            (8, None, CATCH_UP_WAIT, Lag::None),
+            (7, Some(8), Duration::ZERO, Lag::Known),
+            // A node with a full disk records its own index.
+            (8, Some(7), Duration::ZERO, Lag::None),
+        ] {
+            let history = History {
+                started_at: Some(now),
+                leader_index,
+                peer_index,
+                is_present: true,
+                changed_at: None,
+            };
+            assert_eq!(history.lag(7, now + age), expected, "{peer_index} {leader_index:?} {age:?}");
+        }
+    }
 
     #[test]
     fn a_port_is_a_number_with_an_optional_transport() {

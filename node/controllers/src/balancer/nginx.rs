@@ -76,15 +76,11 @@ pub(crate) async fn reconcile(
     }
     let mut workers = workers(master);
     let on_disk = fs::read_to_string(&config.upstreams).await.unwrap_or_default();
-    let is_loaded = loaded.as_ref().is_some_and(|loaded| {
-        loaded.text == on_disk
-            && loaded.text == render(services, &used)
-            && !loaded.workers.is_disjoint(&workers)
-    });
+    // Someone else may have edited the file or reloaded nginx.
+    loaded.take_if(|loaded| loaded.text != on_disk || loaded.workers.is_disjoint(&workers));
     let mut changes = 0;
-    if !is_loaded {
-        let running =
-            loaded.take().filter(|loaded| loaded.text == on_disk && !loaded.workers.is_disjoint(&workers));
+    if loaded.is_none() || on_disk != render(services, &used) {
+        let running = loaded.take();
         // If the old file is what nginx rejects, none of its upstreams is known to be unused.
         let written = upstreams_of(&on_disk);
         let needed =

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_raft_store::PortId;
 use flotilla_spec::AppName;
 use tokio::{sync::Notify, time::Instant};
 
@@ -108,14 +109,31 @@ impl Pollers {
         slow.into_iter().chain(unknown).collect()
     }
 
-    /// Returns the apps that one address has checked by name at least three times.
-    pub(super) fn named_apps(&self, now: Instant) -> BTreeSet<AppName> {
+    /// Returns the apps that are checked by name from every address that checks one of their ports. Only checks that came
+    /// three times count. `ports_of` returns `None` for an app that is of no interest.
+    pub(super) fn named_apps(
+        &self,
+        now: Instant,
+        ports_of: impl Fn(&AppName) -> Option<Vec<PortId>>,
+    ) -> BTreeSet<AppName> {
         let pollers = self.current(now);
-        let named = pollers.iter().filter_map(|((_, subject), poller)| match subject {
-            Subject::App(app) | Subject::AppOnPort(app, _) => (!poller.intervals[1].is_zero()).then_some(app),
-            Subject::Node | Subject::Port(_) => None,
+        let (mut apps, mut ports) = (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::<_, BTreeSet<_>>::new());
+        for ((source, subject), _) in pollers.iter().filter(|(_, poller)| !poller.intervals[1].is_zero()) {
+            match subject {
+                Subject::App(app) | Subject::AppOnPort(app, _) => {
+                    apps.entry(app).or_default().insert(*source)
+                }
+                // No balancer routes datagrams by host.
+                Subject::Port(port) if !port.is_udp => ports.entry(*port).or_default().insert(*source),
+                Subject::Port(_) | Subject::Node => continue,
+            };
+        }
+        apps.retain(|app, sources| {
+            ports_of(app).is_some_and(|own| {
+                own.iter().filter_map(|port| ports.get(port)).all(|all| all.is_subset(sources))
+            })
         });
-        named.cloned().collect()
+        apps.into_keys().cloned().collect()
     }
 
     pub(super) fn agent_check_sources(&self, now: Instant) -> BTreeSet<IpAddr> {
@@ -174,9 +192,9 @@ mod tests {
         for expected in [false, false, true] {
             now += Duration::from_secs(1);
             pollers.record(SOURCE, Subject::App(web.clone()), Check::Tcp, now);
-            assert_eq!(pollers.named_apps(now).contains(&web), expected);
+            assert_eq!(pollers.named_apps(now, |_| Some(Vec::new())).contains(&web), expected);
         }
-        assert!(pollers.named_apps(now + SILENCE_MAX * 2).is_empty());
+        assert!(pollers.named_apps(now + SILENCE_MAX * 2, |_| Some(Vec::new())).is_empty());
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Runs random operations and failures behind a simulated load balancer, and checks where each new connection can end:
 //!
 //! - No voluntary operation costs a request.
+//! - A node that starts opens no port with a version that was replaced while it was down.
 //! - After a failure, an app that some node can answer for is reachable again within `balancer_delay` and a bound. If
 //!   none can, clients still reach a node, for its error page. No node gives up a version that works for one that does not.
 //!
@@ -269,7 +270,7 @@ impl Simulation {
         let (delay, node) = (self.front.delay(), self.nodes.get_mut(&id).unwrap());
         node.link = Link::Whole;
         if node.process.is_none() {
-            node.start(id, delay);
+            node.start(id, delay, &self.log.fleet);
         }
         self.pass(delay + RECOVERY).await;
         self.trace(|| "the targets are back".to_owned());
@@ -318,7 +319,7 @@ impl Simulation {
             self.retire_old_targets(&app("web")).await;
         }
         self.trace(|| format!("node {id} starts"));
-        self.nodes.get_mut(&id).unwrap().start(id, delay);
+        self.nodes.get_mut(&id).unwrap().start(id, delay, &self.log.fleet);
     }
 
     /// Switches off or drains the targets of earlier versions, soon after a rollout has completed.
@@ -405,7 +406,7 @@ impl Simulation {
         let member = flotilla_raft_store::Member { region, ..(*self.log.fleet.members[&id]).clone() };
         self.log.apply(Change::UpdateMember { node: id, member }).unwrap();
         self.front.listed_at.insert(id, Instant::now() + lag);
-        self.nodes.entry(id).or_default().start(id, self.front.delay());
+        self.nodes.entry(id).or_default().start(id, self.front.delay(), &self.log.fleet);
     }
 
     async fn pass(&mut self, time: Duration) {

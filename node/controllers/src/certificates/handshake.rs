@@ -4,88 +4,81 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_proxy::certificate::select::Strictness;
+use flotilla_proxy::certificate::select::{HandshakeRank, Rank, Strictness, Validity};
 use flotilla_raft_store::Teams;
-use flotilla_spec::{AppSpec, ClientAuth, claims, split_claim};
+use flotilla_spec::{ANY_HOST, AppSpec, ClientAuth, Listen, Tls, claims, split_claim};
 
-/// Records which app's TLS settings apply to the handshakes for each port and host name. Several apps may share a host
-/// name by serving different path prefixes.
-pub(super) struct Handshakes<'a> {
-    /// By port and host name or wildcard.
-    by_host: BTreeMap<(u16, String), Candidate<'a>>,
-    /// The port on which an app serves a path prefix of a host name, keyed by app and host name.
-    prefixes: BTreeMap<(&'a str, String), u16>,
-}
+use super::usage::{Catalog, HostSelection};
 
-/// One of the apps that share a host name. The lowest handles its TLS handshakes.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate<'a> {
-    has_prefix: bool,
-    verifies_clients: bool,
-    /// With whether clients must trust the internal CA.
-    strictness: (Strictness, bool),
-    prefix: String,
-    app: &'a str,
-    team: Option<&'a str>,
+    spec: &'a AppSpec,
+    listen: &'a Listen,
+    tls: &'a Tls,
+    /// The host or wildcard that it claims.
+    name: String,
 }
 
-impl<'a> Handshakes<'a> {
-    pub(super) fn new(specs: impl Iterator<Item = &'a AppSpec>, teams: &'a Teams) -> Self {
-        let mut handshakes = Handshakes { by_host: BTreeMap::new(), prefixes: BTreeMap::new() };
-        for (spec, listen) in specs.flat_map(|spec| spec.listen.iter().map(move |listen| (spec, listen))) {
-            let Some(tls) = &listen.tls else { continue };
-            for claim in claims(spec, listen) {
-                let ((host, prefix), app) = (split_claim(&claim), spec.name.as_str());
-                let (has_prefix, verifies_clients) = (!prefix.is_empty(), tls.client_ca.is_some());
-                let requires_certificate = verifies_clients && tls.client_auth == ClientAuth::Require;
-                let strictness =
-                    (Strictness::new(requires_certificate, tls.min_version, &tls.alpn), tls.internal);
-                let (prefix, team) = (prefix.to_owned(), teams.team_of_app(&spec.name));
-                let candidate = Candidate { has_prefix, verifies_clients, strictness, prefix, app, team };
-                handshakes.prefixes.extend(has_prefix.then(|| ((app, host.to_owned()), listen.port)));
-                let key = (listen.port, host.to_owned());
-                if handshakes.by_host.get(&key).is_none_or(|best| candidate < *best) {
-                    handshakes.by_host.insert(key, candidate);
-                }
-            }
+/// Returns the selection of the app that does the handshakes, by each other app with a prefix and its host.
+pub(super) fn of_prefixes<'a>(
+    catalog: &Catalog<'a>,
+    teams: &Teams,
+) -> BTreeMap<(&'a str, String), HostSelection<'a>> {
+    let mut by_host = BTreeMap::<(u16, String), BTreeMap<String, Candidate<'a>>>::new();
+    for (spec, listen) in catalog.specs().flat_map(|spec| spec.listen.iter().map(move |it| (spec, it))) {
+        let Some(tls) = &listen.tls else { continue };
+        for claim in claims(spec, listen) {
+            let (host, prefix) = split_claim(&claim);
+            let candidate = Candidate { spec, listen, tls, name: host.to_owned() };
+            by_host.entry((listen.port, host.to_owned())).or_default().insert(prefix.to_owned(), candidate);
         }
-        handshakes
     }
-
-    /// Finds the app that performs the TLS handshakes for `host`, of which `app` serves only a path prefix. Returns
-    /// that other app and its host name or wildcard that matches `host`; `None` if `app` performs the handshakes
-    /// itself. `covers` says whether the certificate of an app for one of its names is valid for `host`.
-    pub(super) fn other_app(
-        &self,
-        app: &'a str,
-        host: &str,
-        covers: impl Fn(&str, &str) -> bool,
-    ) -> Option<(&'a str, String)> {
-        let port = *self.prefixes.get(&(app, host.to_owned()))?;
-        let dots = || host.match_indices('.').map(|(dot, _)| dot);
-        let by_suffix = dots().map(|dot| format!("*{}", &host[dot..]));
-        let by_prefix = dots().rev().map(|dot| format!("{}*", &host[..=dot]));
-        let find = |name: String| Some((self.by_host.get(&(port, name.clone()))?, name));
-        let (exact, name) = find(host.to_owned())?;
-        let wildcard = by_suffix.chain(by_prefix).find_map(find).filter(|(wide, name)| {
-            let imposes =
-                wide.team.is_some() && wide.team != exact.team && wide.strictness > exact.strictness;
-            let is_unsuitable = imposes || !covers(wide.app, name);
-            exact.has_prefix && !(is_unsuitable && covers(exact.app, host))
+    let mut found = BTreeMap::new();
+    for ((port, host), apps) in &by_host {
+        let select = |it: &Candidate<'a>| {
+            let name = if it.tls.acme || it.tls.internal { &it.name } else { host };
+            catalog.select(it.spec, it.listen, name.clone())
+        };
+        let rank = |it: &&Candidate<'a>| {
+            let (HostSelection { ranked, has_files, .. }, tls) = (select(it), it.tls);
+            let stored = ranked.iter().find(|(_, entry)| entry.facts.covers(host)).map(|(rank, _)| *rank);
+            let file = (has_files && it.name != ANY_HOST).then(|| Rank::listed(Validity::Valid, false));
+            let is_required = tls.client_ca.is_some() && tls.client_auth == ClientAuth::Require;
+            HandshakeRank::new(
+                stored.or(file),
+                tls.internal,
+                Strictness::new(is_required, tls.min_version, &tls.alpn),
+            )
+        };
+        let whole = |name: String| by_host.get(&(*port, name))?.get("");
+        let chosen = apps.get("").or_else(|| {
+            let dots = || host.match_indices('.').map(|(dot, _)| dot);
+            let by_suffix = dots().map(|dot| format!("*{}", &host[dot..]));
+            let wildcard =
+                by_suffix.chain(dots().rev().map(|dot| format!("{}*", &host[..=dot]))).find_map(whole);
+            let catch_all = whole(ANY_HOST.to_owned()).filter(|_| wildcard.is_none());
+            let chosen = HandshakeRank::choose(apps.values(), wildcard, catch_all, rank, |app, other| {
+                let [own, other] = [app, other].map(|it| teams.team_of_app(&it.spec.name));
+                own.is_some() && own != other
+            });
+            chosen.map(|(app, _)| app)
         });
-        let (other, name) = wildcard.unwrap_or((exact, name));
-        (other.app != app).then_some((other.app, name))
+        let Some(chosen) = chosen else { continue };
+        let others = apps.values().filter(|it| it.spec.name != chosen.spec.name);
+        found.extend(others.map(|it| ((it.spec.name.as_str(), host.clone()), select(chosen))));
     }
+    found
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_spec::{Format, parse};
-
     use super::*;
+    use crate::certificates::{
+        desired::tests::add_app,
+        usage::tests::{NOW, fleet},
+    };
 
     #[test]
-    fn the_whole_host_wins_and_otherwise_the_first_prefix_without_a_client_ca() {
+    fn the_whole_host_wins_and_otherwise_the_app_that_fails_the_fewest_clients() {
         let apps = [
             ("front", 443, "shop.example", ""),
             ("api", 443, "shop.example/api", ""),
@@ -96,19 +89,21 @@ mod tests {
             ("blog", 443, "b.example/blog", ""),
             ("wiki", 443, "b.example/wiki", ""),
             ("about", 443, "b.example/about", "tls.internal = true"),
+            ("pending", 443, "a.corp.example/a", "tls.internal = true"),
         ];
         let table = |(name, port, claim, more)| {
             format!(
                 "[[app]]\nname = '{name}'\nlisten = ['https:{port}']\nhosts = ['{claim}']\ntargets = ['a:1']\n{more}\n"
             )
         };
-        let specs = parse(&apps.map(table).concat(), Format::Toml).unwrap();
-        let teams = Teams::default();
-        let handshakes = Handshakes::new(specs.iter(), &teams);
-        assert_eq!(handshakes.other_app("docs", "a.preview.example", |app, _| app == "docs"), None);
-        let other = |(name, _, claim, _)| {
-            handshakes.other_app(name, split_claim(claim).0, |_, _| true).map_or("", |(app, _)| app)
-        };
-        assert_eq!(apps.map(other), ["", "front", "", "", "previews", "blog", "", "blog", "blog"]);
+        let mut fleet = fleet();
+        fleet.apps = fleet.apps.into_iter().filter(|(name, _)| name.as_str() == "all").collect();
+        for app in apps {
+            add_app(&mut fleet, &table(app));
+        }
+        let found = of_prefixes(&Catalog::new(&fleet, NOW), &fleet.teams);
+        let other =
+            |(name, _, claim, _)| found.get(&(name, split_claim(claim).0.to_owned())).map_or("", |it| it.app);
+        assert_eq!(apps.map(other), ["", "front", "", "", "previews", "blog", "", "blog", "blog", "all"]);
     }
 }

@@ -54,8 +54,8 @@ pub(super) fn check(fleet: &Fleet, entry: Entry, now: i64) -> Result<Vec<String>
     }
     let versions = |certificate: &Certificate| {
         let Certificate::Named(other) = certificate else { return None };
-        let new = catalog.store.get(other)?;
-        let old = if *other == name { old.as_ref()? } else { &new };
+        let new = catalog.named(other)?;
+        let old = if new.name == name { old.as_ref()? } else { &new };
         Some([old.facts.clone(), new.facts.clone()])
     };
     let stored = [Certificate::Named(name.clone())];

@@ -1,7 +1,10 @@
 //! Computes which certificate each app serves for each of its hosts, and why. Performs no I/O. The data plane uses the same
 //! selection rule.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{
@@ -9,9 +12,9 @@ use flotilla_proxy::certificate::{
     store::{Entry, Ranked, Store},
 };
 use flotilla_raft_store::{Fleet, Origin};
-use flotilla_spec::{AppSpec, Certificate, Resource};
+use flotilla_spec::{AppSpec, Certificate, Listen, Resource, certificate_names};
 
-use super::{desired, handshake::Handshakes};
+use super::{desired, handshake};
 use crate::security::{PREFIX, app_certificates};
 
 /// A snapshot of the cluster's certificates, indexed so that a host's certificate is selected in the same way as on the
@@ -36,7 +39,7 @@ pub(super) struct HostSelection<'a> {
     /// Whether the listener also has certificates from files or secrets, besides those in the cluster's certificate
     /// store. Only the nodes that serve the app load such certificates, so this node may not know which hosts they
     /// cover.
-    has_files: bool,
+    pub(super) has_files: bool,
 }
 
 impl<'a> Catalog<'a> {
@@ -95,33 +98,20 @@ impl<'a> Catalog<'a> {
     /// apps can share a host under different path prefixes. The certificate is then that of the one app that handles
     /// the host's TLS handshakes.
     pub(super) fn served(&self, hosts: &[HostSelection<'a>]) -> Vec<v1::HostCertificate> {
-        let handshakes = Handshakes::new(self.specs(), &self.fleet.teams);
-        let find = |app: &str, name: &str| {
-            let at = hosts.binary_search_by(|other| (other.app, other.host.as_str()).cmp(&(app, name)));
-            at.ok().map(|at| &hosts[at])
-        };
+        let handshakes = handshake::of_prefixes(self, &self.fleet.teams);
         let describe = |own: &HostSelection<'a>| {
-            let covers = |app: &str, name: &str| {
-                find(app, name).is_some_and(|it| {
-                    it.has_files || it.ranked.iter().any(|(_, entry)| entry.facts.covers(&own.host))
-                })
-            };
-            let (served, reason) = match handshakes.other_app(own.app, &own.host, covers) {
-                None => (Some(own), self.reason(own)),
-                Some((app, name)) => {
-                    let served = find(app, &name);
-                    let why = served.map(|served| format!(": {}", self.reason(served))).unwrap_or_default();
-                    (served, format!("that of app `{app}`, which does the TLS handshake{why}"))
-                }
-            };
-            let certificate =
-                served.and_then(|served| served.ranked.first()).map(|(_, entry)| entry.name.clone());
+            let served = handshakes.get(&(own.app, own.host.clone())).unwrap_or(own);
+            let mut reason = self.reason(served);
+            if served.app != own.app {
+                reason = format!("that of app `{}`, which does the TLS handshake: {reason}", served.app);
+            }
+            let certificate = served.ranked.first().map(|(_, entry)| entry.name.clone());
             v1::HostCertificate {
                 app: own.app.to_owned(),
                 host: own.host.clone(),
                 certificate: certificate.unwrap_or_default(),
                 reason,
-                has_problem: served.is_some_and(HostSelection::has_problem),
+                has_problem: served.has_problem(),
             }
         };
         hosts.iter().map(describe).collect()
@@ -181,32 +171,41 @@ impl<'a> Catalog<'a> {
     }
 
     fn hosts_of(&self, spec: &'a AppSpec) -> Vec<HostSelection<'a>> {
-        let app = spec.name.as_str();
-        let by_request = |host: String, origin| HostSelection {
-            app,
-            ranked: self.store.for_app(app).select(&host, desired::request_of(origin), self.now),
-            host,
-            origin,
-            has_files: origin == Origin::Imported,
-        };
-        let mut all: Vec<_> =
-            app_certificates::required_hosts(spec).map(|(host, origin)| by_request(host, origin)).collect();
-        for listen in spec.listen.iter().filter(|listen| app_certificates::origin_of(listen).is_none()) {
-            let Some(tls) = &listen.tls else { continue };
-            all.extend(app_certificates::served_hosts(spec, listen).into_iter().map(|host| {
-                match &tls.certificate[..] {
-                    [] => by_request(host, Origin::Imported),
-                    listed => self.select_from_listed(app, host, listed),
-                }
-            }));
+        let required = app_certificates::required_hosts(spec);
+        let mut all =
+            Vec::from_iter(required.map(|(host, origin)| self.by_request(spec.name.as_str(), host, origin)));
+        for listen in
+            spec.listen.iter().filter(|it| it.tls.is_some() && app_certificates::origin_of(it).is_none())
+        {
+            let hosts = app_certificates::served_hosts(spec, listen);
+            all.extend(hosts.into_iter().map(|host| self.select(spec, listen, host)));
         }
         all
     }
 
-    /// Selects the certificate for a host among those that a listener lists explicitly.
-    fn select_from_listed(&self, app: &'a str, host: String, listed: &[Certificate]) -> HostSelection<'a> {
+    fn by_request(&self, app: &'a str, host: String, origin: Origin) -> HostSelection<'a> {
+        let ranked = self.store.for_app(app).select(&host, desired::request_of(origin), self.now);
+        HostSelection { app, ranked, host, origin, has_files: origin == Origin::Imported }
+    }
+
+    /// Returns the certificate that a spec refers to by this name.
+    pub(super) fn named(&self, written: &str) -> Option<Arc<Entry>> {
+        certificate_names(written).find_map(|name| self.store.get(name))
+    }
+
+    /// Selects the certificate that a listener has for a host.
+    pub(super) fn select(&self, spec: &'a AppSpec, listen: &Listen, host: String) -> HostSelection<'a> {
+        let app = spec.name.as_str();
+        let Some(listed) = listen.tls.as_ref().map(|tls| &tls.certificate).filter(|all| !all.is_empty())
+        else {
+            return self.by_request(
+                app,
+                host,
+                app_certificates::origin_of(listen).unwrap_or(Origin::Imported),
+            );
+        };
         let stored = |certificate: &Certificate| match certificate {
-            Certificate::Named(name) if !name.starts_with(PREFIX) => self.store.get(name),
+            Certificate::Named(name) if !name.starts_with(PREFIX) => self.named(name),
             Certificate::Named(_) | Certificate::Files(_) => None,
         };
         let covering = listed.iter().filter_map(stored).filter(|entry| entry.facts.covers(&host));
@@ -245,8 +244,6 @@ impl HostSelection<'_> {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::sync::Arc;
-
     use flotilla_raft_store::{Blob, Timestamp};
     use flotilla_test_tls::Params;
     use rcgen::date_time_ymd;

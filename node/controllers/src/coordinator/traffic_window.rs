@@ -26,6 +26,9 @@ use crate::{
 /// many times, so a small sample would eventually fail by chance.
 const SPAN_MIN: Duration = Duration::from_secs(60);
 const SAMPLES_MIN: u64 = 10;
+/// A window that opens this long after its bake should have ended, as under a new leader, has no baseline: the traffic may
+/// have changed on all nodes since the shift.
+const BASELINE_AGE_MAX: Duration = Duration::from_secs(20);
 
 type NodeReports = BTreeMap<NodeId, ObservedNode>;
 
@@ -138,7 +141,10 @@ impl BakeWindows {
                 };
                 let mut open = previous.remove(&key).filter(is_current).unwrap_or_else(|| {
                     let (bake, start, next_start) = (read(), read(), read());
-                    OpenWindow { generation, percent, since, has_baseline: true, bake, start, next_start }
+                    let has_baseline = since.is_some_and(|since| {
+                        now.since(since).saturating_sub(policy.min_healthy) < BASELINE_AGE_MAX
+                    });
+                    OpenWindow { generation, percent, since, has_baseline, bake, start, next_start }
                 });
                 if since > open.since {
                     (open.since, open.bake, open.has_baseline) = (since, read(), true);
@@ -167,6 +173,10 @@ impl BakeWindows {
                 // is then the baseline.
                 if old.requests < BASELINE_REQUESTS_MIN && new.requests + unanswered > 0 {
                     add(&mut old, &traffic.before);
+                }
+                if let Some(own) = open.start.cohort.old.get(&node) {
+                    old.errors = (old.errors + local_errors(own, &traffic.before, old.requests))
+                        .min(old.requests.max(old.errors));
                 }
                 let window = BakeWindow {
                     age: now.since(open.bake.cohort.opened_at),
@@ -243,6 +253,16 @@ impl RolloutReports<'_> {
     }
 }
 
+/// Returns by how many of `requests` the old generation failed more often on one node than on the others, as it does if a
+/// client with bad requests stays there. `all` includes `own`.
+fn local_errors(own: &GenerationStats, all: &GenerationStats, requests: u64) -> u64 {
+    let scaled = |stats: &GenerationStats| {
+        (stats.requests >= BASELINE_REQUESTS_MIN)
+            .then(|| stats.errors.saturating_mul(requests) / stats.requests)
+    };
+    scaled(own).zip(scaled(&delta(all, own))).map_or(0, |(own, others)| own.saturating_sub(others))
+}
+
 /// Returns the apps that another node serves better, for which `node` may be out of the load balancers.
 fn own_faults(reports: &NodeReports, node: NodeId) -> Vec<AppName> {
     let Some(own) = reports.get(&node).map(|report| &report.rotation.impaired) else { return Vec::new() };
@@ -263,6 +283,38 @@ mod tests {
         balancer::testing::{NODES, Scenario},
         testing::app,
     };
+
+    #[test]
+    fn a_node_is_compared_with_its_own_errors_and_only_with_recent_traffic() {
+        for (errors, leader_after, expected) in
+            [([25, 0, 0], 0, (25, 600)), ([25; 3], 0, (0, 600)), ([0; 3], 600, (0, 0))]
+        {
+            let (mut scenario, web, node) = (Scenario::default(), app("web"), NODES[0]);
+            scenario.deploy("web", "80", "");
+            let old = (web.clone(), scenario.log.fleet.apps[&web].wanted);
+            let generation = scenario.apply("web", "80", r#","description":"new""#, &NODES);
+            let steps = vec![(node, Step::Monitoring { since: scenario.log.now, percent: 100 })];
+            scenario.coordinate(Transition::Advance {
+                app: web.clone(),
+                generation,
+                steps,
+                why: String::new(),
+            });
+            let baseline = Baseline { min_rate: 600, ..Baseline::default() };
+            scenario.report(node).baselines.insert((web.clone(), generation), baseline);
+            scenario.log.advance_time(Duration::from_secs(leader_after));
+            let mut windows = BakeWindows::default();
+            let [_, window] = [[100; 3], [100, 150, 150]].map(|requests| {
+                for ((node, requests), errors) in NODES.into_iter().zip(requests).zip(errors) {
+                    let stats = GenerationStats { requests, errors, ..GenerationStats::default() };
+                    scenario.report(node).stats.insert(old.clone(), stats);
+                }
+                let Scenario { log, observed } = &scenario;
+                windows.update(&log.fleet, [&web], &observed.reports, log.now).pop_first().unwrap().1
+            });
+            assert_eq!((window.old.errors, window.baseline.min_rate), expected, "{errors:?}");
+        }
+    }
 
     #[test]
     fn no_traffic_is_expected_on_a_node_that_another_app_takes_out_of_the_balancers() {

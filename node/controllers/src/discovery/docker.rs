@@ -41,7 +41,13 @@ const INSPECTIONS_MAX: usize = 16;
 
 /// The discovered endpoint of each Docker container, by container id. `Ok(None)` means that the container is not
 /// healthy; `Err` says why it has no endpoint.
-type Containers = BTreeMap<String, Result<Option<SocketAddr>, String>>;
+type Containers = BTreeMap<String, Result<Option<Container>, String>>;
+
+#[derive(Clone, Copy, PartialEq)]
+struct Container {
+    address: SocketAddr,
+    stop_signal: i32,
+}
 
 pub(super) struct DockerWatcher {
     query: Query,
@@ -50,7 +56,7 @@ pub(super) struct DockerWatcher {
     /// `None` if the engine refused the subscription. The whole field is `None` initially and after a failure.
     connection: Option<(Engine, Option<EventStream>)>,
     subscriptions: RateLimit,
-    /// Whether the last inspections were abandoned, and are to be repeated at once.
+    /// Whether the last inspections were abandoned or skipped, and are due at once.
     is_interrupted: bool,
 }
 
@@ -71,8 +77,19 @@ impl Watcher for DockerWatcher {
 
     async fn next(&mut self) -> anyhow::Result<Snapshot> {
         let is_due = std::mem::take(&mut self.is_interrupted);
+        let stopping = self
+            .connection
+            .as_ref()
+            .and_then(|(_, events)| events.as_ref())
+            .map_or(0, |it| it.stopping.len());
         let ((engine, mut events), is_current) = match self.connection.take() {
             Some((engine, Some(mut events))) => match is_due || self.wait_for_change(&mut events).await {
+                // A server that is stopping may leave new connections in its backlog, so this is not debounced.
+                true if events.stopping.len() > stopping => {
+                    let found = snapshot(&self.containers, Some(&events));
+                    (self.connection, self.is_interrupted) = (Some((engine, Some(events))), true);
+                    return Ok(found);
+                }
                 true => {
                     sleep(DEBOUNCE).await;
                     ((engine, Some(events)), true)
@@ -83,8 +100,10 @@ impl Watcher for DockerWatcher {
         };
         // After a gap in the events, every container may have another address.
         self.containers = self.discover(&engine, events.as_mut().filter(|_| is_current)).await?;
+        events.iter_mut().for_each(|events| events.stopping.retain(|id| self.containers.contains_key(id)));
+        let found = snapshot(&self.containers, events.as_ref());
         self.connection = Some((engine, events));
-        Ok(snapshot(&self.containers))
+        Ok(found)
     }
 }
 
@@ -157,7 +176,7 @@ async fn inspect(
     host: &Host,
     id: &str,
     previous: &Containers,
-) -> anyhow::Result<Result<Option<SocketAddr>, String>> {
+) -> anyhow::Result<Result<Option<Container>, String>> {
     // The container may have been removed after the listing.
     let Some(mut container) = engine.inspect(id).await? else { return Ok(Ok(None)) };
     if let Some(owner) = container.network_owner()
@@ -166,7 +185,9 @@ async fn inspect(
         container.use_network_of(owner);
     }
     container.retain_family(query.family);
-    let result = endpoint(&container, query, host);
+    let stop_signal = container.stop_signal();
+    let result =
+        endpoint(&container, query, host).map(|at| at.map(|address| Container { address, stop_signal }));
     if previous.get(id) != Some(&result) {
         match (&result, container.labeled_port()) {
             (Err(error), _) => warn!(error, "skipping a container"),
@@ -179,9 +200,12 @@ async fn inspect(
 
 /// Returns the addresses of the discovered Docker containers as endpoints, or the first container's error if none has a
 /// usable address.
-fn snapshot(containers: &Containers) -> Snapshot {
-    let found: Vec<_> =
-        containers.values().flatten().flatten().copied().map(DiscoveredEndpoint::new).collect();
+fn snapshot(containers: &Containers, events: Option<&EventStream>) -> Snapshot {
+    let found = Vec::from_iter(containers.iter().filter_map(|(id, container)| {
+        let mut endpoint = DiscoveredEndpoint::new(container.as_ref().ok()?.as_ref()?.address);
+        endpoint.is_terminating = events.is_some_and(|events| events.stopping.contains(id));
+        Some(endpoint)
+    }));
     match containers.values().find_map(|result| result.as_ref().err()) {
         Some(error) if found.is_empty() => Err(error.clone()),
         Some(_) | None => Ok(found),
@@ -205,8 +229,8 @@ mod tests {
             let engine = Engine::new(Client::new(&server.url(), TlsSettings::default(), None).unwrap());
             let (events, mut stream) = join!(engine.events(), server.respond("", "200 OK\r\n\r\n"));
             let mut watcher = DockerWatcher::new(&(), "app=web", Transport::Tcp, Family::Any).unwrap();
-            let address = SocketAddr::from(([10, 0, 0, 1], 80));
-            watcher.containers = known.split(' ').map(|id| (id.to_owned(), Ok(Some(address)))).collect();
+            let container = Container { address: ([10, 0, 0, 1], 80).into(), stop_signal: 15 };
+            watcher.containers = known.split(' ').map(|id| (id.to_owned(), Ok(Some(container)))).collect();
             (watcher.connection, watcher.is_interrupted) = (Some((engine, events.ok())), true);
             let respond = async {
                 server.respond("", "200 OK\r\n\r\n[{\"Id\": \"a\"}]").await;
@@ -216,5 +240,24 @@ mod tests {
             assert_eq!(join!(watcher.next(), respond).0.unwrap().unwrap().len(), 1);
             assert!(watcher.is_interrupted, "{known}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_container_is_terminating_from_its_stop_signal_until_it_starts_again() {
+        let server = MockServer::start().await;
+        let engine = Engine::new(Client::new(&server.url(), TlsSettings::default(), None).unwrap());
+        let (events, mut stream) = join!(engine.events(), server.respond("", "200 OK\r\n\r\n"));
+        let mut watcher = DockerWatcher::new(&(), "app=web", Transport::Tcp, Family::Any).unwrap();
+        let container = Container { address: ([10, 0, 0, 1], 80).into(), stop_signal: 3 };
+        watcher.containers = ["a", "b", "c"].map(|id| (id.to_owned(), Ok(Some(container)))).into();
+        watcher.connection = Some((engine, events.ok()));
+        let sent = [("kill", "a", "1"), ("kill", "b", "3"), ("kill", "c", "3"), ("start", "c", "")];
+        let lines = sent.map(|(action, id, signal)| {
+            let actor = serde_json::json!({ "ID": id, "Attributes": { "signal": signal } });
+            format!("{}\n", serde_json::json!({ "Action": action, "Actor": actor }))
+        });
+        stream.write_all(lines.concat().as_bytes()).await.unwrap();
+        let found = watcher.next().await.unwrap().unwrap();
+        assert_eq!(Vec::from_iter(found.iter().map(|one| one.is_terminating)), [false, true, false]);
     }
 }

@@ -8,7 +8,7 @@ use flotilla_spec::{AppName, AppSpec};
 use super::node::NodeStatus;
 use crate::{
     cluster::observed::{GenerationReport, ObservedNode, ProbeState, Readiness, Resolution, TargetReport},
-    withdrawal::{guards_all_requests, required_pools},
+    withdrawal::{Targets, guards_all_requests, required_pools},
 };
 
 /// The name that node status reports use for the upstream pool formed by an app spec's top-level `targets`.
@@ -228,9 +228,15 @@ impl<'a> TargetSummary<'a> {
         };
         let undrained = || reports.iter().filter(|report| !app.is_drained(&report.target));
         let first_new = self.empty_pools.len();
+        let is_drained = |pool: &str| {
+            !app.targets.is_empty() && Targets { app, spec, reports }.down_pools().contains(pool)
+        };
         let is_reported = |pool: &&str| reports.iter().any(|report| is_in(report, pool));
         for pool in required_pools(spec, reports).into_iter().filter(is_reported) {
             match undrained().filter(|report| is_in(report, pool)).map(TargetState::of).min() {
+                Some(TargetState::Up | TargetState::PartlyUp) if is_drained(pool) => {
+                    self.empty_pools.push(pool)
+                }
                 Some(TargetState::Up | TargetState::PartlyUp) => {}
                 Some(TargetState::Pending) => self.has_pending_pool = true,
                 Some(TargetState::Down) | None => self.empty_pools.push(pool),

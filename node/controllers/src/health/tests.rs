@@ -505,3 +505,26 @@ fn the_problem_of_a_target_starts_when_the_first_node_observed_the_failure() {
         .edit_targets(&NODES[2..], SHARED, |target| target.failing_since_ms = 7);
     assert_eq!(scenario.evaluate(Some(&scenario.observed)).problems[0].since_ms, 7);
 }
+
+#[test]
+fn a_pool_whose_addresses_all_lack_a_weight_is_a_problem() {
+    use flotilla_raft_store::TargetOverride::{Drain, Weigh};
+    for (target, order) in
+        ["web:80", "10.9.0.1:80"].into_iter().flat_map(|one| [(one, Drain), (one, Weigh(Some(0)))])
+    {
+        let mut scenario = Scenario::new();
+        scenario.serve(
+            "c",
+            r#""http:82""#,
+            &API_POOL.replace(r#""10.0.0.2:80","10.0.0.3:80""#, r#""web:80""#),
+            &NODES,
+        );
+        scenario = scenario.edit_targets(&NODES, "web", |it| it.addresses = vec!["10.9.0.1:80".to_owned()]);
+        scenario.log.apply(Change::SetTarget { app: app("c"), target: target.to_owned(), order }).unwrap();
+        let problems = scenario.evaluate(Some(&scenario.observed)).problems;
+        assert!(
+            problems.iter().any(|one| one.message.contains("no healthy target in pool api")),
+            "{target} {order:?}: {problems:?}"
+        );
+    }
+}

@@ -29,6 +29,8 @@ use crate::raft::{
     replica::Replica,
 };
 
+/// Metadata of the reply to a fetch: the log index that the peer has applied, if it follows a leader.
+pub const APPLIED_KEY: &str = "flotilla-applied";
 /// Maximum number of entries (client bans, paused apps and apps in maintenance mode) in one replication message between
 /// nodes.
 const BATCH_MAX: usize = 20_000;
@@ -119,10 +121,9 @@ impl Restrictions {
         .await
     }
 
-    /// Fetches the client bans, app pauses and maintenance settings from the first peer that responds, and merges them
-    /// into the local copy. A node calls it before it opens its ports, so that it forwards nothing to an app that was
-    /// paused while the node was down.
-    pub async fn fetch(self: &Arc<Self>, served: &LastKnownGood, connector: Connector) {
+    /// Merges the bans, pauses and maintenance of the peers, up to the first that follows a leader. Returns the log index
+    /// of that peer, or 0. A node calls it before it opens its ports, to find what it has missed while it was down.
+    pub async fn fetch(self: &Arc<Self>, served: &LastKnownGood, connector: Connector) -> u64 {
         let LastKnownGood { identity, fleet } = served;
         let (_sender, fleet_watch) = watch::channel(Arc::clone(fleet));
         let channels = Peers::new(identity.cluster.clone(), identity.node, fleet_watch, connector);
@@ -131,12 +132,18 @@ impl Restrictions {
         let deadline = Instant::now() + FETCH_TIMEOUT;
         while let Ok(Some(result)) = timeout_at(deadline, calls.next()).await {
             match result {
-                Ok(runs) => return self.transact(move |transaction| transaction.merge(runs)).await,
+                Ok((runs, applied)) => {
+                    self.transact(move |transaction| transaction.merge(runs)).await;
+                    if let Some(index) = applied {
+                        return index;
+                    }
+                }
                 Err(error) => {
                     debug!(error = format!("{error:#}"), "failed to fetch bans, pauses and maintenance")
                 }
             }
         }
+        0
     }
 
     async fn merge(self: &Arc<Self>, apps: KnownApps, runs: Vec<RestrictionRun>) {
@@ -202,10 +209,11 @@ impl Restrictions {
     }
 }
 
-async fn fetch_from(peers: &Peers, node: NodeId) -> anyhow::Result<Vec<RestrictionRun>> {
+async fn fetch_from(peers: &Peers, node: NodeId) -> anyhow::Result<(Vec<RestrictionRun>, Option<u64>)> {
     let request = PushRestrictionsRequest { envelope: peers.envelope(node), runs: Vec::new(), fetch: true };
     let mut client = RestrictionsPeerClient::new(peers.channel(node, PeerChannel::Forwarded)?);
-    Ok(client.push(request).await?.into_inner().runs)
+    let (metadata, reply, _) = client.push(request).await?.into_parts();
+    Ok((reply.runs, metadata.get(APPLIED_KEY).and_then(|index| index.to_str().ok()?.parse().ok())))
 }
 
 /// Replicates client bans and the paused or maintenance state of apps to the other nodes, with one task per node, until

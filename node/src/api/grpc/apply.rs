@@ -17,7 +17,7 @@ use crate::{
         context::{ControlPlane, NodeContext},
         convert, secrets,
     },
-    balancer::{export::export_warnings, names},
+    balancer::{export::export_warnings, hosts, names},
     certificates,
     cluster::reports::Reports,
     coordinator::{
@@ -201,6 +201,7 @@ fn place_all(
     changes: Vec<(AppSpec, Option<u64>)>,
 ) -> Result<Vec<ApplyApp>, Status> {
     check_backend_names(control, fleet, changes.iter().map(|(spec, _)| (&spec.name, Some(spec))))?;
+    hosts::check(fleet, changes.iter().map(|(spec, _)| spec)).map_err(|why| rejected(&why))?;
     let mut placer = Placer::new(control, fleet);
     changes
         .into_iter()
@@ -291,6 +292,10 @@ impl<'a> Placer<'a> {
             let reason = "no active node matches its regions and labels".to_owned();
             return Err(rejected(&Rejection::NoPlacement { app: spec.name.clone(), why: reason }));
         }
+        // These replicas are surplus, and go once the balancers have a backend for the app.
+        let mut surplus = hosts::nodes_with_clients(self.fleet, spec, &self.balanced.by_port);
+        surplus.retain(|node| !placed.contains(node) && placement::may_run(self.fleet, spec, *node, true));
+        placed.extend(surplus);
         for node in placed.iter().filter(|node| !current.contains(node)) {
             self.loads.add(*node, spec);
         }

@@ -152,6 +152,7 @@ impl fleet_server::Fleet for Service {
         .await?;
         crate::api::secrets::check_secrets(&authorized.fleet, &earlier.spec)?;
         apply::check_backend_names(&caller.control, &fleet, [(&app, Some(&*earlier.spec))])?;
+        crate::balancer::hosts::check(&fleet, [&*earlier.spec]).map_err(|why| rejected(&why))?;
         let placed = Placer::new(&caller.control, &fleet).place(&earlier.spec)?;
         // Resolve the target version here, because a member of an older release would choose a different one.
         let change =

@@ -125,7 +125,7 @@ fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {
         node,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         unled: !is_leader,
-        apps: plan::live_apps(fleet).map(app).collect(),
+        apps: plan::live_apps(fleet).filter(|app| plan::is_restorable(fleet, app)).map(app).collect(),
         nodes: members.map(|member| member.name.clone()).collect(),
         balancers: fleet.balancers.keys().cloned().collect(),
         open: fleet.trust.as_ref().is_none_or(|trust| trust.is_open),

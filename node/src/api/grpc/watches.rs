@@ -16,6 +16,7 @@ use crate::{
     balancer::{
         desired::{Endpoint, EndpointState, Services},
         export::{self, Export, Program},
+        hosts,
     },
     coordinator::plan::WaitStatus,
     error::{ApiError, rejected},
@@ -66,6 +67,9 @@ impl ExportWatch {
                 && let Some(export) = this.export(&services)
                 && this.last.as_ref() != Some(&export)
             {
+                if let Some(reason) = this.ambiguity() {
+                    return Some((Err(Status::failed_precondition(reason)), None));
+                }
                 let (text, notes) = (export.text.clone(), export.notes.clone());
                 this.last = Some(export);
                 let reply = v1::ExportReply { text, index: services.index, notes };
@@ -78,6 +82,16 @@ impl ExportWatch {
                 () = tokio::time::sleep(WATCH_REFRESH) => {}
             }
         }
+    }
+
+    /// Returns why a complete file would send the clients of one app to another.
+    fn ambiguity(&self) -> Option<String> {
+        use v1::export_request::Format::{Envoy, Haproxy, Nginx};
+        let is_complete =
+            !self.request.servers_only && matches!(self.request.format(), Haproxy | Nginx | Envoy);
+        let is_included = |app: &AppName| is_complete && (self.apps.is_empty() || self.apps.contains(app));
+        let fleet = self.replica.fleet();
+        hosts::ambiguity(&fleet, fleet.apps.keys().filter(|app| is_included(app)), is_included)
     }
 
     /// Renders the configuration for an external load balancer. Returns `None` until this leader has received a status

@@ -2,7 +2,6 @@ use flotilla_raft_store::{Availability, Change, Transition};
 
 use super::*;
 use crate::{
-    agent::plan::target_reports,
     balancer::testing::{Scenario, shared},
     testing::app,
 };
@@ -123,8 +122,9 @@ fn a_healthy_target_does_not_end_the_wait_for_the_first_check_of_another() {
         (target(Resolution::Pending, &[]), Some(Pending::Check)),
     ] {
         let status = [target(Resolution::Resolved, &[Some(true)]), other];
-        let reports = &target_reports(&record.spec, &status);
-        let targets = Targets { app: record, spec: &record.spec, reports };
-        assert_eq!(Pending::of(record.wanted, targets, &status, false), expected, "{reports:?}");
+        let pending = |generation, lag| Pending::of(&scenario.log.fleet, &app("b"), generation, &status, lag);
+        assert_eq!(pending(record.wanted, Lag::Possible), expected, "{status:?}");
+        assert_eq!(pending(record.wanted, Lag::Known), Some(Pending::CatchUp));
+        assert_eq!(pending(GenerationId(1), Lag::None), Some(Pending::CatchUp));
     }
 }

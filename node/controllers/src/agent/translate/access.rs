@@ -53,8 +53,8 @@ pub(super) fn access(
     }
 }
 
-/// Returns the pools of the external auth services. Their targets get a TCP health check, regardless of the check for
-/// the app's own targets.
+/// Returns the pools of the external auth services. Their targets get a TCP health check and no concurrency limit,
+/// whatever the app's own targets have.
 pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String, proxy::PoolConfig)> {
     // A rollout waits for the identity, but an app that version 0.4 has rolled out must start without one.
     let has_identity = || settings.store.get(&client_identity(&app.name)).is_some();
@@ -67,6 +67,8 @@ pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String
         resolve: app.resolve.clone(),
         tls: tls.and_then(|tls| upstream_tls(app, &available(tls), settings)),
         accepts_any_certificate: accepts_any(tls),
+        target_soft: Some(0),
+        target_hard: Some(0),
         ..proxy::PoolConfig::default()
     };
     let routes = app.route.iter().enumerate().map(|(index, route)| (&route.access, Some(route.label(index))));
@@ -82,8 +84,18 @@ pub(super) fn pools(app: &spec::AppSpec, settings: &NodeSettings) -> Vec<(String
             pools.push((pool_name(FORWARD, route.as_deref()), config));
         }
         if let Some(service) = ext_authz {
-            let protocol = proxy::UpstreamProtocol::Http2;
-            let config = proxy::PoolConfig { protocol, ..pool(&service.targets, service.tls.as_ref()) };
+            let mut config = pool(&service.targets, service.tls.as_ref());
+            config.protocol = proxy::UpstreamProtocol::Http2;
+            config.host = service
+                .tls
+                .as_ref()
+                .and_then(|tls| tls.server_name.clone())
+                .filter(|name| !name.contains(':'));
+            // A socket path or a discovery query is no authority.
+            let is_host = |it: &spec::Target| {
+                it.address.split_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+            };
+            config.sends_target_host = config.host.is_none() && service.targets.iter().all(is_host);
             pools.push((pool_name(EXT_AUTHZ, route.as_deref()), config));
         }
     }

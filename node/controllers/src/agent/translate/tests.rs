@@ -340,6 +340,32 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
 }
 
 #[test]
+fn auth_services_have_their_own_host_and_none_of_the_settings_of_the_targets() {
+    let base = "listen = ['http:80']\ntargets = ['a:1']
+        access = { forward.targets = ['b:1'], ext_authz.targets = ['c:1'] }
+        route = [{ name = 'r', access.ext_authz = { targets = ['d:1'], tls.server_name = 'e' } }]";
+    let services = |setting: &str| {
+        let app = translated_toml(&format!("{base}\n{setting}"));
+        ["access:forward", "access:ext_authz", "access:ext_authz:r"].map(|name| {
+            let pool = app.pools[name].clone();
+            let soft = pool.target_soft.unwrap_or(app.limits.target_soft);
+            (soft, pool.target_hard.unwrap_or(app.limits.target_hard), pool)
+        })
+    };
+    for setting in [
+        "limits.target_soft = 1",
+        "limits = { target_hard = 1, scope = 'fleet' }",
+        "check = '/up'",
+        "balance.sticky_cookie = 'srv'",
+        "upstream.host = 'target'",
+    ] {
+        assert_eq!(services(setting), services(""), "{setting}");
+    }
+    let hosts = services("").map(|(_, _, pool)| (pool.sends_target_host, pool.host));
+    assert_eq!(hosts, [(false, None), (true, None), (false, Some("e".to_owned()))]);
+}
+
+#[test]
 fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
     let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
     let tls = app.ports[0].tls.as_ref().unwrap();

@@ -211,3 +211,35 @@ fn challenge_ports_route_to_the_nodes_while_an_app_waits_for_its_first_certifica
     issue(&mut scenario.log.fleet);
     check(&scenario, &["tcp_80", "tcp_443"], "");
 }
+
+#[test]
+fn a_failed_node_leaves_its_address_to_its_replacement() {
+    let mut scenario = with_web("8080");
+    let member = Member { traffic_address: member("n2").traffic_address, ..member("n3") };
+    scenario.log.apply(Change::UpdateMember { node: N3, member }).unwrap();
+    scenario.observed.reports.remove(&N2);
+    check(&scenario, &WEB, "n1:8080 Ready, n3:8080 Ready");
+}
+
+#[test]
+fn a_recovery_leaves_no_app_without_endpoints() {
+    for (placed, expected) in [(&NODES[..], "n1"), (&[N3][..], "n3")] {
+        let mut scenario = Scenario::default();
+        for node in NODES {
+            let member = Member { binary_version: "0.4.0".to_owned(), ..member(&format!("n{node}")) };
+            scenario.log.apply(Change::UpdateMember { node, member }).unwrap();
+        }
+        scenario.apply("web", "8080, 0", "", placed);
+        scenario.roll_out("web");
+        let survivor = flotilla_raft_store::Identity {
+            cluster: flotilla_raft_store::ClusterId("new".to_owned()),
+            cluster_name: String::new(),
+            node: NODES[0],
+            node_name: "n1".to_owned(),
+        };
+        scenario.log.fleet = scenario.log.fleet.recovered(100, scenario.log.now, &survivor);
+        scenario.observed.reports.retain(|node, _| *node == survivor.node);
+        check(&scenario, &WEB, &format!("{expected}:8080 Ready"));
+        check(&scenario, &["tcp_auto.web"], &format!("{expected}:20000 Ready"));
+    }
+}

@@ -92,7 +92,7 @@ fn parse(body: &[u8]) -> Result<Clusters, String> {
         for host in cluster.host_statuses {
             let Some(socket) = host.address.socket_address else { continue };
             let observed = match host.health_status.eds_health_status.as_str() {
-                "DRAINING" => ObservedState::Drain,
+                "DRAINING" | "DEGRADED" => ObservedState::Drain,
                 "UNHEALTHY" | "TIMEOUT" => ObservedState::Maint,
                 _ if host.health_status.failed_active_health_check
                     || host.health_status.failed_outlier_check =>

@@ -35,7 +35,7 @@ use tracing::{debug, info};
 
 use super::{
     Subscriber,
-    session::{Incremental, Session, StateOfTheWorld},
+    session::{Incremental, Session, StateOfTheWorld, empty_service},
 };
 use crate::{
     balancer::{
@@ -327,7 +327,11 @@ impl XdsService {
             if !is_starting {
                 return Ok(responses);
             }
-            let response = tokio::time::timeout(START_TIMEOUT, responses.next()).await.ok().flatten();
+            let is_leaderless = this.state.presumed.borrow().index > 0;
+            let response = match is_leaderless {
+                true => None,
+                false => tokio::time::timeout(START_TIMEOUT, responses.next()).await.ok().flatten(),
+            };
             if !matches!(response, Some(Ok(_)))
                 && let Some(presumed) = this.presumed_response::<S>(first)
             {
@@ -362,10 +366,14 @@ impl XdsService {
     }
 
     fn presumed_response<S: Session>(&self, request: S::Request) -> Option<S::Response> {
-        let services = leaderless::services(&self.state)?;
+        let mut services = visible(&self.state, &self.balancer, &leaderless::presume(&self.state)?.services)?;
         let mut session = S::new(0);
         session.handle_request(request);
-        session.next_response(&visible(&self.state, &self.balancer, &services)?)
+        // Envoy opens no listener until it has all of its services.
+        for name in session.stream().acked.keys() {
+            services.entry(name.clone()).or_insert_with(|| Arc::new(empty_service(name)));
+        }
+        session.next_response(&services)
     }
 }
 

@@ -33,7 +33,7 @@ const UNACKED_MAX: usize = 64;
 /// Stream state that is common to state-of-the-world and incremental xDS.
 #[derive(Default)]
 pub(super) struct StreamState {
-    /// The leader's Raft term, which keeps the xDS versions issued by different leaders distinct.
+    /// The leader's Raft term, which keeps the xDS versions issued by different leaders distinct; 0 without a leader.
     term: u64,
     /// Sequence number of the last response sent on the xDS stream; 0 if none has been sent.
     sent: u64,
@@ -154,7 +154,9 @@ impl StreamState {
                     continue;
                 }
                 Some(service) => service.clone(),
-                // The service does not exist. Send it empty, or Envoy would keep waiting for it.
+                // Only a leader knows that a service does not exist.
+                None if self.term == 0 => continue,
+                // Send it empty, or Envoy would keep waiting for it.
                 None => Arc::new(empty_service(name)),
             };
             if self.sent_services.get(name) != Some(&service) {
@@ -181,7 +183,7 @@ impl StreamState {
 }
 
 /// Builds a load balancer service with this name and no endpoints.
-fn empty_service(name: &str) -> Service {
+pub(super) fn empty_service(name: &str) -> Service {
     Service {
         name: name.to_owned(),
         app: None,
@@ -235,7 +237,10 @@ impl Session for StateOfTheWorld {
         if updates.is_empty() {
             return None;
         }
-        let resources = updates.iter().map(|service| assignment(service)).collect();
+        let resources = updates
+            .iter()
+            .map(|service| super::quic::keep_flows(assignment(service), &service.name, services))
+            .collect();
         self.stream.record_sent(updates);
         Some(DiscoveryResponse {
             version_info: self.stream.version(),
@@ -295,7 +300,7 @@ impl Session for Incremental {
     fn next_response(&mut self, services: &BTreeMap<String, Arc<Service>>) -> Option<DeltaDiscoveryResponse> {
         let (mut resources, mut sent) = (Vec::new(), Vec::new());
         for service in self.stream.take_updates(services) {
-            let resource = assignment(&service);
+            let resource = super::quic::keep_flows(assignment(&service), &service.name, services);
             let version = digest(&resource.value);
             if self.initial_versions.remove(&service.name).is_some_and(|initial| initial == version) {
                 self.stream.acked.insert(service.name.clone(), Some(service));

@@ -46,7 +46,14 @@ pub(super) fn complete(layout: &Layout<'_>) -> Export {
             text += AWAIT_CHECKS;
         }
     }
-    Export { text, notes: layout.unchecked.iter().cloned().collect() }
+    let notes = layout.frontends.iter().filter(|one| !one.has_sni && !one.routes.is_empty()).map(|one| {
+        format!(
+            "Not all apps on port {} run on the same nodes, and without TLS HAProxy reads the host only from HTTP/1 heads \
+             below 16 KiB. Give a placed app with gRPC or other HTTP/2 clients TLS, or a port of its own.",
+            one.port.port
+        )
+    });
+    Export { text, notes: notes.chain(layout.unchecked.clone()).collect() }
 }
 
 pub(super) fn backends<'a>(services: impl Iterator<Item = &'a Service>) -> String {

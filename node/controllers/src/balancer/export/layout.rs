@@ -14,7 +14,7 @@ use flotilla_spec::{AppSpec, Protocol};
 use super::routing::{self, Routing};
 use crate::balancer::{
     desired::{self, Endpoint, EndpointState, Node, Service},
-    readiness,
+    hosts, readiness,
 };
 
 pub(super) struct Layout<'a> {
@@ -104,7 +104,7 @@ impl<'a> Layout<'a> {
 impl<'a> Frontend<'a> {
     /// `apps` has the service of each app on the port.
     fn new(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
-        let newest = apps.iter().filter_map(|service| routing::spec_of(fleet, service.app.as_ref()?));
+        let newest = apps.iter().filter_map(|service| hosts::spec_of(fleet, service.app.as_ref()?));
         let specs: Vec<_> = newest.chain(apps.iter().filter_map(|service| spec_of(fleet, service))).collect();
         let by_app: BTreeMap<_, _> = apps.iter().map(|service| (service.app.as_ref(), *service)).collect();
         let backend = |app| by_app.get(&app).copied().unwrap_or(port);
@@ -121,7 +121,8 @@ impl<'a> Frontend<'a> {
     /// Without checks, the backend of an app cannot follow it. The nodes that lack the only app of a port refuse
     /// connections, so that of the port does.
     fn unchecked(fleet: &Fleet, port: &'a Service, apps: &[&'a Service]) -> Self {
-        Self::new(fleet, port, if apps.len() > 1 { apps } else { &[] })
+        let is_shared = apps.len() > 1 || routing::specs_on(fleet, port.port_id()).len() > 1;
+        Self::new(fleet, port, if is_shared { apps } else { &[] })
     }
 
     /// Returns the frontend for a program that cannot read a `Host` header, and a note if that loses routes.

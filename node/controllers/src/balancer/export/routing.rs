@@ -9,6 +9,7 @@ use flotilla_raft_store::{Fleet, PortId};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, ProxyMode};
 
 use crate::balancer::{
+    hosts::{self, spec_of},
     names,
     readiness::{is_restricted, ports_of},
 };
@@ -121,17 +122,21 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
             .any(is_dropped)
             .then(|| format!("`{app}` no longer takes PROXY headers: {EXPORT_AGAIN}"))
     });
-    ports.into_iter().filter_map(warning).chain(plain).chain(longer).collect()
+    let closed = apps.iter().filter(|_| has_balancer).filter_map(|app| {
+        let (old, new) = (spec_of(before, app)?, spec_of(after, app)?);
+        let is_public = |listen: &Listen| listen.port != 0 && !listen.address.is_loopback();
+        let mut ports = old.listen.iter().filter(|one| is_public(one)).map(|one| PortId::of(one, one.port));
+        let port = ports.find(|port| !listeners_on(new, *port).any(is_public))?;
+        Some(format!("load balancers will no longer reach `{app}` on port {port}"))
+    });
+    let ambiguous = hosts::ambiguity(after, apps.iter().copied(), |_| true).into_iter();
+    ambiguous.chain(ports.into_iter().filter_map(warning)).chain(plain).chain(closed).chain(longer).collect()
 }
 
-fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {
+pub(super) fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {
     // The owners of an HTTP/3 port are recorded under its TCP port.
     let keys = fleet.members.keys().flat_map(|node| [(*node, port), (*node, PortId::tcp(port.number))]);
     let owners = keys.filter_map(|key| fleet.ports.get(&key)).flat_map(|owners| &owners.apps);
     let specs = owners.collect::<BTreeSet<_>>().into_iter().filter_map(|app| spec_of(fleet, app));
     specs.filter(|spec| listeners_on(spec, port).next().is_some()).collect()
-}
-
-pub(super) fn spec_of<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a AppSpec> {
-    Some(fleet.current_spec(fleet.apps.get(app).filter(|app| !app.deleted)?))
 }

@@ -131,7 +131,7 @@ fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
     assert_eq!(haproxy.text.matches("WAIT_END").count(), 2, "only its clients wait for the first checks");
     assert_has(&nginx.text, "*.example.com tcp_443.shop;");
     assert_has(&envoy.text, "server_names");
-    for Export { text, notes } in [nginx, envoy] {
+    for Export { text, notes } in [haproxy, nginx, envoy] {
         assert!(!text.contains("tcp_443.web"), "{text}");
         assert_has(&notes.concat(), "Not all apps on port 80 run on the same nodes");
     }
@@ -262,4 +262,16 @@ fn envoy_keeps_only_quic_flows_on_a_node_that_leaves() {
     let text = whole(&scenario, Program::Envoy).text;
     assert_has(&text, "/readyz?port=udp:443&draining=degraded");
     assert_eq!(["degraded", "overprovisioning"].map(|word| text.matches(word).count()), [1, 1]);
+}
+
+#[test]
+fn a_port_that_the_balancers_lose_is_a_warning() {
+    for (listen, expected) in [("80, 81", false), ("81", true), (r#""tcp:127.0.0.1:80""#, true)] {
+        let mut scenario = Scenario::default();
+        scenario.deploy("web", "80", "");
+        let before = scenario.log.fleet.clone();
+        scenario.deploy("web", listen, "");
+        let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("web")], true);
+        assert_eq!(warnings.concat().contains("no longer reach `web` on port 80"), expected, "{listen}");
+    }
 }

@@ -178,6 +178,8 @@ fn a_replica_leaves_a_shared_port_once_the_balancers_check_its_app() {
         assert!(!is_held(&scenario));
         check(&mut scenario, N1, &[80], &[80]);
         assert_eq!(is_held(&scenario), is_shared);
+        check(&mut scenario, N1, &[], &[80]);
+        assert_eq!(is_held(&scenario), is_shared, "the balancer restarts");
     }
     for (backend, route, expected) in
         [("tcp_80.web", Route::Up, false), ("tcp_80.web", Route::Possible, true), ("tcp_80", Route::Up, true)]
@@ -189,4 +191,10 @@ fn a_replica_leaves_a_shared_port_once_the_balancers_check_its_app() {
     }
     Arc::make_mut(scenario.report(N1).rotation.checks.as_mut().unwrap()).placed_apps.insert(web.clone());
     assert!(!is_held(&scenario));
+    Arc::make_mut(scenario.report(N1).rotation.checks.as_mut().unwrap()).is_incomplete = true;
+    assert!(is_held(&scenario), "the node has just started");
+    scenario.report(N1).age = REPORT_GAP_MAX;
+    assert!(!is_held(&scenario));
+    check(&mut scenario, N2, &[80], &[80]);
+    assert!(is_held(&scenario), "the node is down");
 }

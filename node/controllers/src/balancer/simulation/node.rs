@@ -28,7 +28,7 @@ use crate::{
         GenerationKey, ProbeKind, ProbeReport, ProbeState, Readiness, RunningState, app_range,
     },
     testing::app,
-    withdrawal::{Targets, is_premature},
+    withdrawal::is_premature,
 };
 
 /// How long a port that no app needs keeps accepting, unless `balancer_delay` is longer.
@@ -58,6 +58,8 @@ pub(super) struct Process {
     pub started_at: Instant,
     pub has_clients: bool,
     pub stats: BTreeMap<GenerationKey, GenerationStats>,
+    /// The leader's state when the process started.
+    fleet_at_start: Fleet,
     served: watch::Sender<LastKnownGood>,
     checks: Arc<SharedChecks>,
     horizon: Duration,
@@ -78,7 +80,7 @@ struct Generation {
 }
 
 impl Node {
-    pub(super) fn start(&mut self, id: NodeId, delay: Duration) {
+    pub(super) fn start(&mut self, id: NodeId, delay: Duration, current: &Fleet) {
         let cluster = self.fleet.cluster.id.clone();
         let identity = Identity { cluster, cluster_name: String::new(), node: id, node_name: String::new() };
         let served = watch::Sender::new(LastKnownGood { identity, fleet: self.fleet.clone() });
@@ -91,7 +93,9 @@ impl Node {
                 stopping.clone(),
                 checks.clone(),
                 Start::Cold,
-            ),
+            )
+            .with_peer_index(current.index),
+            fleet_at_start: current.clone(),
             running,
             stopping,
             started_at: Instant::now(),
@@ -185,14 +189,8 @@ impl Process {
             let is_serving = loaded().any(|(_, one)| one.phase == Phase::Serving);
             let pending =
                 loaded().filter(|(_, one)| gets_clients(one.phase, is_serving)).find_map(|(key, one)| {
-                    let spec = &fleet.generations.get(key)?.spec;
-                    let reports = &plan::target_reports(spec, &one.status(key, me, backends).targets);
-                    Pending::of(
-                        key.1,
-                        Targets { app: fleet.apps.get(name)?, spec, reports },
-                        &one.status(key, me, backends).targets,
-                        self.local.is_catching_up(),
-                    )
+                    let status = one.status(key, me, backends);
+                    Pending::of(fleet, name, key.1, &status.targets, self.local.lag(fleet.index))
                 });
             self.awaited.observe(name, is_serving, pending, now);
         }
@@ -217,6 +215,18 @@ impl Process {
             (Arc::new(self.awaited.incomplete_ports(now)), self.awaited.reason(now));
         self.running.send_replace(state);
         self.assert_upgrade_keeps_rank();
+        self.assert_start_serves_no_replaced_version();
+    }
+
+    /// Only a successor that stays unready ends the wait.
+    fn assert_start_serves_no_replaced_version(&self) {
+        let is_starting = self.started_at.elapsed() < super::RECOVERY;
+        for (name, _) in APPS.iter().filter(|(_, port)| is_starting && self.listening.contains(port)) {
+            let current = self.fleet_at_start.apps.get(&app(name)).and_then(|record| record.serving);
+            for id in self.routes.get(&app(name)).into_iter().flat_map(|(ids, _)| ids) {
+                assert!(Some(*id) >= current, "{name} starts with {id} instead of {current:?}");
+            }
+        }
     }
 
     fn assert_upgrade_keeps_rank(&self) {

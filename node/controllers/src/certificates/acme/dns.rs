@@ -1,6 +1,6 @@
 //! Runs the operator's DNS hook for `dns-01` challenges: `PROGRAM set|unset _acme-challenge.HOST VALUE`.
 
-use std::{process::Stdio, time::Duration};
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_raft_store::{Challenge, OpenOrder};
@@ -38,7 +38,7 @@ impl AcmeClient {
         let name = format!("_acme-challenge.{}", host.trim_start_matches("*."));
         let value = URL_SAFE_NO_PAD.encode(Sha256::digest(&challenge.answer));
         let mut command = tokio::process::Command::new(program);
-        let run = command.args([action, &name, &value]).stdin(Stdio::null()).kill_on_drop(true).output();
+        let run = crate::host::program::output(command.args([action, &name, &value]));
         let reason = match tokio::time::timeout(TIMEOUT, run).await {
             Ok(Ok(output)) if output.status.success() => return Ok(()),
             Ok(Ok(output)) => {

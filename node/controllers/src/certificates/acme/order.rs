@@ -74,11 +74,7 @@ impl AcmeClient {
         let mut order = session.account.order(open.url.clone()).await.map_err(failed)?;
         if order.state().status == OrderStatus::Pending {
             self.request_validation(&mut order, &open, session.settings(), host).await?;
-            match order.poll_ready(&POLL_POLICY).await {
-                // The challenge has a more specific error than the order; it is fetched below.
-                Ok(_) | Err(Error::Api(_)) if order.state().status != OrderStatus::Pending => {}
-                result => drop(result.map_err(failed)?),
-            }
+            await_validation(&mut order, &POLL_POLICY).await?;
         }
         if order.state().status == OrderStatus::Invalid {
             return Err(invalid_order_failure(&mut order).await);
@@ -317,21 +313,40 @@ fn to_challenge_type(kind: ChallengeKind) -> ChallengeType {
     }
 }
 
-async fn invalid_order_failure(order: &mut Order) -> Failure {
-    let (url, order_error) = (order.url().to_owned(), order.state().error.clone());
+async fn await_validation(order: &mut Order, policy: &RetryPolicy) -> Result<(), Failure> {
+    let error = match order.poll_ready(policy).await {
+        Ok(_) => return Ok(()),
+        // The challenge has a more specific error than the order; the caller fetches it.
+        Err(Error::Api(_)) if order.state().status != OrderStatus::Pending => return Ok(()),
+        Err(error) => error,
+    };
+    // A CA may keep a failed challenge open for retries (RFC 8555 §8.2).
+    let failure = if matches!(error, Error::Timeout(_)) { challenge_failure(order).await } else { None };
+    Err(failure.unwrap_or_else(|| Failure::from_acme_error(order.url(), error)))
+}
+
+async fn challenge_failure(order: &mut Order) -> Option<Failure> {
     let mut authorizations = order.authorizations();
     while let Some(Ok(mut authorization)) = authorizations.next().await {
         // The cached authorization predates the validation and lacks its result.
         let Ok(state) = authorization.refresh().await else { continue };
         let mut failed =
             state.challenges.iter().filter_map(|challenge| Some((&challenge.url, challenge.error.as_ref()?)));
-        if let Some((url, problem)) = failed.next() {
-            return Failure::from_problem(url, problem);
+        if let Some((url, problem)) = failed.find(|(_, it)| it.r#type.is_some() || it.detail.is_some()) {
+            return Some(Failure::from_problem(url, problem));
         }
     }
-    match order_error {
-        Some(problem) => Failure::from_problem(&url, &problem),
-        None => Failure::new(Cause::Rejected, format!("the CA has marked {url} invalid, without a reason")),
+    None
+}
+
+async fn invalid_order_failure(order: &mut Order) -> Failure {
+    let url = order.url().to_owned();
+    match (challenge_failure(order).await, &order.state().error) {
+        (Some(failure), _) => failure,
+        (None, Some(problem)) => Failure::from_problem(&url, problem),
+        (None, None) => {
+            Failure::new(Cause::Rejected, format!("the CA has marked {url} invalid, without a reason"))
+        }
     }
 }
 
@@ -344,6 +359,10 @@ fn signing_request(key: &[u8], host: &str) -> anyhow::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+    use instant_acme::{Account, BodyWrapper, BytesResponse, HttpClient};
+    use serde_json::{Value, json};
+
     use super::*;
 
     #[test]
@@ -369,6 +388,42 @@ mod tests {
         ] {
             let result = check_issued("a.test", "url", issued, current, 100).map_err(|failure| failure.cause);
             assert_eq!(result, expected, "{issued:?} in place of {current:?}");
+        }
+    }
+
+    /// A CA that responds with one document, which is a directory, an order and an authorization at once.
+    struct FixedCa(Value);
+
+    impl HttpClient for FixedCa {
+        fn request(
+            &self,
+            _: http::Request<BodyWrapper<Bytes>>,
+        ) -> futures_util::future::BoxFuture<'static, Result<BytesResponse, Error>> {
+            let body = http_body_util::Full::new(Bytes::from(self.0.to_string()));
+            Box::pin(async {
+                Ok(http::Response::builder().header("replay-nonce", "n").body(body).unwrap().into())
+            })
+        }
+    }
+
+    #[tokio::test]
+    async fn a_challenge_that_stays_open_with_an_error_ends_its_order() {
+        for (error, cause) in [
+            (json!({ "detail": "blocked" }), Cause::Rejected),
+            (json!({}), Cause::Temporary),
+            (json!(null), Cause::Temporary),
+        ] {
+            let (url, key) = ("https://ca.test/", KeyPair::generate().unwrap().serialize_der());
+            let ca = FixedCa(json!({
+                "newNonce": url, "newAccount": url, "newOrder": url, "finalize": url, "authorizations": [url],
+                "status": "pending", "identifier": { "type": "dns", "value": "a.test" },
+                "challenges": [{ "type": "http-01", "url": url, "token": "t", "status": "processing", "error": error }],
+            }));
+            let account =
+                Account::builder_with_http(Box::new(ca)).from_parts(url.into(), key.into(), url.into());
+            let mut order = account.await.unwrap().order(url.into()).await.unwrap();
+            let policy = RetryPolicy::new().initial_delay(Duration::from_millis(1)).timeout(Duration::ZERO);
+            assert_eq!(await_validation(&mut order, &policy).await.unwrap_err().cause, cause);
         }
     }
 }

@@ -717,7 +717,10 @@ impl ActiveRollout<'_> {
         let mut elapsed = self.view.now.since(self.rollout.progressed.max(certified));
         // A canary may have waited for its promotion for longer than the deadline, and must survive a restart of its
         // node. The time counts from the node's return; `down_during_shift` limits how long it may be down.
-        for (node, _) in self.rollout.steps.iter().filter(|(node, step)| self.in_flight(**node, step)) {
+        let steps = &self.rollout.steps;
+        let is_held =
+            self.waits_for_promotion(self.percents()[0]) && steps.values().all(|step| *step == Step::Ready);
+        for (node, _) in steps.iter().filter(|(node, step)| is_held || self.in_flight(**node, step)) {
             elapsed = elapsed.min(
                 self.view.observed.live(*node).map_or(Duration::ZERO, |node_report| node_report.live_for),
             );

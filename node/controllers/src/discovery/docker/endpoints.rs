@@ -6,6 +6,7 @@ use std::{
 };
 
 use flotilla_proxy::config::Family;
+use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -107,6 +108,9 @@ struct Config {
     labels: Option<BTreeMap<String, String>>,
     #[serde(default)]
     exposed_ports: Option<BTreeMap<String, Value>>,
+    /// A name or a number.
+    #[serde(default)]
+    stop_signal: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -147,6 +151,13 @@ struct PortBinding {
 }
 
 impl ContainerDetails {
+    /// Returns the number of the signal that `docker stop` sends first.
+    pub(super) fn stop_signal(&self) -> i32 {
+        let text = self.config.stop_signal.to_string().to_ascii_uppercase();
+        let name = text.trim_matches('"').trim_start_matches("SIG");
+        name.parse().unwrap_or_else(|_| format!("SIG{name}").parse().unwrap_or(Signal::SIGTERM) as i32)
+    }
+
     /// Returns the port in the container's `flotilla.port` label, if it has that label. Fails if it is not a port.
     pub(super) fn labeled_port(&self) -> Result<Option<u16>, String> {
         let Some(text) = label(&self.config, PORT_LABEL) else { return Ok(None) };
@@ -434,5 +445,14 @@ mod tests {
         check("10.1.0.1", None, true, false, "127.0.0.1:8080");
         // The node runs in a container of the rootless engine.
         check("10.2.0.3", None, true, false, "10.2.0.7:80");
+    }
+
+    #[test]
+    fn a_stop_signal_is_a_name_or_a_number() {
+        let signals = [json!(null), json!("SIGQUIT"), json!("int"), json!("9"), json!(3)].map(|signal| {
+            let details = json!({ "State": { "Running": true }, "Config": { "StopSignal": signal } });
+            serde_json::from_value::<ContainerDetails>(details).unwrap().stop_signal()
+        });
+        assert_eq!(signals, [15, 3, 2, 9, 3]);
     }
 }

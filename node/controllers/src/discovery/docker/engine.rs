@@ -1,6 +1,9 @@
 //! A minimal client for the Docker Engine API.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use flotilla_proxy::upstream::one_shot::ResponseBody;
@@ -71,7 +74,7 @@ impl Engine {
     pub(super) async fn events(&self) -> anyhow::Result<EventStream> {
         let filter = json!({ "type": ["container", "network"] });
         let path = format!("/events?filters={}", percent_encode(&filter.to_string()));
-        self.client.stream(&path).await.map(EventStream)
+        self.client.stream(&path).await.map(|body| EventStream { body, stopping: BTreeSet::new() })
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
@@ -83,7 +86,11 @@ impl Engine {
 }
 
 /// The Docker engine's stream of events.
-pub(super) struct EventStream(ResponseBody);
+pub(super) struct EventStream {
+    body: ResponseBody,
+    /// The containers that have been sent their stop signal, which an inspection does not show.
+    pub(super) stopping: BTreeSet<String>,
+}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
@@ -105,18 +112,28 @@ impl EventStream {
     /// Waits for an event of a container that has the labels or is known. Returns false if the stream has ended.
     pub(super) async fn wait_for_event(&mut self, query: &Query, known: &Containers) -> bool {
         loop {
-            let Some(Ok(frame)) = self.0.frame().await else { return false };
-            let mut lines = frame.data_ref().into_iter().flat_map(|text| text.split(|&byte| byte == b'\n'));
-            if lines.any(|line| !line.trim_ascii().is_empty() && is_relevant(line, query, known)) {
+            let Some(Ok(frame)) = self.body.frame().await else { return false };
+            let lines = frame.data_ref().into_iter().flat_map(|text| text.split(|&byte| byte == b'\n'));
+            let lines = lines.filter(|line| !line.trim_ascii().is_empty());
+            if lines.filter(|line| record(line, query, known, &mut self.stopping)).count() > 0 {
                 return true;
             }
         }
     }
 }
 
-fn is_relevant(line: &[u8], query: &Query, known: &Containers) -> bool {
+/// Applies an event to `stopping`, and returns whether it is relevant.
+fn record(line: &[u8], query: &Query, known: &Containers, stopping: &mut BTreeSet<String>) -> bool {
     // A part of an event only costs a listing.
     let Ok(Event { action, actor }) = serde_json::from_slice(line) else { return true };
+    let signal = actor.attributes.get("signal").and_then(|signal| signal.parse::<i32>().ok());
+    match (action.as_str(), known.get(&actor.id)) {
+        ("kill", Some(Ok(Some(it)))) if signal == Some(it.stop_signal) => {
+            stopping.insert(actor.id.clone());
+        }
+        ("start", _) => _ = stopping.remove(&actor.id),
+        _ => {}
+    }
     let container = actor.attributes.get("container").unwrap_or(&actor.id);
     // Health checks generate `exec_*` events constantly, and they do not change a container's state.
     !action.starts_with("exec_")
@@ -144,8 +161,8 @@ mod tests {
         ] {
             let event =
                 json!({ "Action": action, "Actor": { "ID": id, "Attributes": attributes } }).to_string();
-            assert_eq!(is_relevant(event.as_bytes(), &query, &known), expected, "{event}");
+            assert_eq!(record(event.as_bytes(), &query, &known, &mut BTreeSet::new()), expected, "{event}");
         }
-        assert!(is_relevant(b"{\"Action\":", &query, &known));
+        assert!(record(b"{\"Action\":", &query, &known, &mut BTreeSet::new()));
     }
 }

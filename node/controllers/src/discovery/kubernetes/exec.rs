@@ -4,7 +4,6 @@
 use std::{
     io::ErrorKind,
     path::{Path, PathBuf},
-    process::Stdio,
     time::Duration,
 };
 
@@ -18,7 +17,10 @@ use tokio::{
 };
 
 use super::kubeconfig::field;
-use crate::{discovery::client::error_message, host::clock};
+use crate::{
+    discovery::client::error_message,
+    host::{clock, program},
+};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum time between two runs, however many targets ask and whatever the result was.
@@ -115,8 +117,9 @@ impl Plugin {
 
     async fn run(&self) -> anyhow::Result<Credential> {
         let mut command = Command::new(&self.command);
-        command.args(&self.arguments).envs(self.environment.clone()).stdin(Stdio::null()).kill_on_drop(true);
-        let output = timeout(TIMEOUT, command.output()).await.map_err(|_| anyhow!("timed out"))?;
+        command.args(&self.arguments).envs(self.environment.clone());
+        let output =
+            timeout(TIMEOUT, program::output(&mut command)).await.map_err(|_| anyhow!("timed out"))?;
         let output = output.map_err(|error| match (error.kind(), &self.install_hint) {
             (ErrorKind::NotFound, Some(hint)) => anyhow!("it was not found; {hint}"),
             (ErrorKind::NotFound, None) => {

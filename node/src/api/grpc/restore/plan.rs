@@ -158,6 +158,11 @@ impl RestorePlanner<'_> {
     ) -> Vec<RestoreApp> {
         let mut wanted = Vec::new();
         for app in live_apps(self.backup) {
+            if !is_restorable(self.backup, app) {
+                let reason = "it is not restored, because none of its rollouts succeeded".to_owned();
+                self.warn(&format!("app {}", app.spec.name), reason);
+                continue;
+            }
             let RestoredVersion { spec, number, mut history } = version_of(self.backup, app);
             if let Some(unchanged) = already_serving(&self.fleet, spec) {
                 self.plan.apps.push(unchanged);
@@ -352,6 +357,13 @@ fn already_serving(fleet: &Fleet, spec: &AppSpec) -> Option<AppChanged> {
 
 pub(super) fn live_apps(fleet: &Fleet) -> impl Iterator<Item = &App> {
     fleet.apps.values().map(AsRef::as_ref).filter(|app| !app.deleted)
+}
+
+/// Whether an app was serving, or was about to.
+pub(super) fn is_restorable(backup: &Fleet, app: &App) -> bool {
+    let state = backup.newest_rollout(&app.spec.name).map(|(_, rollout)| rollout.state);
+    !app.deleted
+        && (app.serving.is_some() || matches!(state, Some(RolloutState::Progressing | RolloutState::Paused)))
 }
 
 fn is_absent(fleet: &Fleet, app: &AppName) -> bool {

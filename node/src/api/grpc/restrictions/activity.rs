@@ -22,7 +22,7 @@ use crate::{
         grpc::fleet::{app_name, find_visible_app, is_unreachable},
     },
     error::status,
-    raft::peer::channel::PeerChannel,
+    raft::{elections::is_voter, peer::channel::PeerChannel},
     restrictions::draining_activity,
 };
 
@@ -117,8 +117,15 @@ async fn query_all(call: &Call, request: PeerActivityRequest) -> Activity {
     let mut nodes: Vec<_> =
         call.fleet.current_members().map(|(node, member)| (node, member.name.clone())).collect();
     nodes.sort_by(|(_, one), (_, other)| one.cmp(other));
-    let queries = nodes.into_iter().map(|(node, name)| query(call, node, name, request.clone()));
-    Activity { nodes: join_all(queries).await }
+    let queries = nodes.iter().map(|(node, name)| query(call, *node, name.clone(), request.clone()));
+    let mut all = join_all(queries).await;
+    let voters = nodes.iter().zip(&all).filter(|((node, _), _)| is_voter(call.caller.replica(), *node));
+    let (down, up): (Vec<_>, Vec<_>) = voters.partition(|(_, activity)| activity.down);
+    // The others may have a quorum, and this node may be the one that is cut off.
+    if down.len() > up.len() {
+        all.iter_mut().for_each(|activity| activity.down = false);
+    }
+    Activity { nodes: all }
 }
 
 async fn query(call: &Call, node: NodeId, name: String, request: PeerActivityRequest) -> NodeActivity {

@@ -50,7 +50,8 @@ pub(super) async fn get(
     let traffic = fleet.traffic(replica.me(), &app.spec.name);
     let is_exempt =
         query.check && is_in_use && traffic.is_some_and(|it| lacks(it.newest) && it.rest.is_none_or(lacks));
-    let here = async { local(shared, query, targets).await.filter(|_| !is_exempt) };
+    let pool = request.metadata().get(flotilla_api::POOL_KEY).and_then(|pool| pool.to_str().ok());
+    let here = async { local(shared, query, pool, targets).await.filter(|_| !is_exempt) };
     if forward::is_forwarded(&request) {
         return Ok(TargetActivity { nodes: Vec::from_iter(here.await), known: is_listed });
     }
@@ -74,10 +75,11 @@ pub(super) async fn get(
 async fn local(
     shared: &NodeContext,
     GetTargetActivityRequest { app, check, .. }: &GetTargetActivityRequest,
+    pool: Option<&str>,
     targets: BTreeSet<String>,
 ) -> Option<TargetActivityOnNode> {
     let usage = shared.proxy.target_usage(app, &targets).await;
-    let health = if *check { shared.proxy.check_targets(app, &targets).await } else { Ok(()) };
+    let health = if *check { shared.proxy.check_targets_in(app, pool, &targets).await } else { Ok(()) };
     let query = draining_activity::Query { app: app.clone(), abort: false, targets };
     let draining = draining_activity::query_all(&shared.config.data_dir, &query).await;
     let in_flight = usage.in_flight + draining.iter().map(|old| old.requests + old.sessions).sum::<u64>();

@@ -2,6 +2,7 @@
 
 import { ApiError, request } from "./api.js";
 import { byId, setText } from "./dom.js";
+import { state } from "./state.js";
 
 const NOTICE_MS = 6000;
 const ROLES = ["none", "viewer", "deployer", "operator", "admin"];
@@ -31,11 +32,13 @@ function confirmAction({ title, text, yes }) {
   return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue === "yes"), { once: true }));
 }
 
+const lastNodeWarning = (apps) => (apps.length > 0 ? ` It is the last node that can serve ${apps.join(", ")}: client requests will fail.` : "");
+
 async function confirmAndPost(confirmation, path, body, successText) {
   if (!(await confirmAction(confirmation))) return;
   try {
-    await request("POST", path, body);
-    showNotice(successText);
+    const reply = await request("POST", path, body);
+    showNotice(successText + lastNodeWarning(reply.drain?.lastOf ?? []));
   } catch (error) {
     showNotice(error instanceof ApiError ? `${error.message}. ${error.help}` : "The node did not respond. Check whether the change was applied before you retry.");
   }
@@ -48,7 +51,7 @@ const ROLLOUT_ACTIONS = {
   abort: ["Abort", (app, to, from) => [from ? `All traffic of ${app} will return to version ${from}.` : `Version ${to} of ${app} will be abandoned.`, "The rollout was aborted."]],
 };
 
-export const rolloutActions = (state) => (state === "paused" ? ["resume", "abort"] : ["pause", "promote", "abort"]);
+export const rolloutActions = (phase) => (phase === "paused" ? ["resume", "abort"] : ["pause", "promote", "abort"]);
 export const actionLabel = (action) => ROLLOUT_ACTIONS[action][0];
 
 export function controlRollout({ app, fromVersion, toVersion }, action) {
@@ -66,8 +69,11 @@ export function rollBack(app, to, ifVersion) {
   return confirmAndPost(confirmation, `/v1/apps/${encodeURIComponent(app)}/rollback`, { to, ifVersion }, `${app} is rolling back to version ${to}.`);
 }
 
-export function drain(node, isLeader) {
-  const text = `${node} will finish its open sessions and receive no new ones. ${isLeader ? "Leadership will move to another node. " : ""}The other nodes will serve its apps.`;
+export async function drain(node, isLeader) {
+  const { ports } = await request("GET", "/v1/ports").catch(() => ({ ports: [] }));
+  const apps = new Set(ports.filter((port) => port.node === node).map(({ app }) => app));
+  const warning = lastNodeWarning([...apps].filter((app) => state.apps?.get(app)?.nodesFit <= 1));
+  const text = `${node} will finish its open sessions and receive no new ones.${isLeader ? " Leadership will move to another node." : ""}${warning}`;
   return confirmAndPost({ title: `Drain ${node}?`, text, yes: "Drain" }, `/v1/nodes/${encodeURIComponent(node)}`, { action: "drain" }, `${node} is draining.`);
 }
 

@@ -186,6 +186,14 @@ fn a_missing_service_is_sent_empty_and_one_with_unknown_endpoints_is_deferred() 
 }
 
 #[test]
+fn a_node_without_a_leader_empties_no_service() {
+    let mut session = StateOfTheWorld::new(0);
+    session.handle_request(request(&["new", "web"], "", None));
+    assert_eq!(session.next_response(&services(&[(1, Ready)])).unwrap().resources.len(), 1);
+    assert!(session.next_response(&BTreeMap::new()).is_none());
+}
+
+#[test]
 fn other_resource_types_on_an_aggregated_stream_are_ignored() {
     let mut session = StateOfTheWorld::new(3);
     let other = "type.googleapis.com/envoy.config.cluster.v3.Cluster".to_owned();

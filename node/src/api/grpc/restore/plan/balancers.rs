@@ -1,12 +1,11 @@
 //! Plans how to restore the load balancers of a backup.
 //!
-//! A balancer has one owner. The cluster that wrote the backup may still be running, so any other cluster gets its
-//! balancers inactive.
+//! A balancer has one owner. Another cluster may manage it by now, so it is restored inactive, and one that exists is kept.
 
 use flotilla_raft_store::{Balancer, Change, DeferredBalancer, RestoreChange};
 use flotilla_spec::AppName;
 
-use super::{RestorePlanner, is_absent, is_same_cluster};
+use super::{RestorePlanner, is_absent, is_restorable};
 
 impl RestorePlanner<'_> {
     pub(super) fn report_exports(&mut self, before: &flotilla_raft_store::Fleet) {
@@ -17,21 +16,22 @@ impl RestorePlanner<'_> {
     }
 
     pub(super) fn restore_balancers(&mut self) {
-        let (backup, is_foreign) = (self.backup, !is_same_cluster(&self.fleet, self.backup));
+        let backup = self.backup;
         let active =
             backup.balancers.iter().filter(|(name, _)| !backup.deferred_balancers.contains_key(*name));
         let active = active.map(|(name, balancer)| {
-            (name, balancer.as_ref(), balancer.bound_node().map(|node| backup.node_name(node)), false)
+            (name, balancer.as_ref(), balancer.bound_node().map(|node| backup.node_name(node)))
         });
         let deferred = backup.deferred_balancers.iter();
-        let deferred = deferred
-            .map(|(name, one)| (name, &one.balancer, one.node_name().map(str::to_owned), one.is_inactive()));
-        for (name, saved, node, was_inactive) in active.chain(deferred) {
-            let is_missing = |app: &&AppName| is_absent(&self.fleet, app) && !is_absent(backup, app);
+        let deferred = deferred.map(|(name, one)| (name, &one.balancer, one.node_name().map(str::to_owned)));
+        for (name, saved, node) in active.chain(deferred) {
+            let is_missing = |app: &&AppName| {
+                is_absent(&self.fleet, app)
+                    && backup.apps.get(*app).is_some_and(|app| is_restorable(backup, app))
+            };
             let restored = match saved.apps.iter().find(is_missing) {
                 Some(app) => Err(format!("it is for app {app}, which is not restored")),
-                None if is_foreign || was_inactive => self.restore_inactive(name, saved, node.as_deref()),
-                None => self.restore_active(name, saved, node),
+                None => self.restore_inactive(name, saved, node.as_deref()),
             };
             if let Err(reason) = restored {
                 self.add_missing(&format!("balancer {name}"), reason);
@@ -40,22 +40,6 @@ impl RestorePlanner<'_> {
     }
 
     /// `node` is the name of the node that the balancer is bound to, because node ids differ between clusters.
-    fn restore_active(&mut self, name: &str, saved: &Balancer, node: Option<String>) -> Result<(), String> {
-        let balancer = match node.map(|node| self.fleet.member_named(&node).ok_or(node)) {
-            None => saved.clone(),
-            Some(Ok(member)) => saved.bound_to(member),
-            Some(Err(node)) => {
-                let reason = format!("it becomes active when node {node} joins");
-                return self.defer(name, DeferredBalancer { node, balancer: saved.clone() }, reason);
-            }
-        };
-        if self.fleet.balancers.get(name).is_none_or(|current| **current != balancer) {
-            self.attempt(Change::PutBalancer { name: name.to_owned(), balancer, replace: true })?;
-            self.plan.balancers.push(name.to_owned());
-        }
-        Ok(())
-    }
-
     fn restore_inactive(&mut self, name: &str, saved: &Balancer, node: Option<&str>) -> Result<(), String> {
         if let Some(current) = self.fleet.balancers.get(name) {
             let member = node.and_then(|node| self.fleet.member_named(node));
@@ -67,14 +51,14 @@ impl RestorePlanner<'_> {
             }
             return Ok(());
         }
+        if self.fleet.deferred_balancers.get(name).is_some_and(|current| !current.is_inactive()) {
+            return Ok(());
+        }
         let reason = format!(
             "it is inactive, because another cluster may still manage it; to take it over, run `flotilla balancer \
              activate {name}`"
         );
-        self.defer(name, DeferredBalancer::inactive(saved.clone(), node), reason)
-    }
-
-    fn defer(&mut self, name: &str, deferred: DeferredBalancer, reason: String) -> Result<(), String> {
+        let deferred = DeferredBalancer::inactive(saved.clone(), node);
         if self.fleet.deferred_balancers.get(name) != Some(&deferred) {
             self.attempt(Change::Restore(RestoreChange::DeferBalancer { name: name.to_owned(), deferred }))
                 .map_err(|error| format!("it cannot be active now, and {error}"))?;

@@ -1,5 +1,6 @@
 use flotilla_raft_store::{
-    Balancer, BalancerKind, Haproxy, Member, Step, Transition, WallClockOffset, codec,
+    Balancer, BalancerKind, DeferredBalancer, Haproxy, Member, RestoreChange, Step, Transition,
+    WallClockOffset, codec,
 };
 
 use super::*;
@@ -201,7 +202,12 @@ fn objects_that_need_a_node_that_has_not_joined_are_reported() {
     let plan = plan(&new.0.fleet, None, &old.0.fleet, &Keyring::default(), new.now(), no_node);
     let missing: Vec<_> = plan.missing.iter().map(|missing| missing.item.as_str()).collect();
     assert_eq!(missing, ["app web"]);
-    assert_eq!(warnings(&new.restore(&old.0.fleet)), ["balancer edge: it becomes active when node n2 joins"]);
+    new.restore(&old.0.fleet);
+    // An earlier version stored the balancer like this, to become active with its node.
+    let deferred =
+        DeferredBalancer { node: "n2".to_owned(), balancer: Balancer::clone(&old.0.fleet.balancers["edge"]) };
+    new.0.apply(Change::Restore(RestoreChange::DeferBalancer { name: "edge".to_owned(), deferred })).unwrap();
+    assert_eq!(warnings(&new.restore(&old.0.fleet)), [""; 0]);
     assert!(new.0.fleet.balancers.is_empty());
     assert_eq!(codec::decode_fleet(&codec::encode_fleet(&new.0.fleet)).as_ref(), Ok(&new.0.fleet));
 
@@ -294,7 +300,6 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
             new.0.apply(change.clone()).unwrap();
         }
         assert_eq!(new.restore(&old.0.fleet).missing, []);
-        let n2 = new.join("n2");
         let (fleet, shop) = (&new.0.fleet, &new.0.fleet.apps[&app("shop")]);
         assert_eq!(
             (new.port("shop", LOCAL_NODE), new.port("admin", LOCAL_NODE), shop.version),
@@ -302,7 +307,7 @@ fn a_restore_that_is_interrupted_after_any_change_is_completed_by_the_next() {
         );
         assert_eq!((shop.is_drained(&target), shop.targets[&target].weight), (true, Some(7)));
         assert_eq!(manual_scale(&fleet.apps[&app("admin")]), replicas);
-        assert_eq!(fleet.balancers["edge"].bound_node(), Some(n2));
+        assert_eq!(fleet.deferred_balancers["edge"].node_name(), Some("n2"));
     }
 }
 
@@ -460,5 +465,25 @@ fn a_restore_gives_no_owner_a_spec_of_another() {
                 "{old:?} {new:?} {versions:?}"
             );
         }
+    }
+}
+
+#[test]
+fn a_restore_starts_no_aborted_app_and_changes_no_active_balancer() {
+    let put = |port| {
+        let kind = BalancerKind::AgentCheck { port };
+        let balancer = Balancer { apps: [app("shop")].into(), min_interval: std::time::Duration::ZERO, kind };
+        Change::PutBalancer { name: "edge".to_owned(), balancer, replace: true }
+    };
+    let mut cluster = TestCluster::new();
+    let generation = cluster.apply_app("shop", "80", "");
+    cluster.0.apply(put(7402)).unwrap();
+    cluster.coordinate(Transition::RollBack { app: app("shop"), generation, reason: String::new() });
+    let backup = cluster.0.fleet.clone();
+    cluster.0.apply(put(7403)).unwrap();
+    for mut cluster in [cluster, TestCluster::new()] {
+        let (before, plan) = (cluster.0.fleet.clone(), cluster.restore(&backup));
+        assert_eq!((plan.warnings.len(), plan.missing.len()), (2, 0), "{plan:?}");
+        assert_eq!((cluster.0.fleet.apps, cluster.0.fleet.balancers), (before.apps, before.balancers));
     }
 }

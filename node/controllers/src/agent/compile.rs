@@ -1,0 +1,120 @@
+//! Compiles a config generation and loads it into the proxy.
+
+use std::time::Duration;
+
+use flotilla_proxy::{Compiled, config::Additions};
+use flotilla_raft_store::{Desired, Fleet, spec_digest};
+use futures_util::future::BoxFuture;
+
+use super::{Agent, GenerationKey, plan::CompiledDigests, state::GenerationRejection, translate};
+use crate::security;
+
+/// Timeout for compiling one version of an app's configuration, which normally takes milliseconds. Without a timeout,
+/// one slow compilation would keep all other apps from being compiled.
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for compiling an app with WebAssembly filters, which takes a second per megabyte of module plus filter
+/// start-up.
+const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct Compilation {
+    key: GenerationKey,
+    ports: Vec<u16>,
+    pub(super) result: Result<(Compiled, CompiledDigests), GenerationRejection>,
+}
+
+impl Agent {
+    /// Filters that are not needed yet are compiled in the background, so that drains, revocations and other apps do not
+    /// wait for them.
+    pub(super) async fn start_preparing(
+        &mut self,
+        fleet: &Fleet,
+        key: GenerationKey,
+    ) -> Result<(), GenerationRejection> {
+        let can_wait =
+            fleet.assignment(self.me, &key.0, key.1).is_some_and(|it| it.desired == Desired::Prepare);
+        if !can_wait || fleet.generations.get(&key).is_none_or(|it| it.spec.filter.is_empty()) {
+            return self.prepare(fleet, key).await;
+        }
+        if self.compilation.is_empty() {
+            let compiling = self.compile(fleet, key.clone()).await?;
+            self.compilation.spawn(compiling);
+        }
+        self.compiling.insert(key);
+        Ok(())
+    }
+
+    pub(super) async fn finish_compilation(&mut self, done: Compilation) {
+        let (fleet, key) = (self.applied_fleet.clone(), done.key.clone());
+        self.compiling.remove(&key);
+        self.dirty.insert(key.0.clone());
+        if let Some(assignment) = fleet.assignment(self.me, &key.0, key.1)
+            && matches!(assignment.desired, Desired::Prepare | Desired::Serve)
+            && assignment.ports == done.ports
+            && let Err(rejection) = self.load(done).await
+        {
+            self.reject(&key, assignment.index, rejection);
+        }
+    }
+
+    pub(super) async fn prepare(
+        &mut self,
+        fleet: &Fleet,
+        key: GenerationKey,
+    ) -> Result<(), GenerationRejection> {
+        let compiling = self.compile(fleet, key).await?;
+        self.load(compiling.await).await
+    }
+
+    async fn load(&mut self, done: Compilation) -> Result<(), GenerationRejection> {
+        let (compiled, digests) = done.result?;
+        self.proxy.prepare_compiled(compiled).await?;
+        self.records.get_or_default(done.key).runtime.compiled = Some(digests);
+        Ok(())
+    }
+
+    /// Starts to compile on a blocking thread, so that a hang or a panic only causes that generation to be rejected.
+    pub(super) async fn compile(
+        &mut self,
+        fleet: &Fleet,
+        key: GenerationKey,
+    ) -> Result<BoxFuture<'static, Compilation>, String> {
+        let assignment = self.stand_ins.assignments.get(&key).or(fleet.assignment(self.me, &key.0, key.1));
+        let (Some(generation), Some(assignment)) = (fleet.generations.get(&key), assignment) else {
+            return Err("the generation was not found in the fleet".to_owned());
+        };
+        let (spec, ports) = (generation.spec.clone(), assignment.ports.clone());
+        let code = self.modules.load(fleet, &spec).await?;
+        let config = translate::translate(&spec, key.1, &ports, &code, &self.node_settings);
+        let config = translate::with_version(config, fleet, &key.0);
+        let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
+        let additions = Additions::from_spec(&spec, &self.node_settings.secrets);
+        let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
+        let compiling = tokio::task::spawn_blocking(move || {
+            #[cfg(feature = "test-hooks")]
+            crate::failpoints::trigger(crate::failpoints::Failpoint::Compile, &spec.labels, &|| {});
+            trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
+            let compiled = proxy.compile_with(config, additions).map_err(|err| err.to_string())?;
+            let digests = CompiledDigests { spec: spec_digest(&spec), proxy: compiled.digest() };
+            Ok::<_, String>((compiled, digests))
+        });
+        Ok(Box::pin(async move {
+            // Compiling the generation again would fail in the same way.
+            let permanent = |reason: String| Err(GenerationRejection { is_permanent: true, ..reason.into() });
+            let result = match tokio::time::timeout(time_limit, compiling).await {
+                Ok(Ok(result)) => result.map_err(GenerationRejection::from),
+                Ok(Err(panic)) => permanent(format!("compilation panicked: {}", panic_message(panic))),
+                Err(_) => permanent(format!(
+                    "compilation timed out after {}",
+                    humantime::format_duration(time_limit)
+                )),
+            };
+            Compilation { key, ports, result }
+        }))
+    }
+}
+
+fn panic_message(panic: tokio::task::JoinError) -> String {
+    let Ok(payload) = panic.try_into_panic() else { return "the task was cancelled".to_owned() };
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("no panic message").to_owned()
+}
