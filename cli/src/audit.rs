@@ -33,7 +33,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut request = WatchAuditRequest { after: 0, follow: args.follow };
-    let mut client = globals.client();
+    let mut client = globals.majority_client().await;
     if !args.follow {
         let reply = client.read(async |channel| {
             let mut stream = cluster(channel).watch_audit(request).await?.into_inner();

@@ -94,7 +94,7 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
         return report_empty_file(&globals.output);
     }
     let call = async |channel| restrictions(channel).add_bans(request.clone()).await;
-    let changed = globals.client().write(globals.request_timeout(), call).await?;
+    let changed = globals.majority_client().await.write(globals.request_timeout(), call).await?;
     let banned = match &request.networks[..] {
         [network] => network
             .parse::<ipnet::IpNet>()
@@ -113,7 +113,7 @@ async fn remove(args: RemoveArgs, globals: &GlobalArgs) -> Result<Exit, Failure>
         return report_empty_file(&globals.output);
     }
     let call = async |channel| restrictions(channel).remove_bans(request.clone()).await;
-    let changed = globals.client().write(globals.request_timeout(), call).await?;
+    let changed = globals.majority_client().await.write(globals.request_timeout(), call).await?;
     print_change(&globals.output, &changed, format!("✓ removed {}", plural(changed.count as usize, "ban")))
 }
 

@@ -170,6 +170,15 @@ impl GlobalArgs {
         Ok(client)
     }
 
+    /// Returns a client for a call that needs no leader. It prefers a node that has one, which reaches the majority.
+    pub(crate) async fn majority_client(&self) -> Client {
+        let client = self.client();
+        if self.addresses.len() > 1 {
+            drop(client.find_leader().await);
+        }
+        client
+    }
+
     pub(crate) fn client(&self) -> Client {
         let client = match &self.token_context {
             Some(context) => Client::with_only(&self.addresses, context.clone()),

@@ -190,7 +190,15 @@ async fn no_wait_declares_the_only_live_server_idle() {
     let patterns = hosts.map(|host| format!("{host}:*"));
     let named = [format!("localhost:{}", live.address().port()), dead.address().to_string()];
     let settings = "check.interval = '1h'";
+    let unchecked =
+        format!("pool.ws = {{ targets = {:?}, check = 'none' }}", addresses.map(|at| at.to_string()));
     let apps = [
+        spec::app(
+            "pools",
+            "8082, { port = 8083, pool = 'ws' }",
+            &addresses,
+            &format!("{settings}\n{unchecked}"),
+        ),
         spec::app("web", "8080", &addresses, settings),
         spec::app("named", "8081", &named, settings),
         spec::app("mail", "8587, 8993", &patterns, settings),
@@ -201,6 +209,7 @@ async fn no_wait_declares_the_only_live_server_idle() {
     // Every way to name a server.
     let selectors = [
         format!("web {live}"),
+        format!("pools {live}"),
         format!("named {live}"),
         format!("named {}", named[0]),
         format!("mail {}:8993", hosts[0]),
@@ -218,6 +227,9 @@ async fn no_wait_declares_the_only_live_server_idle() {
             .assert_exit(1)
             .assert_contains("E0312");
     }
+    let undrain = format!("target undrain pools {dead} --wait --check-pool");
+    run(&fleet, 0, &format!("{undrain} default --timeout 2s")).await.assert_exit(7);
+    run(&fleet, 0, &format!("{undrain} ws")).await.assert_exit(0);
     run(&fleet, 0, &format!("target undrain mail {} --wait --timeout 2s", patterns[1])).await.assert_exit(7);
     run(&fleet, 0, &format!("target remove web localhost:{} --wait", live.port())).await.assert_exit(6);
     for _ in 0..2 {

@@ -93,7 +93,9 @@ async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &Specs) -> R
     if let Some(acme) = specs.acme.as_ref().filter(|_| !args.dry_run) {
         cert::set_issuer(globals, &client, acme).await?;
         if specs.apps.is_empty() {
-            globals.output.note(format!("ACME directory set to {}", acme.directory));
+            globals
+                .output
+                .note(format!("ACME settings stored; they apply to the next orders from {}", acme.directory));
             return Ok(Exit::Done);
         }
     }

@@ -43,7 +43,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         })
         .await;
     }
-    let client = globals.client();
+    let client = globals.majority_client().await;
     let to_output = |reply: &ListAppsReply| CommandOutput {
         kind: "AppList",
         json: json!({ "index": reply.index, "items": json::list(&reply.apps, json::app) }),

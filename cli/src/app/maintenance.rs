@@ -58,7 +58,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         retry_after_seconds: u32::try_from(retry_after.unwrap_or(RETRY_AFTER_DEFAULT).as_secs())
             .unwrap_or(u32::MAX),
     };
-    let client = globals.client();
+    let client = globals.majority_client().await;
     let call = async |channel| restrictions(channel).set_maintenance(request.clone()).await;
     let changed = match client.write(globals.request_timeout(), call).await {
         Ok(changed) => changed,

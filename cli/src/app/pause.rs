@@ -86,7 +86,7 @@ pub(crate) async fn pause(args: PauseArgs, globals: &GlobalArgs) -> Result<Exit,
             Failure::usage("--max must be longer than --wait").help("the app resumes by itself after --max")
         );
     }
-    let (client, output) = (globals.client(), &globals.output);
+    let (client, output) = (globals.majority_client().await, &globals.output);
     let max_ms = u64::try_from(max.as_millis()).unwrap_or(u64::MAX);
     let request = PauseAppRequest { app: app.clone(), max_ms, queue_max: queue };
     let call = async |channel| restrictions(channel).pause_app(request.clone()).await;
@@ -140,7 +140,7 @@ pub(crate) async fn pause(args: PauseArgs, globals: &GlobalArgs) -> Result<Exit,
 }
 
 pub(crate) async fn resume(args: ResumeArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let (client, request) = (globals.client(), ResumeAppRequest { app: args.app });
+    let (client, request) = (globals.majority_client().await, ResumeAppRequest { app: args.app });
     wait_for_targets(&client, &request.app, args.wait, &globals.output).await;
     let call = async |channel| restrictions(channel).resume_app(request.clone()).await;
     let changed = match client.write(globals.request_timeout(), call).await {

@@ -24,7 +24,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let client = globals.client();
+    let client = globals.majority_client().await;
     let app = args.app.unwrap_or_default();
     let request = ListPortsRequest { app: app.clone() };
     let listed = client.read(async |channel| fleet(channel).list_ports(request.clone()).await).await;

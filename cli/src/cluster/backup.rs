@@ -70,6 +70,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::new(Exit::NoLeader, message)
             .help("try again when the cluster has a leader, or write to a new file with --allow-stale"));
     }
+    backup_file::check_replaceable(&args.file, &backup.head)?;
     backup_file::write(&args.file, &bytes)?;
     if backup.head.unled {
         globals.output.note(format!(

@@ -38,6 +38,21 @@ pub(super) fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
     }
 }
 
+/// Fails if the file is the backup of another cluster, and has yet to be restored into the one that wrote `new`.
+pub(super) fn check_replaceable(name: &str, new: &BackupHead) -> Result<(), Failure> {
+    let is_file = name != "-" && Path::new(name).is_file();
+    let Some(Ok((Backup { head: old, .. }, _))) = is_file.then(|| read(name)) else { return Ok(()) };
+    if old.cluster_id == new.cluster_id
+        || old.apps.iter().all(|app| new.apps.iter().any(|one| one.name == app.name))
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "nothing was written: {name} is the backup of another cluster, with apps that this one lacks"
+    );
+    Err(Failure::new(Exit::Failed, message).help("restore it first, move it away, or write to another file"))
+}
+
 /// Atomically replaces the file at `path`. Only its owner can read it, because app specs may contain passwords and keys.
 fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     // Follow symlinks, so that the link's target is replaced and not the link.
@@ -136,6 +151,21 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
+
+    #[test]
+    fn the_backup_of_another_cluster_is_kept_until_its_apps_are_restored() {
+        let head = |id: &str, apps| BackupHead {
+            cluster_id: id.to_owned(),
+            apps: vec![flotilla_api::v1::BackupApp::default(); apps],
+            ..BackupHead::default()
+        };
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let name = file.path().to_str().unwrap();
+        write(name, &backup::write(&head("old", 1), b"fleet")).unwrap();
+        for (id, apps, expected) in [("old", 0, true), ("new", 0, false), ("new", 1, true)] {
+            assert_eq!(check_replaceable(name, &head(id, apps)).is_ok(), expected, "{id} {apps}");
+        }
+    }
 
     #[test]
     fn a_file_is_replaced_atomically_and_is_readable_only_by_its_owner() {

@@ -21,6 +21,11 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    change_state::run(globals, args.node, Action::Cordon, "is cordoned: no new apps will be placed on it")
-        .await
+    change_state::run(
+        globals,
+        args.node,
+        Action::Cordon,
+        "is cordoned: it gets no new apps, except on its shared ports",
+    )
+    .await
 }

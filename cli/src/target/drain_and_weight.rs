@@ -46,6 +46,9 @@ pub(crate) struct UndrainArgs {
     /// First wait until it passes a new health check on every node, and return only when it is in use
     #[arg(long)]
     wait: bool,
+    /// Wait for the health check of this pool instead of any; the app's own targets are `default`
+    #[arg(long, value_name = "POOL", requires = "wait")]
+    check_pool: Option<String>,
 }
 
 /// Override the load balancing weight of a target
@@ -132,6 +135,7 @@ pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<E
     let (client, TargetSelector { app, target }) = (globals.client(), args.which);
     let message = format!("receives traffic from {app} again; see: flotilla target list {app}");
     let wait = if args.wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
+    let wait = wait.map(|wait| wait.in_pool(args.check_pool.as_deref()));
     if let Some(wait) = &wait {
         wait.until(&client, Goal::Healthy, "nothing was changed").await?;
     }

@@ -35,6 +35,8 @@ pub(super) struct Wait<'a> {
     globals: &'a GlobalArgs,
     app: String,
     target: String,
+    /// The pool whose check counts; `None` for any.
+    pool: Option<String>,
     deadline: Instant,
     is_known: bool,
 }
@@ -48,12 +50,23 @@ impl<'a> Wait<'a> {
         target: &str,
     ) -> Result<Self, Failure> {
         let deadline = Instant::now() + globals.rollout_timeout();
-        let wait =
-            Self { globals, app: app.to_owned(), target: target.to_owned(), deadline, is_known: false };
+        let wait = Self {
+            globals,
+            app: app.to_owned(),
+            target: target.to_owned(),
+            pool: None,
+            deadline,
+            is_known: false,
+        };
         match wait.poll(client, false).await {
             Ok(activity) => Ok(Self { is_known: activity.known, ..wait }),
             Err(failure) => Err(with_suggestion(client, app, failure).await),
         }
+    }
+
+    /// Lets only the health check of one pool count. The API calls the app's own targets "".
+    pub(super) fn in_pool(self, pool: Option<&str>) -> Self {
+        Self { pool: pool.map(|pool| if pool.is_empty() { "default" } else { pool }.to_owned()), ..self }
     }
 
     /// Any address may be drained in an app with a DNS name, but a mistyped one would be idle at once.
@@ -88,19 +101,20 @@ impl<'a> Wait<'a> {
         let (own, others): (Vec<_>, Vec<_>) = members.into_iter().partition(|(_, name)| is_own(name));
         'pools: for (pool, own) in own {
             for &(other_pool, other) in &others {
-                if other_pool == pool && self.passes_check(client, other).await? {
+                if other_pool == pool && self.passes_check(client, pool, other).await? {
                     continue 'pools;
                 }
             }
-            if self.passes_check(client, own).await? {
+            if self.passes_check(client, pool, own).await? {
                 return Ok(true);
             }
         }
         Ok(false)
     }
 
-    async fn passes_check(&self, client: &Client, target: &str) -> Result<bool, Failure> {
-        let wait = Self { app: self.app.clone(), target: target.to_owned(), ..*self };
+    async fn passes_check(&self, client: &Client, pool: &str, target: &str) -> Result<bool, Failure> {
+        let wait = Self { app: self.app.clone(), target: target.to_owned(), pool: None, ..*self }
+            .in_pool(Some(pool));
         let nodes = wait.poll(client, true).await?.nodes;
         Ok(nodes.iter().any(|node| node.error.is_empty() && node.unhealthy.is_empty()))
     }
@@ -157,7 +171,14 @@ impl<'a> Wait<'a> {
 
     async fn poll(&self, client: &Client, check: bool) -> Result<TargetActivity, Failure> {
         let request = GetTargetActivityRequest { app: self.app.clone(), target: self.target.clone(), check };
-        let call = async |channel| TargetsClient::new(channel).get_target_activity(request.clone()).await;
+        let call = async |channel| {
+            let mut request = tonic::Request::new(request.clone());
+            if let Some(pool) = &self.pool {
+                let pool = pool.parse().map_err(|_| tonic::Status::invalid_argument("invalid pool name"))?;
+                request.metadata_mut().insert(flotilla_api::POOL_KEY, pool);
+            }
+            TargetsClient::new(channel).get_target_activity(request).await
+        };
         client.read(call).await
     }
 }

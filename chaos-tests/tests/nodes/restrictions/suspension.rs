@@ -124,6 +124,10 @@ async fn a_pause_reports_open_sessions_and_nodes_that_are_frozen_or_down() {
         timeout(SOON, stream.read_exact(&mut [0; 5])).await.unwrap().unwrap();
     }
     run(&fleet, leader, "app resume db").await.assert_exit(0).assert_contains("was not paused");
+
+    // A node that reaches no majority cannot know whether the others still forward.
+    [leader, failing, joined].into_iter().for_each(|node| fleet.node_mut(node).kill());
+    run(&fleet, other, pause).await.assert_exit(1).assert_contains("is in an unknown state");
 }
 
 #[tokio::test]

@@ -168,7 +168,7 @@ pub(super) async fn replace_backends(_: &mut Deployment) {
     };
     for target in targets("shop").await {
         flotilla(&format!("target drain shop {target} --wait")).await;
-        flotilla(&format!("target undrain shop {target} --wait")).await;
+        flotilla(&format!("target undrain shop {target} --wait --check-pool default")).await;
     }
     let spare = &targets("api").await[0].replace(".31:", ".32:");
     flotilla(&format!("target add api {spare} --wait")).await;
