@@ -3,10 +3,12 @@
   ansible.builtin.set_fact:
     flotilla_join_address: "{{ flotilla_listen }}"
 
+# A node that still has the package's settings listens on loopback, and says there that it is in no cluster.
 - name: Look for a member among the other nodes
   ansible.builtin.shell: |
     [ -e /usr/bin/flotilla ] || [ -e /var/lib/flotilla ] || { echo 'not installed' && exit 1; }
-    /usr/bin/flotilla --addr {{ (('[%s]' % address if ':' in address else address) ~ ':7400') | quote }} cluster status -o json
+    /usr/bin/flotilla --addr {{ (('[%s]' % address if ':' in address else address) ~ ':7400') | quote }} cluster status -o json ||
+      { /usr/bin/flotilla --addr 127.0.0.1:7400 cluster status >/dev/null; exit 1; }
   vars:
     address: "{{ hostvars[item].flotilla_address | default(hostvars[item].ansible_host) }}"
   delegate_to: "{{ item }}"
