@@ -127,8 +127,11 @@ async fn a_quorum_of_restored_disks_wins_and_lost_changes_can_be_reapplied() {
         .assert_contains("ALARM")
         .assert_contains("flotilla node diff n1 --store lost-1");
     fleet.cli(["check"]).await.assert_contains("W0724");
-    let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await.unwrap();
-    assert!(metrics.contains("\nflotilla_cluster_alarms 1"), "{metrics}");
+    eventually("n2 counts the alarm", SOON, async || {
+        let (_, metrics) = get(fleet.node(1).admin_address(), "/metrics").await?;
+        metrics.contains("\nflotilla_cluster_alarms 1").then_some(()).ok_or(metrics)
+    })
+    .await;
     fleet.node(0).wait_for_log("the store has diverged").await;
 
     // The alarm survives a restart, and any node forwards the request to the node that has the old store.
@@ -306,8 +309,17 @@ async fn nodes_of_the_discarded_side_of_a_split_brain_rejoin_the_other_side() {
     let origin = origin::Http::start_at("web", (TEST_HOST, 0).into()).unwrap();
     wait_for_members(&fleet, 4).await;
     fleet.cli(["cluster", "demote", "n4"]).await.assert_exit(0);
+    // The nodes join in any order, so n4 may vote until the demotion takes effect.
+    let has_all = |status: &Value, name: &str| {
+        status["votersLive"] == 3 && member(status, name)["applied"] == status["commit"]
+    };
+    let is_demoted = |status: &Value| member(status, "n4")["role"] == "learner" && has_all(status, "n4");
+    wait_for_status(&fleet, 0, "n4 is a learner", is_demoted).await;
     wait_for_alarms(&fleet, 0).await;
-    (2..4).for_each(partition);
+    // n3 refuses to recover if n4 has a newer log.
+    partition(3);
+    wait_for_status(&fleet, 0, "n3 has caught up", |status| has_all(status, "n3")).await;
+    partition(2);
     recover(&fleet, 2).await;
     wait_for_members_at(&fleet, 2, 2).await;
     apply_at(&fleet, 2, "minority", "9001", &origin).await;

@@ -235,6 +235,11 @@ async fn a_dump_has_all_nodes_and_no_secrets() {
     for address in fleet.port(8080) {
         drop(get(address, &format!("/cart?session={}", secrets[2])).await.unwrap());
     }
+    eventually("a request is logged", SOON, async || {
+        let logs = fleet.cli(["logs", "-o", "json"]).await;
+        logs.stdout.contains("/cart").then_some(()).ok_or(logs)
+    })
+    .await;
     let file = fleet.directory().join("report.tar.gz");
     fleet
         .cli(["debug", "dump", "-o", file.to_str().unwrap()])

@@ -14,7 +14,7 @@ use flotilla_chaos_tests::{
 
 use tokio::time::Instant;
 
-use crate::PROGRAM;
+use crate::{PROGRAM, machines::wait_for_members};
 
 /// How soon the test's simulated process supervisor restarts a node that has crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,8 @@ async fn check_only_one_node_crashes(fault: &str, bake_seconds: u64, supervisor:
         assert!(!fleet.node_mut(node).has_exited(), "node {node} died, too");
         assert_eq!(whoami(fleet.node(node).port(9000)).await.unwrap(), "good");
     }
-    // A good generation still rolls out normally.
+    // A good generation still rolls out normally. `apply` waits only for the nodes that the leader knows to be up.
+    wait_for_members(&fleet, 3).await;
     let next = origin::Echo::start("next");
     fleet.apply(&spec::app("web", "9000", &[next.address()], "")).await.assert_exit(0);
     assert_eq!(whoami(address).await.unwrap(), "next");

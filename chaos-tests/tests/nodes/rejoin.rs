@@ -28,14 +28,15 @@ fn copy_dir(from: &Path, to: &Path) {
     }
 }
 
-/// Returns, for each node of the test cluster, the number of apps that its `app list` command shows.
-async fn app_counts(fleet: &TestFleet) -> Vec<usize> {
-    let mut counts = Vec::new();
+/// Waits until every node lists `count` apps. A node that is about to rejoin fails, or responds from its old state.
+async fn wait_for_apps(fleet: &TestFleet, count: usize) {
     for index in 0..fleet.nodes().len() {
-        let listed = fleet.cli_at(index, ["--no-headers", "app", "list"]).await;
-        counts.push(listed.assert_exit(0).stdout.lines().count());
+        eventually(&format!("node {index} lists {count} apps"), SOON, async || {
+            let listed = fleet.cli_at(index, ["--no-headers", "app", "list"]).await;
+            (listed.code == Some(0) && listed.stdout.lines().count() == count).then_some(()).ok_or(listed)
+        })
+        .await;
     }
-    counts
 }
 
 /// Tests that restoring an old copy of a node's data directory loses no acknowledged write. The copy is restored on the
@@ -64,14 +65,14 @@ async fn restoring_an_old_copy_of_a_data_directory_loses_no_acknowledged_write()
     copy_dir(&backup, &data);
     fleet.node_mut(leader).start().await;
     fleet.wait_until_settled().await;
-    assert_eq!(app_counts(&fleet).await, [5, 5, 5]);
+    wait_for_apps(&fleet, 5).await;
     eventually("the node serves the apps that its backup lacked", SOON, async || {
         whoami(fleet.node(leader).port(9004)).await.map(drop)
     })
     .await;
     // Writes still succeed, and no log has diverged.
     fleet.apply(&app(5)).await.assert_exit(0);
-    assert_eq!(app_counts(&fleet).await, [6, 6, 6]);
+    wait_for_apps(&fleet, 6).await;
 }
 
 #[tokio::test]
