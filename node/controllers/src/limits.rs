@@ -22,6 +22,7 @@ mod convert;
 mod election;
 pub mod membership;
 pub mod message;
+#[allow(unreachable_pub, reason = "the simulation exports this type")]
 pub(crate) mod participant;
 
 use membership::Membership;
