@@ -7,7 +7,7 @@ use flotilla_chaos_tests::{
     client::{get_with_host, whoami},
     origin::{Echo, Http},
     poll::eventually,
-    process::{Cli, Output, SOON, TestFleet},
+    process::{Cli, NodeSettings, Output, SOON, TestFleet},
     spec,
 };
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
@@ -256,7 +256,11 @@ async fn a_limited_deployer_can_neither_prune_other_apps_nor_use_the_key_of_an_a
 #[tokio::test]
 #[ignore = "long scenario"]
 async fn a_name_passes_nothing_on_to_its_next_bearer() {
-    let (fleet, target) = (TestFleet::start(PROGRAM, 1).await, Http::start("web"));
+    let (mut fleet, target) = (TestFleet::empty(PROGRAM), Http::start("web"));
+    let extra_config = "[limits]\naggregator_timeout = '1s'".to_owned();
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet.wait_until_settled().await;
     let file = fleet.file("secret", "content");
     admin(&fleet, &format!("secret put api-token -f {file}")).await.assert_exit(0);
     admin(&fleet, "team add shop --secret api-token").await.assert_exit(0);
