@@ -190,3 +190,23 @@ async fn the_service_may_take_longer_than_the_targets() {
     serve(&proxy, &app).await;
     assert_eq!(status(&exchange(listen, "").await.0), 403);
 }
+
+#[tokio::test]
+async fn the_body_of_a_decision_may_take_as_long_as_its_timeout() {
+    let (origin, proxy) = (Origin::http("ok").await, proxy());
+    let service = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    app.pools.insert("auth".to_owned(), pool(&[service.local_addr().unwrap()]));
+    let (pool, path, timeout) = ("auth".to_owned(), "/".to_owned(), Duration::from_secs(60));
+    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout });
+    serve(&proxy, &app).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: web\r\n\r\n").await;
+    let (mut stream, _) = service.accept().await.unwrap();
+    read_head(&mut stream).await.unwrap();
+    send(&mut stream, "HTTP/1.1 403 Forbidden\r\ncontent-length: 2\r\n\r\n").await;
+    // After 5 s, the proxy would have checked that the request was acknowledged.
+    assert!(tokio::time::timeout(Duration::from_secs(6), client.peek(&mut [0])).await.is_err());
+    send(&mut stream, "no").await;
+    assert_eq!(read_response(&mut client).await.1, "no");
+}

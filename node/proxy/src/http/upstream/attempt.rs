@@ -190,7 +190,14 @@ impl<F: RequestSource> Attempt<'_, F> {
         loop {
             self.poll_request(cx)?;
             match self.poll_head(cx)? {
-                Poll::Ready(true) => return Poll::Ready(Ok(self.upload)),
+                Poll::Ready(true) => {
+                    // What follows the head must not inherit the time of the next check for an acknowledgement.
+                    self.worker.clock.set(
+                        &self.deadline.timer,
+                        self.response_deadline.max(self.deadline.timer.deadline()),
+                    );
+                    return Poll::Ready(Ok(self.upload));
+                }
                 Poll::Ready(false) => continue,
                 Poll::Pending => {}
             }
