@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus,
+    AppConfig, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus,
     config::{FilterModule, StickyKey},
 };
 use flotilla_raft_store::GenerationId;
@@ -35,6 +35,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Standalone {
     proxy: Proxy,
     settings: NodeSettings,
+    /// Protects login sessions. Logouts are kept only in memory, so this key must not outlive the process.
+    login_key: StickyKey,
     serving: BTreeMap<AppName, (GenerationId, AppSpec)>,
     last_generation: GenerationId,
     modules: FilterModules,
@@ -88,6 +90,7 @@ impl Standalone {
         Ok(Self {
             proxy,
             settings,
+            login_key: StickyKey::default(),
             serving: BTreeMap::new(),
             last_generation: GenerationId(0),
             modules: FilterModules::new(),
@@ -161,6 +164,14 @@ impl Standalone {
         }
     }
 
+    fn translate(&self, app: &AppSpec, generation: GenerationId, ports: &[u16]) -> AppConfig {
+        let mut config = translate::translate(app, generation, ports, &self.modules, &self.settings);
+        let of_routes =
+            config.routes.iter_mut().filter_map(|route| route.policy.as_mut()?.access.oidc.as_mut());
+        of_routes.chain(&mut config.access.oidc).for_each(|oidc| oidc.client.key = self.login_key.clone());
+        config
+    }
+
     /// Prepares the new configurations of all given apps, or of none if one fails. Apps that stop using a host name or
     /// port are prepared before those that take it over. Apps that are being deleted (`removed`) are drained if another
     /// app needs their host names or ports.
@@ -223,7 +234,7 @@ impl Standalone {
             );
             return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Invalid(reason) });
         }
-        let config = translate::translate(app, generation, &ports, &self.modules, &self.settings);
+        let config = self.translate(app, generation, &ports);
         let additions = flotilla_proxy::config::Additions::from_spec(app, &self.settings.secrets);
         async { self.proxy.prepare_compiled(self.proxy.compile_with(config, additions)?).await }
             .await
