@@ -5,7 +5,7 @@
 //! CAs with the same name have their own CRLs. It also rejects CRLs that do not belong to the bundle at load time. As in
 //! OpenSSL, only a CA within its validity period can be an issuer.
 
-use std::{fmt, ops::RangeInclusive, sync::Arc};
+use std::{collections::BTreeSet, fmt, ops::RangeInclusive, sync::Arc};
 
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
@@ -19,7 +19,9 @@ use rustls::{
 };
 use x509_parser::{
     asn1_rs::{Any, BitString},
-    prelude::{FromDer as _, X509Certificate},
+    num_bigint::BigUint,
+    oid_registry::OID_X509_EXT_ISSUER_DISTRIBUTION_POINT,
+    prelude::{FromDer as _, ParsedExtension, X509Certificate, X509Extension},
     revocation_list::CertificateRevocationList,
 };
 
@@ -64,14 +66,28 @@ pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<
     }
     let self_signed = cas.iter().filter_map(|ca| ca.as_client(&parsed_crls)).collect();
     let issuers = cas.iter().filter_map(|ca| Some((ca.anchor.clone(), ca.period_as_issuer()?))).collect();
-    Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed, issuers, deferred_to: None }))
+    Ok(Arc::new(BundleVerifier {
+        all,
+        same_name_cas,
+        self_signed,
+        issuers,
+        scoped_crls: scoped(&parsed_crls),
+        deferred_to: None,
+    }))
 }
 
 /// Builds a verifier that requests a certificate of one of `cas`, and verifies only that the client has its key.
 pub(super) fn deferred(cas: Vec<DistinguishedName>) -> Result<Verifier, String> {
     let all = webpki_verifier(Vec::new(), Vec::new(), ClientAuth::Optional)?;
-    let (same_name_cas, self_signed, issuers) = Default::default();
-    Ok(Arc::new(BundleVerifier { all, same_name_cas, self_signed, issuers, deferred_to: Some(cas) }))
+    let (same_name_cas, self_signed, issuers, scoped_crls) = Default::default();
+    Ok(Arc::new(BundleVerifier {
+        all,
+        same_name_cas,
+        self_signed,
+        issuers,
+        scoped_crls,
+        deferred_to: Some(cas),
+    }))
 }
 
 /// Returns the CRLs to pass to the client certificate verifier, or an error if they do not belong to the CA bundle.
@@ -178,6 +194,48 @@ impl<'a> ParsedCrl<'a> {
         certificate.issuer().as_raw() == self.parsed.issuer().as_raw()
             && self.parsed.iter_revoked_certificates().any(|entry| *entry.serial() == certificate.serial)
     }
+}
+
+/// A CRL with an issuing distribution point. webpki applies it only to certificates that name the same URL.
+#[derive(Debug)]
+struct ScopedCrl {
+    issuer: Vec<u8>,
+    key_id: Option<Vec<u8>>,
+    serials: BTreeSet<BigUint>,
+}
+
+impl ScopedCrl {
+    fn revokes(&self, der: &[u8]) -> bool {
+        X509Certificate::from_der(der).is_ok_and(|(_, it)| {
+            let keys = self.key_id.as_deref().zip(authority_key_id(it.extensions()));
+            it.issuer().as_raw() == self.issuer
+                && keys.is_none_or(|(own, other)| own == other)
+                && self.serials.contains(&it.serial)
+        })
+    }
+}
+
+/// Returns the first CRL of each distribution point.
+fn scoped(crls: &[ParsedCrl<'_>]) -> Vec<ScopedCrl> {
+    let mut seen = BTreeSet::new();
+    let found = crls.iter().filter_map(|ParsedCrl { parsed, .. }| {
+        let point = parsed.extensions().iter().find(|it| it.oid == OID_X509_EXT_ISSUER_DISTRIBUTION_POINT)?;
+        let (issuer, key_id) = (parsed.issuer().as_raw(), authority_key_id(parsed.extensions()));
+        let serials = parsed.iter_revoked_certificates().map(|entry| entry.serial().clone());
+        seen.insert((issuer, key_id, point.value)).then(|| ScopedCrl {
+            issuer: issuer.to_vec(),
+            key_id: key_id.map(<[u8]>::to_vec),
+            serials: serials.collect(),
+        })
+    });
+    found.collect()
+}
+
+fn authority_key_id<'a>(extensions: &[X509Extension<'a>]) -> Option<&'a [u8]> {
+    extensions.iter().find_map(|extension| match extension.parsed_extension() {
+        ParsedExtension::AuthorityKeyIdentifier(id) => Some(id.key_identifier.as_ref()?.0),
+        _ => None,
+    })
 }
 
 /// One certificate of the client CA bundle.
@@ -290,6 +348,7 @@ struct BundleVerifier {
     same_name_cas: Vec<Verifier>,
     self_signed: Vec<SelfSigned>,
     issuers: Vec<(TrustAnchor<'static>, RangeInclusive<i64>)>,
+    scoped_crls: Vec<ScopedCrl>,
     /// See [`deferred`].
     deferred_to: Option<Vec<DistinguishedName>>,
 }
@@ -314,6 +373,13 @@ impl ClientCertVerifier for BundleVerifier {
             },
             error => self.same_name_cas.iter().find_map(|verifier| verify(verifier).ok()).ok_or(error),
         })?;
+        if self
+            .scoped_crls
+            .iter()
+            .any(|crl| crl.revokes(end_entity) || intermediates.iter().any(|der| crl.revokes(der)))
+        {
+            return Err(CertificateError::Revoked.into());
+        }
         let valid = self.issuers.iter().filter(|(_, period)| period.contains(&seconds));
         if listed.is_some() || valid.clone().count() == self.all.root_hint_subjects().len() {
             return Ok(verified);

@@ -185,3 +185,40 @@ fn only_a_ca_within_its_validity_period_can_be_an_issuer() {
         }
     }
 }
+
+#[test]
+fn a_crl_applies_wherever_it_is_published() {
+    let point = |url: &str| rcgen::CrlDistributionPoint { uris: vec![url.to_owned()] };
+    let (staff, time) = (root("staff"), date_time_ymd(2020, 1, 1));
+    let crl = |url, serial: u64| {
+        let params = rcgen::CertificateRevocationListParams {
+            this_update: time,
+            next_update: date_time_ymd(2021, 1, 1),
+            crl_number: serial.into(),
+            issuing_distribution_point: Some(rcgen::CrlIssuingDistributionPoint {
+                distribution_point: point(url),
+                scope: None,
+            }),
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: time,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        params.signed_by(staff.issuer()).unwrap().pem().unwrap()
+    };
+    let policy = policy(&[&staff], &(crl("http://a/", 2) + &crl("http://b/", 3))).unwrap();
+    for url in [None, Some("http://a/"), Some("http://old/")] {
+        for (serial, expected) in [(1, ""), (2, "Revoked"), (3, "Revoked")] {
+            let params =
+                Params::leaf(&[]).serial(serial).with(|it| it.crl_distribution_points.extend(url.map(point)));
+            check(
+                &format!("{url:?} {serial}"),
+                policy.verify(&[params.signed_by(&staff).der().clone()]),
+                expected,
+            );
+        }
+    }
+}
