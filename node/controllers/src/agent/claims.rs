@@ -13,7 +13,7 @@ use flotilla_raft_store::{App, Fleet, Grant, NodeId, Team};
 use flotilla_spec::{ANY_HOST, AppSpec, split_claim};
 
 use super::translate::NodeSettings;
-use crate::hosts::ListenerHost;
+use crate::{hosts::ListenerHost, security::teams::default_app_hosts};
 
 pub(super) type Claims = BTreeMap<Claimant, BTreeSet<Claim>>;
 
@@ -31,6 +31,15 @@ pub(super) fn changed(
     let mut claims = Claims::new();
     let mut names = fleet.apps_changed_on(node, before);
     names.extend(fleet.port_reservations.changed_since(&before.port_reservations).cloned());
+    if fleet.teams != before.teams {
+        names.extend(
+            fleet
+                .apps
+                .keys()
+                .filter(|app| fleet.teams.team_of_app(app) != before.teams.team_of_app(app))
+                .cloned(),
+        );
+    }
     for name in names {
         let mut own = BTreeSet::new();
         if let Some(app) = fleet.apps.get(&name).filter(|app| !app.deleted) {
@@ -87,7 +96,10 @@ fn of_app(fleet: &Fleet, app: &App, node: NodeId, settings: &NodeSettings) -> BT
 }
 
 fn of_spec(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings) -> BTreeSet<Claim> {
-    ListenerHost::all_of(spec).map(|host| of_host(fleet, host, node, settings)).collect()
+    // The default app of a port names its hosts only in routes. Those of a team need no grant, and so claim nothing.
+    let routed = default_app_hosts(spec).filter(|_| fleet.teams.team_of_app(&spec.name).is_none());
+    let listed = ListenerHost::all_of(spec).map(|host| of_host(fleet, host, node, settings));
+    listed.chain(routed.map(|host| Claim::new(&host))).collect()
 }
 
 fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
@@ -98,4 +110,23 @@ fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSetti
     let is_in_region = regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region));
     let is_reserved = is_shareable && (is_in_region || !split_claim(&host).1.is_empty());
     if is_reserved { Claim::new(&host).reserved_on(address) } else { Claim::new(&host) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::security::teams::fixture::{TestFleet, route, spec};
+
+    #[test]
+    fn a_default_route_does_not_release_the_hosts_of_the_other_routes() {
+        let app = spec("pay", route(json!({ "match": { "host": ["pay.shop.test"] } })));
+        for team in [None, Some("shop")] {
+            let mut fixture = TestFleet::with_teams();
+            fixture.deploy(team, app.clone());
+            let claims = of_spec(&fixture.0.fleet, &app, NodeId(1), &NodeSettings::offline("".as_ref()));
+            assert_eq!(claims.contains(&Claim::new("pay.shop.test")), team.is_none());
+        }
+    }
 }

@@ -25,6 +25,7 @@ mod tests;
 mod visibility;
 
 pub use audit::{ResolvedName, lost_traffic, new_violations, violations};
+pub use conflicts::default_app_hosts;
 pub use denial::Denial;
 use grants::check_grants;
 pub use keys::split_owner;

@@ -61,13 +61,13 @@ impl<'a> Conflicts<'a> {
                 false => fleet.specs_in_use(app).for_each(|spec| others.add(spec)),
             }
         }
-        // A catch-all app on a port may name its hosts only in routes. Routes need no grant, so they do not restrict teams.
+        // A catch-all app on a port may name its hosts only in routes. Those of a team need no grant, and restrict no one.
         let unowned = fleet
             .apps
             .values()
             .filter(|app| !app.deleted && fleet.teams.team_of_app(&app.spec.name).is_none());
-        for app in unowned.filter(|app| team.is_none() && !is_own(&app.spec)) {
-            routed_hosts(&app.spec).for_each(|host| others.add_host(&app.spec, host));
+        for app in unowned.filter(|app| !is_own(&app.spec)) {
+            default_app_hosts(&app.spec).for_each(|host| others.add_host(&app.spec, host));
         }
         for spec in changed {
             match is_own(spec) {
@@ -334,6 +334,12 @@ impl<'a> Conflicts<'a> {
 /// The reason why a team, or a user who is restricted to certain apps, may not use a resource such as a host or port,
 /// and a hint on what to do.
 pub(super) type ConflictError = (String, String);
+
+/// Returns the hosts in the routes of an app that also gets the unknown hosts of a port.
+pub fn default_app_hosts(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let is_default = spec.listen.iter().any(|listen| flotilla_spec::claims(spec, listen).contains(ANY_HOST));
+    routed_hosts(spec).filter(move |host| is_default && host != ANY_HOST)
+}
 
 fn routed_hosts(spec: &AppSpec) -> impl Iterator<Item = String> {
     spec.route

@@ -572,3 +572,12 @@ fn no_spelling_of_a_certificate_or_a_key_file_passes_a_guard() {
         }
     }
 }
+
+#[test]
+fn a_team_cannot_name_a_host_that_the_default_app_routes() {
+    let mut fixture = TestFleet::with_teams();
+    fixture.check(&team("shop"), http_listener(80, &["pay.shop.test"]), "");
+    fixture.deploy(None, spec("rest", route(json!({ "match": { "host": ["pay.shop.test"] } }))));
+    fixture.check(&team("shop"), http_listener(80, &["pay.shop.test"]), "cannot use");
+    fixture.check(&team("shop"), http_listener(80, &["*.shop.test"]), "");
+}
