@@ -136,7 +136,11 @@ impl CachedResponse {
 
     /// Makes a request conditional on this response's validators (RFC 9111 §4.3.1). Returns false if it has none.
     pub(crate) fn add_validators(&self, request: &mut Head) -> bool {
-        self.validator().inspect(|(_, condition, value)| request.add(condition, &[value])).is_some()
+        // A 304 stands for a 200, and must not confirm an error page that has the same body.
+        self.validator()
+            .filter(|_| self.head.status() == 200)
+            .inspect(|(_, condition, value)| request.add(condition, &[value]))
+            .is_some()
     }
 
     /// Returns the name, the condition and the value of the one validator in use. Given both, a server that evaluates

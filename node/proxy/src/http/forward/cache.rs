@@ -474,7 +474,10 @@ impl CacheExchange {
                 let mut fetch = OwnFetch::new(fetch, traits, self.stale.clone());
                 // Until a response has been stored, only the target knows what the client's conditions mean.
                 if self.stale.is_some() {
-                    fetch.replace_conditions(&mut bufs.request);
+                    // A signature may cover them.
+                    if traits.shares_cache || bufs.request.get_all_named(b"authorization").next().is_none() {
+                        fetch.replace_conditions(&mut bufs.request);
+                    }
                 } else {
                     fetch.wants_body =
                         expects_storable && bufs.request.get_all_named(b"range").next().is_none();

@@ -37,10 +37,30 @@ impl ResponseEdits {
 
     pub(crate) fn apply(&self, head: &mut Head) {
         self.edits.apply(head);
+        // A header that a 304 lacks is unchanged (RFC 9111 §3.2).
+        if head.status() == 304 {
+            return;
+        }
         for (name, value) in &self.defaults {
             if head.get_all_named(name.as_bytes()).next().is_none() {
                 head.add(name, &[value.as_bytes()]);
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_default_does_not_replace_what_a_client_has_stored() {
+        let config = EditConfig { set: vec![("?a".into(), "b".into())], ..EditConfig::default() };
+        for status in [200, 304] {
+            let mut head = Head::default();
+            head.set_status(status);
+            ResponseEdits::compile(&config).unwrap().apply(&mut head);
+            assert_eq!(head.get_all_named(b"a").next().is_some(), status == 200);
         }
     }
 }

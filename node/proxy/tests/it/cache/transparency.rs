@@ -250,3 +250,16 @@ async fn a_refresh_with_a_cookie_returns_the_renewed_one_and_delays_nobody_else(
         assert_eq!((&*body, header_value(&received, "set-cookie")), expected, "{head}");
     }
 }
+
+#[tokio::test]
+async fn only_a_200_is_validated_and_signed_conditions_are_forwarded() {
+    let signed = "authorization: a\r\nif-none-match: \"b\"\r\n";
+    for (code, headers, expected) in [(200, "", Some("\"a\"")), (404, "", None), (200, signed, Some("\"b\""))]
+    {
+        let (site, headers) = (Cached::new(|_| ()).await, format!("{MANUAL}{headers}"));
+        let head = format!("{code} X\r\netag: \"a\"\r\nage: 20\r\ncache-control: public, max-age=10");
+        tokio::join!(site.get("/", MANUAL), site.target.respond(&head, "page"));
+        let (_, request) = tokio::join!(site.get("/", &headers), site.target.respond("200 OK", "page"));
+        assert_eq!(header_value(&request, "if-none-match"), expected, "{code} {headers}");
+    }
+}
