@@ -127,7 +127,9 @@ impl Metadata {
 }
 
 async fn get(url: &Url, transport: &Transport) -> Result<Value, String> {
-    let request = Request::get(url.as_str()).header(header::ACCEPT, "application/json").body(Vec::new());
+    let request = Request::get(url.as_str())
+        .header(header::ACCEPT, "application/json, application/jwk-set+json")
+        .body(Vec::new());
     let response = transport.send_tracked(request.map_err(|error| error.to_string())?).await?;
     match response.status() {
         StatusCode::OK => parse_json(&response),

@@ -118,12 +118,12 @@ pub(super) fn parse_response(response: &Response<Vec<u8>>) -> Result<Tokens, Tok
     }
     let fields: Value = parse_json(response)?;
     // Some providers send the lifetime as a string.
-    let expires_in = fields["expires_in"].as_u64().or_else(|| fields["expires_in"].as_str()?.parse().ok());
+    let expires_in = fields["expires_in"].as_f64().or_else(|| fields["expires_in"].as_str()?.parse().ok());
     Ok(Tokens {
         id_token: text(&fields, "id_token"),
         access_token: text(&fields, "access_token").ok_or("the response has no access token".to_owned())?,
-        refresh_token: text(&fields, "refresh_token"),
-        expires_in: expires_in.map(Duration::from_secs),
+        refresh_token: text(&fields, "refresh_token").filter(|token| !token.is_empty()),
+        expires_in: expires_in.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()),
         userinfo: None,
     })
 }

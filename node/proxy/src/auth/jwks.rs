@@ -177,7 +177,9 @@ impl Remote {
 
     /// Replaces the keys with the server's, even if it has none left. Returns for how long the response is fresh.
     async fn fetch(&self) -> Result<Option<Duration>, String> {
-        let request = Request::get(&self.uri).header(header::ACCEPT, "application/json").body(Vec::new());
+        let request = Request::get(&self.uri)
+            .header(header::ACCEPT, "application/json, application/jwk-set+json")
+            .body(Vec::new());
         let request = request.map_err(|error| error.to_string())?;
         let response =
             timeout(FETCH_TIMEOUT, http_client::send(request, self.roots.as_deref(), &self.membership));
