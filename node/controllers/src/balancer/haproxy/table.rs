@@ -84,7 +84,8 @@ pub(super) fn parse(text: &str) -> Result<Backends, String> {
         let server = Server {
             name: field("srv_name")?.to_owned(),
             address: field("srv_addr")?.parse().ok(),
-            port: u16::try_from(number("srv_port")?).map_err(|_| format!("invalid port in \"{line}\""))?,
+            // A server of another backend may have a negative offset instead.
+            port: u16::try_from(number("srv_port")?).unwrap_or(0),
             weight: number("srv_uweight")?,
             initial_weight: number("srv_iweight")?,
             admin: number("srv_admin_state")?,
@@ -113,6 +114,7 @@ mod tests {
             ("3 web 1 s 127.0.0.1 0 5 1 1 2 1 0 0 14 0 0 0 - 1 - 0 0 - - 0", ObservedState::Maint),
             ("3 web 1 s 127.0.0.5 2 4 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Ready),
             ("3 web 1 s 127.0.0.5 2 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Ready),
+            ("3 web 1 s ::1 2 0 100 1 0 1 0 2 6 0 0 0 - 4294966296 - 0 0 - - 0", ObservedState::Ready),
             ("3 web 1 s 127.0.0.5 2 8 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Drain),
             ("3 web 1 s 127.0.0.5 2 0 0 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Drain),
             ("3 web 1 s 127.0.0.5 0 0 100 1 0 1 0 2 6 0 0 0 - 8080 - 0 0 - - 0", ObservedState::Failing),
