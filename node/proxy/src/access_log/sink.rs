@@ -36,6 +36,8 @@ const PRIORITY: &str = "134";
 const MSGID_CHARS_MAX: usize = 32;
 /// Timeout for connecting to an access log destination, such as a syslog server, and writing a batch of lines to it.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A longer line is truncated (RFC 5424 §6.1).
+const DATAGRAM_BYTES_MAX: usize = 65_507;
 /// The delay before a sink that has failed is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the name of a UDP syslog server is resolved. Its old address need not report an error.
@@ -229,7 +231,7 @@ async fn write(
         }
         OpenSink::Udp(socket, _) => {
             for line in lines.iter(1) {
-                socket.send(line).await?;
+                socket.send(&line[..line.len().min(DATAGRAM_BYTES_MAX)]).await?;
             }
         }
         OpenSink::Unix(socket) => {
@@ -451,5 +453,17 @@ mod tests {
             text
         };
         assert_eq!(tokio::join!(task, receive).1, "1 x");
+    }
+
+    #[tokio::test]
+    async fn a_line_that_exceeds_a_datagram_does_not_fail_the_next() {
+        let (server, mut lines) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), Lines::default());
+        let to = LogTo::SyslogUdp(server.local_addr().unwrap().to_string());
+        lines.add(|text| text.resize(70_000, b'x'));
+        lines.add(|text| text.push(b'y'));
+        write(&to, open(&to, &mut None).await.unwrap(), &mut None, lines).await.unwrap();
+        for expected in [DATAGRAM_BYTES_MAX, 1] {
+            assert_eq!(server.recv(&mut vec![0; 70_000]).await.unwrap(), expected);
+        }
     }
 }
