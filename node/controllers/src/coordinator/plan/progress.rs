@@ -31,10 +31,6 @@ const BAKE_RESTART_INTERVAL: Duration = Duration::from_secs(1);
 /// extended while there are too few requests to evaluate the new version. At this limit the rollout decides from the
 /// requests seen so far, so that it also finishes when there is little traffic.
 const BAKES_MAX: u32 = 3;
-/// Minimum time for which a rollout observes an app's new configuration on a node before it may fail because that
-/// configuration gets no traffic. Nodes send their traffic counters to the leader only about once per second, so the
-/// leader may not have seen the first requests any sooner.
-const SILENT_BAKE_MIN: Duration = Duration::from_secs(3);
 /// Delay before the leader records in the Raft log that a node is ready to serve a rollout's new config generation. If
 /// the rollout starts to shift the node's traffic to that generation within this time, no separate readiness entry is
 /// written.
@@ -356,11 +352,9 @@ impl ActiveRollout<'_> {
             {
                 NodeAction::Wait(WaitReason::Baking { left, required, percent })
             }
+            Some(Verdict::Silent { description, left: Duration::ZERO }) => NodeAction::Fail(description),
             Some(Verdict::Silent { description, left }) => {
-                match left.min((required * BAKES_MAX).max(SILENT_BAKE_MIN).saturating_sub(baked)) {
-                    Duration::ZERO => NodeAction::Fail(description),
-                    left => NodeAction::Wait(WaitReason::Silent { description, left }),
-                }
+                NodeAction::Wait(WaitReason::Silent { description, left })
             }
             Some(Verdict::TooFewSamples { sampled, required: needed, is_idle: false })
                 if baked < required * BAKES_MAX =>
