@@ -94,7 +94,7 @@ impl Cert {
         }
     }
 
-    fn issuer(&self) -> &Issuer<'static, KeyPair> {
+    pub fn issuer(&self) -> &Issuer<'static, KeyPair> {
         &self.0
     }
 }
