@@ -308,7 +308,7 @@ pub(super) async fn wait<C: Downstream>(
 /// Passes the result of an upstream request to the cache. Returns the upstream response to forward, or `None` if the
 /// client's response is now to be served from the cache.
 pub(super) fn handle_response<C: Downstream>(
-    connection: &Connection<C>,
+    connection: &mut Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
     result: Result<UpstreamResponse, ProxyError>,
@@ -331,6 +331,12 @@ pub(super) fn handle_response<C: Downstream>(
             cache.fetch.take().into_iter().for_each(|fetch| fetch.fail(&error));
             let is_served =
                 store::is_unreachable(&error) && cache.serve_stale(policy, |it| it.if_unreachable, now, bufs);
+            if is_served {
+                // The target may have used up the time of the request.
+                let (clock, timeout) = (&connection.worker.clock, policies.of(route).timeouts.request);
+                connection.deadline.set_hard_deadline(clock.after(timeout));
+                connection.deadline.extend(clock);
+            }
             return if is_served { Ok(None) } else { Err(error) };
         }
     };

@@ -263,3 +263,23 @@ async fn only_a_200_is_validated_and_signed_conditions_are_forwarded() {
         assert_eq!(header_value(&request, "if-none-match"), expected, "{code} {headers}");
     }
 }
+
+#[tokio::test]
+async fn a_stale_response_is_sent_whole_after_the_timeout_that_caused_it() {
+    let site = Cached::new(|app| {
+        let timeout = Some(Duration::from_millis(100));
+        app.routes = vec![RouteConfig { timeout, ..RouteConfig::hosts("all", ["web.test"], "default") }];
+    })
+    .await;
+    let untimed = RouteConfig { timeout: None, ..site.app.routes[0].clone() };
+    serve(&site.proxy, &AppConfig { generation: 2, routes: vec![untimed], ..site.app.clone() }).await;
+    let (head, body) =
+        ("200 OK\r\nage: 20\r\ncache-control: max-age=10, stale-if-error=600", "x".repeat(900_000));
+    tokio::join!(site.get("/", MANUAL), site.target.respond(head, &body));
+    serve(&site.proxy, &AppConfig { generation: 3, ..site.app.clone() }).await;
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_recv_buffer_size(4096).unwrap();
+    let mut client = socket.connect(site.listen).await.unwrap();
+    send(&mut client, format!("GET / HTTP/1.1\r\nhost: web.test\r\n{MANUAL}\r\n")).await;
+    assert_eq!(read_response(&mut client).await.1.len(), body.len());
+}
