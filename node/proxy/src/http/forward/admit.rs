@@ -349,9 +349,15 @@ pub(super) async fn request_filters<C: Downstream>(
     };
     let received = &local.metrics.received_client;
     let mut client = BodyReader { io, read_buf, decoder: upload, buffers: &worker.buffers, received };
+    let hash_on = local.pools[routed.pool].hash_on();
+    let hash = |request: &Head| compute_hash_key(hash_on?, client_info, request);
+    let is_hashed = routed.hash_key == hash(request);
     // A filter may pause the request for ever.
     let filtered = chain.on_request_headers(request, &mut routed.body, deadline);
     unless_disconnected(|cx| client.poll_disconnected(cx), filtered).await??;
+    if is_hashed {
+        routed.hash_key = hash(request);
+    }
     // A filter may have changed the method, and with it whether the request is idempotent.
     routed.is_idempotent &= Method::from_bytes(request.method()).is_ok_and(|method| is_idempotent(&method));
     Ok(())
