@@ -57,8 +57,8 @@ pub use parse::{
     parse_with_files,
 };
 pub use port_sharing::{
-    ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, is_claim_prefix, settings_mismatch, split_claim,
-    tls_mismatch,
+    ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, covers, handed_over, is_claim_prefix, port_claims,
+    settings_mismatch, split_claim, tls_mismatch,
 };
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};

@@ -49,6 +49,48 @@ pub fn split_claim(claim: &str) -> (&str, &str) {
     (host, prefix.strip_suffix('/').unwrap_or(prefix))
 }
 
+/// Whether the host pattern `pattern` matches every host and path that the host pattern `claim` matches. Both may be
+/// wildcards or have a path prefix.
+pub fn covers(pattern: &str, claim: &str) -> bool {
+    let ((pattern, wide), (host, narrow)) = (split_claim(pattern), split_claim(claim));
+    let host = host.trim_matches(['[', ']']);
+    let covers_host = match (pattern.strip_prefix('*'), pattern.strip_suffix('*')) {
+        _ if pattern == ANY_HOST => true,
+        (Some(domain), _) => host.ends_with(domain),
+        (None, Some(start)) => host.starts_with(start),
+        (None, None) => pattern.trim_matches(['[', ']']) == host,
+    };
+    covers_host && narrow.strip_prefix(wide).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Returns the ports and hosts whose requests an app must keep until another app serves them, if one change replaces both
+/// specs. Each pair has a spec before and after that change.
+pub fn handed_over(
+    (old, new): (&AppSpec, &AppSpec),
+    receiver: (Option<&AppSpec>, &AppSpec),
+) -> Vec<(u16, String)> {
+    let ([had, keeps, gets], owned) =
+        ([old, new, receiver.1].map(port_claims), receiver.0.map(port_claims).unwrap_or_default());
+    let includes =
+        |wide: &(u16, String), narrow: &(u16, String)| wide.0 == narrow.0 && covers(&wide.1, &narrow.1);
+    let is_dropped = |claim: &(u16, String)| !keeps.iter().any(|kept| includes(kept, claim));
+    // An app that keeps the wider claim may still have dropped the rules for this part of it.
+    let has_other_rules = old.route != new.route || old.access != new.access;
+    let is_taken = |claim: &&(u16, String)| {
+        had.iter().any(|own| match includes(own, claim) {
+            true => is_dropped(claim) || has_other_rules && !keeps.contains(*claim),
+            false => includes(claim, own) && is_dropped(own),
+        })
+    };
+    gets.difference(&owned).filter(is_taken).cloned().collect()
+}
+
+/// Returns the [`claims`] of an app on its fixed TCP ports.
+pub fn port_claims(app: &AppSpec) -> BTreeSet<(u16, String)> {
+    let fixed = app.listen.iter().filter(|listen| listen.port != 0 && listen.protocol != Protocol::Udp);
+    fixed.flat_map(|listen| claims(app, listen).into_iter().map(|host| (listen.port, host))).collect()
+}
+
 /// Whether a path prefix is valid after a listener's host name, as in `shop.example/api`. It must consist of segments
 /// of unreserved characters (RFC 3986 §2.3), which have only one normalised form. The empty prefix is valid.
 pub fn is_claim_prefix(prefix: &str) -> bool {

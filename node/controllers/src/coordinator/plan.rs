@@ -28,6 +28,7 @@ use crate::{
 mod cleanup;
 mod drain;
 pub(super) mod gate;
+pub(crate) mod handover;
 mod join;
 mod progress;
 mod rollback;

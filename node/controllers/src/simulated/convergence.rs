@@ -26,7 +26,9 @@ fn waits_for_a_user(fleet: &Fleet, name: &AppName) -> bool {
     let has_started = rollout.steps.values().any(|step| step.share().is_some());
     is_blocked
         || (!has_started
-            && fleet.next_host_owners(name).keys().any(|next_owner| waits_for_a_user(fleet, next_owner)))
+            && crate::coordinator::plan::handover::next_owners(fleet, name)
+                .iter()
+                .any(|owner| !owner.has_failed && waits_for_a_user(fleet, &owner.app)))
 }
 
 /// Describes the first part of the simulated cluster that has not converged to its desired state; `None` if everything

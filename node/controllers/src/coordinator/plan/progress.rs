@@ -13,6 +13,7 @@ use super::{
     AppView, NodeLiveness, Plan, ShiftBudget, WaitReason,
     cleanup::replaceable_ports,
     gate::{self, Verdict},
+    handover::{self, NextOwner},
     join::Join,
     rollback::rollback_obstacle,
 };
@@ -67,15 +68,6 @@ struct ActiveRollout<'a> {
     awaits_join: bool,
 }
 
-/// Another app that takes over a host name from the app being rolled out, together with that other app's latest
-/// rollout.
-struct NextOwner<'a> {
-    app: AppName,
-    host: String,
-    generation: GenerationId,
-    rollout: &'a Rollout,
-}
-
 pub(super) fn progress(
     view: &AppView<'_>,
     generation: GenerationId,
@@ -111,7 +103,7 @@ pub(super) fn progress(
         return active.fail(failures, plan);
     }
     let next_owners = active.next_owners();
-    if let Some(cause) = active.failed_handover(&next_owners).or_else(|| active.failed_small_samples()) {
+    if let Some(cause) = failed_handover(&next_owners).or_else(|| active.failed_small_samples()) {
         return active.roll_back_or_pause(cause, plan);
     }
     active.advance_passed(&passed, &mut moves, &mut waits);
@@ -151,10 +143,16 @@ pub(super) fn progress(
     plan.waiting.extend(waits.into_iter().map(|(node, cause)| view.wait_status(generation, node, cause)));
 }
 
+/// Rolling back lets the app keep a host whose receiver has failed.
+fn failed_handover(next_owners: &[NextOwner]) -> Option<String> {
+    let NextOwner { app, host, .. } = next_owners.iter().find(|owner| owner.has_failed)?;
+    Some(format!("the rollout of app `{app}`, which was to take over the host `{host}`, failed"))
+}
+
 /// If one of this app's host names is moving to another app whose rollout has not finished, this app's rollout must
 /// wait. Returns that reason for waiting, if it applies.
-fn pending_handover(next_owners: &[NextOwner<'_>]) -> Option<WaitReason> {
-    let owner = next_owners.iter().find(|owner| !owner.rollout.state.is_finished())?;
+fn pending_handover(next_owners: &[NextOwner]) -> Option<WaitReason> {
+    let owner = next_owners.iter().find(|owner| !owner.has_failed)?;
     Some(WaitReason::HostHandover { host: owner.host.clone(), to: owner.app.clone() })
 }
 
@@ -285,33 +283,11 @@ impl ActiveRollout<'_> {
 
     /// Returns the apps that are taking over host names from the app being rolled out. The rollout must wait until
     /// those apps serve the hosts. The result is empty once the rollout has started to shift traffic.
-    fn next_owners(&self) -> Vec<NextOwner<'_>> {
+    fn next_owners(&self) -> Vec<NextOwner> {
         if self.has_started_shifting() || self.view.with_desired(Desired::Serve).next().is_none() {
             return Vec::new();
         }
-        let fleet = self.view.fleet;
-        let newest = |(app, host)| {
-            let (generation, rollout) = fleet.newest_rollout(&app)?;
-            Some(NextOwner { app, host, generation, rollout })
-        };
-        fleet.next_host_owners(self.view.name).into_iter().filter_map(newest).collect()
-    }
-
-    /// Returns the reason to roll back this app's rollout because of a failed host name transfer, or `None`. A transfer
-    /// fails if this rollout gives up a host name to another app, and that app's own rollout has failed or was rolled
-    /// back. Rolling back lets this app keep serving the name.
-    fn failed_handover(&self, next_owners: &[NextOwner<'_>]) -> Option<String> {
-        let is_rolled_back = |owner: &&NextOwner<'_>| match owner.rollout.state {
-            RolloutState::RollingBack | RolloutState::RolledBack | RolloutState::Failed => {
-                owner.generation >= self.generation
-            }
-            RolloutState::Progressing
-            | RolloutState::Paused
-            | RolloutState::Completed
-            | RolloutState::Superseded => false,
-        };
-        let NextOwner { app, host, .. } = next_owners.iter().find(is_rolled_back)?;
-        Some(format!("the rollout of app `{app}`, which was to take over the host `{host}`, failed"))
+        handover::next_owners(self.view.fleet, self.view.name)
     }
 
     fn failed_small_samples(&self) -> Option<String> {
@@ -471,7 +447,7 @@ impl ActiveRollout<'_> {
     fn shift(
         &self,
         may_shift: &[NodeId],
-        next_owners: &[NextOwner<'_>],
+        next_owners: &[NextOwner],
         budget: &mut ShiftBudget,
         moves: &mut Vec<(NodeId, Step)>,
         waits: &mut Vec<(NodeId, WaitReason)>,

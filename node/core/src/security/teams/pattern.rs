@@ -3,7 +3,8 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use flotilla_spec::{ANY_HOST, split_claim};
+pub(super) use flotilla_spec::covers;
+use flotilla_spec::split_claim;
 
 /// The domain suffix of an app's identity (`APP.app.internal`) in the client certificate that it presents to its
 /// targets.
@@ -35,20 +36,6 @@ pub(super) fn normalize_path(path: &str) -> PathBuf {
         }
     }
     normal
-}
-
-/// Whether the host pattern `pattern` matches every host and path that the host pattern `claim` matches. Both may be
-/// wildcards or have a path prefix.
-pub(super) fn covers(pattern: &str, claim: &str) -> bool {
-    let ((pattern, wide), (host, narrow)) = (split_claim(pattern), split_claim(claim));
-    let host = host.trim_matches(['[', ']']);
-    let covers_host = match (pattern.strip_prefix('*'), pattern.strip_suffix('*')) {
-        _ if pattern == ANY_HOST => true,
-        (Some(domain), _) => host.ends_with(domain),
-        (None, Some(start)) => host.starts_with(start),
-        (None, None) => pattern.trim_matches(['[', ']']) == host,
-    };
-    covers_host && narrow.strip_prefix(wide).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
 /// Whether `pattern` matches a strict subset of the hosts that `other` matches.
