@@ -5,7 +5,12 @@
 //! a rollback stays in effect until the app's spec changes. Running several syncs of identical directories is
 //! harmless, because applying an unchanged spec does nothing.
 
-use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::pending,
+    path::Path,
+    time::Duration,
+};
 
 use flotilla_api::v1::{
     App, AppChanged, HistoryEntry, ListAppsRequest, TellEventRequest, app_changed::Outcome,
@@ -207,20 +212,30 @@ impl Syncer<'_> {
             }
         }
         modules::upload(self.globals, client, &modules).await?;
-        let may_keep =
-            |app: &&App| !*once && app.version > 1 && !app.is_out_of_scope && app.state != "deleting";
+        let may_keep = |app: &&App| !*once && !app.is_out_of_scope && app.state != "deleting";
         let candidates: BTreeSet<&str> =
             listed.apps.iter().filter(may_keep).map(|app| app.name.as_str()).collect();
-        let mut changes = Vec::new();
-        for (spec, change) in specs.iter().zip(apply::app_changes(&specs, None)?) {
+        let (all, mut held, mut served) =
+            (apply::app_changes(&specs, None)?, BTreeSet::new(), BTreeMap::new());
+        for (spec, change) in specs.iter().zip(&all) {
             let app = spec.name.as_str();
-            if candidates.contains(app) && is_rolled_back(&change.spec, &describe(client, app).await?.history)
-            {
-                self.globals.output.note(format!("! {app} stays rolled back until its spec changes"));
-            } else {
-                changes.push(change);
+            if candidates.contains(app) {
+                let history = describe(client, app).await?.history;
+                held.extend(
+                    (history.iter().any(|entry| entry.version > 1) && is_rolled_back(&change.spec, &history))
+                        .then_some(app),
+                );
+                let completed = history.iter().filter(|entry| entry.outcome == "completed");
+                let last = completed.max_by_key(|entry| entry.version);
+                served.extend(last.and_then(|entry| Some((app, AppSpec::from_json(&entry.spec).ok()?))));
             }
         }
+        release_linked(&mut held, &specs, &served);
+        for app in &held {
+            self.globals.output.note(format!("! {app} stays rolled back until its spec changes"));
+        }
+        let changes = specs.iter().zip(all).filter(|(spec, _)| !held.contains(spec.name.as_str()));
+        let changes = Vec::from_iter(changes.map(|(_, change)| change));
         // The version that was rolled back may have been meant to replace those apps.
         if changes.len() < specs.len() && !std::mem::take(&mut prunable).is_empty() {
             self.globals.output.eprint(&format!("an app is rolled back, so {NOT_PRUNED}"));
@@ -281,6 +296,20 @@ fn is_rolled_back(spec: &[u8], history: &[HistoryEntry]) -> bool {
         && newest.is_some_and(|newest| {
             newest.spec != spec || matches!(&*newest.outcome, "rolling back" | "rolled back")
         })
+}
+
+/// Removes from `held` the apps that exchange hosts with one that is sent, because half of a move loses the host.
+fn release_linked(held: &mut BTreeSet<&str>, specs: &[AppSpec], served: &BTreeMap<&str, AppSpec>) {
+    let gives = |one: &AppSpec, other: &AppSpec| {
+        let [old, before] = [one, other].map(|spec| served.get(spec.name.as_str()));
+        old.is_some_and(|old| !flotilla_spec::handed_over((old, one), (before, other)).is_empty())
+    };
+    loop {
+        let (kept, sent): (Vec<_>, Vec<_>) = specs.iter().partition(|spec| held.contains(spec.name.as_str()));
+        let linked = kept.iter().find(|one| sent.iter().any(|other| gives(one, other) || gives(other, one)));
+        let Some(linked) = linked else { return };
+        held.remove(linked.name.as_str());
+    }
 }
 
 fn add_owner_label(spec: &mut AppSpec, name: &str) -> Result<(), Failure> {
@@ -437,5 +466,21 @@ mod tests {
         assert!(
             add_owner_label(&mut spec, "office").unwrap_err().message.contains("which is reserved for sync")
         );
+    }
+
+    #[test]
+    fn both_sides_of_a_move_are_held_or_sent() {
+        let on = |(name, host): (&str, &str)| {
+            let json = serde_json::json!({ "name": name, "listen": ["http:80"], "hosts": [host], "targets": ["a:1"] });
+            AppSpec::from_json(json.to_string().as_bytes()).unwrap()
+        };
+        let served =
+            [("old", "m.test"), ("new", "b.test"), ("other", "c.test")].map(|it| (it.0, on(it))).into();
+        let specs = [("old", "a.test"), ("new", "m.test"), ("other", "d.test")].map(on);
+        for (before, after) in [("old new", "old new"), ("old other", "other"), ("new other", "other")] {
+            let mut held = before.split(' ').collect();
+            release_linked(&mut held, &specs, &served);
+            assert_eq!(held, after.split(' ').collect());
+        }
     }
 }
