@@ -46,8 +46,8 @@ apply_app 2 10.0.0.12
 mains=$(each main_pid)
 nodes=$(each node_pid)
 
-echo "== The second run changes nothing."
-play 1
+echo "== The second run changes nothing, even with other peers."
+play 1 -e '{"flotilla_peers": ["n1", "n2", "n3"]}'
 [ "$(grep --count ' changed=0 ' "$dir/play.log")" = 3 ]
 [ "$(each node_pid)" = "$nodes" ]
 

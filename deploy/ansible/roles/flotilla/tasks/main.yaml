@@ -45,6 +45,14 @@
     state: directory
     mode: "0755"
 
+# Another list of peers would hot-restart every node, and so end its long sessions. A member learns them from the cluster.
+- name: Read the [join] addresses that an earlier run has written
+  ansible.builtin.command: sed -n '/^addresses = \[$/,/^]$/p' /etc/flotilla/node.toml
+  register: flotilla_written_peers
+  check_mode: false
+  changed_when: false
+  failed_when: false
+
 # The file comes first, because the package starts the node.
 - name: Write node.toml
   ansible.builtin.template:
