@@ -85,6 +85,7 @@ pub(super) async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Fai
     };
     let mut client = globals.client();
     let wait = if wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
+    let wait = wait.map(|wait| wait.in_pool(Some(&*request.pool).filter(|pool| !pool.is_empty())));
     let call = async |channel| TargetsClient::new(channel).add_target(request.clone()).await;
     let changed = send_in_turn(&client, globals, &app, call).await?;
     let apps = [changed];
