@@ -35,8 +35,8 @@ const STATIC_BACKEND_TTL: Duration = Duration::from_secs(60);
 pub(super) struct Target<'a> {
     pub settings: &'a Haproxy,
     pub authority: Authority,
-    /// The names of the fleet's nodes.
-    pub members: &'a BTreeSet<&'a str>,
+    /// The admin addresses of the fleet's nodes, by name.
+    pub members: &'a BTreeMap<&'a str, &'a str>,
 }
 
 /// What earlier syncs have found, by backend.
@@ -100,7 +100,10 @@ async fn execute(
     }
     let second = plan(target, memory, wanted, &read_servers(settings).await?);
     let mut problems = errors::problems(&failures);
-    let unexplained = second.commands.iter().filter(|command| errors::is_unexplained(&failures, command));
+    let unexplained = second
+        .commands
+        .iter()
+        .filter(|command| first.commands.contains(command) && errors::is_unexplained(&failures, command));
     problems.extend(unexplained.map(|command| format!("command had no effect: {command}")));
     let deleted = first.deletions.iter().filter(|deletion| !second.deletions.contains(deletion)).count();
     let changes = (first.commands.len() - static_weight_errors.len() + deleted) as u64;

@@ -80,7 +80,7 @@ impl LocalSyncer {
         match &settings.kind {
             BalancerKind::Haproxy(settings) => {
                 let members = fleet.members.keys().filter_map(|node| fleet.member(*node).ok());
-                let members = members.map(|member| member.name.as_str()).collect();
+                let members = members.map(|member| (&*member.name, &*member.admin_address)).collect();
                 let target = haproxy::Target { settings, authority, members: &members };
                 haproxy::reconcile(target, &mut state.haproxy, services).await.map_err(SyncError::Failed)
             }

@@ -4,7 +4,10 @@
 //! Within each backend, new servers are enabled before old ones are removed, so that capacity never drops. If HAProxy
 //! is already in the desired state, there are no commands.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use flotilla_raft_store::{Haproxy, NodeId};
 
@@ -87,6 +90,11 @@ impl Backend<'_> {
         for (endpoint, server) in matched {
             let observed = server.map_or(ObservedState::Absent, Server::observed_state);
             plan.servers.push(status::Server::new(service, endpoint, observed));
+            // HAProxy may refuse a replacement, or fail its check.
+            if endpoint.state == EndpointState::Ready && observed != ObservedState::Ready {
+                let outdated = self.dynamic_server_name(endpoint, !self.sends_proxy_header);
+                free.retain(|server| server.name != outdated || !has_address(server, endpoint));
+            }
             let key = (backend.to_owned(), endpoint.node);
             let has_returned = observed == ObservedState::Ready && self.memory.taken_out.contains(&key);
             if endpoint.state == EndpointState::Silent
@@ -112,7 +120,7 @@ impl Backend<'_> {
                         filled.push(&slot.name);
                         self.fill_slot(slot, endpoint, &mut plan.commands);
                     }
-                    None => self.add_server(endpoint, &mut plan.commands),
+                    None => self.add_server(endpoint, servers, &mut plan.commands),
                 },
                 (
                     _,
@@ -135,7 +143,7 @@ impl Backend<'_> {
             let node = name.map(|name| name.strip_suffix(".proxy").unwrap_or(name));
             let is_replaced =
                 |node: &&str| service.endpoints.iter().any(|endpoint| endpoint.node_name == *node);
-            node.is_some_and(|node| members.contains(node) && !is_replaced(&node))
+            node.is_some_and(|node| members.contains_key(node) && !is_replaced(&node))
         };
         for server in free.into_iter().filter(|server| !filled.contains(&&server.name)) {
             if server.observed_state() != ObservedState::Maint {
@@ -151,7 +159,7 @@ impl Backend<'_> {
     /// from `free`, the list of servers not yet matched.
     ///
     /// A server that was added with a different PROXY protocol setting does not match. It is deleted after its
-    /// replacement has been added.
+    /// replacement is up.
     fn take_server<'a>(&self, free: &mut Vec<&'a Server>, endpoint: &Endpoint) -> Option<&'a Server> {
         let [name, other] = [self.sends_proxy_header, !self.sends_proxy_header]
             .map(|sends| self.dynamic_server_name(endpoint, sends));
@@ -199,14 +207,24 @@ impl Backend<'_> {
 
     /// Appends the HAProxy commands that add a server for an endpoint. A new server starts in maintenance with its
     /// checks disabled (management.txt, `add server`).
-    fn add_server(&self, endpoint: &Endpoint, commands: &mut Vec<String>) {
+    fn add_server(&self, endpoint: &Endpoint, others: &[Server], commands: &mut Vec<String>) {
         let (backend, name) = (self.name, self.dynamic_server_name(endpoint, self.sends_proxy_header));
         let Endpoint { address, weight, .. } = endpoint;
         let mut words: Vec<&str> = self.target.settings.options.split_whitespace().collect();
         if self.sends_proxy_header {
             words.push("send-proxy-v2");
         }
-        let options: String = words.iter().flat_map(|word| [" ", word]).collect();
+        let mut options: String = words.iter().flat_map(|word| [" ", word]).collect();
+        let admin =
+            self.target.members.get(&*endpoint.node_name).and_then(|admin| admin.parse::<SocketAddr>().ok());
+        // Like the exported servers, if the admin ports are on another network.
+        if let Some(admin) = admin.filter(|admin| !admin.ip().is_unspecified() && !words.contains(&"addr"))
+            && others
+                .iter()
+                .any(|other| other.has_check_address && other.name.starts_with(&self.target.settings.prefix))
+        {
+            options += &format!(" addr {} port {}", admin.ip(), admin.port());
+        }
         commands.push(format!("add server {backend}/{name} {address} weight {weight}{options}"));
         if words.contains(&"check") {
             commands.push(format!("enable health {backend}/{name}"));

@@ -24,6 +24,8 @@ pub(super) struct Server {
     pub(super) operational: u32,
     /// Whether the HAProxy server has an agent check, which can change its weight and state.
     pub(super) has_agent: bool,
+    /// Whether its health check goes to another address than its traffic.
+    pub(super) has_check_address: bool,
 }
 
 /// The bits of HAProxy's `srv_admin_state` that mean maintenance: forced, inherited, set by the resolver, or set by a
@@ -91,6 +93,7 @@ pub(super) fn parse(text: &str) -> Result<Backends, String> {
             admin: number("srv_admin_state")?,
             operational: number("srv_op_state")?,
             has_agent: number("srv_agent_state")? != 0,
+            has_check_address: field("srv_check_addr").is_ok_and(|address| address != "-"),
         };
         backends.entry(field("be_name")?.to_owned()).or_default().push(server);
     }

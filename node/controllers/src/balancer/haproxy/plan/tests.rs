@@ -47,8 +47,9 @@ fn backend(rows: &[&str]) -> Backends {
             weight: fields[2].parse().unwrap(),
             initial_weight: 1,
             admin: fields[3].parse().unwrap(),
-            operational: 2,
+            operational: if fields.contains(&"down") { 0 } else { 2 },
             has_agent: false,
+            has_check_address: fields.contains(&"addr"),
         }
     };
     [("web".to_owned(), rows.iter().map(server).collect())].into()
@@ -64,7 +65,7 @@ fn plan_with(
     wanted: &Service,
     existing: &[&str],
 ) -> Plan {
-    let target = Target { settings, authority, members: &["n1", "n2"].into() };
+    let target = Target { settings, authority, members: &[("n1", "10.9.0.1:7401"), ("n2", "")].into() };
     plan(target, memory, &[("web".to_owned(), wanted)].into(), &backend(existing))
 }
 
@@ -251,13 +252,25 @@ fn an_added_server_matches_the_proxy_protocol_mode_and_replaces_one_that_does_no
     let [plain, proxy] = ["flotilla-n1 10.0.0.1:8080 100 0", "flotilla-n1.proxy 10.0.0.1:8080 100 0"];
     check(ProxyMode::Accept, "check inter 1s", &[], &[added], &[]);
     check(ProxyMode::Require, "check inter 1s", &[proxy], &[], &[]);
-    let replaced = [added, "set server web/flotilla-n1 state maint"];
-    check(ProxyMode::Accept, "check inter 1s", &[plain], &replaced, &["del server web/flotilla-n1"]);
-    let back = [
-        "add server web/flotilla-n1 10.0.0.1:8080 weight 100",
-        "set server web/flotilla-n1.proxy state maint",
-    ];
-    check(ProxyMode::Off, "", &[proxy], &back, &["del server web/flotilla-n1.proxy"]);
+    check(ProxyMode::Accept, "check inter 1s", &[plain], &[added], &[]);
+    check(
+        ProxyMode::Accept,
+        "check inter 1s",
+        &[&format!("{plain} addr")],
+        &[&format!("{added} addr 10.9.0.1 port 7401")],
+        &[],
+    );
+    check(ProxyMode::Accept, "", &[plain, &format!("{proxy} down")], &[], &[]);
+    check(ProxyMode::Off, "", &[proxy], &["add server web/flotilla-n1 10.0.0.1:8080 weight 100"], &[]);
+    for (mode, old) in [(ProxyMode::Accept, "web/flotilla-n1"), (ProxyMode::Off, "web/flotilla-n1.proxy")] {
+        check(
+            mode,
+            "",
+            &[plain, proxy],
+            &[&format!("set server {old} state maint")],
+            &[&format!("del server {old}")],
+        );
+    }
     // Explicit options take precedence.
     check(ProxyMode::Accept, "no-send-proxy-v2", &[plain], &[], &[]);
     check(ProxyMode::Require, "send-proxy", &[plain], &[], &[]);
