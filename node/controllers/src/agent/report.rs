@@ -69,12 +69,19 @@ pub async fn report(
     let mut last_ack: Option<AckedReport> = None;
     let mut first_report: Option<(NodeId, Instant)> = None;
     let mut comparisons = RolloutComparisons::default();
-    let measure = |meter: &mut LoadMeter, unanswered| {
+    let measure = |meter: &mut LoadMeter, comparisons: &RolloutComparisons| {
+        let [unanswered, accepted] = [Proxy::unanswered_requests, Proxy::accepted_connections]
+            .map(|count| comparisons.counts(&proxy, count));
         let load = meter.measure(&proxy);
         // Workers that have exited make no progress either.
-        Arc::new(NodeLoad { is_stalled: load.is_stalled && !stopping.is_cancelled(), unanswered, ..load })
+        Arc::new(NodeLoad {
+            is_stalled: load.is_stalled && !stopping.is_cancelled(),
+            unanswered,
+            accepted,
+            ..load
+        })
     };
-    let mut load = measure(&mut meter, BTreeMap::new());
+    let mut load = measure(&mut meter, &comparisons);
     let (mut store_bytes, mut store_size_due) = (0, Instant::now());
     loop {
         let known = metrics.borrow_and_update().current_leader;
@@ -133,7 +140,7 @@ pub async fn report(
             () = balancers.local.wants_to_stop.cancelled(), if !reported_wish => reported_wish = true,
             // Expensive measurements are taken only once per heartbeat.
             _ = heartbeat.tick() => {
-                load = measure(&mut meter, comparisons.unanswered(&proxy));
+                load = measure(&mut meter, &comparisons);
                 comparisons.mark_recent(&load, &proxy);
                 if Instant::now() >= store_size_due {
                     store_bytes = replica.store.size_bytes().unwrap_or(0);
@@ -186,9 +193,12 @@ impl RolloutComparisons {
         proxy.rollout_stats(app.as_str(), generation.0, self.fleet.apps.get(app)?.spec.rollout.abort_on.p99)
     }
 
-    fn unanswered(&self, proxy: &Proxy) -> BTreeMap<GenerationKey, u64> {
-        let count = |key: &GenerationKey| (key.clone(), proxy.unanswered_requests(key.0.as_str(), key.1.0));
-        self.pairs.values().flatten().map(count).filter(|(_, count)| *count > 0).collect()
+    fn counts(&self, proxy: &Proxy, count: fn(&Proxy, &str, u64) -> u64) -> BTreeMap<GenerationKey, u64> {
+        self.pairs
+            .values()
+            .flatten()
+            .map(|key| (key.clone(), count(proxy, key.0.as_str(), key.1.0)))
+            .collect()
     }
 
     fn mark_recent(&mut self, load: &NodeLoad, proxy: &Proxy) {

@@ -115,6 +115,8 @@ impl BakeWindows {
             let (mut new_cohort, mut traffic_by_cohort) = (None, BTreeMap::new());
             let Ok(record) = fleet.generation(app, generation) else { continue };
             let policy = &record.spec.rollout;
+            let changes_ports =
+                fleet.generation(app, from).is_ok_and(|old| old.spec.listen != record.spec.listen);
             let old_unanswered = reports.reports.keys().map(|node| reports.unanswered(*node, from)).sum();
             for (&node, step) in &rollout.steps {
                 let percent = match step {
@@ -185,6 +187,7 @@ impl BakeWindows {
                     old,
                     new_unanswered: unanswered.saturating_sub(open.start.unanswered),
                     old_unanswered,
+                    new_accepted: reports.accepted(node).filter(|_| changes_ports),
                     baseline: if open.has_baseline { reports.baseline(node) } else { Baseline::default() },
                     others_silent: bake_traffic.others_silent,
                 };
@@ -203,6 +206,10 @@ impl RolloutReports<'_> {
 
     fn reported(&self, node: NodeId, generation: GenerationId) -> Option<&GenerationStats> {
         self.reports.get(&node)?.stats.get(&(self.app.clone(), generation))
+    }
+
+    fn accepted(&self, node: NodeId) -> Option<u64> {
+        self.reports.get(&node)?.load.accepted.get(&(self.app.clone(), self.generation)).copied()
     }
 
     fn unanswered(&self, node: NodeId, generation: GenerationId) -> u64 {

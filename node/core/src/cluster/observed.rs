@@ -84,6 +84,8 @@ pub struct BakeWindow {
     /// Number of open requests of the new generation that have waited long for a response head.
     pub new_unanswered: u64,
     pub old_unanswered: u64,
+    /// The connections that the new generation has accepted, if it changes the settings of a port.
+    pub new_accepted: Option<u64>,
     /// Number of requests that the app has received on the node being monitored during a rollout, summed over the old
     /// and the new config generation.
     pub node_requests: u64,
@@ -302,6 +304,8 @@ pub struct NodeLoad {
     pub concerns: Vec<String>,
     /// Number of open requests that have waited long for a response head, of the generations that a rollout compares.
     pub unanswered: BTreeMap<GenerationKey, u64>,
+    /// The connections that the same generations have accepted. Version 0.4 does not report them.
+    pub accepted: BTreeMap<GenerationKey, u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -82,6 +82,8 @@ struct Counters {
     no_target: AtomicU64,
     resets: AtomicU64,
     rejected: AtomicU64,
+    /// Connections that have begun their first request or their session.
+    accepted: AtomicU64,
     cache_lookups: AtomicU64,
     latency: [AtomicU64; BUCKETS],
     /// Number of requests without a response head so far.
@@ -129,6 +131,10 @@ impl SharedStats {
             u64::from(before.min(counters.waiting.load(Relaxed)).saturating_sub(recent))
         };
         self.forwarded.iter().map(of_worker).sum()
+    }
+
+    pub(crate) fn accepted(&self) -> u64 {
+        self.forwarded.iter().map(|counters| counters.accepted.load(Relaxed)).sum()
     }
 
     fn second(&self, at: Instant) -> u32 {
@@ -209,7 +215,12 @@ impl LocalStats {
 
     /// Counts a TCP session. `elapsed` is the time until it was connected to its target.
     pub(crate) fn record_session(&self, elapsed: Duration) {
+        self.record_accepted();
         self.record_latency(self.counters(), elapsed);
+    }
+
+    pub(crate) fn record_accepted(&self) {
+        increment(&self.counters().accepted);
     }
 
     pub(crate) fn record_no_target(&self) {

@@ -217,6 +217,9 @@ impl Exchange {
             .deadline
             .set_hard_deadline(connection.worker.clock.after(local.generation.config.timeouts.request));
         let max_requests_reached = connection.count_request();
+        if connection.requests == 1 && connection.io.is_first_stream() {
+            worker_config.stats.iter().for_each(|stats| stats.record_accepted());
+        }
         if max_requests_reached {
             connection.worker.limit_metrics.requests_per_connection.inc();
         }

@@ -12,7 +12,8 @@
 //!
 //! - Connections rejected before their first request count as failures if there are more than usual and the node's
 //!   requests drop below the baseline by at least half that number. Scanners and balancer health checks are rejected
-//!   too, but they cause no drop in requests.
+//!   too, but they cause no drop in requests. Open connections can hide that drop, so a generation that changes a port also
+//!   fails if it accepts next to no new ones.
 //! - Loss of traffic is checked last. Traffic has stopped if almost no requests arrived during a whole bake of at least
 //!   `SILENCE_MIN`, although the lowest rate of the preceding seconds would have produced `min_requests`. Low or bursty
 //!   traffic has no such minimum rate. If traffic has also stopped on the nodes that serve only the old generation, the
@@ -33,6 +34,10 @@ pub(crate) const BASELINE_REQUESTS_MIN: u64 = 20;
 /// Minimum time without requests before an app's traffic counts as stopped during a rollout. It allows for clients that
 /// send a request only every few seconds.
 const SILENCE_MIN: Duration = Duration::from_secs(10);
+/// A generation locks new clients out if it rejects this many connections for each one that it accepts.
+const LOCKOUT_RATIO: u64 = 10;
+/// Accepted connections are reported later than rejected ones.
+const LOCKOUT_AGE_MIN: Duration = Duration::from_secs(2);
 /// Age of a bake from which unanswered requests fail it. Until then they extend it, because they may only be slow.
 const UNANSWERED_BAKE_MAX: Duration = Duration::from_secs(30);
 /// If both generations exceed the latency limit, the new one may have twice the old one's share of slow requests, plus
@@ -180,7 +185,10 @@ fn check_rejections(policy: &AbortOn, window: &BakeWindow) -> Option<String> {
     let (received, old_received) = (new.requests + new.rejected, old.requests + old.rejected);
     let is_bad = exceeds(policy, excess, received, old.rejected, old_received)
         && node_requests + excess.div_ceil(2) <= Baseline::expected_count(baseline.requests, *age);
-    is_bad.then(|| {
+    let few_accepted = window.new_accepted.filter(|accepted| {
+        policy.error_percent > 0 && *age >= LOCKOUT_AGE_MIN && excess >= (accepted + 1) * LOCKOUT_RATIO
+    });
+    is_bad.then_some(received).or(few_accepted.map(|accepted| accepted + new.rejected)).map(|received| {
         let share = percent(new.rejected, received);
         format!(
             "{share} of {received} connections and requests were refused before a request was read: check \
@@ -373,6 +381,10 @@ mod tests {
         let all_rejected = "100.0 % of 90 connections and requests were refused before a request was read: check \
                    `proxy_protocol`, `tls` and `access` of the app's ports";
         check_window(&traffic(1, (0, 90), (100, 0, 0)), all_rejected);
+        // Open connections keep sending requests.
+        for (new_accepted, expected) in [(Some(0), all_rejected), (Some(50), "pass"), (None, "pass")] {
+            check_window(&BakeWindow { new_accepted, ..traffic(10, (5000, 90), (500, 450, 0)) }, expected);
+        }
         // Only some of the clients are rejected.
         let part = all_rejected.replace("100.0 % of 90", "20.0 % of 1000");
         check_window(&traffic(10, (800, 200), (100, 90, 0)), &part);

@@ -30,10 +30,13 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         connections: load.connections,
         begun_per_second: load.requests_per_second,
     });
-    let unanswered = load.unanswered.iter().map(|((app, generation), &count)| v1::UnansweredRequests {
-        app: app.to_string(),
-        generation: generation.0,
-        count,
+    let [unanswered, accepted] = [&load.unanswered, &load.accepted].map(|counts| {
+        let counts = counts.iter().map(|((app, generation), &count)| v1::GenerationCount {
+            app: app.to_string(),
+            generation: generation.0,
+            count,
+        });
+        counts.collect()
     });
     v1::NodeLoad {
         quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
@@ -45,7 +48,8 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring.clone(),
         concerns: load.concerns.clone(),
-        unanswered: unanswered.collect(),
+        unanswered,
+        accepted,
     }
 }
 
@@ -55,8 +59,12 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         let v1::AppLoad { connections, begun_per_second: requests_per_second, .. } = app_load;
         Ok((app, AppLoad { connections, requests_per_second }))
     });
-    let unanswered =
-        load.unanswered.iter().map(|one| Ok((generation_key(&one.app, one.generation)?, one.count)));
+    let [unanswered, accepted] = [&load.unanswered, &load.accepted].map(|counts| {
+        counts
+            .iter()
+            .map(|one| Ok((generation_key(&one.app, one.generation)?, one.count)))
+            .collect::<Result<_, MalformedMessage>>()
+    });
     Ok(NodeLoad {
         quiet_for: Duration::from_millis(load.quiet_ms),
         cpu_percent: load.cpu_percent,
@@ -67,7 +75,8 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring,
         concerns: load.concerns,
-        unanswered: unanswered.collect::<Result<_, MalformedMessage>>()?,
+        unanswered: unanswered?,
+        accepted: accepted?,
     })
 }
 
@@ -489,6 +498,7 @@ mod tests {
             is_stalled: true,
             panics: 7,
             unanswered: [(generation_key("web", 8).unwrap(), 9)].into(),
+            accepted: [(generation_key("web", 8).unwrap(), 0)].into(),
             concerns: vec!["a file is missing".to_owned()],
             has_inexact_limits: true,
             expiring: vec![v1::ExpiringCertificate {
