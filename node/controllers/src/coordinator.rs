@@ -27,6 +27,7 @@ mod overrides;
 pub mod pace;
 pub mod placement;
 pub mod plan;
+mod reservations;
 pub(crate) mod traffic_window;
 
 use crate::{
@@ -257,7 +258,7 @@ impl Coordinator {
         self.windows.suspended = context.suspended.borrow().clone();
         observed.lost_after = Some(context.lost_after);
         let now = replica.now();
-        let (mut plan, resets) = self.plan(&fleet, &mut observed, now);
+        let (mut plan, upkeep) = self.plan(&fleet, &mut observed, now);
         self.paused_until = blocking::pause_after(started);
         if self.sampled_at.elapsed() >= SAMPLE_INTERVAL {
             self.sampled_at = Instant::now();
@@ -300,7 +301,7 @@ impl Coordinator {
         };
         let mut commands = plan.commands.into_iter();
         let first = commands.by_ref().take(COMMANDS_MAX).chain(liveness_changes).chain(events);
-        let mut is_known = self.propose(replica, first.map(to_change).chain(resets)).await;
+        let mut is_known = self.propose(replica, upkeep.into_iter().chain(first.map(to_change))).await;
         // The pause is used for the rest of a large plan. What is left after it is planned again.
         while is_known && commands.len() > 0 && self.paused_until.is_some_and(|until| Instant::now() < until)
         {
@@ -328,7 +329,7 @@ impl Coordinator {
         Some(Change::TakeControl { term: self.term, node: replica.me(), day_offset })
     }
 
-    /// Also returns the changes that end overrides of targets.
+    /// Also returns the changes that reserve ports and end overrides of targets.
     fn plan(
         &mut self,
         fleet: &Arc<Fleet>,
@@ -358,10 +359,10 @@ impl Coordinator {
         let mut plan = if replicas > INLINE_PLAN_REPLICAS_MAX { blocking::in_place(plan) } else { plan() };
         let active = std::mem::take(&mut plan.active);
         self.dirty_set.set_active(active);
-        match &names {
-            Some(names) => (plan, self.overrides.expire(fleet, observed, names)),
-            None => (plan, self.overrides.expire(fleet, observed, fleet.apps.keys())),
-        }
+        let names = names.as_ref().map_or_else(|| Vec::from_iter(fleet.apps.keys()), Vec::from_iter);
+        let mut changes = reservations::changes(fleet, names.iter().copied());
+        changes.extend(self.overrides.expire(fleet, observed, names));
+        (plan, changes)
     }
 
     /// Polls the background task that plans which apps to move between nodes to even out the load. Returns the planned
