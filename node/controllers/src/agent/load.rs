@@ -110,6 +110,7 @@ impl LoadMeter {
             expiring: self.expiring.clone(),
             concerns: flotilla_proxy::Concern::all(),
             unanswered: BTreeMap::new(),
+            accepted: BTreeMap::new(),
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
             apps,

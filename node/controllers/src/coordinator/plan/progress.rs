@@ -4,10 +4,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use flotilla_api::health::list_names;
 use flotilla_raft_store::{
-    Cause, Desired, Generation, GenerationId, NodeId, Promotion, Rollout, RolloutState, Step, Timestamp,
-    Transition,
+    Cause, Desired, Generation, GenerationId, NodeId, Promotion, Rollout, Step, Timestamp, Transition,
 };
-use flotilla_spec::{AppName, RolloutStrategy};
+use flotilla_spec::RolloutStrategy;
 
 use super::{
     AppView, NodeLiveness, Plan, ShiftBudget, WaitReason,
