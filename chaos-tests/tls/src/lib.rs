@@ -7,7 +7,7 @@ use std::{fs, path::Path, sync::Arc};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType, IsCa,
-    Issuer, KeyIdMethod, KeyPair, RevokedCertParams, SerialNumber, date_time_ymd,
+    Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
@@ -102,14 +102,21 @@ impl Cert {
 impl Params {
     pub fn leaf(names: &[&str]) -> Self {
         let names: Vec<String> = names.iter().map(|&name| name.to_owned()).collect();
+        // Strict verifiers require it (RFC 5280 §4.2.1.1).
         Self(CertificateParams::new(names).unwrap())
+            .with(|params| params.use_authority_key_identifier_extension = true)
     }
 
     /// A CA needs its own name: some clients treat a certificate as self-signed if its issuer has the same subject.
     pub fn ca(name: &str) -> Self {
-        Self::leaf(&[])
-            .common_name(name)
-            .with(|params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained))
+        Self::leaf(&[]).common_name(name).with(|params| {
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params.key_usages = vec![
+                KeyUsagePurpose::DigitalSignature,
+                KeyUsagePurpose::KeyCertSign,
+                KeyUsagePurpose::CrlSign,
+            ];
+        })
     }
 
     pub fn common_name(self, name: &str) -> Self {
