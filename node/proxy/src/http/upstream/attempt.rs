@@ -66,8 +66,6 @@ struct Attempt<'a, F> {
     /// Whether sending the request body is waiting for the upstream endpoint to accept data, rather than for the client
     /// to provide it.
     is_blocked: bool,
-    /// How long the client may pause while sending the request body.
-    read_timeout: Duration,
     policy: &'a Policy,
     is_stream: bool,
     /// When the response timeout expires; 0 until the request is sent.
@@ -120,7 +118,6 @@ pub(super) fn send<'a, F: RequestSource>(
         is_blocked: false,
         policy,
         is_stream,
-        read_timeout: if is_stream { policy.timeouts.stream_idle } else { policy.timeouts.request_body },
         deadline,
         source,
         conn,
@@ -176,7 +173,7 @@ impl<F: RequestSource> Attempt<'_, F> {
             }
         }
         let timeout =
-            if self.upload == UploadState::AwaitingContinue { EXPECT_WAIT } else { self.read_timeout };
+            if self.upload == UploadState::AwaitingContinue { EXPECT_WAIT } else { self.read_timeout() };
         match self.has_body {
             true => self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout),
             false => self.start_response_timeout(),
@@ -259,7 +256,7 @@ impl<F: RequestSource> Attempt<'_, F> {
                         self.is_blocked = is_blocked;
                         let timeout = match is_blocked && !self.is_stream {
                             true => min_timeout(self.policy.timeouts.response_header, SEND_TIMEOUT),
-                            false => self.read_timeout,
+                            false => self.read_timeout(),
                         };
                         self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
                     }
@@ -314,7 +311,12 @@ impl<F: RequestSource> Attempt<'_, F> {
     fn start_body(&mut self) {
         self.upload = UploadState::Sending;
         self.source.send_continue();
-        self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.read_timeout);
+        self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, self.read_timeout());
+    }
+
+    /// How long the client may pause while sending the request body.
+    fn read_timeout(&self) -> Duration {
+        if self.is_stream { self.policy.timeouts.stream_idle } else { self.policy.timeouts.request_body }
     }
 
     fn start_response_timeout(&mut self) {
