@@ -60,6 +60,8 @@ pub struct ClientStreams {
     has_responded: bool,
     /// Whether the endpoint has sent GOAWAY with HTTP_1_1_REQUIRED.
     requires_http1: bool,
+    /// Whether the endpoint has blamed a request for an error, as HTTP/1 does with a 4xx.
+    pub has_rejected: bool,
     /// Whether the upstream HTTP/2 server has refused a stream although its advertised limit on concurrent streams was
     /// not reached. The connection task clears this flag.
     pub hit_stream_limit: bool,
@@ -111,6 +113,7 @@ impl ClientStreams {
             acked_offset: 0,
             has_responded: false,
             requires_http1: false,
+            has_rejected: false,
             hit_stream_limit: false,
             is_closing: false,
         }
@@ -247,12 +250,19 @@ impl ClientStreams {
                     Reason::HTTP_1_1_REQUIRED => HeadError::Http1Required { is_unprocessed: true },
                     _ => HeadError::Stale,
                 };
+                if is_rejection(reason)
+                    && self.mux.find(frame.stream_id).is_some_and(|slot| self.is_awaiting_response(slot))
+                {
+                    // Node.js then rejects every further stream of the connection.
+                    (self.has_rejected, self.is_closing) = (true, true);
+                }
                 self.hit_stream_limit |= error == HeadError::TooManyStreams;
                 self.fail(frame.stream_id, error);
                 self.mux.recv_reset(frame.stream_id);
             }
             FrameEvent::GoAway { last_stream_id, reason } => {
                 self.is_closing = true;
+                self.has_rejected |= is_rejection(reason);
                 self.requires_http1 |= reason == Reason::HTTP_1_1_REQUIRED;
                 let error = match self.requires_http1 {
                     true => HeadError::Http1Required { is_unprocessed: true },
@@ -337,6 +347,10 @@ impl ClientStreams {
         self.has_responded = true;
         Ok(())
     }
+}
+
+fn is_rejection(reason: Reason) -> bool {
+    matches!(reason, Reason::PROTOCOL_ERROR | Reason::COMPRESSION_ERROR | Reason::ENHANCE_YOUR_CALM)
 }
 
 /// Why no response head was received on an upstream HTTP/2 stream.

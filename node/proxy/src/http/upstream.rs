@@ -236,6 +236,8 @@ pub(crate) fn send_upstream<F: RequestSource>(
                         state.picked.in_flight.0.mark_http1_required(worker.clock.now());
                         state.require_protocol(UpstreamProtocol::Http1);
                     }
+                    let is_rejected =
+                        matches!(&conn.stream, UpstreamIo::Http2(stream) if stream.is_rejected());
                     let may_be_stale = is_reused && !state.has_met_stale;
                     if can_resend
                         && failure.allows_transparent_retry(
@@ -245,10 +247,15 @@ pub(crate) fn send_upstream<F: RequestSource>(
                         )
                     {
                         state.has_met_stale |= matches!(failure, AttemptError::Stale { .. });
-                        let was_multiplexed = req.rewind(conn, is_recorded);
-                        Box::pin(state.retry_now(deadline, was_multiplexed)).await;
+                        let may_reuse = req.rewind(conn, is_recorded) && !is_rejected;
+                        Box::pin(state.retry_now(deadline, may_reuse)).await;
                         continue;
                     }
+                    let failure = match failure {
+                        AttemptError::Stale { .. } if is_rejected => AttemptError::Rejected,
+                        AttemptError::Unprocessed if is_rejected => AttemptError::Refused,
+                        other => other,
+                    };
                     state.handle_failure(failure, &req, can_resend)?;
                 }
             }
@@ -513,13 +520,13 @@ impl<'a> RetryState<'a> {
 
     /// Prepares an automatic retry of a request to the same upstream endpoint, over another connection and without
     /// backoff.
-    async fn retry_now(&mut self, deadline: &mut Deadline, was_multiplexed: bool) {
+    async fn retry_now(&mut self, deadline: &mut Deadline, may_reuse: bool) {
         self.transparent_retries += 1;
         let until = self.start_connect_timeout(deadline);
         self.attempts.set_deadline(until);
         // Other idle connections may have been closed along with this one. Multiplexed ones are known to be open.
         let lease = self.lease.as_deref_mut();
-        self.pooled = if was_multiplexed {
+        self.pooled = if may_reuse {
             checkout(self.worker, &self.picked, self.required_protocol, self.owner, lease).await
         } else {
             None
@@ -589,9 +596,7 @@ impl<'a> RetryState<'a> {
         if req.response.has(KnownHeader::KeepAlive) {
             self.picked.in_flight.0.record_keep_alive(req.response);
         }
-        conn.may_get_stray_body = req.request.method() == b"HEAD"
-            && req.response.status() != 204
-            && req.response.framing().content_length != Some(0);
+        conn.may_get_stray_body = may_have_stray_body(req.request, req.response);
         let finishes_upload = upload == UploadState::Sending && self.expects_rest_of_body(req.response);
         UpstreamResponse {
             conn,
@@ -643,6 +648,15 @@ async fn checkout(
         taken => return taken,
     }
     Box::pin(endpoint.wait_for_stream(holder(owner))).await
+}
+
+/// Whether a response must not have a body, but its server may be about to send one.
+fn may_have_stray_body(request: &Head, response: &Head) -> bool {
+    let length = response.framing().content_length;
+    match response.status() {
+        204 | 304 => length > Some(0) || response.has(KnownHeader::TransferEncoding),
+        _ => length != Some(0) && request.method() == b"HEAD",
+    }
 }
 
 fn holder(owner: Option<ConnectionOwner<'_>>) -> Holder {

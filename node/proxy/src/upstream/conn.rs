@@ -37,7 +37,7 @@ pub(crate) struct UpstreamConn {
     pub(crate) read_buf: ReadBuffer,
     /// Whether HTTP/2 was not offered, so that the connection does not show what the endpoint would negotiate.
     pub(crate) is_http1_forced: bool,
-    /// Some servers send the body even for HEAD, and the next request would read it as its response.
+    /// Some servers send the body even for HEAD or a 204, and the next request would read it as its response.
     pub(crate) may_get_stray_body: bool,
     /// Whether any response byte has been received on this upstream connection since the current request started.
     pub(super) has_received: bool,

@@ -64,6 +64,10 @@ impl ClientStreamIo {
         self.is_tunnel
     }
 
+    pub(crate) fn is_rejected(&self) -> bool {
+        self.state.borrow().streams.has_rejected
+    }
+
     /// Whether `request` is a WebSocket handshake that only HTTP/1.1 can carry. With TLS, ALPN has already ruled that out.
     pub(crate) fn needs_http1(&self, request: &Head) -> bool {
         let SharedState { streams, is_secure, .. } = &*self.state.borrow();

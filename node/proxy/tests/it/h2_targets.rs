@@ -1315,3 +1315,34 @@ async fn a_body_of_any_framing_ends_after_a_retry_from_http1_to_http2() {
         assert_eq!(raw.outcome(false).await, Outcome::Status(200), "{length:?} {body:?}");
     }
 }
+
+#[tokio::test]
+async fn a_rejected_request_affects_neither_the_next_nor_the_health_of_its_target() {
+    use h2::Reason;
+    let reasons = [Reason::PROTOCOL_ERROR, Reason::COMPRESSION_ERROR, Reason::ENHANCE_YOUR_CALM];
+    for (reason, closes) in reasons.into_iter().flat_map(|reason| [(reason, false), (reason, true)]) {
+        let origin = Origin::new(move |stream| {
+            Box::pin(async move {
+                let Ok(mut connection) = h2::server::handshake(stream).await else { return };
+                let mut is_broken = false;
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    is_broken |= request.uri().path() == "/bad";
+                    match (is_broken, closes) {
+                        (true, true) => connection.abrupt_shutdown(reason),
+                        (true, false) => respond.send_reset(reason),
+                        (false, _) => drop(respond.send_response(http::Response::new(()), true)),
+                    }
+                }
+            })
+        })
+        .await;
+        let (_proxy, listen) = start_proxy_with(origin.address, |app| {
+            app.pools.get_mut("default").unwrap().breaker = Some(Default::default());
+        })
+        .await;
+        for _ in 0..40 {
+            assert_eq!(get(&mut connect(listen).await, "/bad").await.0, 502, "{reason} {closes}");
+        }
+        assert_eq!(get(&mut connect(listen).await, "/").await.0, 200, "{reason} {closes}");
+    }
+}

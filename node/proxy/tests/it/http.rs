@@ -164,7 +164,11 @@ async fn responses_without_a_body_keep_the_connection_open() {
             assert_eq!(header_value(&head, "content-length"), want, "{head}");
         }
         // The target might still send the body that it has announced.
-        assert_eq!(origin.accepted(), if want == Some("500") { 3 } else { 1 }, "{reply}");
+        assert_eq!(
+            origin.accepted(),
+            if reply.contains(": 500") || reply.contains("chunked") { 3 } else { 1 },
+            "{reply}"
+        );
     }
 }
 

@@ -34,6 +34,8 @@ pub(super) enum AttemptError {
     Http1Required {
         is_unprocessed: bool,
     },
+    /// The endpoint ended the HTTP/2 stream or connection with an error that blames the request.
+    Rejected,
     /// The endpoint aborted a response that it had started, or sent too many interim responses.
     Truncated,
     /// The endpoint sent something that is not a valid HTTP response.
@@ -70,7 +72,8 @@ impl AttemptError {
             AttemptError::Http1Required { is_unprocessed } => {
                 (*is_unprocessed || is_idempotent) && retries < TRANSPARENT_RETRIES_MAX
             }
-            AttemptError::Truncated
+            AttemptError::Rejected
+            | AttemptError::Truncated
             | AttemptError::Malformed
             | AttemptError::HeadTooLarge
             | AttemptError::Body(_)
@@ -88,6 +91,7 @@ impl AttemptError {
             AttemptError::Stale { .. }
             | AttemptError::Truncated
             | AttemptError::Malformed
+            | AttemptError::Rejected
             | AttemptError::HeadTooLarge => Some(RetryReason::Reset),
             AttemptError::Unprocessed | AttemptError::Refused | AttemptError::TooManyStreams => {
                 Some(RetryReason::RefusedStream)
@@ -112,7 +116,7 @@ impl AttemptError {
             | AttemptError::ResponseTimeout => true,
             // The endpoint is up, and only reports that it is busy.
             AttemptError::Refused | AttemptError::TooManyStreams => false,
-            AttemptError::Http1Required { .. } => false,
+            AttemptError::Http1Required { .. } | AttemptError::Rejected => false,
             // The endpoint works; the limit is the proxy's.
             AttemptError::HeadTooLarge => false,
             AttemptError::Body(_)
@@ -144,6 +148,7 @@ impl From<AttemptError> for ProxyError {
     fn from(failure: AttemptError) -> ProxyError {
         match failure {
             AttemptError::Stale { .. } | AttemptError::Truncated => ProxyError::Upstream(TRUNCATED),
+            AttemptError::Rejected => ProxyError::Upstream("the target rejected the request\n"),
             AttemptError::Malformed => ProxyError::Upstream(MALFORMED),
             AttemptError::Http1Required { .. } => ProxyError::Upstream(
                 "the target requires HTTP/1.1, and the request could not be sent again\n",
