@@ -146,6 +146,8 @@ async fn responses_without_a_body_keep_the_connection_open() {
         ("HEAD / HTTP/1.1", "HTTP/1.1 200 OK\r\ncontent-length: 500\r\n\r\n", Some("500")),
         ("HEAD / HTTP/1.1", "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n", Some("0")),
         ("GET / HTTP/1.1", "HTTP/1.1 204 No Content\r\n\r\n", None),
+        ("DELETE / HTTP/1.1", "HTTP/1.1 204 No Content\r\ncontent-length: 500\r\n\r\n", None),
+        ("GET / HTTP/1.1", "HTTP/1.1 304 Not Modified\r\ntransfer-encoding: chunked\r\n\r\n", None),
         ("GET / HTTP/1.1", "HTTP/1.1 304 Not Modified\r\netag: \"x\"\r\n\r\n", None),
     ] {
         let origin = Origin::new(move |mut stream| {

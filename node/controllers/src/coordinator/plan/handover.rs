@@ -132,7 +132,7 @@ mod tests {
                         scenario.coordinate(Transition::RollBack { app, generation, reason: String::new() })
                     }
                     "leaves" => _ = scenario.apply("new", &shared(80, "other.example"), "", &NODES),
-                    _ => _ = scenario.log.apply(Change::DeleteApp { app, if_version: None }).unwrap(),
+                    _ => drop(scenario.log.apply(Change::DeleteApp { app, if_version: None }).unwrap()),
                 }
                 assert_eq!(has_failed(&scenario), (is_linked && end != "serves").then_some(true), "{case}");
             }

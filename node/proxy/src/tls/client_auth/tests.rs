@@ -174,6 +174,7 @@ fn only_a_ca_within_its_validity_period_can_be_an_issuer() {
         let period = (date_time_ymd(2020, 1, 1), date_time_ymd(2022, 1, 1));
         let listed = ca_params("ann")
             .with(|it| (it.is_ca, (it.not_before, it.not_after)) = (kind, period))
+            .with(|it| it.key_usages.clear())
             .self_signed();
         let verifier = policy(&[&staff, &listed], "").unwrap().verifier.clone().unwrap();
         for year in [2019, 2021, 2023] {
