@@ -19,7 +19,7 @@ const COMPILE_FILTERS_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct Compilation {
     key: GenerationKey,
     ports: Vec<u16>,
-    pub(super) result: Result<(Compiled, CompiledDigests), GenerationRejection>,
+    pub(super) result: Result<(Box<Compiled>, CompiledDigests), GenerationRejection>,
 }
 
 impl Agent {
@@ -67,7 +67,7 @@ impl Agent {
 
     async fn load(&mut self, done: Compilation) -> Result<(), GenerationRejection> {
         let (compiled, digests) = done.result?;
-        self.proxy.prepare_compiled(compiled).await?;
+        self.proxy.prepare_compiled(*compiled).await?;
         self.records.get_or_default(done.key).runtime.compiled = Some(digests);
         Ok(())
     }
@@ -95,7 +95,7 @@ impl Agent {
             trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
             let compiled = proxy.compile_with(config, additions).map_err(|err| err.to_string())?;
             let digests = CompiledDigests { spec: spec_digest(&spec), proxy: compiled.digest() };
-            Ok::<_, String>((compiled, digests))
+            Ok::<_, String>((Box::new(compiled), digests))
         });
         Ok(Box::pin(async move {
             // Compiling the generation again would fail in the same way.
