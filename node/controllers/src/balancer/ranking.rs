@@ -144,7 +144,9 @@ impl Ranking<'_> {
         }
         // Half of the nodes must remain, or the targets of one app could push all others onto a single node.
         let serves = |other: &&Candidate<'_>| other.health(subject).is_some_and(|theirs| theirs <= health);
-        better > 0 && better * 2 > self.rivals.iter().chain(&self.equals).filter(serves).count()
+        // A node that is still rising counts for neither side.
+        let rivals = self.rivals.iter().filter(|rival| apps.iter().all(|app| has_risen(rival.report, app)));
+        better > 0 && better * 2 > rivals.chain(&self.equals).filter(serves).count()
     }
 
     fn is_balanced(&self, rival: &Candidate<'_>, app: Option<&AppName>) -> bool {
