@@ -115,6 +115,8 @@ impl BakeWindows {
             let (mut new_cohort, mut traffic_by_cohort) = (None, BTreeMap::new());
             let Ok(record) = fleet.generation(app, generation) else { continue };
             let policy = &record.spec.rollout;
+            // What still ends on the old generation is then no sample, only its slowest requests.
+            let is_replaced = rollout.steps.values().all(|step| step.share() == Some(100));
             let changes_ports =
                 fleet.generation(app, from).is_ok_and(|old| old.spec.listen != record.spec.listen);
             let old_unanswered = reports.reports.keys().map(|node| reports.unanswered(*node, from)).sum();
@@ -173,7 +175,7 @@ impl BakeWindows {
                 let mut old = traffic.during;
                 // On the only or the last node, the old generation gets no traffic any more. What it did just before
                 // is then the baseline.
-                if old.requests < BASELINE_REQUESTS_MIN && new.requests + unanswered > 0 {
+                if (is_replaced || old.requests < BASELINE_REQUESTS_MIN) && new.requests + unanswered > 0 {
                     add(&mut old, &traffic.before);
                 }
                 if let Some(own) = open.start.cohort.old.get(&node) {
