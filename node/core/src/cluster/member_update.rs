@@ -18,6 +18,8 @@ const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long, in heartbeat intervals, a restarted node ignores warnings that another process uses its node id, because
 /// its own previous process may still appear to be alive.
 const DUPLICATE_GRACE_HEARTBEATS: u32 = 20;
+/// A node that has no leader this long after its start may be recorded under an address that it has missed.
+const UNREACHED_HEARTBEATS: u32 = 10;
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 
 /// Sends this node's address, version and labels to the cluster whenever its entry in the member list is out of date.
@@ -31,6 +33,7 @@ pub async fn run(
     let mut fleet = replica.fleet.clone();
     let mut backoff = replica.heartbeat * 2;
     let mut duplicate_since = None;
+    let mut check_at = Some(Instant::now() + replica.heartbeat * UNREACHED_HEARTBEATS);
     loop {
         let recorded = fleet.borrow_and_update().members.get(&replica.me()).cloned();
         let local =
@@ -45,6 +48,12 @@ pub async fn run(
                 tokio::select! {
                     changed = fleet.changed() => changed?,
                     Ok(()) = traffic_address.changed() => {}
+                    () = tokio::time::sleep_until(check_at.unwrap_or_else(Instant::now)), if check_at.is_some() => {
+                        check_at = None;
+                        if replica.leader().is_none() && !replica.consistency.is_stale() {
+                            announce(&replica, &seeds, wanted).await;
+                        }
+                    }
                 }
             }
             recorded => {
@@ -114,8 +123,12 @@ async fn announce(replica: &Replica, seeds: &[String], member: Member) -> Announ
         member: Some(convert::member_to_pb(&member)),
         incarnation: replica.incarnation,
     };
-    let others: Vec<_> =
-        replica.fleet().members.keys().copied().filter(|&node| node != replica.me()).collect();
+    let others: Vec<_> = replica
+        .fleet()
+        .current_members()
+        .map(|(node, _)| node)
+        .filter(|&node| node != replica.me())
+        .collect();
     let mut outcome = AnnounceOutcome::Failed;
     for node in others {
         if let Ok(client) = replica.peers.client(node) {
