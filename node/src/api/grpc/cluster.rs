@@ -63,7 +63,11 @@ impl Service {
             && fleet
                 .current_members()
                 .any(|(id, member)| id != identity.node && addresses.contains(&member.cluster_address));
-        Ok(is_same_cluster.then_some(identity))
+        // Without a leader, those addresses may belong to a new cluster by now.
+        let is_confirmed = is_same_cluster
+            && (replica.leader().is_some()
+                || has_live_cluster(&self.shared.membership.connector, &identity, addresses).await);
+        Ok(is_confirmed.then_some(identity))
     }
 }
 
