@@ -80,9 +80,14 @@ impl AsyncRead for Stream {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buffer),
             Stream::Tls(stream) => {
                 // The TLS layer may still buffer data from an earlier write, although the caller has moved on to reading.
-                if stream.get_ref().1.wants_write() {
-                    // The task is woken once the socket is writable; reading continues in the meantime.
-                    let _later: Poll<()> = Pin::new(&mut *stream).poll_flush(cx)?;
+                // The task is woken once the socket is writable; reading continues in the meantime.
+                if stream.get_ref().1.wants_write()
+                    && let Poll::Ready(Err(error)) = Pin::new(&mut *stream).poll_flush(cx)
+                {
+                    // The peer may have responded before it closed.
+                    let before = buffer.filled().len();
+                    let _read = Pin::new(stream).poll_read(cx, buffer);
+                    return Poll::Ready(if buffer.filled().len() > before { Ok(()) } else { Err(error) });
                 }
                 Pin::new(stream).poll_read(cx, buffer)
             }
