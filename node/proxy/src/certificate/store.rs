@@ -167,10 +167,7 @@ impl Store {
                     is_removed,
                 };
                 let Some(mut rank) = rank(request, candidate) else { continue };
-                if let (Kind::Imported, Some(app), Some(is_foreign)) =
-                    (entry.kind, &self.app, &index.is_foreign)
-                    && is_foreign(app, &entry.name)
-                {
+                if self.is_foreign(&index, entry) {
                     rank.fit = rank.fit.max(Fit::OtherKind);
                 }
                 ranked.push((rank, Arc::clone(entry)));
@@ -181,14 +178,23 @@ impl Store {
     }
 
     /// Returns the first `count` stored certificates in order of preference: imported ones, then those from ACME, then
-    /// those from the internal CA, each group sorted by name.
+    /// those from the internal CA, each group sorted by name. Imports of other teams are only a last resort.
     pub(crate) fn first(&self, count: usize) -> Vec<Arc<Entry>> {
-        self.read().in_order.values().take(count).cloned().collect()
+        let index = self.read();
+        let own = Vec::from_iter(
+            index.in_order.values().filter(|entry| !self.is_foreign(&index, entry)).take(count).cloned(),
+        );
+        if own.is_empty() { index.in_order.values().take(count).cloned().collect() } else { own }
     }
 
     /// Returns all host names and wildcards for which the store has a TLS certificate.
     pub(crate) fn hosts(&self) -> Vec<String> {
         self.read().by_host.keys().cloned().collect()
+    }
+
+    fn is_foreign(&self, index: &Index, entry: &Entry) -> bool {
+        let rule = self.app.as_ref().zip(index.is_foreign.as_ref());
+        entry.kind == Kind::Imported && rule.is_some_and(|(app, is_foreign)| is_foreign(app, &entry.name))
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Index> {
@@ -284,5 +290,16 @@ mod tests {
         store.insert(entry("a.test", Kind::Internal, "a.test", 100));
         store.remove("*.test", 301);
         assert_eq!(names("a.test", Request::Any, 0), ["a.test"]);
+    }
+
+    #[test]
+    fn the_import_of_another_team_is_the_default_only_if_there_is_no_other() {
+        let store = Store::default();
+        store.set_foreign(|_, name| name == "blog");
+        for name in ["blog", "www"] {
+            let chain = flotilla_test_tls::Params::leaf(&[name]).self_signed().pem();
+            store.insert(Entry::new(name, Kind::Imported, chain.as_bytes(), &[]).unwrap());
+            assert_eq!(store.for_app("main").first(4)[0].name, name);
+        }
     }
 }
