@@ -312,6 +312,10 @@ async fn exchange_udp(server: SocketAddr, query: &Message) -> io::Result<Message
     let mut packet = vec![0; 4 * usize::from(EDNS_PAYLOAD_BYTES)];
     loop {
         let length = socket.recv(&mut packet).await?;
+        // A truncated response (TC) may end within a record, so its three counts of records are cleared.
+        if packet[2] & 0x02 != 0 {
+            packet[6..12].fill(0);
+        }
         // A packet that does not match the query may be spoofed.
         if let Ok(response) = Message::from_vec(&packet[..length])
             && is_response_to(query, &response)
