@@ -147,12 +147,12 @@ impl ResolvedAddress {
 pub(super) fn select_addresses(
     mode: ResolveMode,
     answer: &[ResolvedAddress],
-    current: &[IpAddr],
+    current: &[SocketAddr],
 ) -> Vec<ResolvedAddress> {
     match mode {
         ResolveMode::All => answer.to_vec(),
         ResolveMode::First => {
-            let is_current = |resolved: &&ResolvedAddress| current.contains(&resolved.ip);
+            let is_current = |resolved: &&ResolvedAddress| current.iter().any(|at| resolved.is_at(*at));
             let rank =
                 |one: &&ResolvedAddress| (one.service.map(|service| service.priority), !is_current(one));
             let Some(first) = answer.iter().min_by_key(rank) else { return Vec::new() };

@@ -34,7 +34,7 @@ pub(super) struct Target {
     pub(super) resolution: Resolution,
     pub(super) addresses: Vec<TargetAddress>,
     /// The addresses that `resolve.mode` has selected last.
-    selected: Vec<IpAddr>,
+    selected: Vec<SocketAddr>,
     /// The zones of discovered endpoints, which override the zone of the target.
     pub(super) zones: Arc<Zones>,
     /// Whether any address is stale.
@@ -154,7 +154,7 @@ impl Target {
             endpoints.get(&key).is_some_and(EndpointState::is_down)
         });
         let mut chosen = resolve::select_addresses(pool.resolve.mode, &others, &self.selected);
-        self.selected = chosen.iter().map(|one| one.ip).collect();
+        self.selected = chosen.iter().map(endpoint).collect();
         // These stay endpoints in every mode, so that their checks continue.
         chosen.extend(down);
         self.addresses = target_addresses(&chosen, self);

@@ -218,19 +218,19 @@ mod cache_entry {
 #[test]
 fn all_or_the_first_address_of_an_answer_is_used() {
     let answer = resolved_addresses("3.3.3.3 1.1.1.1 2.2.2.2");
-    assert_eq!(select_addresses(ResolveMode::All, &answer, &ips("1.1.1.1")), answer);
+    assert_eq!(select_addresses(ResolveMode::All, &answer, &in_use("1.1.1.1")), answer);
     assert_eq!(select_addresses(ResolveMode::First, &answer, &[]), resolved_addresses("3.3.3.3"));
     assert_eq!(
-        select_addresses(ResolveMode::First, &answer, &ips("1.1.1.1")),
+        select_addresses(ResolveMode::First, &answer, &in_use("1.1.1.1")),
         resolved_addresses("1.1.1.1"),
         "address is kept"
     );
     assert_eq!(
-        select_addresses(ResolveMode::First, &answer, &ips("9.9.9.9")),
+        select_addresses(ResolveMode::First, &answer, &in_use("9.9.9.9")),
         resolved_addresses("3.3.3.3"),
         "address changes"
     );
-    assert_eq!(select_addresses(ResolveMode::First, &[], &ips("9.9.9.9")), resolved_addresses(""));
+    assert_eq!(select_addresses(ResolveMode::First, &[], &in_use("9.9.9.9")), resolved_addresses(""));
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn mode_first_uses_one_address_of_each_family_of_the_first_host() {
         ("9.9.9.9 fd00::2", "1.1.1.1 fd00::2"),
     ] {
         assert_eq!(
-            select_addresses(ResolveMode::First, &both, &ips(current)),
+            select_addresses(ResolveMode::First, &both, &in_use(current)),
             resolved_addresses(first),
             "{current}"
         );
@@ -261,7 +261,7 @@ fn mode_first_uses_one_address_of_each_family_of_the_first_host() {
         ("fd00::9", 0, "1.1.1.1"),
     ] {
         assert_eq!(
-            select_addresses(ResolveMode::First, &service, &ips(current)),
+            select_addresses(ResolveMode::First, &service, &in_use(current)),
             of_host(host, first),
             "{current}"
         );
@@ -463,7 +463,14 @@ fn the_first_address_is_one_of_the_lowest_priority() {
         service: Some(SrvData { priority, weight: 1, port: 80 }),
         ..IpAddr::from([10, 0, 0, host]).into()
     });
-    assert_eq!(select_addresses(ResolveMode::First, &[terminating, ready], &[terminating.ip]), [ready]);
+    assert_eq!(
+        select_addresses(
+            ResolveMode::First,
+            &[terminating, ready],
+            &[(terminating.ip, terminating.service.unwrap().port).into()]
+        ),
+        [ready]
+    );
 }
 
 #[test]
@@ -473,4 +480,8 @@ fn the_name_of_a_container_is_cached_only_for_min_ttl() {
     {
         assert_eq!(query().max_ttl_from(&[server.parse().unwrap()], SECOND * ttl), SECOND * max_ttl);
     }
+}
+
+fn in_use(text: &str) -> Vec<SocketAddr> {
+    ips(text).into_iter().map(|ip| (ip, 80).into()).collect()
 }
