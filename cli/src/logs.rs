@@ -95,6 +95,7 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
         client.discover_nodes().await;
     }
     let (mut log_table, mut has_received, mut has_requests) = (LogTable::new(globals.output), false, false);
+    let mut last_us = 0;
     loop {
         match client.read(async |channel| fleet(channel).watch_logs(request.clone()).await).await {
             Ok(mut stream) => {
@@ -111,6 +112,7 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
                         }
                     });
                     has_requests |= reply.records.iter().any(|record| record.kind() != Kind::Event);
+                    last_us = reply.records.iter().map(|record| record.time_us).fold(last_us, u64::max);
                     print_batch(&reply, &mut log_table, globals)?;
                     has_received = true;
                 };
@@ -120,7 +122,9 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
                         return Err(status.into());
                     }
                     // The stored records have been printed, so request only new ones after reconnecting.
-                    Ok(_) | Err(_) => request.since_ms = Some(0),
+                    Ok(_) | Err(_) => {
+                        (request.after_us, request.since_ms) = (last_us, (last_us == 0).then_some(0))
+                    }
                 }
             }
             Err(failure) if has_received && matches!(failure.exit, Exit::Unreachable | Exit::NoLeader) => {}
