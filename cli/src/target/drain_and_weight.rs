@@ -133,7 +133,6 @@ pub(super) async fn drain(args: DrainArgs, globals: &GlobalArgs) -> Result<Exit,
 
 pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let (client, TargetSelector { app, target }) = (globals.client(), args.which);
-    let message = format!("receives traffic from {app} again; see: flotilla target list {app}");
     let wait = if args.wait { Some(Wait::prepare(&client, globals, &app, &target).await?) } else { None };
     let wait = wait.map(|wait| wait.in_pool(args.check_pool.as_deref()));
     if let Some(wait) = &wait {
@@ -144,7 +143,12 @@ pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<E
     if let Some(wait) = wait {
         wait.until(&client, Goal::InUse, "it is no longer drained").await?;
     }
-    report(globals, &request, &changed, &message)
+    let app = &request.app;
+    let state = match changed.outcome() == flotilla_api::v1::app_changed::Outcome::Unchanged {
+        true => "was not drained under this name".to_owned(),
+        false => format!("receives traffic from {app} again"),
+    };
+    report(globals, &request, &changed, &format!("{state}; see: flotilla target list {app}"))
 }
 
 pub(super) async fn weight(args: WeightArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
