@@ -455,8 +455,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         // Response filters.
         if layered.is_some() || exchange.filter_chain.is_some() {
             let upstream_response = upstream_response.as_ref();
-            Box::pin(response_filters(connection, exchange, &mut bufs.response, upstream_response, layered))
-                .await?;
+            Box::pin(response_filters(connection, exchange, bufs, upstream_response, layered)).await?;
         }
         // Response headers.
         response_headers(connection, exchange, bufs, &routed, upstream_response)

@@ -17,11 +17,13 @@ use crate::{
     cache::conditional::Conditions,
     config::ContentCoding,
     http::{
+        body::BodyReader,
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
         body_copy::{self, BodyCopy},
         compress::{self, CodingChoice, Compressor},
         connection::{CloseAction, Connection, Downstream, Tunnel},
         deadline::TimeoutKind,
+        disconnect::unless_disconnected,
         filter::Direction,
         middleware::MiddlewareCall,
         upstream::{UploadState, UpstreamResponse},
@@ -52,7 +54,7 @@ pub(super) enum ResponseKind {
 pub(super) async fn response_filters<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    response: &mut Head,
+    RequestBuffers { response, upload, .. }: &mut RequestBuffers,
     upstream_response: Option<&UpstreamResponse>,
     layered: Option<MiddlewareCall>,
 ) -> Result<(), ProxyError> {
@@ -63,8 +65,17 @@ pub(super) async fn response_filters<C: Downstream>(
         let bodiless = exchange.is_head || is_bodiless(response.status());
         let body = headers::check_response(response, bodiless).map_err(ProxyError::Upstream)?;
         let endpoint = upstream_response.map(|upstream| upstream.in_flight.0.address.to_string());
+        let Connection { io, read_buf, worker, deadline, metrics, .. } = connection;
+        let mut client = BodyReader {
+            io,
+            read_buf,
+            decoder: upload,
+            buffers: &worker.buffers,
+            received: &metrics.received_client,
+        };
+        let filtered = chain.on_response_headers(response, body, endpoint, deadline);
         exchange.length_may_change =
-            chain.on_response_headers(response, body, endpoint, &connection.deadline).await?;
+            unless_disconnected(|cx| client.poll_disconnected(cx), filtered).await??;
     }
     Ok(())
 }
