@@ -6,6 +6,8 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_http::head::{Head, tokens};
+
 use super::{
     AccessConfig, Additions, AppConfig, CacheConfig, CompressionConfig, CorsConfig, ErrorPageConfig,
     FilterConfig, Limits, LogConfig, MetricsDetail, PoolConfig, PortConfig, RetryConfig, RouteConfig,
@@ -65,6 +67,18 @@ impl AppSettings {
     /// Returns the access control settings of the app, and those of each route that has a policy.
     pub(crate) fn access_configs(&self) -> impl Iterator<Item = &AccessConfig> {
         std::iter::once(&self.access).chain(self.policies().map(|policy| &policy.access))
+    }
+
+    /// A cache in front does not see the identity headers that a response varies on, only what they are derived from.
+    pub(crate) fn vary_on_credentials(&self, response: &mut Head) {
+        let of_logins =
+            || self.access_configs().flat_map(|access| &access.oidc).flat_map(|oidc| oidc.headers.keys());
+        let is_identity = |name: &[u8]| {
+            self.identity_headers.iter().chain(of_logins()).any(|it| it.as_bytes().eq_ignore_ascii_case(name))
+        };
+        if response.get_all_named(b"vary").flat_map(tokens).any(is_identity) {
+            response.add("Vary", &[b"Authorization, Cookie"]);
+        }
     }
 
     /// Whether any port of the app has a CA for client certificates.

@@ -210,3 +210,16 @@ async fn the_body_of_a_decision_may_take_as_long_as_its_timeout() {
     send(&mut stream, "no").await;
     assert_eq!(read_response(&mut client).await.1, "no");
 }
+
+#[tokio::test]
+async fn a_response_that_varies_on_the_user_varies_on_the_credentials_for_caches_in_front() {
+    for (name, is_personal) in [("X-Forwarded-User", true), ("Accept", false)] {
+        let response = format!("HTTP/1.1 200 OK\r\nvary: {name}\r\ncontent-length: 0\r\n\r\n");
+        let (origin, proxy) = (Origin::respond_once(response, AfterResponse::Close).await, proxy());
+        let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+        let _service = Service::guard(&mut app).await;
+        app.access.forward.as_mut().unwrap().copy = vec!["x-forwarded-user".to_owned()];
+        serve(&proxy, &app).await;
+        assert_eq!(exchange(listen, "").await.0.contains("Authorization, Cookie"), is_personal);
+    }
+}

@@ -223,6 +223,9 @@ fn write_head<C: Downstream>(
         route_filters.response.apply(response);
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
+    if policy.needs_access_phase {
+        exchange.worker_config.local.generation.config.vary_on_credentials(response);
+    }
     auth_headers.apply_to_response(response);
     if let Some(cors) = policy.cors.as_ref().filter(|_| !exchange.is_preflight) {
         cors.apply(policy_state.as_ref().and_then(|state| state.origin.as_deref()), response);
