@@ -5,7 +5,7 @@ use std::{fs, process::Stdio};
 use flotilla_chaos_tests::{
     network,
     poll::eventually,
-    process::{Cli, NodeSettings, SOON},
+    process::{Cli, NodeSettings, SOON, TestFleet},
     spec,
 };
 
@@ -73,6 +73,26 @@ async fn load_balancers_get_the_address_of_an_advertised_name_that_appears_late_
         eventually(&format!("the export has {ip}"), SOON, async || {
             let export = cli.run(["lb", "export", "haproxy"]).await;
             if export.stdout.contains(&format!("{ip}:8080")) { Ok(()) } else { Err(export.to_string()) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_mistyped_advertise_is_repaired_by_the_former_settings() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let follower = (fleet.leader().await + 1) % 3;
+    let (wrong, right) =
+        (format!("{}:7400", fleet.spare_address(1)), fleet.node(follower).cluster_address().to_string());
+    for address in [wrong, right] {
+        let node = fleet.node_mut(follower);
+        node.kill();
+        node.settings_mut().extra_cluster_config = format!("advertise = '{address}'");
+        node.start().await;
+        eventually("the others have the address", SOON, async || {
+            let status = format!("{:?}", fleet.node((follower + 1) % 3).status().await.map(|it| it.nodes));
+            if status.contains(&format!("{address:?}")) { Ok(()) } else { Err(status) }
         })
         .await;
     }

@@ -144,7 +144,7 @@ pub(super) async fn undrain(args: UndrainArgs, globals: &GlobalArgs) -> Result<E
         wait.until(&client, Goal::InUse, "it is no longer drained").await?;
     }
     let app = &request.app;
-    let state = match changed.outcome() == flotilla_api::v1::app_changed::Outcome::Unchanged {
+    let state = match changed.outcome() == Outcome::Unchanged {
         true => "was not drained under this name".to_owned(),
         false => format!("receives traffic from {app} again"),
     };

@@ -347,4 +347,28 @@ mod tests {
             assert_eq!(windows[&(web, node)].baseline.min_rate, min_rate, "{failed} on {nodes}");
         }
     }
+
+    #[test]
+    fn the_last_requests_of_a_replaced_generation_do_not_displace_its_history() {
+        let (mut scenario, web, node) = (Scenario::default(), app("web"), NODES[0]);
+        let old = (web.clone(), scenario.apply("web", "80", "", &[node]));
+        scenario.roll_out("web");
+        let generation = scenario.apply("web", "80", r#","description":"new""#, &[node]);
+        let steps = vec![(node, Step::Monitoring { since: scenario.log.now, percent: 100 })];
+        scenario.coordinate(Transition::Advance { app: web.clone(), generation, steps, why: String::new() });
+        let mut windows = BakeWindows::default();
+        let [_, window] = [0, 25].map(|ended| {
+            for (key, requests, errors) in
+                [(old.clone(), 400 + ended, 100), ((web.clone(), generation), ended, 0)]
+            {
+                scenario
+                    .report(node)
+                    .stats
+                    .insert(key, GenerationStats { requests, errors, ..GenerationStats::default() });
+            }
+            let Scenario { log, observed } = &scenario;
+            windows.update(&log.fleet, [&web], &observed.reports, log.now).pop_first().unwrap().1
+        });
+        assert_eq!((window.old.requests, window.old.errors), (425, 100));
+    }
 }

@@ -298,7 +298,7 @@ mod tests {
         store.set_foreign(|_, name| name == "blog");
         for name in ["blog", "www"] {
             let chain = flotilla_test_tls::Params::leaf(&[name]).self_signed().pem();
-            store.insert(Entry::new(name, Kind::Imported, chain.as_bytes(), &[]).unwrap());
+            store.insert(Entry::new(name, Kind::Imported, &chain, &[]).unwrap());
             assert_eq!(store.for_app("main").first(4)[0].name, name);
         }
     }

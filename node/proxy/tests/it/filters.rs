@@ -7,7 +7,7 @@ use bytes::Bytes;
 use flotilla_proxy::{
     AppConfig, Proxy,
     access_log::Reason,
-    config::{FilterConfig, FilterFailure, FilterModule, Protocol, TlsConfig},
+    config::{FilterConfig, FilterFailure, FilterModule, HashOn, Protocol, TlsConfig},
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -734,4 +734,33 @@ async fn a_paused_request_ends_with_its_client() {
     eventually("the request has arrived", || proxy.connections() == 1).await;
     reset(client);
     eventually("the request has ended", || proxy.connections() == 0).await;
+}
+
+#[tokio::test]
+async fn a_paused_response_ends_with_its_client() {
+    let pauses =
+        r#"(func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32) i32.const 1)"#;
+    let origin = Origin::http("").await;
+    let (proxy, listen) = start_with_filter(&origin, pauses).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    eventually("the request is forwarded", || origin.accepted() == 1).await;
+    assert!(tokio::time::timeout(Duration::from_millis(200), client.read_u8()).await.is_err());
+    reset(client);
+    eventually("the request has ended", || proxy.connections() == 0).await;
+}
+
+#[tokio::test]
+async fn a_header_that_a_filter_sets_selects_the_target() {
+    let (proxy, origins) = (proxy(), [Origin::http("a").await, Origin::http("b").await]);
+    let (mut config, listen) = app(Protocol::Http, &origins.each_ref().map(|origin| origin.address));
+    let balance = &mut config.pools.get_mut("default").unwrap().balance;
+    (balance.strategy, balance.hash_on) = ("maglev".into(), HashOn::Header("x-word".into()));
+    config.filters = vec![filter("adds", ADD_HEADER, FilterFailure::Closed)];
+    serve(&proxy, &config).await;
+    let mut client = connect(listen).await;
+    let first = get(&mut client, "/").await;
+    for _ in 0..30 {
+        assert_eq!(get(&mut client, "/").await, first);
+    }
 }

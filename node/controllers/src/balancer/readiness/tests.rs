@@ -173,6 +173,9 @@ fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leave
         let is_laggard =
             reached[1] == reached[2] && reached[0] != reached[1] && reached[0] & !reached[1] == 0;
         assert!(out[0] || !is_laggard, "{reached:?}");
+        scenario.report(NODES[1]).rotation.is_rising = true;
+        assert!(is_out(&scenario, NODES[0]) || !is_laggard, "{reached:?} while another node rises");
+        scenario.report(NODES[1]).rotation.is_rising = false;
     }
 }
 

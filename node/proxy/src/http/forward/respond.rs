@@ -17,7 +17,6 @@ use crate::{
     cache::conditional::Conditions,
     config::ContentCoding,
     http::{
-        body::BodyReader,
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
         body_copy::{self, BodyCopy},
         compress::{self, CodingChoice, Compressor},

@@ -346,3 +346,23 @@ fn is_response_to(query: &Message, response: &Message) -> bool {
     let is_bare_error = response.queries.is_empty() && response.response_code != ResponseCode::NoError;
     response.id == query.id && (is_bare_error || response.queries == query.queries)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_response_that_is_cut_within_a_record_is_seen_as_truncated() {
+        let (server, mut query) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), Message::query());
+        query.add_query(Query::query(Name::root(), RecordType::A));
+        let respond = async {
+            let mut packet = [0; 512];
+            let (length, client) = server.recv_from(&mut packet).await.unwrap();
+            (packet[2], packet[7]) = (0x82, 1);
+            server.send_to(&packet[..length + 3], client).await.unwrap();
+        };
+        let exchange =
+            tokio::time::timeout(Duration::from_secs(30), exchange_udp(server.local_addr().unwrap(), &query));
+        assert!(tokio::join!(exchange, respond).0.unwrap().unwrap().truncation);
+    }
+}

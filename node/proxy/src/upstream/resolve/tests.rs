@@ -485,3 +485,13 @@ fn the_name_of_a_container_is_cached_only_for_min_ttl() {
 fn in_use(text: &str) -> Vec<SocketAddr> {
     ips(text).into_iter().map(|ip| (ip, 80).into()).collect()
 }
+
+#[test]
+fn the_first_instance_is_kept_when_its_host_gets_another() {
+    let [new, old] = [80, 81].map(|port| ResolvedAddress {
+        host: port,
+        service: Some(SrvData { priority: 0, weight: 1, port }),
+        ..IpAddr::from([10, 0, 0, 1]).into()
+    });
+    assert_eq!(select_addresses(ResolveMode::First, &[new, old], &[(old.ip, 81).into()]), [old]);
+}
