@@ -70,6 +70,12 @@ mod tests {
             let [change] = changes(&scenario.log.fleet, [&app(name)]).try_into().unwrap();
             scenario.log.apply(change).unwrap();
             assert!(changes(&scenario.log.fleet, [&app(name)]).is_empty());
+            scenario.coordinate(Transition::Assign {
+                app: app(name),
+                generation,
+                node,
+                desired: Desired::Remove,
+            });
             scenario.coordinate(Transition::Forget { app: app(name), generation, node });
         }
         ["admin", "shop"].into_iter().for_each(|name| scenario.deploy(name, "0", ""));
