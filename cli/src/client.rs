@@ -426,12 +426,9 @@ impl Client {
             if matches!(&error, Unavailable::ConnectFailed(reason) if reason == SLOW_HANDSHAKE) {
                 slow.push((offset, index));
             }
-            if !matches!(error, Unavailable::Transient(_)) {
-                // The next call must not wait for it again, even if this one fails.
-                let next = (index + 1) % self.nodes.len();
-                let _moved =
-                    self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
-            }
+            // The next call must not wait for it again, even if this one fails.
+            let next = (index + 1) % self.nodes.len();
+            let _moved = self.preferred.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
             errors.push((self.nodes[index].address.clone(), error));
         }
         let remaining = deadline.saturating_duration_since(Instant::now());
