@@ -174,7 +174,7 @@ fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leave
             reached[1] == reached[2] && reached[0] != reached[1] && reached[0] & !reached[1] == 0;
         assert!(out[0] || !is_laggard, "{reached:?}");
         scenario.report(NODES[1]).rotation.is_rising = true;
-        assert!(is_out(&scenario, NODES[0]) || !is_laggard, "{reached:?} while another node rises");
+        assert!(!is_laggard || is_out(&scenario, NODES[0]), "{reached:?} while another node rises");
         scenario.report(NODES[1]).rotation.is_rising = false;
     }
 }
