@@ -61,15 +61,19 @@ pub(crate) async fn serve(
 ) -> CloseReason {
     let streams = Rc::new(SharedStreamState::new(timer));
     let limits = worker.shared.handshake_limits.http2;
-    let cancellations = Rc::new(CancelCounter::default());
+    let history = Rc::new(RequestHistory {
+        quic: quic.clone(),
+        cancellations: CancelCounter::default(),
+        read_estimate: ReadEstimate::default(),
+        cancellations_max: limits.resets,
+    });
     let windows =
         Rc::new(Windows::new(quic.clone(), &limits, stream_window, &worker.shared.overload.windows));
     Session {
         quic,
         windows,
         limits,
-        cancellations,
-        read_estimate: Rc::default(),
+        history,
         next_stream_id: 0,
         state: ConnectionState::new(worker, listener, client_info, streams),
     }
@@ -82,8 +86,7 @@ struct Session {
     quic: Quic,
     windows: Rc<Windows>,
     limits: Http2Limits,
-    cancellations: Rc<CancelCounter>,
-    read_estimate: Rc<ReadEstimate>,
+    history: Rc<RequestHistory>,
     /// The QUIC stream ID of the next HTTP/3 request, after the last one that was accepted.
     next_stream_id: u64,
     state: ConnectionState,
@@ -161,7 +164,7 @@ impl Session {
                     let ConnectionState { worker, streams, .. } = &self.state;
                     // Clients discard acknowledged but unread data when the connection closes, so a client that may
                     // still be reading gets time to close first (RFC 9114 §5.2).
-                    let wait = self.read_estimate.time_left(worker).max(FINAL_GOAWAY_WAIT);
+                    let wait = self.history.read_estimate.time_left(worker).max(FINAL_GOAWAY_WAIT);
                     worker.clock.set(&streams.timer, worker.clock.after(wait));
                 }
                 Event::Expired(expired) => {
@@ -223,13 +226,8 @@ impl Session {
         if self.state.is_unused() {
             connection.count_session();
         }
-        let tracker = RequestTracker {
-            quic: self.quic.clone(),
-            cancellations: Rc::clone(&self.cancellations),
-            read_estimate: Rc::clone(&self.read_estimate),
-            cancellations_max: self.limits.resets,
-            stream_guard: StreamGuard::new(streams),
-        };
+        let tracker =
+            RequestTracker { history: Rc::clone(&self.history), stream_guard: StreamGuard::new(streams) };
         let requests_max = connection.requests_max;
         // Boxed, because spawning a task moves its future, and this one is large.
         spawn_detached(Box::pin(handle_request(connection, tracker)));
@@ -266,12 +264,16 @@ impl CancelCounter {
 }
 
 /// The state of an HTTP/3 connection that each request's task updates when the request ends.
-struct RequestTracker {
+struct RequestHistory {
     quic: Quic,
-    cancellations: Rc<CancelCounter>,
-    read_estimate: Rc<ReadEstimate>,
+    cancellations: CancelCounter,
+    read_estimate: ReadEstimate,
     /// Maximum number of HTTP/3 requests that the client may cancel per time window before its connection is closed.
     cancellations_max: u32,
+}
+
+struct RequestTracker {
+    history: Rc<RequestHistory>,
     stream_guard: StreamGuard,
 }
 
@@ -282,9 +284,13 @@ impl RequestTracker {
         let (streams, now) = (&self.stream_guard.0, worker.clock.now());
         if has_responded || streams.is_old(index, now) {
             streams.reset_credits.update(|ended| ended.saturating_add(1));
-        } else if self.cancellations.is_flood(now, self.cancellations_max, &streams.reset_credits) {
+        } else if self.history.cancellations.is_flood(
+            now,
+            self.history.cancellations_max,
+            &streams.reset_credits,
+        ) {
             worker.limit_metrics.h3_resets.inc();
-            self.quic.close(error_code::EXCESSIVE_LOAD, b"too many cancelled requests");
+            self.history.quic.close(error_code::EXCESSIVE_LOAD, b"too many cancelled requests");
         }
     }
 }
@@ -299,7 +305,7 @@ fn handle_request(mut connection: Connection<StreamIo>, tracker: RequestTracker)
         let read = Box::pin(read_head(&mut connection, &mut buffers.request)).await;
         let keep_alive = match read {
             // A stream may have been opened long before its request, or by the use of a later one.
-            Ok(()) if has_moved(&tracker.quic, &connection.client_info) => {
+            Ok(()) if has_moved(&tracker.history.quic, &connection.client_info) => {
                 connection.io.reject(error_code::REQUEST_REJECTED);
                 KeepAlive::Reuse
             }
@@ -314,7 +320,7 @@ fn handle_request(mut connection: Connection<StreamIo>, tracker: RequestTracker)
             Box::pin(io.finish(&worker, &deadline.timer)).await;
         }
         if is_complete {
-            tracker.read_estimate.add(&worker, io.bytes_sent());
+            tracker.history.read_estimate.add(&worker, io.bytes_sent());
         }
         read_buf.return_to_pool(&worker.buffers);
         tracker.stream_guard.0.recycle_deadline(deadline);
