@@ -175,7 +175,8 @@ async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
     let mut dev = DevProcess::start(&["--open"]);
     dev.banner().await;
     let url = eventually("the browser is launched", START_TIMEOUT, async || {
-        std::fs::read_to_string(dev.directory.path().join("browser.sent")).map_err(|err| err.to_string())
+        let url = std::fs::read_to_string(dev.directory.path().join("browser.sent")).unwrap_or_default();
+        if url.is_empty() { Err("no URL yet".to_owned()) } else { Ok(url) }
     })
     .await;
     let address = url.strip_prefix("http://").and_then(|rest| rest.trim_end_matches('/').parse().ok());
