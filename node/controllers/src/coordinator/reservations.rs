@@ -10,7 +10,7 @@ use flotilla_spec::AppName;
 const APPS_PER_CHANGE: usize = 64;
 
 pub(super) fn changes<'a>(fleet: &Fleet, names: impl IntoIterator<Item = &'a AppName>) -> Vec<Change> {
-    if fleet.cluster.schema_version < u32::from(FormatLevel::V0_3) {
+    if fleet.supported_level() < FormatLevel::V0_3 {
         return Vec::new();
     }
     let apps =
@@ -56,7 +56,6 @@ mod tests {
     #[test]
     fn apps_that_return_to_a_node_in_another_order_get_their_own_ports() {
         let (mut scenario, node) = (Scenario::default(), NODES[2]);
-        scenario.log.fleet.cluster.schema_version = FormatLevel::V0_3.into();
         let ports = |it: &Scenario| {
             ["shop", "admin"]
                 .map(|name| it.log.fleet.assignments_of(node, &app(name)).next().unwrap().1.ports.clone())
