@@ -16,7 +16,7 @@ use super::{
     fill::Fill,
     freshness::{Credentials, Freshness},
     memory::Reservation,
-    vary::{Vary, varies_on},
+    vary::{Vary, add_vary, varies_on},
 };
 
 /// Estimated memory overhead of one cached response, in bytes: everything besides its head and body, namely its
@@ -183,7 +183,7 @@ impl CachedResponse {
         head.retain(|header| updates().all(|update| !update.name.eq_ignore_ascii_case(header.name)));
         updates().for_each(|header| head.add(&String::from_utf8_lossy(header.name), &[header.value]));
         for name in directives::list(not_modified, b"vary").filter(|name| !varies_on(&self.head, name)) {
-            head.add("Vary", &[name]);
+            add_vary(&mut head, name);
         }
         head
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_http::head::{Head, protected::is_same_variable};
+use flotilla_http::head::{Head, protected::is_same_variable, tokens};
 
 use super::directives;
 use crate::config::AccessConfig;
@@ -116,6 +116,17 @@ fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
 /// Whether the `Vary` header of a response lists the request header `name`.
 pub(super) fn varies_on(response: &Head, name: &[u8]) -> bool {
     directives::list(response, b"vary").any(|listed| is_same_variable(listed, name))
+}
+
+/// Extends the `Vary` of a response, and leaves it in one line. Before version 1.23, nginx caches by the last line only.
+pub(crate) fn add_vary(response: &mut Head, names: &[u8]) {
+    let mut line = Vec::new();
+    for name in response.get_all_named(b"vary").flat_map(tokens) {
+        line.extend_from_slice(name);
+        line.extend_from_slice(b", ");
+    }
+    response.remove_named(b"vary");
+    response.add("Vary", &[line.as_slice(), names]);
 }
 
 /// Joins all values of the request header `name` into one, for comparing requests by `Vary`. Case and whitespace are

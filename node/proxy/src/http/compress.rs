@@ -13,6 +13,7 @@ use flotilla_http::{
 
 use super::body::BodySource;
 use crate::{
+    cache::vary::add_vary,
     config::{CompressionConfig, ContentCoding},
     runtime::heavy,
 };
@@ -153,7 +154,7 @@ pub(crate) fn update_headers(coding: CodingChoice, response: &mut Head) {
         .flat_map(tokens)
         .any(|name| name == b"*" || name.eq_ignore_ascii_case(b"accept-encoding"));
     if !varies {
-        response.add("Vary", &[b"Accept-Encoding"]);
+        add_vary(response, b"Accept-Encoding");
     }
     let Some(coding) = coding else { return };
     // RFC 9110 §8.8.3.3: a compressed body is not the same byte for byte, so its validator is weak.

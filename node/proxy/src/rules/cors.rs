@@ -10,7 +10,7 @@ use flotilla_http::head::{
 use http::Method;
 
 use super::{direct_response::LocalResponse, rewrite::validate_header};
-use crate::config::CorsConfig;
+use crate::{cache::vary::add_vary, config::CorsConfig};
 
 const REQUEST_METHOD: &[u8] = b"access-control-request-method";
 const REQUEST_HEADERS: &[u8] = b"access-control-request-headers";
@@ -97,8 +97,12 @@ impl Cors {
         response.retain(|header| !self.replaces(header.name));
         let is_covered = |name: &[u8]| name == b"*" || name.eq_ignore_ascii_case(b"origin");
         let varies = response.get_all_named(b"vary").flat_map(tokens).any(is_covered);
-        for (name, value) in self.headers(origin).filter(|(name, _)| !(varies && *name == "Vary")) {
-            response.add(name, &[value]);
+        for (name, value) in self.headers(origin) {
+            match name {
+                "Vary" if varies => {}
+                "Vary" => add_vary(response, value),
+                _ => response.add(name, &[value]),
+            }
         }
     }
 
@@ -174,6 +178,16 @@ mod tests {
         ] {
             assert_eq!(matches_origin("https://*.shop.example", origin.as_bytes()), is_match, "{origin}");
         }
+    }
+
+    #[test]
+    fn origin_joins_the_vary_of_the_target_in_one_line() {
+        let config = CorsConfig { origins: vec!["https://a.example".to_owned()], ..CorsConfig::default() };
+        let mut response = Head::default();
+        response.add("Vary", &[b"Cookie"]);
+        response.add("vary", &[b"Accept"]);
+        Cors::compile(&config).unwrap().apply(None, &mut response);
+        assert!(response.get_all_named(b"vary").eq([&b"Cookie, Accept, Origin"[..]]));
     }
 
     #[test]

@@ -108,7 +108,7 @@ fn response_headers_reflect_the_chosen_coding() {
         (
             GZIP,
             "etag: W/\"x\"\r\nVary: Origin\r\n",
-            "etag: W/\"x\"\r\nVary: Origin\r\nVary: Accept-Encoding\r\nContent-Encoding: gzip\r\n",
+            "etag: W/\"x\"\r\nVary: Origin, Accept-Encoding\r\nContent-Encoding: gzip\r\n",
         ),
         (
             GZIP,
