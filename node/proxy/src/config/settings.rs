@@ -69,16 +69,13 @@ impl AppSettings {
         std::iter::once(&self.access).chain(self.policies().map(|policy| &policy.access))
     }
 
-    /// A cache in front does not see the identity headers that a response varies on, only what they are derived from.
-    pub(crate) fn vary_on_credentials(&self, response: &mut Head) {
-        let of_logins =
-            || self.access_configs().flat_map(|access| &access.oidc).flat_map(|oidc| oidc.headers.keys());
+    /// Whether a response varies on a header that a login, forward auth or a claim fills.
+    pub(crate) fn varies_on_identity(&self, response: &Head) -> bool {
         let is_identity = |name: &[u8]| {
-            self.identity_headers.iter().chain(of_logins()).any(|it| it.as_bytes().eq_ignore_ascii_case(name))
+            let of_access = self.access_configs().flat_map(headers_set_by);
+            self.identity_headers.iter().chain(of_access).any(|it| it.as_bytes().eq_ignore_ascii_case(name))
         };
-        if response.get_all_named(b"vary").flat_map(tokens).any(is_identity) {
-            response.add("Vary", &[b"Authorization, Cookie"]);
-        }
+        response.get_all_named(b"vary").flat_map(tokens).any(is_identity)
     }
 
     /// Whether any port of the app has a CA for client certificates.
@@ -195,10 +192,7 @@ impl AppSettings {
 /// Returns the names of the headers that forward auth or a login sets, or that a route fills from a claim or a client
 /// certificate. Those that carry the client's own credentials are left out.
 fn identity_headers(config: &AppConfig) -> Vec<String> {
-    let of_access = config.access_configs().flat_map(|access| {
-        let of_login = access.oidc.iter().flat_map(|oidc| oidc.headers.keys());
-        access.forward.iter().flat_map(|forward| &forward.copy).chain(of_login)
-    });
+    let of_access = config.access_configs().flat_map(headers_set_by);
     let edits = config
         .routes
         .iter()
@@ -213,6 +207,11 @@ fn identity_headers(config: &AppConfig) -> Vec<String> {
         names.remove(&credential.to_ascii_lowercase());
     }
     names.into_iter().collect()
+}
+
+fn headers_set_by(access: &AccessConfig) -> impl Iterator<Item = &String> {
+    let of_login = access.oidc.iter().flat_map(|oidc| oidc.headers.keys());
+    access.forward.iter().flat_map(|forward| &forward.copy).chain(of_login)
 }
 
 fn login_claims(config: &AppConfig, additions: &Additions) -> BTreeSet<(String, String)> {

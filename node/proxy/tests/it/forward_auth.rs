@@ -212,14 +212,23 @@ async fn the_body_of_a_decision_may_take_as_long_as_its_timeout() {
 }
 
 #[tokio::test]
-async fn a_response_that_varies_on_the_user_varies_on_the_credentials_for_caches_in_front() {
-    for (name, is_personal) in [("X-Forwarded-User", true), ("Accept", false)] {
-        let response = format!("HTTP/1.1 200 OK\r\nvary: {name}\r\ncontent-length: 0\r\n\r\n");
+async fn a_response_that_varies_on_the_user_is_private_for_caches_in_front() {
+    for (name, is_personal) in [("X-Forwarded-User", true), ("Authorization", true), ("Accept", false)] {
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nvary: {name}\r\ncache-control: public, max-age=9\r\ncontent-length: 0\r\n\r\n"
+        );
         let (origin, proxy) = (Origin::respond_once(response, AfterResponse::Close).await, proxy());
         let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-        let _service = Service::guard(&mut app).await;
-        app.access.forward.as_mut().unwrap().copy = vec!["x-forwarded-user".to_owned()];
+        // A service that sets a cookie would make every response private.
+        let service = Origin::respond_once("HTTP/1.1 204 No Content\r\n\r\n", AfterResponse::Hold).await;
+        app.pools.insert("auth".to_owned(), pool(&[service.address]));
+        let copy = vec!["authorization".to_owned(), "x-forwarded-user".to_owned()];
+        let (pool, path) = ("auth".to_owned(), "/".to_owned());
+        app.access.forward = Some(ForwardAuthConfig { pool, path, copy, timeout: TIMEOUT });
         serve(&proxy, &app).await;
-        assert_eq!(exchange(listen, "").await.0.contains("Authorization, Cookie"), is_personal);
+        let (head, _) = exchange(listen, "").await;
+        let (scope, more) = if is_personal { ("private", ", Authorization, Cookie") } else { ("public", "") };
+        assert_eq!(header_value(&head, "cache-control").unwrap(), format!("{scope}, max-age=9"));
+        assert_eq!(header_value(&head, "vary").unwrap(), format!("{name}{more}"));
     }
 }

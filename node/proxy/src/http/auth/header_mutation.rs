@@ -70,6 +70,11 @@ impl HeaderMutations {
         for cookie in newer.iter().map(Vec::as_slice).chain(self.session_cookies()) {
             response.add("Set-Cookie", &[cookie]);
         }
+        self.make_private(response);
+    }
+
+    /// Keeps shared caches from storing a response.
+    pub(crate) fn make_private(&self, response: &mut Head) {
         let control = self.cache_control(response.iter().map(|header| (header.name, header.value)));
         CACHE_HEADERS.iter().for_each(|name| response.remove_named(name));
         response.add("Cache-Control", &[&control]);
@@ -109,7 +114,7 @@ impl HeaderMutations {
         self.sessions.iter().flat_map(RenewedCookies::values).map(String::as_bytes)
     }
 
-    /// Returns the `Cache-Control` for a response with these headers once it has the cookies.
+    /// Returns the `Cache-Control` for a response with these headers that is meant for one user.
     fn cache_control<'a>(&self, headers: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Vec<u8> {
         if !self.sessions.is_empty() {
             return b"no-store".to_vec();

@@ -14,7 +14,7 @@ use flotilla_http::{
 use super::{Exchange, IDLE_RESPONSE_BYTES, KeepAlive, RequestBuffers, admit::RoutedRequest, memory_needed};
 use crate::{
     access_log::Reason,
-    cache::conditional::Conditions,
+    cache::{conditional::Conditions, vary::add_vary},
     config::ContentCoding,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
@@ -222,8 +222,11 @@ fn write_head<C: Downstream>(
         route_filters.response.apply(response);
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
-    if policy.needs_access_phase {
-        exchange.worker_config.local.generation.config.vary_on_credentials(response);
+    // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
+    if !policy.auth.is_empty() && exchange.worker_config.local.generation.config.varies_on_identity(response)
+    {
+        add_vary(response, b"Authorization, Cookie");
+        auth_headers.make_private(response);
     }
     auth_headers.apply_to_response(response);
     if let Some(cors) = policy.cors.as_ref().filter(|_| !exchange.is_preflight) {
