@@ -10,7 +10,7 @@ use flotilla_http::head::{Head, protected::matches_pattern};
 
 use super::{
     directives::{self, Directives},
-    vary::CredentialHeaders,
+    vary::{CredentialHeaders, varies_on},
 };
 use crate::{config::CacheConfig, runtime::clock::millis};
 
@@ -164,7 +164,10 @@ pub(crate) fn evaluate(
         (true, true) if credential_headers.are_in_vary_of(response) => Credentials::Authenticated,
         (true, true) => Credentials::Rewritten,
     };
-    if request.credentials > credentials_max || has(response, b"set-cookie") && !(has_consent && is_public) {
+    // The body may contain the new cookie, such as a CSRF token, and all clients without cookies share one variant.
+    let has_own_cookie =
+        has(response, b"set-cookie") && (!has_consent || !is_public || varies_on(response, b"cookie"));
+    if request.credentials > credentials_max || has_own_cookie {
         return None;
     }
     let stated_age =
@@ -349,6 +352,8 @@ mod tests {
             &[
                 ("200|cache-control: max-age=5|set-cookie: a=b", None),
                 ("200|cache-control: max-age=5, public|set-cookie: a=b", Some(5)),
+                ("200|cache-control: max-age=5, public|set-cookie: a=b|vary: Accept, Cookie", None),
+                ("200|cache-control: max-age=5, public|vary: Cookie", Some(5)),
                 ("200|cache-control: public|expires: Sun, 06 Nov 1994 08:49:38 GMT|set-cookie: a=b", None),
                 ("200|cache-control: max-age=0, public|etag: \"a\"|set-cookie: a=b", None),
             ],
