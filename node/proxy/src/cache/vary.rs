@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use flotilla_http::head::{Head, protected::is_same_variable, tokens};
 
-use super::directives;
+use super::{directives, freshness::Credentials};
 use crate::config::AccessConfig;
 
 const STANDARD_CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
@@ -98,6 +98,7 @@ impl CredentialHeaders {
     /// Whether the proxy has removed or changed a header with credentials that the client `sent`.
     pub(crate) fn are_rewritten(&self, sent: &Head, forwarded: &Head) -> bool {
         self.names().any(|name| is_rewritten(name, sent, forwarded))
+            || sent.iter().any(|it| Credentials::may_be_in(it.name) && is_rewritten(it.name, sent, forwarded))
     }
 
     pub(super) fn are_in_vary_of(&self, response: &Head) -> bool {
@@ -152,4 +153,19 @@ fn normalized(request: &Head, name: &[u8]) -> Option<Vec<u8>> {
         value.make_ascii_lowercase();
     }
     Some(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_header_that_is_named_like_a_credential_counts_as_one() {
+        for (name, is_credential) in [("X-Api-Key", true), ("X-Debug", false)] {
+            let (mut sent, headers) = (Head::default(), CredentialHeaders::default());
+            sent.add(name, &[b"ann"]);
+            assert_eq!(headers.are_rewritten(&sent, &Head::default()), is_credential, "{name}");
+            assert!(!headers.are_rewritten(&sent, &sent), "{name}");
+        }
+    }
 }
