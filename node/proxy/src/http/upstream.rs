@@ -596,7 +596,9 @@ impl<'a> RetryState<'a> {
         if req.response.has(KnownHeader::KeepAlive) {
             self.picked.in_flight.0.record_keep_alive(req.response);
         }
-        conn.may_get_stray_body = may_have_stray_body(req.request, req.response);
+        // A server that declines an upgrade may no longer read HTTP from that connection, as in Node.js.
+        conn.must_close =
+            req.request.get(KnownHeader::Upgrade).is_some() || may_have_stray_body(req.request, req.response);
         let finishes_upload = upload == UploadState::Sending && self.expects_rest_of_body(req.response);
         UpstreamResponse {
             conn,
@@ -650,7 +652,8 @@ async fn checkout(
     Box::pin(endpoint.wait_for_stream(holder(owner))).await
 }
 
-/// Whether a response must not have a body, but its server may be about to send one.
+/// Whether a response must not have a body, but its server may be about to send one, which the next request would read
+/// as its response.
 fn may_have_stray_body(request: &Head, response: &Head) -> bool {
     let length = response.framing().content_length;
     match response.status() {

@@ -37,8 +37,8 @@ pub(crate) struct UpstreamConn {
     pub(crate) read_buf: ReadBuffer,
     /// Whether HTTP/2 was not offered, so that the connection does not show what the endpoint would negotiate.
     pub(crate) is_http1_forced: bool,
-    /// Some servers send the body even for HEAD or a 204, and the next request would read it as its response.
-    pub(crate) may_get_stray_body: bool,
+    /// Whether the last exchange has left the connection unfit for the pool, although both sides keep it alive.
+    pub(crate) must_close: bool,
     /// Whether any response byte has been received on this upstream connection since the current request started.
     pub(super) has_received: bool,
     /// Guard that counts the upstream connection as open in the metrics. `None` for an HTTP/2 stream, whose shared
@@ -61,7 +61,7 @@ impl UpstreamConn {
             stream: UpstreamIo::Http1(stream),
             read_buf: ReadBuffer::default(),
             is_http1_forced: false,
-            may_get_stray_body: false,
+            must_close: false,
             has_received: false,
             active,
         }
@@ -74,7 +74,7 @@ impl UpstreamConn {
             stream: UpstreamIo::Http2(Box::new(io)),
             read_buf: ReadBuffer::default(),
             is_http1_forced: false,
-            may_get_stray_body: false,
+            must_close: false,
             has_received: false,
             active: None,
         }

@@ -442,7 +442,7 @@ impl LocalEndpoint {
     /// the next periodic cleanup. This is deliberate: connections opened for a burst are often needed again right away,
     /// and their number never exceeds the peak number of concurrent requests.
     pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
-        if self.settings.max_idle > 0 && !conn.is_http2() && !conn.may_get_stray_body {
+        if self.settings.max_idle > 0 && !conn.is_http2() && !conn.must_close {
             // Unused connections are taken oldest first, the order in which a server's blocking workers wait on them.
             let mut idle = self.idle.borrow_mut();
             let index = if conn.has_received { idle.len() } else { 0 };

@@ -599,7 +599,7 @@ async fn check_upgrades(configured: UpstreamProtocol) {
     })
     .await;
     let mut plain_client = connect(listen).await;
-    // This leaves an idle connection on which HTTP/2 was not offered.
+    // HTTP/2 is not offered on this connection, which must not affect ordinary requests.
     let mut refused = connect(listen).await;
     send(&mut refused, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: refused\r\n\r\n").await;
     assert_eq!(status(&read_response(&mut refused).await.0), 401);
@@ -616,7 +616,7 @@ async fn check_upgrades(configured: UpstreamProtocol) {
         assert_eq!(get(&mut plain_client, "/").await.0, 200, "ordinary requests still succeed");
     }
     assert_eq!(http2_requests.load(SeqCst), 4);
-    assert_eq!(origin.accepted(), 4, "one connection for ordinary requests, and one per upgrade");
+    assert_eq!(origin.accepted(), 5, "one connection for ordinary requests, and one per upgrade request");
 }
 
 /// Starts a cleartext test origin, and returns it with a counter of its HTTP/2 requests. If `supported` is HTTP/1.1, it

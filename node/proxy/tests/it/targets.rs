@@ -118,6 +118,18 @@ async fn a_body_after_the_response_to_a_head_request_reaches_no_client() {
 }
 
 #[tokio::test]
+async fn the_connection_of_a_declined_upgrade_is_not_reused() {
+    let origin = Origin::http("no").await;
+    let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;
+    let mut client = connect(listen).await;
+    send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: chat\r\n\r\n").await;
+    assert_eq!(read_response(&mut client).await.1, "no");
+    let before = origin.accepted();
+    assert_eq!(get(&mut client, "/").await.0, 200);
+    assert_eq!(origin.accepted(), before + 1);
+}
+
+#[tokio::test]
 async fn a_502_for_too_many_headers_names_the_limit() {
     let origin = Origin::respond_once(
         format!("HTTP/1.1 200 OK\r\n{}\r\n", "a: b\r\n".repeat(1001)),
