@@ -93,7 +93,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let syncer = Syncer { args, globals };
     if syncer.args.once || syncer.args.dry_run {
         let snapshot = scan::take_snapshot(&syncer.args.folders);
-        return syncer.sync_once(&mut globals.client(), &snapshot).await;
+        return syncer.sync_once(&mut globals.client(), &snapshot, &mut BTreeSet::new()).await;
     }
     // A running sync would only report this and retry.
     if syncer.args.prune {
@@ -120,12 +120,12 @@ impl Syncer<'_> {
         let watch = DirWatcher::new(folders);
         let mut client = self.globals.client();
         client.discover_nodes().await;
-        let mut last_error = String::new();
+        let (mut last_error, mut previous) = (String::new(), BTreeSet::new());
         loop {
             let snapshot = scan::wait_until_stable(folders).await;
             // Cancel the sync if the directories change again, because its specs are then outdated.
             let result = tokio::select! {
-                result = self.sync_once(&mut client, &snapshot) => result,
+                result = self.sync_once(&mut client, &snapshot, &mut previous) => result,
                 () = watch.wait_for_change(&snapshot) => continue,
             };
             let retry_delay = match result {
@@ -169,7 +169,13 @@ impl Syncer<'_> {
 
     /// Applies the app specs in the synced directories to the cluster once. `snapshot` records the files as they were
     /// before reading. If the files have changed since, this run deletes no apps whose specs are missing.
-    async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
+    /// `previous` has the specs of the last run that was not rejected, in canonical JSON.
+    async fn sync_once(
+        &self,
+        client: &mut Client,
+        snapshot: &Snapshot,
+        previous: &mut BTreeSet<Vec<u8>>,
+    ) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
         if *prune {
@@ -222,8 +228,9 @@ impl Syncer<'_> {
             if candidates.contains(app) {
                 let history = describe(client, app).await?.history;
                 held.extend(
-                    (history.iter().any(|entry| entry.version > 1) && is_rolled_back(&change.spec, &history))
-                        .then_some(app),
+                    (history.iter().any(|entry| entry.version > 1)
+                        && is_rolled_back(&change.spec, &history, previous))
+                    .then_some(app),
                 );
                 let completed = history.iter().filter(|entry| entry.outcome == "completed");
                 let last = completed.max_by_key(|entry| entry.version);
@@ -234,6 +241,7 @@ impl Syncer<'_> {
         for app in &held {
             self.globals.output.note(format!("! {app} stays rolled back until its spec changes"));
         }
+        let current: BTreeSet<Vec<u8>> = all.iter().map(|change| change.spec.clone()).collect();
         let changes = specs.iter().zip(all).filter(|(spec, _)| !held.contains(spec.name.as_str()));
         let changes = Vec::from_iter(changes.map(|(_, change)| change));
         // The version that was rolled back may have been meant to replace those apps.
@@ -241,9 +249,11 @@ impl Syncer<'_> {
             self.globals.output.eprint(&format!("an app is rolled back, so {NOT_PRUNED}"));
         }
         if changes.is_empty() {
+            *previous = current;
             return Ok(Exit::Done);
         }
         let apps = apply::send(self.globals, client, changes).await?.apps;
+        *previous = current;
         if *once || !prunable.is_empty() {
             let exit = apply::wait_and_report(self.globals, client, &apps, Wait::Serving).await?;
             if prunable.is_empty() {
@@ -288,10 +298,16 @@ impl Syncer<'_> {
     }
 }
 
-/// Whether `spec` is that of the last apply, which a user or the gate has rolled back.
-fn is_rolled_back(spec: &[u8], history: &[HistoryEntry]) -> bool {
-    let newest = history.iter().max_by_key(|entry| entry.version);
-    let applied = history.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version);
+/// Whether a user or the gate has rolled back the last apply of `spec`.
+///
+/// A later apply may have been an earlier content of the file, which has now returned to `spec`. If `spec` is among the
+/// `previous` ones, the file has not changed, so later applies are edits such as `target add`, and do not count.
+fn is_rolled_back(spec: &[u8], history: &[HistoryEntry], previous: &BTreeSet<Vec<u8>>) -> bool {
+    let is_unchanged = previous.contains(spec);
+    let is_edit = |entry: &HistoryEntry| is_unchanged && entry.cause == "applied" && entry.spec != spec;
+    let entries: Vec<&HistoryEntry> = history.iter().filter(|&entry| !is_edit(entry)).collect();
+    let newest = entries.iter().max_by_key(|entry| entry.version);
+    let applied = entries.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version);
     applied.is_some_and(|applied| applied.spec == spec)
         && newest.is_some_and(|newest| {
             newest.spec != spec || matches!(&*newest.outcome, "rolling back" | "rolled back")
@@ -443,10 +459,39 @@ mod tests {
             (6, "aborting", true),
         ] {
             assert_eq!(
-                is_rolled_back(&json(file), &history[..versions]),
+                is_rolled_back(&json(file), &history[..versions], &BTreeSet::new()),
                 is_kept,
                 "{file} after {versions} versions"
             );
+        }
+    }
+
+    #[test]
+    fn an_edit_of_the_app_does_not_end_a_rollback() {
+        let json = |name: &str| specs(&[name])[0].to_json();
+        let previous = BTreeSet::from([json("file")]);
+        let (old, file) = (("applied", "old", "completed"), ("applied", "file", "completed"));
+        let (rollback, edit) = (("rolled back to 1", "old", "completed"), ("applied", "edited", "completed"));
+        for (entries, is_kept) in [
+            (vec![old, file, rollback, edit], true),
+            (vec![old, ("applied", "file", "rolled back"), edit], true),
+            (vec![old, file, edit], false),
+            (vec![old, file, ("applied", "edited", "rolled back")], false),
+            (vec![old, file, edit, ("rolled back to 2", "file", "completed"), edit], false),
+            (vec![old, file, rollback, file, edit], false),
+        ] {
+            let history: Vec<HistoryEntry> = entries
+                .iter()
+                .zip(1..)
+                .map(|(&(cause, name, outcome), version)| HistoryEntry {
+                    version,
+                    cause: cause.to_owned(),
+                    spec: json(name),
+                    outcome: outcome.to_owned(),
+                    ..HistoryEntry::default()
+                })
+                .collect();
+            assert_eq!(is_rolled_back(&json("file"), &history, &previous), is_kept, "{entries:?}");
         }
     }
 
