@@ -7,7 +7,9 @@ use std::{
 
 use flotilla_proxy::Networks;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
-use flotilla_spec::{ANY_HOST, AppSpec, Reference, Resource, certificate_names};
+use flotilla_spec::{
+    ANY_HOST, AppSpec, Certificate, Listen, Reference, Resource, certificate_names, claims, split_claim,
+};
 
 use super::{
     Denial,
@@ -15,7 +17,7 @@ use super::{
     granted_hosts, has_certificate_for, has_port, networks,
     pattern::{covers, identified_app, matches, matches_path},
 };
-use crate::security::app_certificates;
+use crate::security::{PREFIX, app_certificates};
 
 /// Fails if the app spec uses a resource that the team has not been granted permission to use.
 pub(super) fn check_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> Result<(), Denial> {
@@ -33,7 +35,10 @@ pub(super) fn missing_network(networks: &Networks, addresses: &[IpAddr]) -> Opti
 pub(super) fn missing_grants(fleet: &Fleet, team: &str, spec: &AppSpec) -> BTreeSet<MissingGrant> {
     let none = Team::default();
     let grants = Grants::new(fleet, team, fleet.teams.get(team).unwrap_or(&none));
-    flotilla_spec::resources(spec).iter().filter_map(|reference| grants.check(reference).err()).collect()
+    let certificates =
+        spec.listen.iter().filter_map(|listen| grants.check_own_certificate(spec, listen).err());
+    let references = flotilla_spec::resources(spec);
+    references.iter().filter_map(|reference| grants.check(reference).err()).chain(certificates).collect()
 }
 
 struct Grants<'a> {
@@ -99,6 +104,39 @@ impl<'a> Grants<'a> {
             // A digest is known only to those who have the module. Its memory counts towards the quota.
             Resource::Module(_) => Ok(()),
         }
+    }
+
+    /// An app with a path prefix may do the TLS handshakes of its whole host. A certificate whose content the team chooses
+    /// therefore needs a grant for the whole host, in a secret as in an import.
+    fn check_own_certificate(&self, spec: &AppSpec, listen: &Listen) -> Result<(), MissingGrant> {
+        let is_own = |certificate: &Certificate| {
+            let chain = match certificate {
+                Certificate::Named(name) => name,
+                Certificate::Files(files) => &files.cert,
+            };
+            chain.strip_prefix(PREFIX).is_some_and(|name| {
+                self.fleet.teams.team_of(&Object::Secret(name.to_owned())) == Some(self.name)
+            })
+        };
+        if !listen.tls.iter().flat_map(|tls| &tls.certificate).any(is_own) {
+            return Ok(());
+        }
+        for claim in claims(spec, listen) {
+            let (host, prefix) = split_claim(&claim);
+            if !prefix.is_empty() && !self.has_host(host) {
+                return Err(MissingGrant {
+                    resource: format!(
+                        "its own certificate for all paths of {host} (`listen.tls.certificate`)"
+                    ),
+                    grant: None,
+                    hint: Some(
+                        "set `tls.acme` or `tls.internal`, or name a certificate that the team is granted"
+                            .to_owned(),
+                    ),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Checks that an upstream target's address is in a network that the team is permitted to use. For a host name,

@@ -119,6 +119,22 @@ fn a_path_prefix_of_a_host_can_be_granted_to_another_team() {
 }
 
 #[test]
+fn a_team_supplies_a_certificate_only_for_hosts_that_it_has_as_a_whole() {
+    let mut fixture = TestFleet::with_teams();
+    fixture.grant("shop", "host=both.example/api secret=nobody");
+    let refusal = "its own certificate for all paths of both.example";
+    for (host, certificate, expected) in [
+        ("both.example/api", json!("secret:shop"), refusal),
+        ("both.example/api", json!({ "cert": "secret:shop", "key": "secret:shop" }), refusal),
+        ("both.example/api", json!("secret:nobody"), ""),
+        ("a.shop.test/api", json!("secret:shop"), ""),
+    ] {
+        let listen = json!({ "port": 443, "protocol": "http", "hosts": [host], "tls": { "certificate": [certificate] } });
+        fixture.check(&team("shop"), json!({ "listen": [listen] }), expected);
+    }
+}
+
+#[test]
 fn no_app_gets_the_identity_of_another() {
     let mut fixture = TestFleet::with_teams();
     fixture.grant("shop", "host=* cert=*");
