@@ -177,7 +177,8 @@ impl<'a> Grants<'a> {
 
     fn has(&self, kind: GrantKind, name: &str) -> bool {
         // Log outputs may contain paths too.
-        self.patterns(kind).any(|pattern| matches_path(pattern, name))
+        self.patterns(kind)
+            .any(|pattern| pattern == name || is_glob(kind, pattern) && matches_path(pattern, name))
     }
 
     fn patterns(&self, wanted: GrantKind) -> impl Iterator<Item = &str> {
@@ -200,7 +201,7 @@ impl<'a> Grants<'a> {
         match self.fleet.teams.team_of(&object(name.to_owned())) {
             Some(owner) => owner == self.name || self.patterns(kind).any(|pattern| pattern == name),
             None => self.patterns(kind).any(|pattern| {
-                matches(pattern, name)
+                is_glob(kind, pattern) && matches(pattern, name)
                     || kind == GrantKind::Certificate && certificate_names(pattern).any(|it| it == name)
             }),
         }
@@ -216,4 +217,9 @@ impl<'a> Grants<'a> {
             .is_some_and(|certificate| certificate.origin != Origin::Imported);
         is_managed && self.has_host(app_certificates::host_of_name(name))
     }
+}
+
+/// Whether `*` in a grant matches any text. A leading `*.` is part of the name of a wildcard certificate.
+fn is_glob(kind: GrantKind, pattern: &str) -> bool {
+    kind != GrantKind::Certificate || !pattern.starts_with("*.")
 }

@@ -135,6 +135,19 @@ fn a_team_supplies_a_certificate_only_for_hosts_that_it_has_as_a_whole() {
 }
 
 #[test]
+fn the_grant_of_a_wildcard_certificate_covers_no_other_certificate() {
+    let mut fixture = TestFleet::with_teams();
+    for name in ["*.corp.test", "pay.corp.test"] {
+        fixture.write(None, put_certificate(name, name, Origin::Imported)).unwrap();
+    }
+    fixture.grant("shop", "cert=*.corp.test");
+    fixture.check(&team("shop"), https(&json!({ "certificate": ["*.corp.test"] })), "");
+    for tls in [json!({ "certificate": "pay.corp.test" }), json!({ "ca": "pay.corp.test" })] {
+        fixture.check(&team("shop"), json!({ "upstream": { "tls": tls } }), "--cert pay.corp.test");
+    }
+}
+
+#[test]
 fn no_app_gets_the_identity_of_another() {
     let mut fixture = TestFleet::with_teams();
     fixture.grant("shop", "host=* cert=*");
