@@ -180,7 +180,10 @@ impl Scope {
 /// rotate the other ones by their plain names.
 fn is_written_only_by_owner(fleet: &Fleet, object: &Object) -> bool {
     let Some(owner) = fleet.teams.owner(object) else { return false };
-    let mut entries = fleet.audit.iter().skip_while(|entry| entry.index != owner.since);
+    // One Raft log entry may hold several changes.
+    let creation = format!(" {object} in team {}", owner.team);
+    let mut entries =
+        fleet.audit.iter().skip_while(|entry| entry.index != owner.since || !entry.what.ends_with(&creation));
     let write = entries.next().and_then(|first| first.what.strip_suffix(&format!(" in team {}", owner.team)));
     write.is_some_and(|write| !entries.any(|entry| entry.what == write && entry.refusal.is_empty()))
 }
