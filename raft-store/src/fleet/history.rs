@@ -102,7 +102,8 @@ impl Fleet {
 
     /// Returns the changes that would be lost if this cluster state were replaced with `current`. The two states share
     /// a history but have since diverged, and their event logs are compared to find out where. If the logs no longer
-    /// reach back to that point, every app that differs is listed.
+    /// reach back to that point, every app that differs is listed, unless its version is in the history that `current`
+    /// has of that app.
     pub fn lost_changes(&self, current: &Self) -> LostChanges {
         let is_shared = |event: &&Arc<Event>| current.events.iter().any(|other| other.id() == event.id());
         let fork = self.events.iter().rev().find(is_shared).map_or(0, |event| event.index);
@@ -114,7 +115,11 @@ impl Fleet {
             let spec = spec_in(self, name)?;
             (spec_in(current, name).as_ref() != Some(&spec)).then_some(spec)
         };
-        let applied = self.apps.iter().filter(|(_, app)| app.wanted.0 > fork);
+        let applied = self.apps.iter().filter(|(name, app)| {
+            let mut history = current.apps.get(*name).into_iter().flat_map(|other| &other.history);
+            app.wanted.0 > fork
+                && !history.any(|entry| entry.generation == app.wanted && entry.spec == app.spec)
+        });
         let was_deleted = |name: &&AppName| {
             spec_in(self, name).is_none()
                 && spec_in(current, name).is_some()
@@ -235,5 +240,15 @@ mod tests {
         assert_eq!(changes.specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>(), ["shop"]);
         assert_eq!(changes.deleted, [AppName::parse("mail").unwrap()]);
         assert_eq!(base().lost_changes(&current), LostChanges::default());
+    }
+
+    #[test]
+    fn a_version_that_the_cluster_has_replaced_is_not_lost_after_the_shared_events_were_evicted() {
+        let (mut lost, mut current) = (base(), base());
+        apply(&mut lost, 10, "shop", 81);
+        apply(&mut current, 20, "web", 82);
+        (0..EVENTS_MAX).for_each(|_| record_event(&mut current, 30));
+        let changes = lost.lost_changes(&current);
+        assert_eq!(changes.specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>(), ["shop"]);
     }
 }
