@@ -59,10 +59,11 @@ impl Health {
         self.last_error.as_deref()
     }
 
-    /// Whether no server is at the endpoint's address. A single timeout may only be a slow server.
+    /// Whether no server is at the endpoint's address. A single timeout may only be a slow server, and a route may be
+    /// missing only for a moment.
     pub(super) fn is_vacant(&self) -> bool {
-        let is_silent = |error: &str| self.available == Some(false) && error.ends_with(WHILE_CONNECTING);
-        self.last_error().is_some_and(|error| is_refusal(error) || is_silent(error))
+        let is_down = self.available == Some(false);
+        self.last_error().is_some_and(|error| is_refusal(error) || is_down && is_unreachable(error))
     }
 
     /// Records the result of a health check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive
@@ -90,6 +91,12 @@ impl Health {
 /// Whether a check has failed because nothing listens at its address.
 pub(super) fn is_refusal(error: &str) -> bool {
     [ErrorKind::ConnectionRefused, ErrorKind::HostUnreachable].iter().any(|kind| error == kind.to_string())
+}
+
+/// Whether the connect of a check has timed out or found no route. Linux reports a blackhole route as `EINVAL`.
+fn is_unreachable(error: &str) -> bool {
+    let no_route = [ErrorKind::NetworkUnreachable, ErrorKind::InvalidInput];
+    error.ends_with(WHILE_CONNECTING) || no_route.iter().any(|kind| error == kind.to_string())
 }
 
 /// Returns the delay between one health check and the next.
@@ -158,6 +165,24 @@ mod tests {
                     "{results:06b}"
                 );
                 assert!(!new.is_vacant(), "a server has accepted the connection");
+            }
+        }
+    }
+
+    #[test]
+    fn an_address_is_vacant_after_a_refusal_or_once_failed_connects_mark_it_down() {
+        for (error, expected) in [
+            (ErrorKind::ConnectionRefused.to_string(), [true, true]),
+            (ErrorKind::HostUnreachable.to_string(), [true, true]),
+            (ErrorKind::NetworkUnreachable.to_string(), [false, true]),
+            (ErrorKind::InvalidInput.to_string(), [false, true]),
+            (format!("timed out after 2s{WHILE_CONNECTING}"), [false, true]),
+            ("status 503".to_owned(), [false, false]),
+        ] {
+            let mut health = Health::unchecked();
+            for (failures, is_vacant) in (1..).zip(expected) {
+                health.record(Err(error.clone()), 2, 2);
+                assert_eq!(health.is_vacant(), is_vacant, "{error}, {failures} times");
             }
         }
     }
