@@ -63,7 +63,9 @@ pub(super) fn defer_removal(
     let of_app = || loaded.iter().filter(|one| *one.app == *key.0.as_str());
     let own = of_app().find(|one| one.generation == key.1.0)?;
     let routed = of_app().filter(|one| one.phase != Phase::Prepared).map(|one| one.generation).max();
-    let ports = own.ports.iter().filter(|_| routed == Some(own.generation));
+    // The stable generation may have taken the ports back from a newer one.
+    let is_stable = fleet.apps.get(&key.0).is_some_and(|app| app.serving == Some(key.1));
+    let ports = own.ports.iter().filter(|_| is_stable || routed == Some(own.generation));
     let accepts_for = ports.fold(Duration::ZERO, |longest, port| match port.state {
         PortState::Closing { left } => longest.max(left),
         PortState::Bound | PortState::Listening => longest,

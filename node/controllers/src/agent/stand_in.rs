@@ -95,7 +95,7 @@ impl StandIns {
         }
     }
 
-    /// Returns the ports for the current generation, until it has taken them over from an older one.
+    /// Returns the ports for the current generation, until it has taken them over from any other.
     fn switch(
         &mut self,
         fleet: &Fleet,
@@ -107,8 +107,15 @@ impl StandIns {
         let is_older = |(id, phase): (&GenerationId, &Phase)| {
             *id < current || (*id == current && *phase == Phase::Prepared)
         };
-        if loaded.ports.is_empty() || !loaded.phases.iter().all(is_older) {
+        if loaded.ports.is_empty() {
             self.switches.remove(app);
+            return None;
+        }
+        // A version that was rolled back, or is still a canary, must not keep the closing ports.
+        let serves_newer = loaded.phases.iter().any(|(id, phase)| *id > current && *phase == Phase::Serving);
+        // That version stays loaded, so its phase does not show that it must take the ports back if it completes.
+        let has_changed = self.switches.get(app).is_some_and(|(id, _)| *id != current);
+        if !serves_newer && !has_changed && !loaded.phases.iter().all(is_older) {
             return None;
         }
         let attempt = self.switches.entry(app.clone()).or_insert((current, now));
@@ -203,7 +210,7 @@ fn open_ports(spec: &AppSpec, loaded: &Loaded) -> Option<Vec<u16>> {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::DrainPhase;
+    use flotilla_raft_store::{DrainPhase, Transition};
 
     use super::*;
     use crate::{
@@ -237,6 +244,34 @@ mod tests {
             );
             assert_eq!(stand_ins.apps().count(), usize::from(switches), "{old} to {new}{placement}");
         }
+    }
+
+    #[test]
+    fn closing_ports_get_the_stable_version_until_a_newer_one_has_completed() {
+        let (mut scenario, mut stand_ins, me) = (Scenario::default(), StandIns::default(), NodeId(2));
+        let nodes = [NodeId(1), me];
+        let stable = scenario.apply("web", "80", "", &nodes);
+        scenario.roll_out("web");
+        let new = scenario.apply("web", "80", r#","description":"new""#, &nodes);
+        scenario.shift("web", new, &[me]);
+        for generation in [stable, new] {
+            let desired = Desired::Drain;
+            scenario.coordinate(Transition::Assign { node: me, app: app("web"), generation, desired });
+        }
+        let mut check = |fleet: &Fleet, phases: &[(GenerationId, Phase)], expected: Option<GenerationId>| {
+            let loaded =
+                Loaded { phases: phases.iter().copied().collect(), ports: vec![80], is_paused: false };
+            stand_ins.update(fleet, me, &[app("web")].into(), |_| loaded.clone(), Instant::now());
+            assert_eq!(stand_ins.assignments.keys().next().map(|key| key.1), expected, "{phases:?}");
+        };
+        let fleet = &scenario.log.fleet;
+        check(fleet, &[(new, Phase::Serving)], Some(stable));
+        check(fleet, &[(stable, Phase::Serving), (new, Phase::Serving)], Some(stable));
+        check(fleet, &[(stable, Phase::Serving), (new, Phase::Draining)], None);
+        scenario.roll_out("web");
+        let fleet = &scenario.log.fleet;
+        check(fleet, &[(stable, Phase::Draining), (new, Phase::Draining)], Some(new));
+        check(fleet, &[(stable, Phase::Draining), (new, Phase::Serving)], None);
     }
 
     #[test]
