@@ -1,9 +1,10 @@
 //! Decides whether a rollout may be rolled back, and when its rollback has finished.
 
+use flotilla_proxy::GenerationStats;
 use flotilla_raft_store::{Desired, Fleet, GenerationId, NodeId, Rollout, Transition};
 use flotilla_spec::AppName;
 
-use super::{AppView, NodeLiveness, Plan, WaitReason};
+use super::{AppView, NodeLiveness, Plan, WaitReason, gate};
 use crate::{
     cluster::observed::{GenerationKey, GenerationReport, ObservedState, Readiness},
     withdrawal::{Coverage, coverage, targets},
@@ -68,6 +69,41 @@ fn stable_and_new<'a>(
     Some([stable, new])
 }
 
+/// Returns nodes to the stable generation if a superseded one fails their requests. That generation keeps its traffic
+/// until the rollout to `generation` reaches the node, which may wait for its targets or for a promotion.
+pub(super) fn withdraw_superseded(
+    view: &AppView<'_>,
+    generation: GenerationId,
+    rollout: &Rollout,
+    plan: &mut Plan,
+) {
+    let Some(from) = rollout.from else { return };
+    let key = |id: GenerationId| (view.name.clone(), id);
+    let fails = |node: NodeId, id: GenerationId| -> Option<bool> {
+        let policy = &view.fleet.generation(view.name, id).ok()?.spec.rollout;
+        let covered = |id: GenerationId| Some(coverage(view.fleet, &key(id), view.report(node, id)?));
+        let may_return = policy.auto_rollback
+            && !policy.min_healthy.is_zero()
+            && !view.is_leaving(node)
+            && view.fleet.newest_serving_generation(node, view.name) == Some(id)
+            && view.fleet.assignment(node, view.name, from)?.desired == Desired::Serve
+            && covered(from)? >= covered(id)?;
+        let new = view.observed.live(node)?.stats.get(&key(id))?;
+        let mut old = GenerationStats::default();
+        for stats in view.observed.reports.values().filter_map(|report| report.stats.get(&key(from))) {
+            gate::add(&mut old, stats);
+        }
+        Some(may_return && gate::check_failures(&policy.abort_on, new, &old, from).is_some())
+    };
+    for entry in view.with_desired(Desired::Serve) {
+        let (node, id) = (entry.node, entry.generation);
+        if from < id && id < generation && fails(node, id) == Some(true) {
+            let app = view.name.clone();
+            plan.commands.push(Transition::Assign { node, app, generation: id, desired: Desired::Drain });
+        }
+    }
+}
+
 /// Plans the next step of a rollback. It waits until each node serves the previous config generation again, for at most
 /// the rollout's `healthy_deadline` per node. Unlike a rollout, a rollback has no monitoring period after a node has
 /// switched, and is never reversed.
@@ -126,6 +162,7 @@ mod tests {
     use super::*;
     use crate::{
         balancer::testing::Scenario,
+        coordinator::plan::plan,
         testing::app,
         withdrawal::tests::{DRAINED, targets},
     };
@@ -153,6 +190,31 @@ mod tests {
         let obstacle = rollback_obstacle(fleet, observed, &web);
         assert_eq!(abort_obstacle(fleet, observed, &web, true), obstacle);
         [obstacle.is_some(), abort_obstacle(fleet, observed, &web, false).is_some()]
+    }
+
+    #[test]
+    fn a_superseded_version_loses_its_traffic_if_it_fails_and_the_stable_one_can_answer() {
+        for (errors, stable, is_withdrawn) in
+            [(50, "default:up", true), (1, "default:up", false), (50, "default:down", false)]
+        {
+            let (mut scenario, listen, web) = (Scenario::default(), r#""http:80""#, app("web"));
+            let from = scenario.apply("web", listen, "", &[NODE]);
+            scenario.roll_out("web");
+            let generation = scenario.apply("web", listen, r#","rollout":{"min_healthy":"20s"}"#, &[NODE]);
+            scenario.shift("web", generation, &[NODE]);
+            scenario.apply("web", listen, r#","description":"third""#, &[NODE]);
+            scenario.report_assignments();
+            for (id, states, errors) in [(from, stable, 0), (generation, "default:up", errors)] {
+                let (report, key) = (scenario.report(NODE), (web.clone(), id));
+                Arc::make_mut(&mut report.generations[&key]).targets = targets(states);
+                report
+                    .stats
+                    .insert(key, GenerationStats { requests: 100, errors, ..GenerationStats::default() });
+            }
+            let commands = plan(&scenario.log.fleet, &scenario.observed, scenario.log.now).commands;
+            let drain = Transition::Assign { node: NODE, app: web, generation, desired: Desired::Drain };
+            assert_eq!(commands.contains(&drain), is_withdrawn, "{errors} errors, {stable}");
+        }
     }
 
     #[test]
