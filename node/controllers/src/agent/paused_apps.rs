@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_proxy::{AppConfig, Proxy, config::Additions};
-use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, Traffic};
 use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
@@ -71,14 +71,11 @@ impl PausedAppUpdater {
     /// Applies what has changed since `before`: secrets, drains, weights and versions.
     pub async fn follow(&self, before: &Fleet, fleet: &Fleet, me: NodeId) {
         self.secrets.update(fleet);
-        let serving = |fleet: &Fleet, app: &AppName| {
-            fleet.traffic(me, app).map(|traffic| traffic.rest.unwrap_or(traffic.newest))
-        };
         let mut switches = Vec::new();
         for app in fleet.apps.keys() {
             apply_target_weights(&self.proxy, fleet, app);
-            if let Some((old, generation)) = serving(before, app).zip(serving(fleet, app))
-                && old != generation
+            if let Some((old, new)) = before.traffic(me, app).zip(fleet.traffic(me, app))
+                && let Some(generation) = next_generation(old, new)
             {
                 switches.push(async move {
                     match self.switch(fleet, me, app, generation).await {
@@ -150,8 +147,36 @@ impl PausedAppUpdater {
     }
 }
 
+/// Returns the generation to switch to when the node's traffic changes. No new split begins, but one that has ended must
+/// end here too.
+fn next_generation(old: Traffic, new: Traffic) -> Option<GenerationId> {
+    let [before, after] = [old, new].map(|traffic| traffic.rest.unwrap_or(traffic.newest));
+    (before != after || (old.rest.is_some() && old.newest != new.newest)).then_some(after)
+}
+
 pub(super) fn apply_target_weights(proxy: &Proxy, fleet: &Fleet, app: &AppName) {
     let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
     let weights = set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
     proxy.set_weights(app.as_str(), &weights.collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_old_process_follows_the_end_of_a_split() {
+        let (stable, new) = (GenerationId(1), GenerationId(2));
+        let all = |newest| Traffic { newest, percent: 100, rest: None };
+        let split = |percent| Traffic { newest: new, percent, rest: Some(stable) };
+        for (before, after, expected) in [
+            (split(10), all(stable), Some(stable)),
+            (split(10), all(new), Some(new)),
+            (split(10), split(50), None),
+            (all(stable), split(10), None),
+            (all(stable), all(new), Some(new)),
+        ] {
+            assert_eq!(next_generation(before, after), expected, "{before:?} {after:?}");
+        }
+    }
 }
