@@ -395,6 +395,10 @@ impl ControlState {
     /// Adds a config generation in the prepared phase, and starts its upstream pools. Its ports are not opened.
     fn load_generation(&mut self, compiled: &Compiled, compiler: &Compiler<'_>) -> Result<(), PrepareError> {
         let config = &compiled.config;
+        let has_running_filters = self
+            .running_filters(&config.app)
+            .iter()
+            .any(|other| Arc::ptr_eq(&other.filters, &compiled.filters));
         let app = self.apps.entry(Arc::clone(&config.app)).or_default();
         let listener_filters =
             app.compile_listener_filters(compiled, compiler).map_err(PrepareError::Invalid)?;
@@ -436,6 +440,10 @@ impl ControlState {
         };
         let pools: Vec<_> = app.generations.values().flat_map(|entry| entry.pools.clone()).collect();
         self.last_id += 1;
+        // Filters that are shared only with a draining generation get new instances, like new ones.
+        if !has_running_filters {
+            compiled.filters.iter().for_each(|filter| filter.expect_first_calls());
+        }
         let (generation, pools) = compile::compile(self.last_id, compiled, &pools, resources, compiler)
             .map_err(PrepareError::Invalid)?;
         for pool in &generation.pools {
@@ -466,17 +474,21 @@ impl ControlState {
     }
 
     /// Returns the generations of an app whose filters run without requests: those that a port routes to, the stable one
-    /// first, and then those that wait to serve, the newest first.
+    /// first, and then those that may serve later, the newest first. That includes a superseded one, because a rollback
+    /// returns traffic to it without waiting for its filters to load their data.
     pub(crate) fn running_filters(&self, name: &str) -> Vec<Arc<Generation>> {
         let Some(app) = self.apps.get(name) else { return Vec::new() };
         let mut running = Vec::new();
         for (number, entry) in
             app.generations.iter().rev().filter(|(_, entry)| !entry.generation.filters.is_empty())
         {
-            let owners =
-                || port_keys(&entry.generation.config).filter_map(|key| self.ports.get(&key)?.owner(name));
-            let is_routed = owners().any(|owner| owner.serves(&entry.generation));
-            if is_routed || entry.holds_ports() && owners().next().is_some() {
+            let owner_of = |key: PortKey| self.ports.get(&key)?.owner(name);
+            let is_routed = port_keys(&entry.generation.config)
+                .filter_map(owner_of)
+                .any(|owner| owner.serves(&entry.generation));
+            // The ports of a superseded generation are closed if its successor has others.
+            let mut app_ports = app.generations.values().flat_map(|any| port_keys(&any.generation.config));
+            if is_routed || !entry.is_leaving() && app_ports.any(|key| owner_of(key).is_some()) {
                 let is_canary = app.shares.is_some_and(|shares| shares.newer == *number);
                 running.push(((entry.phase != Phase::Serving, is_canary, !is_routed), &entry.generation));
             }

@@ -54,6 +54,8 @@ pub(crate) struct Filter {
     started: watch::Sender<StartOutcome>,
     /// How many workers still wait for the calls that their first instance made at its start.
     loading: watch::Sender<usize>,
+    /// How many workers make calls when they start the filter: all or none.
+    calling_workers: usize,
     /// Whether `concern` is raised, which takes a lock to find out.
     is_bypassed: AtomicBool,
     concern: crate::Concern,
@@ -167,7 +169,8 @@ impl Filter {
             config: config.clone(),
             program,
             setup,
-            loading: watch::Sender::new(if ready.iter().any(Instance::has_calls) { workers } else { 0 }),
+            loading: watch::Sender::new(0),
+            calling_workers: if ready.iter().any(Instance::has_calls) { workers } else { 0 },
             is_bypassed: AtomicBool::new(false),
             concern: crate::Concern::default(),
             spares: Mutex::new(Spares { ready, is_starting: false }),
@@ -183,6 +186,11 @@ impl Filter {
             resolution: Resolution::Pending,
             endpoints: Vec::new(),
         })
+    }
+
+    /// Marks the filter as pending, before the workers start to run it. [`Self::wait_for_first_calls`] must follow.
+    pub(crate) fn expect_first_calls(&self) {
+        self.loading.send_replace(self.calling_workers);
     }
 
     pub(crate) fn finish_first_calls(&self) {

@@ -123,3 +123,36 @@ async fn a_version_waits_for_the_first_calls_of_its_filter_but_not_for_a_long_po
         assert_eq!(calls.lock().unwrap().len(), responses);
     }
 }
+
+#[tokio::test]
+async fn a_superseded_filter_keeps_running_until_its_version_drains() {
+    let (proxy, calls) = (proxy(), Calls::default());
+    let rules = service(0, DELAY, &calls).await;
+    let (mut base, _) = app(Protocol::Http, &[rules.address]);
+    base.pools.insert("svc".into(), pool(&[rules.address]));
+    for (generation, name) in [(1, 'A'), (2, 'B')] {
+        serve(&proxy, &AppConfig { generation, filters: calling(name, TIMER), ..base.clone() }).await;
+    }
+    // The first period may still have calls from before the shift.
+    for step in ["after the shift", "during the bake"] {
+        wait_for_calls(&calls, &[('A', 0), ('B', 0)].into(), step).await;
+    }
+    proxy.drain("web", 1).unwrap();
+    wait_for_calls(&calls, &[('B', 0)].into(), "the rollout has ended").await;
+}
+
+#[tokio::test]
+async fn a_version_with_the_filter_of_a_draining_one_waits_for_its_first_calls() {
+    let (proxy, calls) = (proxy(), Calls::default());
+    let rules = service(0, DELAY, &calls).await;
+    let (mut base, _) = app(Protocol::Http, &[rules.address]);
+    base.pools.insert("svc".into(), pool(&[rules.address]));
+    let filtered = |generation| AppConfig { generation, filters: calling('A', AT_START), ..base.clone() };
+    proxy.shift(filtered(1)).await.unwrap();
+    serve(&proxy, &AppConfig { generation: 2, ..base.clone() }).await;
+    proxy.drain("web", 1).unwrap();
+    proxy.prepare(filtered(3)).await.unwrap();
+    // The service runs on this thread, so it cannot have responded yet.
+    let status = proxy.status_of(["web"]).into_iter().find(|status| status.generation == 3).unwrap();
+    assert!(status.targets.iter().any(|target| target.pool == "filter:calls"));
+}
