@@ -22,9 +22,9 @@ use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, worker
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
-/// Maximum number of batches of traced requests that may be queued for the trace exporter. A batch has up to 256
-/// requests.
-const QUEUED_BATCHES_MAX: usize = 256;
+/// How many batches of traced requests may be queued for the trace exporter on a node with few workers. A batch has up
+/// to 256 requests.
+const QUEUED_BATCHES_MIN: usize = 256;
 /// Maximum length in bytes of a request header that is copied to a span; a longer header is left out. The value is the
 /// minimum that W3C Trace Context §3.3.1.5 recommends supporting for `tracestate`.
 const HEADER_BYTES_MAX: usize = 512;
@@ -149,7 +149,8 @@ pub struct Traces {
 impl Traces {
     /// Subscribes to the proxy's request traces, replacing any previous subscriber.
     pub(crate) fn new(log: &Arc<AccessLog>) -> Traces {
-        let (sender, batches) = mpsc::channel(QUEUED_BATCHES_MAX);
+        // Each worker submits a batch per tick, however small, so this queue grows with their number like the writer's.
+        let (sender, batches) = mpsc::channel(log.writer.max_capacity().max(QUEUED_BATCHES_MIN));
         *log.lock_trace_sender() = Some(sender);
         log.is_traced.store(true, Relaxed);
         Traces { log: Arc::clone(log), batches }
@@ -298,6 +299,15 @@ impl<'a> Trace<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_queue_holds_five_seconds_of_batches_from_every_worker() {
+        let ticks = usize::try_from(5_000 / crate::runtime::clock::TICK.as_millis()).unwrap();
+        for workers in [1, 8, 64] {
+            let traces = Traces::new(&Arc::new(AccessLog::new(workers).0));
+            assert!(traces.batches.max_capacity() >= workers * ticks, "{workers} workers");
+        }
+    }
 
     #[test]
     fn only_a_well_formed_traceparent_is_accepted() {
