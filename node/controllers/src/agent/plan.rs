@@ -282,9 +282,23 @@ pub fn report(
         in_use: status.pins,
         targets,
         can_respond,
+        is_rising: has_falling_pool(&status.targets),
         probes,
         ..empty(readiness, &detail)
     }
+}
+
+/// Whether a pool is up only because its checks have not failed `fall` times yet. Such a node is no better than one
+/// that has noticed the same outage a moment earlier.
+fn has_falling_pool(targets: &[TargetStatus]) -> bool {
+    let mut is_falling = BTreeMap::new();
+    for target in targets {
+        for endpoint in target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)) {
+            let has_failed = endpoint.last_error.is_some() && !endpoint.is_failing();
+            *is_falling.entry(&target.pool).or_insert(true) &= has_failed;
+        }
+    }
+    is_falling.into_values().any(|is_falling| is_falling)
 }
 
 /// Returns a port of the generation that does not accept connections yet, because it is one of `deferred`.
@@ -527,6 +541,36 @@ mod tests {
 
     fn key(app: &str, generation: u64) -> GenerationKey {
         (AppName::parse(app).unwrap(), GenerationId(generation))
+    }
+
+    #[test]
+    fn a_node_does_not_stand_in_for_others_while_all_checks_of_a_pool_fail() {
+        // `+` is up, `?` is still up after a failed check, and `-` is down.
+        let endpoint = |state: char| EndpointStatus {
+            address: std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into(),
+            available: Some(state != '-'),
+            last_error: (state != '+').then(|| "connection refused".to_owned()),
+            ejected: false,
+            is_terminating: false,
+        };
+        let target = |(pool, states): (&str, &str)| TargetStatus {
+            pool: pool.to_owned(),
+            target: "backend:80".into(),
+            resolution: flotilla_proxy::Resolution::Resolved,
+            endpoints: states.chars().map(endpoint).collect(),
+        };
+        for (pools, expected) in [
+            ("a:+", false),
+            ("a:?", true),
+            ("a:-", false),
+            ("a:?-", true),
+            ("a:?+", false),
+            ("a:? a:+", false),
+            ("a:? b:+", true),
+        ] {
+            let targets = Vec::from_iter(pools.split(' ').map(|one| target(one.split_once(':').unwrap())));
+            assert_eq!(has_falling_pool(&targets), expected, "{pools}");
+        }
     }
 
     #[test]

@@ -333,7 +333,7 @@ pub struct GenerationReport {
     pub targets: Vec<TargetReport>,
     /// Whether the generation has a usable endpoint, or can respond without one.
     pub can_respond: bool,
-    /// Whether the app became able to respond on the node less than `balancer_delay` ago.
+    /// Whether the app became able to respond on the node less than `balancer_delay` ago, or is about to lose a pool.
     pub is_rising: bool,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub taken_ports: Vec<u16>,
