@@ -70,7 +70,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::new(Exit::NoLeader, message)
             .help("try again when the cluster has a leader, or write to a new file with --allow-stale"));
     }
-    backup_file::check_replaceable(&args.file, &backup.head)?;
+    if let Some(copy) = backup_file::preserve_foreign(&args.file, &backup.head)? {
+        globals
+            .output
+            .note(format!("! {} was the backup of another cluster; it is kept as {copy}", args.file));
+    }
     backup_file::write(&args.file, &bytes)?;
     if backup.head.unled {
         globals.output.note(format!(

@@ -38,14 +38,17 @@ pub(super) fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
     }
 }
 
-/// Fails if the file is the backup of another cluster, and has yet to be restored into the one that wrote `new`.
-pub(super) fn check_replaceable(name: &str, new: &BackupHead) -> Result<(), Failure> {
+/// Protects the file if it is the backup of another cluster. Fails while the cluster that wrote `new` lacks its apps, and
+/// otherwise returns the name of a copy: equal app names do not show that its secrets and users were restored.
+pub(super) fn preserve_foreign(name: &str, new: &BackupHead) -> Result<Option<String>, Failure> {
     let is_file = name != "-" && Path::new(name).is_file();
-    let Some(Ok((Backup { head: old, .. }, _))) = is_file.then(|| read(name)) else { return Ok(()) };
-    if old.cluster_id == new.cluster_id
-        || old.apps.iter().all(|app| new.apps.iter().any(|one| one.name == app.name))
-    {
-        return Ok(());
+    let Some(Ok((Backup { head: old, .. }, bytes))) = is_file.then(|| read(name)) else { return Ok(None) };
+    if old.cluster_id == new.cluster_id {
+        return Ok(None);
+    }
+    if old.apps.iter().all(|app| new.apps.iter().any(|one| one.name == app.name)) {
+        let copy = format!("{name}.{}", old.cluster_id);
+        return write(&copy, &bytes).map(|()| Some(copy));
     }
     let message = format!(
         "nothing was written: {name} is the backup of another cluster, with apps that this one lacks"
@@ -153,18 +156,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_backup_of_another_cluster_is_kept_until_its_apps_are_restored() {
+    fn the_backup_of_another_cluster_stays_until_its_apps_are_restored_and_is_then_copied() {
         let head = |id: &str, apps| BackupHead {
             cluster_id: id.to_owned(),
             apps: vec![flotilla_api::v1::BackupApp::default(); apps],
             ..BackupHead::default()
         };
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let name = file.path().to_str().unwrap();
-        write(name, &backup::write(&head("old", 1), b"fleet")).unwrap();
-        for (id, apps, expected) in [("old", 0, true), ("new", 0, false), ("new", 1, true)] {
-            assert_eq!(check_replaceable(name, &head(id, apps)).is_ok(), expected, "{id} {apps}");
+        let directory = tempfile::tempdir().unwrap();
+        let (name, old) =
+            (format!("{}/fra", directory.path().display()), backup::write(&head("old", 1), b"fleet"));
+        let copy = format!("{name}.old");
+        write(&name, &old).unwrap();
+        for (id, apps, expected) in
+            [("old", 0, Some(None)), ("new", 0, None), ("new", 1, Some(Some(copy.clone())))]
+        {
+            assert_eq!(preserve_foreign(&name, &head(id, apps)).ok(), expected, "{id} {apps}");
         }
+        assert_eq!(std::fs::read(copy).unwrap(), old);
     }
 
     #[test]
