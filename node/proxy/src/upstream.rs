@@ -355,6 +355,7 @@ pub struct EndpointStatus {
 
 /// The error text in the status of an upstream endpoint that fails every request but still receives traffic.
 const REQUESTS_FAIL: &str = "its recent requests and connections have all failed";
+const REQUESTS_AND_CHECK_FAIL: &str = "its requests and its last health check have failed";
 /// The error message shown for an endpoint that passes its health checks but has an open circuit breaker.
 const CIRCUIT_OPEN: &str = "its circuit breaker is open";
 
@@ -362,7 +363,12 @@ impl EndpointStatus {
     /// Whether the endpoint is failing although it is neither ejected nor marked down by a health check: its circuit
     /// breaker is open, or all its requests fail but outlier detection is not allowed to eject it.
     pub fn is_failing(&self) -> bool {
-        matches!(self.last_error.as_deref(), Some(REQUESTS_FAIL | CIRCUIT_OPEN))
+        matches!(self.last_error.as_deref(), Some(REQUESTS_FAIL | REQUESTS_AND_CHECK_FAIL | CIRCUIT_OPEN))
+    }
+
+    /// Whether the endpoint's last health check has failed.
+    pub fn has_failed_check(&self) -> bool {
+        !matches!(self.last_error.as_deref(), None | Some(REQUESTS_FAIL | CIRCUIT_OPEN))
     }
 }
 
@@ -591,7 +597,9 @@ impl Upstream {
         for TargetStatus { target, endpoints, .. } in &mut status {
             for endpoint in endpoints.iter_mut().filter(|one| one.available == Some(true) && !one.ejected) {
                 if [None, Some(&**target)].iter().any(|name| failing.contains(&(&endpoint.address, *name))) {
-                    endpoint.last_error = Some(REQUESTS_FAIL.to_owned());
+                    let error =
+                        if endpoint.has_failed_check() { REQUESTS_AND_CHECK_FAIL } else { REQUESTS_FAIL };
+                    endpoint.last_error = Some(error.to_owned());
                 }
             }
         }

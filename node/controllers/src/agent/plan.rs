@@ -294,8 +294,7 @@ fn has_falling_pool(targets: &[TargetStatus]) -> bool {
     let mut is_falling = BTreeMap::new();
     for target in targets {
         for endpoint in target.endpoints.iter().filter(|endpoint| endpoint.available == Some(true)) {
-            let has_failed = endpoint.last_error.is_some() && !endpoint.is_failing();
-            *is_falling.entry(&target.pool).or_insert(true) &= has_failed;
+            *is_falling.entry(&target.pool).or_insert(true) &= endpoint.has_failed_check();
         }
     }
     is_falling.into_values().any(|is_falling| is_falling)

@@ -15,19 +15,30 @@ use crate::{
 
 pub(crate) struct Standing {
     pub impaired: ImpairedApps,
-    /// When each app that is rising became able to respond.
+    /// Until when each app is rising.
     rising: BTreeMap<AppName, Instant>,
+    /// Until when the loss of a pool is not reported, because other nodes may not have checked it since.
+    unconfirmed: BTreeMap<AppName, Instant>,
     delay: Duration,
 }
 
 impl Standing {
     pub(crate) fn new(delay: Duration) -> Self {
-        Self { impaired: ImpairedApps::default(), rising: BTreeMap::new(), delay }
+        Self {
+            impaired: ImpairedApps::default(),
+            rising: BTreeMap::new(),
+            unconfirmed: BTreeMap::new(),
+            delay,
+        }
     }
 
-    /// Returns the apps that are marked as rising, although `balancer_delay` has passed.
+    /// Returns the apps that are marked as rising, although their time has passed.
     pub(super) fn risen(&self, now: Instant) -> impl Iterator<Item = &AppName> {
-        self.rising.iter().filter(move |(_, since)| now - **since >= self.delay).map(|(app, _)| app)
+        self.rising
+            .iter()
+            .chain(&self.unconfirmed)
+            .filter(move |(_, until)| now >= **until)
+            .map(|(app, _)| app)
     }
 
     /// Records the new `reports` of an app's generations, and marks them if the app is rising. `previous` is `None`
@@ -55,21 +66,53 @@ impl Standing {
         // Like a pool, a probe may stand for only a part of the app.
         let probes = main.into_iter().flat_map(|(_, report)| &report.probes);
         down_pools.extend(probes.filter(|one| is_unready(one)).map(|one| format!("probe:{}", one.name)));
-        let was_up = self.impaired.down_pools.remove(app).is_none_or(|before| before.is_subset(&down_pools))
+        let was_up = self.impaired.down_pools.get(app).is_none_or(|before| before.is_subset(&down_pools))
             && !self.impaired.outdated.contains(app)
             && previous.is_none_or(|all| all.range(app_range(app)).any(|(_, report)| responds(report)));
-        if !down_pools.is_empty() {
-            self.impaired.down_pools.insert(app.clone(), down_pools);
-        }
-        set(&mut self.impaired.down, app, is_down);
-        set(&mut self.impaired.outdated, app, is_outdated);
         let is_up = is_assigned && !is_down && !is_outdated;
-        let since = if was_up { self.rising.remove(app) } else { self.rising.remove(app).or(Some(now)) };
-        if let Some(since) = since.filter(|since| is_up && now - *since < self.delay) {
-            self.rising.insert(app.clone(), since);
-            reports.iter_mut().for_each(|(_, report)| report.is_rising = true);
+        let mut rising = self.rising.remove(app).max((is_up && !was_up).then(|| now + self.delay));
+        let mut unconfirmed = self.unconfirmed.remove(app);
+        for (id, report) in reports.iter().filter(|(_, report)| report.percent > 0) {
+            let key = (app.clone(), *id);
+            let Some((before, record)) =
+                previous.and_then(|all| all.get(&key)).zip(fleet.generations.get(&key))
+            else {
+                continue;
+            };
+            for pool in record.spec.pools() {
+                // Each node checks at another moment, with jitter. One with clients checks sooner while a pool is down.
+                let after_checks = |count| Some(now + pool.check.interval * count + pool.check.interval / 2);
+                match [&**before, report].map(|report| passes_checks(report, pool.name)) {
+                    [Some(false), None | Some(true)] => rising = rising.max(after_checks(pool.check.rise)),
+                    // With a higher `fall`, the others have failed a check by now, and report that as rising.
+                    [Some(true), Some(false)] if pool.check.fall <= 1 => {
+                        unconfirmed = unconfirmed.or(after_checks(1))
+                    }
+                    _ => {}
+                }
+            }
+        }
+        let rising = rising.filter(|until| is_assigned && now < *until);
+        let unconfirmed = unconfirmed.filter(|until| is_assigned && now < *until);
+        self.rising.extend(rising.map(|until| (app.clone(), until)));
+        self.unconfirmed.extend(unconfirmed.map(|until| (app.clone(), until)));
+        reports
+            .iter_mut()
+            .for_each(|(_, report)| report.is_rising |= is_up && rising.is_some() || unconfirmed.is_some());
+        set(&mut self.impaired.outdated, app, is_outdated);
+        if unconfirmed.is_none() {
+            set(&mut self.impaired.down, app, is_down);
+            self.impaired.down_pools.remove(app);
+            self.impaired.down_pools.extend((!down_pools.is_empty()).then(|| (app.clone(), down_pools)));
         }
     }
+}
+
+/// Whether any endpoint of a pool is up; `None` if none has been checked, or one has passed fewer than `rise` checks.
+fn passes_checks(report: &GenerationReport, pool: &str) -> Option<bool> {
+    let checked =
+        report.targets.iter().filter(|one| one.pool == pool && one.endpoints > 0 && !one.is_pending());
+    checked.map(|target| target.available > 0).max()
 }
 
 fn set(apps: &mut OrdSet<AppName>, app: &AppName, is_member: bool) {

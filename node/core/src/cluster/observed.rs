@@ -333,7 +333,8 @@ pub struct GenerationReport {
     pub targets: Vec<TargetReport>,
     /// Whether the generation has a usable endpoint, or can respond without one.
     pub can_respond: bool,
-    /// Whether the app became able to respond on the node less than `balancer_delay` ago, or is about to lose a pool.
+    /// Whether other nodes must not give way to this one yet: the app has only just become able to respond here, or a
+    /// pool has begun to fail its checks.
     pub is_rising: bool,
     /// Ports that another process on the node has bound, which caused the config generation to be rejected.
     pub taken_ports: Vec<u16>,

@@ -178,6 +178,25 @@ async fn a_server_is_taken_out_at_whatever_stage_it_fails() {
 }
 
 #[tokio::test]
+async fn failing_requests_do_not_hide_a_failed_check() {
+    let checked = Origin::on(TcpListener::bind(free_addr()).await.unwrap(), |_| Box::pin(async {}));
+    let (proxy, (mut app, listen)) = (proxy(), app(Http, &[free_addr()]));
+    let (port, interval) = (Some(checked.address.port()), Duration::from_millis(20));
+    pool_of(&mut app).check = CheckConfig { port, interval, fall: u32::MAX, ..CheckConfig::default() };
+    serve(&proxy, &app).await;
+    let (endpoint, deadline) =
+        (|| proxy.status()[0].targets[0].endpoints[0].clone(), Instant::now() + TIMEOUT);
+    while !endpoint().is_failing() {
+        assert!(Instant::now() < deadline, "{:?}", endpoint());
+        get(&mut connect(listen).await, "/").await;
+    }
+    assert!(!endpoint().has_failed_check());
+    drop(checked);
+    eventually("a check fails", || endpoint().has_failed_check()).await;
+    assert!(endpoint().is_failing());
+}
+
+#[tokio::test]
 async fn a_failed_check_closes_sessions_that_are_older_than_the_pool() {
     let (origin, proxy) = (Origin::echo().await, proxy());
     let checked = Origin::on(TcpListener::bind(free_addr()).await.unwrap(), |_| Box::pin(async {}));

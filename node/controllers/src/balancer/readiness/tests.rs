@@ -207,6 +207,52 @@ fn whichever_pools_each_node_reaches_all_stay_reachable_and_a_sole_laggard_leave
 }
 
 #[test]
+fn an_outage_takes_a_node_out_only_if_the_others_do_not_notice_it_within_an_interval() {
+    const LOST: std::ops::Range<u64> = 10..70;
+    let start = tokio::time::Instant::now();
+    // How many seconds after the first node the others notice the outage and its end.
+    for lags in [Some([0, 0]), Some([0, 16]), Some([16, 3]), Some([16, 16]), None] {
+        let mut scenario = Scenario::default();
+        scenario.deploy(
+            "web",
+            &shared(80, "web.example"),
+            r#","check":{"interval":"15s","fall":1,"rise":1}"#,
+        );
+        let fleet = scenario.log.fleet.clone();
+        let key = (app("web"), fleet.apps[&app("web")].wanted);
+        let mut standings = NODES.map(|_| Standing::new(std::time::Duration::from_secs(5)));
+        let mut taken_out = BTreeSet::new();
+        for second in 0..120 {
+            for (number, (node, standing)) in NODES.into_iter().zip(&mut standings).enumerate() {
+                let lag = if number == 0 { Some(0) } else { lags.map(|lags| lags[number - 1]) };
+                let is_down = lag.is_some_and(|lag| (LOST.start + lag..LOST.end + lag).contains(&second));
+                // A check passes before the target is up.
+                let state = match is_down {
+                    true if lag.is_some_and(|lag| second + 1 == LOST.end + lag) => "default:unchecked",
+                    true => "default:down",
+                    false => "default:up",
+                };
+                let report = scenario.report(node);
+                let one = GenerationReport {
+                    targets: targets(state),
+                    can_respond: !is_down,
+                    is_rising: false,
+                    ..(*report.generations[&key]).clone()
+                };
+                let (mut reports, now) = ([(key.1, one)], start + std::time::Duration::from_secs(second));
+                standing.update((&fleet, node), &key.0, Some(&report.generations), &mut reports, now);
+                report.generations.insert(key.clone(), Arc::new(reports[0].1.clone()));
+                (report.rotation.impaired, report.rotation.checks) =
+                    (standing.impaired.clone(), Some(Arc::default()));
+            }
+            let is_out = |node: &NodeId| outranked(&fleet, &scenario.observed, *node) != Outranked::default();
+            taken_out.extend(NODES.into_iter().filter(is_out));
+        }
+        assert_eq!(taken_out, lags.is_none().then_some(ME).into_iter().collect(), "{lags:?}");
+    }
+}
+
+#[test]
 fn a_node_that_cannot_apply_changes_leaves_once_it_has_missed_one() {
     let drain_target = |it: &mut Scenario| {
         let target = "10.0.0.1:80".to_owned();

@@ -17,7 +17,8 @@ use crate::{
     metrics,
     net::address::Address,
     upstream::{
-        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, NamedAddress, Rank, TargetStatus, Upstream,
+        CIRCUIT_OPEN, Endpoint, EndpointSet, EndpointStatus, NamedAddress, REQUESTS_AND_CHECK_FAIL, Rank,
+        TargetStatus, Upstream,
         select::{self, Candidate, Selection},
     },
 };
@@ -209,10 +210,12 @@ impl PoolTask {
             EndpointStatus {
                 address: address.address.clone(),
                 available: health.available().filter(|_| !is_starting && !health.is_presumed()),
-                last_error: is_circuit_open
-                    .then_some(CIRCUIT_OPEN)
-                    .or(health.last_error().filter(|_| !health.is_presumed()))
-                    .map(str::to_owned),
+                last_error: match (is_circuit_open, health.last_error().filter(|_| !health.is_presumed())) {
+                    (true, Some(_)) => Some(REQUESTS_AND_CHECK_FAIL),
+                    (true, None) => Some(CIRCUIT_OPEN),
+                    (false, error) => error,
+                }
+                .map(str::to_owned),
                 ejected: ejection.is_ejected() && !is_starting,
                 is_terminating,
             }
