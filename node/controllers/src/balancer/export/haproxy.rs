@@ -35,6 +35,16 @@ const AWAIT_CHECKS: &str = "    # In the second after a reload, clients wait for
     tcp-request content accept if { date(0,ms),sub(proc.started_ms) -m int lt 0 gt 1000 } || WAIT_END
 ";
 
+const AWAIT_SNI: &str = "    tcp-request inspect-delay 5s
+    tcp-request content accept if { req.ssl_hello_type 1 }
+";
+
+/// Browsers open spare connections. One that went to the default backend unread could reach a node without its app.
+const AWAIT_HEAD: &str = "    tcp-request inspect-delay 60s
+    tcp-request content accept if HTTP
+    tcp-request content reject if { req.len eq 0 }
+";
+
 pub(super) fn complete(layout: &Layout<'_>) -> Export {
     let mut text = format!("{HEAD}    timeout client {0}h\n    timeout server {0}h\n", layout.idle_hours);
     text.extend(layout.frontends.iter().filter(|frontend| !frontend.port.is_udp()).map(frontend));
@@ -63,14 +73,11 @@ pub(super) fn backends<'a>(services: impl Iterator<Item = &'a Service>) -> Strin
 fn frontend(Frontend { port, has_sni, routes, default }: &Frontend<'_>) -> String {
     let mut text =
         format!("\nfrontend {}\n    bind :{}\n    default_backend {}\n", port.name, port.port, default.name);
-    let (is_complete, host) = if *has_sni {
-        ("{ req.ssl_hello_type 1 }", "req.ssl_sni")
-    } else {
-        ("HTTP", "req.hdr(host),field(1,:),rtrim(.)")
-    };
+    let (await_host, host) =
+        if *has_sni { (AWAIT_SNI, "req.ssl_sni") } else { (AWAIT_HEAD, "req.hdr(host),field(1,:),rtrim(.)") };
     if !routes.is_empty() {
-        text += "    # Not all apps of this port run on the same nodes.\n    tcp-request inspect-delay 5s\n";
-        let _infallible = writeln!(text, "    tcp-request content accept if {is_complete}");
+        text += "    # Not all apps of this port run on the same nodes.\n";
+        text += await_host;
     }
     for (name, backend) in routes {
         let pattern =

@@ -127,6 +127,7 @@ fn only_an_app_on_some_of_the_nodes_of_its_port_has_a_backend_of_its_own() {
         &haproxy.text,
         "use_backend tcp_80.shop if { req.hdr(host),field(1,:),rtrim(.) -i shop.example.com }",
     );
+    assert_has(&haproxy.text, "accept if HTTP\n    tcp-request content reject if { req.len eq 0 }\n");
     assert_has(&haproxy.text, "GET /readyz?port=443&app=shop");
     assert_eq!(haproxy.text.matches("WAIT_END").count(), 2, "only its clients wait for the first checks");
     assert_has(&nginx.text, "*.example.com tcp_443.shop;");
