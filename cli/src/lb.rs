@@ -133,7 +133,11 @@ async fn export(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
 
 async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(), Failure> {
     let Some(file) = &args.file else { return globals.output.print_file(text) };
-    write_atomically(file, text)
+    let mut text = text.to_owned();
+    if args.watch && args.servers_only && matches!(args.format, ExportFormat::Nginx) {
+        text = with_earlier_upstreams(text, &std::fs::read_to_string(file).unwrap_or_default());
+    }
+    write_atomically(file, &text)
         .map_err(|err| Failure::new(Exit::Failed, format!("failed to write {}: {err}", file.display())))?;
     globals.output.note(format!("wrote {}", file.display()));
     if let Some(command) = &args.exec {
@@ -149,10 +153,36 @@ async fn write_export(args: &Args, globals: &GlobalArgs, text: &str) -> Result<(
     Ok(())
 }
 
+/// Adds to `text` the upstreams that only the `earlier` file has. The user's configuration may still refer to them, and
+/// nginx would then neither reload nor start.
+fn with_earlier_upstreams(mut text: String, earlier: &str) -> String {
+    for header in earlier.lines().filter(|line| line.starts_with("upstream ")) {
+        if !text.lines().any(|line| line == header) {
+            // nginx rejects an upstream without servers.
+            text.extend([header, "\n    server 127.0.0.1:1 down;\n}\n"]);
+        }
+    }
+    text
+}
+
 /// Replaces the file atomically, so that readers never see a partial file.
 fn write_atomically(file: &Path, text: &str) -> std::io::Result<()> {
     let mut temporary = file.as_os_str().to_owned();
     temporary.push(".new");
     std::fs::write(&temporary, text)?;
     std::fs::rename(&temporary, file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watched_nginx_file_keeps_the_upstream_of_a_deleted_app() {
+        let [web, db] =
+            [80, 8080].map(|port| format!("upstream tcp_{port} {{\n    server 10.0.0.1:{port};\n}}\n"));
+        let kept = with_earlier_upstreams(db.clone(), &format!("{web}{db}"));
+        assert_eq!(kept, format!("{db}upstream tcp_80 {{\n    server 127.0.0.1:1 down;\n}}\n"));
+        assert_eq!(with_earlier_upstreams(db, &kept), kept);
+    }
 }
