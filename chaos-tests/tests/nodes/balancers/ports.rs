@@ -55,6 +55,18 @@ async fn a_port_is_ready_while_no_other_node_would_do_better() {
 }
 
 #[tokio::test]
+async fn a_draining_node_returns_when_its_successor_fails_together_with_the_quorum() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let origin = origin::Http::start("web");
+    fleet.apply(&spec::app("web", "'http:8080'", &[origin.address()], "")).await.assert_exit(0);
+    fleet.cli("node drain n1 --quiet-for 1h --deadline 3h --no-wait".split(' ')).await.assert_exit(0);
+    wait_for_readyz(&fleet, "port=8080", "503").await;
+    fleet.node_mut(1).kill();
+    fleet.node_mut(2).kill();
+    wait_for_readyz(&fleet, "port=8080", "200").await;
+}
+
+#[tokio::test]
 async fn the_clients_of_an_app_never_reach_the_app_without_hosts() {
     let fleet = TestFleet::start(PROGRAM, 3).await;
     let origins = ["rest", "new", "placed"].map(|name| (name, origin::Http::start(name)));

@@ -1,4 +1,5 @@
-//! Keeps a node that serves in the managed balancers while it has no leader, whatever the last leader left there.
+//! Keeps a node that serves in the balancers while it has no leader, whatever the last leader left there. That includes
+//! a node that drains and still has its apps, because its successors may have failed together with the quorum.
 //!
 //! A node that may only be cut off from the leader changes nothing but its own servers. Where it alone can reach a
 //! balancer, and for an Envoy that has no endpoints, it presumes that all nodes serve what they are assigned. The
@@ -47,13 +48,21 @@ pub async fn run(state: Arc<Balancers>) -> anyhow::Result<()> {
     let mut served = state.local.served.clone();
     let mut streaks = BTreeMap::<String, Streak>::new();
     loop {
-        let has_managed =
-            |served: &LastKnownGood| served.fleet.balancers.values().any(|one| one.kind.is_managed());
-        served.wait_for(has_managed).await?;
+        let may_be_out = |LastKnownGood { identity, fleet }: &LastKnownGood| {
+            fleet.balancers.values().any(|one| one.kind.is_managed())
+                || fleet
+                    .members
+                    .get(&identity.node)
+                    .is_some_and(|me| me.is_out_of_rotation() && !me.is_releasing_apps())
+        };
+        served.wait_for(may_be_out).await?;
         tokio::time::sleep(INTERVAL).await;
         let status = state.replica.leader_status();
         let is_alone =
             status.leader.is_none() && status.since.elapsed() >= state.replica.heartbeat * DELAY_HEARTBEATS;
+        if is_alone {
+            state.local.presume_needed(state.replica.liveness.timeout.max(INTERVAL * 4));
+        }
         let presumed = if is_alone { presume(&state) } else { None };
         state.presumed.send_if_modified(|current| {
             let new = presumed.as_ref().and_then(|presumed| presumed.own.clone()).unwrap_or_default();

@@ -240,6 +240,15 @@ impl LocalReadiness {
         (checks.outranked, checks.outranked_until) = (Arc::new(outranked), Some(Instant::now() + valid_for));
     }
 
+    /// Suspends a drain for `valid_for`, or until a leader replies.
+    pub(super) fn presume_needed(&self, valid_for: Duration) {
+        let mut checks = self.checks.lock();
+        let Outranked { is_draining, is_drained, .. } = *checks.outranked;
+        checks.outranked =
+            Arc::new(Outranked { is_needed: true, is_draining, is_drained, ..Outranked::default() });
+        checks.outranked_until = Some(Instant::now() + valid_for);
+    }
+
     pub(crate) fn outranked(&self) -> Arc<Outranked> {
         self.checks.lock().outranked(Instant::now())
     }
