@@ -4,7 +4,10 @@
 //! A resource that the caller's apps already use in the same way stays allowed: either a more privileged user
 //! configured it, or the caller's app used it first.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
@@ -158,7 +161,10 @@ impl<'a> Conflicts<'a> {
                 check_shared(self.others.has_secret(name), *usage == Usage::TrustAnchor)
             }
             (Resource::File(path, usage), None) => check_shared(
-                self.others.files.contains(&normalize_path(path)),
+                self.others.files.contains(&normalize_path(path))
+                    || self
+                        .name_of_file(&normalize_path(path))
+                        .is_some_and(|name| self.others_use_certificate(name)),
                 matches!(usage, Usage::TrustAnchor | Usage::ServeHosts),
             ),
             // A team needs grants for these. For a limited deployer `flotilla check` lists them.
@@ -295,11 +301,18 @@ impl<'a> Conflicts<'a> {
         if usage == Usage::ServeHosts && info.as_ref().is_none_or(is_for_own_hosts) {
             return Ok(());
         }
-        check_shared(self.others_use_certificate(name), false)?;
+        let is_used_by_path = self.others.files.iter().any(|path| self.name_of_file(path) == Some(name));
+        check_shared(is_used_by_path || self.others_use_certificate(name), false)?;
         let hosts = info.iter().flat_map(|info| &info.hosts).map(String::as_str);
         let is_own = |host: &str| self.own.hosts.contains(host) && identified_app(host).is_none();
         let mut hosts = hosts.chain([app_certificates::host_of_name(name)]).filter(|host| !is_own(host));
         hosts.try_for_each(|host| self.check_host(host))
+    }
+
+    /// Returns the certificate name that would select this file. Only the nodes know their certificate directories, so any
+    /// directory counts.
+    fn name_of_file<'p>(&self, path: &'p Path) -> Option<&'p str> {
+        path.file_stem()?.to_str().filter(|name| !self.fleet.certificates.contains_key(*name))
     }
 
     fn check_unowned(&self, object: &Object) -> Result<(), ConflictError> {

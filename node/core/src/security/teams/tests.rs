@@ -605,7 +605,8 @@ fn no_spelling_of_a_certificate_or_a_key_file_passes_a_guard() {
         check(team("shop").check_import(&fixture.0.fleet, "site", &[]), "does not belong");
     }
     let paths = ["/etc/a.key", "/etc/./a.key", "//etc//a.key", "/../run/../etc/a.key"];
-    let files = paths.map(|path| presents(json!({ "cert": path, "key": path })));
+    let mut files = Vec::from(paths.map(|path| presents(json!({ "cert": path, "key": path }))));
+    files.extend(["a", "a.pem"].map(|name| presents(json!(name))));
     for used in &files {
         let mut fixture = TestFleet::without_teams();
         fixture.deploy(None, spec("bank", used.clone()));
