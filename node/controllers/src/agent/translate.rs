@@ -258,9 +258,7 @@ fn tls(
     if certificates.is_empty() {
         let request = app_certificates::origin_of(listen).map_or(Request::Any, certificates::request_of);
         let hosts: Arc<[String]> = app_certificates::served_hosts(app, listen).into();
-        // An app for every host serves the certificates of all owners.
-        let store =
-            if hosts.is_empty() { settings.store.clone() } else { settings.store.for_app(app.name.as_str()) };
+        let store = settings.store.for_app(app.name.as_str());
         certificates.push(proxy::CertificateSource::ByHost { store, request, hosts });
         certificates.extend(
             (request == Request::Any)

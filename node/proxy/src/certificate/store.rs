@@ -178,13 +178,13 @@ impl Store {
     }
 
     /// Returns the first `count` stored certificates in order of preference: imported ones, then those from ACME, then
-    /// those from the internal CA, each group sorted by name. Imports of other teams are only a last resort.
-    pub(crate) fn first(&self, count: usize) -> Vec<Arc<Entry>> {
+    /// those from the internal CA, each group sorted by name. Imports of other teams come last, marked with `true`.
+    pub(crate) fn first(&self, count: usize) -> Vec<(bool, Arc<Entry>)> {
         let index = self.read();
-        let own = Vec::from_iter(
-            index.in_order.values().filter(|entry| !self.is_foreign(&index, entry)).take(count).cloned(),
-        );
-        if own.is_empty() { index.in_order.values().take(count).cloned().collect() } else { own }
+        let all = || index.in_order.values().map(|entry| (self.is_foreign(&index, entry), entry));
+        let sorted =
+            all().filter(|(is_foreign, _)| !is_foreign).chain(all().filter(|(is_foreign, _)| *is_foreign));
+        sorted.take(count).map(|(is_foreign, entry)| (is_foreign, Arc::clone(entry))).collect()
     }
 
     /// Returns all host names and wildcards for which the store has a TLS certificate.
@@ -290,16 +290,5 @@ mod tests {
         store.insert(entry("a.test", Kind::Internal, "a.test", 100));
         store.remove("*.test", 301);
         assert_eq!(names("a.test", Request::Any, 0), ["a.test"]);
-    }
-
-    #[test]
-    fn the_import_of_another_team_is_the_default_only_if_there_is_no_other() {
-        let store = Store::default();
-        store.set_foreign(|_, name| name == "blog");
-        for name in ["blog", "www"] {
-            let chain = flotilla_test_tls::Params::leaf(&[name]).self_signed().pem();
-            store.insert(Entry::new(name, Kind::Imported, &chain, &[]).unwrap());
-            assert_eq!(store.for_app("main").first(4)[0].name, name);
-        }
     }
 }

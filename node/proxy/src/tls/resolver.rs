@@ -159,12 +159,12 @@ impl Resolver {
             return ranked.into_iter().map(|(_, entry)| entry).collect();
         }
         let unrestricted = self.stores.iter().filter(|source_hosts| source_hosts.request == Request::Any);
-        let stored = unrestricted
-            .flat_map(|source_hosts| source_hosts.store.first(DEFAULTS_MAX))
-            .map(|entry| (entry.kind, entry));
-        let mut all: Vec<_> =
-            stored.chain(self.listed.iter().map(|entry| (Kind::Imported, Arc::clone(entry)))).collect();
-        all.sort_by_key(|(kind, entry)| (entry.validity(now), *kind));
+        let stored = unrestricted.flat_map(|source_hosts| source_hosts.store.first(DEFAULTS_MAX));
+        let stored = stored.map(|(is_foreign, entry)| ((is_foreign, entry.validity(now), entry.kind), entry));
+        let listed =
+            self.listed.iter().map(|entry| ((false, entry.validity(now), Kind::Imported), Arc::clone(entry)));
+        let mut all: Vec<_> = stored.chain(listed).collect();
+        all.sort_by_key(|(rank, _)| *rank);
         all.into_iter().map(|(_, entry)| entry).collect()
     }
 
@@ -253,6 +253,26 @@ mod tests {
         }
         insert(&store, "*.d.test", Kind::Acme);
         assert_eq!(served(&resolver, Some("x.d.test")), "*.d.test");
+    }
+
+    #[test]
+    fn the_import_of_another_team_is_the_default_only_if_there_is_no_other() {
+        let store = Store::default();
+        store.set_foreign(|_, name| name == "blog");
+        insert(&store, "blog", Kind::Imported);
+        let source = CertificateSource::ByHost {
+            store: store.for_app("main"),
+            request: Request::Any,
+            hosts: [].into(),
+        };
+        let config = TlsConfig { certificates: vec![source], ..TlsConfig::default() };
+        let mut resolver = Resolver::load(&config, None).unwrap();
+        assert_eq!(served(&resolver, None), "blog");
+        let file = flotilla_test_tls::Cert::self_signed(&["file"]).pem();
+        resolver.listed.push(Arc::new(Entry::new("file", Kind::Imported, &file, &[]).unwrap()));
+        assert_eq!(served(&resolver, None), "file");
+        insert(&store, "www", Kind::Imported);
+        assert_eq!([served(&resolver, None), served(&resolver, Some("blog"))], ["www", "blog"]);
     }
 
     #[test]

@@ -369,7 +369,7 @@ fn auth_services_have_their_own_host_and_none_of_the_settings_of_the_targets() {
 fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
     let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
     let tls = app.ports[0].tls.as_ref().unwrap();
-    let store = STORE.clone();
+    let store = STORE.for_app(&app.app);
     let fleet_certificates =
         proxy::CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
     assert_eq!(
