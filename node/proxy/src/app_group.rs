@@ -18,6 +18,8 @@ use crate::limit::admission::{ConnectionLimit, Permit};
 
 /// How many password hashes the apps of a group may compute at once, however many apps it has.
 const PASSWORD_CHECKS_MAX: usize = 4;
+/// How many health checks the apps of a group may run at once. Further checks of that group wait.
+const HEALTH_CHECKS_MAX: usize = 256;
 
 /// The loopback and link-local networks, which reach the node itself and cloud metadata services.
 const LOCAL: [IpNet; 5] = [
@@ -76,6 +78,7 @@ struct Group {
 struct Usage {
     connections: Arc<ConnectionLimit>,
     password_checks: Arc<Semaphore>,
+    health_checks: Arc<Semaphore>,
 }
 
 /// The app group (apps that share a connection limit and allowed upstream networks) that an app currently belongs to,
@@ -109,6 +112,10 @@ impl Membership {
     pub(crate) fn password_checks(&self) -> Option<Arc<Semaphore>> {
         Some(Arc::clone(&self.0.load().as_ref()?.usage.password_checks))
     }
+
+    pub(crate) fn health_checks(&self) -> Option<Arc<Semaphore>> {
+        Some(Arc::clone(&self.0.load().as_ref()?.usage.health_checks))
+    }
 }
 
 /// The app groups of a proxy. The apps of a group share a connection limit and a list of allowed upstream networks.
@@ -125,6 +132,7 @@ impl Groups {
             let usage = previous.usage.remove(&name).unwrap_or_else(|| Usage {
                 connections: Arc::default(),
                 password_checks: Arc::new(Semaphore::new(PASSWORD_CHECKS_MAX)),
+                health_checks: Arc::new(Semaphore::new(HEALTH_CHECKS_MAX)),
             });
             self.usage.insert(name, usage.clone());
             let group = Arc::new(Group { networks, max_connections, usage });

@@ -436,7 +436,7 @@ impl PoolTask {
             sessions.cancel();
         } else if self.has_health_checks() && !state.is_loop {
             let (probe, upstream) = (self.probe(&address, &state), Arc::clone(&self.upstream));
-            let check = upstream.services.checks.get_or_create(&probe, self.check.interval);
+            let check = self.shared_check(&probe);
             let CheckConfig { rise, fall, .. } = self.check;
             let (mut health, mut due_at) = (state.health, Instant::now());
             self.session_checks.push(Box::pin(async move {
@@ -460,7 +460,7 @@ impl PoolTask {
         self.checking.insert(address.clone());
         let probe = self.probe(&address, &self.endpoints[&address]);
         // Looked up for every check, because reloaded TLS files make it a different check.
-        let shared_check = self.upstream.services.checks.get_or_create(&probe, self.check.interval);
+        let shared_check = self.shared_check(&probe);
         let may_subscribe = !self.may_delay_checks();
         let endpoint_state =
             self.endpoints.get_mut(&address).expect("every address with a due check is an endpoint");
@@ -493,8 +493,13 @@ impl PoolTask {
     /// Returns a future that health-checks an endpoint outside its schedule.
     fn recheck(&self, address: &NamedAddress) -> impl Future<Output = Result<(), String>> + use<> {
         let (probe, now) = (self.probe(address, &self.endpoints[address]), Instant::now());
-        let shared_check = self.upstream.services.checks.get_or_create(&probe, self.check.interval);
+        let shared_check = self.shared_check(&probe);
         async move { shared_check.outcome(&probe, now).await.result }
+    }
+
+    fn shared_check(&self, probe: &Probe) -> Arc<SharedCheck> {
+        let membership = &self.upstream.exclusions.membership;
+        self.upstream.services.checks.get_or_create(probe, self.check.interval, membership)
     }
 
     fn probe(&self, address: &NamedAddress, state: &EndpointState) -> Probe {

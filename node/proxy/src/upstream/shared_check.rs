@@ -25,6 +25,7 @@ use super::{
     health_check::{self, Probe},
 };
 use crate::{
+    app_group::Membership,
     config::{CheckKind, ProxyVersion},
     limit::lock,
     metrics,
@@ -37,20 +38,21 @@ mod subscribers;
 /// Minimum time from the start of an endpoint's last health check until a newly created upstream pool may trigger an
 /// extra check of it. A pool that is created sooner uses the result of that last check.
 const UNSCHEDULED_SPACING: Duration = Duration::from_millis(100);
-/// Limits the concurrent health checks of a proxy, so that starting a node with 10,000 apps does not exhaust the file
-/// descriptors. Further checks wait before their timeout starts.
+/// Limits the concurrent health checks of the apps without a group, so that starting 10,000 apps does not exhaust the
+/// file descriptors. Further checks wait before their timeout starts.
 const CONCURRENT_MAX: usize = 512;
 
 /// The health checks that at least one pool of a proxy uses. An entry is removed when its check is dropped.
 pub(super) struct Registry {
     checks: Mutex<HashMap<Arc<CheckKey>, Weak<SharedCheck>>>,
-    permits: Semaphore,
+    permits: Arc<Semaphore>,
 }
 
 /// One health check of one endpoint, shared by all pools that configure it identically.
 pub(super) struct SharedCheck {
     registry: Arc<Registry>,
     key: Arc<CheckKey>,
+    permits: Arc<Semaphore>,
     /// The result of the latest health check. The lock is held while a check runs, so that only one runs at a time.
     latest: tokio::sync::Mutex<Option<CheckOutcome>>,
     subscribers: Mutex<Subscribers>,
@@ -76,6 +78,8 @@ pub(super) struct CheckOutcome {
 /// only once and share the result.
 #[derive(PartialEq, Eq, Hash)]
 struct CheckKey {
+    /// The address of the check's semaphore. Groups share no checks, so that none waits for the permits of another.
+    permits: usize,
     interval: Duration,
     kind: CheckKind,
     /// The request headers of an HTTP health check. A value that comes from a secret is represented by the secret's
@@ -93,12 +97,18 @@ struct CheckKey {
 
 impl Registry {
     pub(super) fn new() -> Self {
-        Self { checks: Mutex::default(), permits: Semaphore::new(CONCURRENT_MAX) }
+        Self { checks: Mutex::default(), permits: Arc::new(Semaphore::new(CONCURRENT_MAX)) }
     }
 
     /// Returns the shared check that runs `probe` every `interval`, and creates it if no pool uses it yet.
-    pub(super) fn get_or_create(self: &Arc<Self>, probe: &Probe, interval: Duration) -> Arc<SharedCheck> {
-        let key = CheckKey::new(probe, interval);
+    pub(super) fn get_or_create(
+        self: &Arc<Self>,
+        probe: &Probe,
+        interval: Duration,
+        membership: &Membership,
+    ) -> Arc<SharedCheck> {
+        let permits = membership.health_checks().unwrap_or_else(|| Arc::clone(&self.permits));
+        let key = CheckKey::new(probe, interval, &permits);
         let mut checks = lock(&self.checks);
         if let Some(check) = checks.get(&key).and_then(Weak::upgrade) {
             return check;
@@ -106,6 +116,7 @@ impl Registry {
         let check = Arc::new(SharedCheck {
             registry: Arc::clone(self),
             key: Arc::new(key),
+            permits,
             latest: tokio::sync::Mutex::default(),
             subscribers: Mutex::default(),
         });
@@ -148,7 +159,7 @@ impl SharedCheck {
                 tokio::time::sleep_until(start_at).await;
             }
         }
-        let _permit = self.registry.permits.acquire().await.expect("the semaphore is never closed");
+        let _permit = self.permits.acquire().await.expect("the semaphore is never closed");
         let started_at = Instant::now();
         metrics::health_check_sent();
         // Boxed, because each of a pool's sets of checks holds space for one of these futures even while it is empty.
@@ -196,7 +207,7 @@ impl Drop for SharedCheck {
 }
 
 impl CheckKey {
-    fn new(probe: &Probe, interval: Duration) -> Self {
+    fn new(probe: &Probe, interval: Duration, permits: &Arc<Semaphore>) -> Self {
         // No `..`: a new parameter of a check must be added to the key.
         let Probe { kind, headers, body, address, host, timeout, send_proxy, transport } = probe;
         let tls = transport.as_ref().and_then(|transport| transport.tls_fingerprint());
@@ -207,6 +218,7 @@ impl CheckKey {
         };
         let verifies_host = tls.as_ref().is_some_and(|tls| !tls.has_server_name());
         Self {
+            permits: Arc::as_ptr(permits).addr(),
             interval,
             kind: kind.clone(),
             headers: headers.clone(),
@@ -222,7 +234,36 @@ impl CheckKey {
 
 #[cfg(test)]
 mod tests {
-    use super::SharedCheck;
+    use super::*;
+    use crate::app_group::{GroupConfig, Groups};
+
+    #[tokio::test]
+    async fn a_group_that_has_used_up_its_permits_delays_no_check_of_other_apps() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let probe = Probe {
+            kind: CheckKind::Tcp,
+            headers: Vec::new(),
+            body: String::new(),
+            address: listener.local_addr().unwrap().into(),
+            host: "".into(),
+            timeout: Duration::from_secs(60),
+            send_proxy: None,
+            transport: None,
+        };
+        let (registry, mut groups) = (Arc::new(Registry::new()), Groups::default());
+        let group = |app: &str| GroupConfig { apps: [app.into()].into(), ..GroupConfig::default() };
+        groups.replace(["a", "b"].map(|name| (name.to_owned(), group(name))).into());
+        let [busy, others @ ..] = ["a", "b", "no-group"].map(|app| {
+            let membership = Membership::default();
+            groups.update(app, &membership);
+            registry.get_or_create(&probe, Duration::from_secs(1), &membership)
+        });
+        busy.permits.forget_permits(usize::MAX);
+        for check in others {
+            let outcome = tokio::time::timeout(probe.timeout, check.outcome(&probe, Instant::now())).await;
+            assert_eq!(outcome.unwrap().result, Ok(()));
+        }
+    }
 
     #[test]
     fn a_check_that_is_not_running_takes_little_memory() {
