@@ -13,18 +13,11 @@ use super::{
         Health, NodeReadiness, NodeStatus, fixed_ports, has_risen, is_restricted, observed_status, ports_of,
     },
 };
-use crate::cluster::observed::{
-    GenerationKey, ImpairedApps, ObservedNode, ObservedState, Outranked, Resolution, TargetReport,
-};
-
-/// How many nodes are consulted about a stale target. In an outage of the registry, all would cost apps times nodes.
-const WITNESSES_MAX: usize = 4;
+use crate::cluster::observed::{ImpairedApps, ObservedNode, ObservedState, Outranked};
 
 struct Candidate<'a> {
     report: &'a ObservedNode,
     readiness: NodeReadiness<'a>,
-    /// What the node has reported, and the pools in which it uses an address that the registry has dropped.
-    faults: ImpairedApps,
     /// All apps of a node that is stuck behind the log: any entry that it lacks may affect any of them.
     missed: BTreeSet<&'a AppName>,
 }
@@ -48,8 +41,6 @@ pub(super) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         is_drained: stuck.and_then(|member| member.drain).is_some_and(|drain| drain.phase.is_over()),
         ..Outranked::default()
     };
-    let mut misled = Vec::from_iter(own.report.generations.keys());
-    misled.retain(|key| own.add_misled_pools(observed, key));
     if own.impaired().next().is_none() {
         return drain;
     }
@@ -60,14 +51,10 @@ pub(super) fn outranked(fleet: &Fleet, observed: &ObservedState, node: NodeId) -
         ..status
     });
     let others = observed.reports.keys().filter(|other| **other != node);
-    let mut others = Vec::from_iter(others.filter_map(|other| Candidate::new(fleet, observed, *other)));
-    for other in &mut others {
-        for key in &misled {
-            other.add_misled_pools(observed, key);
-        }
-    }
     let (equals, rivals) =
-        others.into_iter().partition(|other| other.faults == own.faults && other.missed == own.missed);
+        others.filter_map(|other| Candidate::new(fleet, observed, *other)).partition(|other| {
+            other.report.rotation.impaired == own.report.rotation.impaired && other.missed == own.missed
+        });
     Ranking { own, rivals, equals }.add_to(drain)
 }
 
@@ -181,38 +168,12 @@ impl<'a> Candidate<'a> {
         Some(Self {
             report,
             readiness: NodeReadiness { fleet, node, status: observed_status(fleet, observed, node) },
-            faults: report.rotation.impaired.clone(),
             missed,
         })
     }
 
-    /// Counts a pool as down if this node uses an address in it that the nodes with a current answer lack, because the
-    /// server there may belong to another app. Returns whether the generation has such a pool.
-    fn add_misled_pools(&mut self, observed: &ObservedState, key: &GenerationKey) -> bool {
-        let Some(own) = self.report.generations.get(key).filter(|own| own.percent > 0) else { return false };
-        let is_misled = |target: &&TargetReport| {
-            let others = observed.reports.keys().filter(|other| **other != self.readiness.node);
-            let others = others.filter_map(|other| observed.recent_report(*other)?.generations.get(key));
-            let current = others.take(WITNESSES_MAX).flat_map(|other| &other.targets).filter(|other| {
-                (&other.pool, &other.target, other.resolution) == (&target.pool, &target.target, Resolution::Resolved)
-                    // Long lists are truncated, and version 0.4 reports none.
-                    && other.addresses.len() >= other.available as usize
-            });
-            let current = Vec::from_iter(current);
-            let is_dropped = |address| current.iter().all(|other| !other.addresses.contains(address));
-            !current.is_empty() && target.addresses.iter().any(is_dropped)
-        };
-        let misled = own.targets.iter().filter(|target| target.is_stale()).filter(is_misled);
-        let pools = Vec::from_iter(misled.map(|target| target.pool.clone()));
-        if pools.is_empty() {
-            return false;
-        }
-        self.faults.down_pools.entry(key.0.clone()).or_default().extend(pools);
-        true
-    }
-
-    fn impaired(&self) -> impl Iterator<Item = &AppName> {
-        let ImpairedApps { down, outdated, down_pools } = &self.faults;
+    fn impaired(&self) -> impl Iterator<Item = &'a AppName> {
+        let ImpairedApps { down, outdated, down_pools } = &self.report.rotation.impaired;
         down.iter().chain(outdated).chain(down_pools.keys()).chain(self.missed.iter().copied())
     }
 
@@ -223,14 +184,14 @@ impl<'a> Candidate<'a> {
 
     /// Whether this node stays, and reaches every pool of `apps` that `other` does, and at least one more.
     fn reaches_more(&self, other: &Self, apps: &[&AppName]) -> bool {
-        let (rotation, own, theirs) = (&self.report.rotation, &self.faults, &other.faults);
+        let (rotation, theirs) = (&self.report.rotation, &other.report.rotation.impaired);
         let is_up =
             |app: &AppName| self.readiness.of_app(app) == Some(Health::Ready) && has_risen(self.report, app);
         // Version 0.4 reports neither checks nor faults.
         rotation.checks.is_some()
             && !rotation.wants_to_stop
-            && apps.iter().all(|app| reaches_as_much(own, theirs, app))
-            && apps.iter().any(|app| !reaches_as_much(theirs, own, app) && is_up(app))
+            && apps.iter().all(|app| reaches_as_much(&rotation.impaired, theirs, app))
+            && apps.iter().any(|app| !reaches_as_much(theirs, &rotation.impaired, app) && is_up(app))
     }
 }
 

@@ -117,10 +117,8 @@ impl Balancers {
         let fleet = self.replica.fleet();
         let drains =
             fleet.members.get(&node).and_then(|one| one.drain).is_some_and(|one| !one.phase.is_over());
-        let may_differ = drains
-            || rotation.impaired != observed::ImpairedApps::default()
-            || self.reports.is_stuck(node)
-            || self.reports.has_stale_target(node);
+        let may_differ =
+            drains || rotation.impaired != observed::ImpairedApps::default() || self.reports.is_stuck(node);
         let observed = may_differ.then(|| self.reports.observed_if_leader()).flatten();
         observed.map_or_else(Outranked::default, |all| ranking::outranked(&fleet, &all, node))
     }

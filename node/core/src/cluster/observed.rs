@@ -387,13 +387,6 @@ impl TargetReport {
         self.available == 0 && (self.resolution == Resolution::Pending || is_unchecked)
     }
 
-    /// Whether the node uses old endpoints of a registry, which lists the same ones to every node that reaches it.
-    pub fn is_stale(&self) -> bool {
-        self.resolution == Resolution::Failed
-            && !self.addresses.is_empty()
-            && matches!(self.target.split_once(':'), Some(("consul" | "k8s", _)))
-    }
-
     /// Whether the target has endpoints, and all of them are shutting down.
     pub fn is_terminating(&self) -> bool {
         self.endpoints > 0 && self.terminating == self.endpoints

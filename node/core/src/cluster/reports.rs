@@ -19,7 +19,6 @@ use tokio::{sync::watch, time::Instant};
 use crate::{
     cluster::observed::{
         Baseline, GenerationReport, Generations, NodeLoad, ObservedNode, ObservedState, Rotation,
-        TargetReport,
     },
     raft::{
         disk::DiskStatus,
@@ -138,14 +137,6 @@ impl Reports {
     pub fn is_stuck(&self, node: NodeId) -> bool {
         let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
         latest.get(&node).is_some_and(|received| received.stuck_since.is_some())
-    }
-
-    /// Whether a node has a [stale](TargetReport::is_stale) target.
-    pub fn has_stale_target(&self, node: NodeId) -> bool {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        let generations = latest.get(&node).map(|received| received.generations.clone()).unwrap_or_default();
-        drop(latest);
-        generations.values().any(|report| report.targets.iter().any(TargetReport::is_stale))
     }
 
     /// Stores a node's status report on the leader. Returns false if it is a delta against a report that the leader

@@ -10,7 +10,7 @@ use crate::{
         ranking::outranked,
         testing::{NODES, Scenario, shared},
     },
-    cluster::observed::{Outranked, Resolution},
+    cluster::observed::Outranked,
     testing::app,
     withdrawal::tests::targets,
 };
@@ -134,33 +134,6 @@ fn is_out(scenario: &Scenario, node: NodeId) -> bool {
     let is_ready = port.endpoints.iter().any(|one| one.node == node && one.state == EndpointState::Ready);
     assert_eq!([rank.ports.contains(&PortId::tcp(80)), rank.node], [!is_ready; 2], "{rank:?}");
     !is_ready
-}
-
-#[test]
-fn a_node_leaves_while_it_uses_an_address_that_the_registry_has_dropped() {
-    // The last octet of each node's endpoint, with `?` if its source has failed.
-    for (target, answers, expected) in [
-        ("consul:web", ["1?", "2", "2"], [true, false, false]),
-        ("k8s:shop/web", ["2", "1?", "2"], [false, true, false]),
-        ("consul:web", ["2?", "2", "2"], [false; 3]),
-        ("consul:web", ["1?", "2?", "2?"], [false; 3]),
-        // One node must not get all traffic.
-        ("consul:web", ["1?", "1?", "2"], [false; 3]),
-        // DNS may give each node another answer.
-        ("web.example:80", ["1?", "2", "2"], [false; 3]),
-    ] {
-        let mut scenario = Scenario::default();
-        scenario.deploy("web", &shared(80, "web.example"), "");
-        let key = (app("web"), scenario.log.fleet.apps[&app("web")].wanted);
-        for (node, answer) in NODES.into_iter().zip(answers) {
-            let (report, mut one) = (scenario.report(node), targets("default:up").remove(0));
-            (one.target, one.addresses) = (target.to_owned(), vec![format!("10.0.0.{}:80", &answer[..1])]);
-            one.resolution = if answer.ends_with('?') { Resolution::Failed } else { Resolution::Resolved };
-            Arc::make_mut(&mut report.generations[&key]).targets = vec![one];
-            report.rotation.checks = Some(Arc::default());
-        }
-        assert_eq!(NODES.map(|node| is_out(&scenario, node)), expected, "{target} {answers:?}");
-    }
 }
 
 #[test]
