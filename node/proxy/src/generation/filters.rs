@@ -3,10 +3,12 @@
 
 use std::{
     collections::BTreeMap,
+    panic::resume_unwind,
     sync::{
         Arc, Mutex, Weak,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    thread,
     time::Duration,
 };
 
@@ -162,9 +164,18 @@ impl Filter {
             start_timeout: START_TIMEOUT,
             memory_bytes: usize::try_from(config.max_memory_bytes).unwrap_or(usize::MAX),
         });
-        // One extra instance, so that the first one to crash can be replaced immediately.
-        let spares = (0..=workers).map(|_| Instance::start(&program, &setup));
-        let ready = spares.collect::<Result<Vec<_>, _>>().map_err(|crash| crash.to_string())?;
+        let start = || Instance::start(&program, &setup).map_err(|crash| crash.to_string());
+        // One extra instance, so that the first one to crash can be replaced immediately. As in Envoy, it starts alone
+        // and may initialize shared data. More starts at once than there are cores would use up their timeouts.
+        let (mut ready, cores) = (vec![start()?], thread::available_parallelism().map_or(1, usize::from));
+        while ready.len() <= workers {
+            let started: Result<Vec<Instance>, String> = thread::scope(|scope| {
+                let threads: Vec<_> =
+                    (ready.len()..=workers).take(cores).map(|_| scope.spawn(start)).collect();
+                threads.into_iter().map(|it| it.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+            });
+            ready.extend(started?);
+        }
         Ok(Arc::new(Filter {
             config: config.clone(),
             program,

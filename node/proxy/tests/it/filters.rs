@@ -764,3 +764,22 @@ async fn a_header_that_a_filter_sets_selects_the_target() {
         assert_eq!(get(&mut client, "/").await, first);
     }
 }
+
+#[tokio::test]
+async fn the_instances_of_the_workers_start_in_parallel() {
+    // The first instance writes `c`. The second replaces it with `h`, and waits until the third has written `a`.
+    let meets = r#"(func $read (result i32)
+            (if (result i32) (call $load (i32.const 0) (i32.const 1) (i32.const 64) (i32.const 68) (i32.const 72))
+                (then (i32.const 0)) (else (i32.load8_u (i32.const 4096)))))
+        (func $write (param i32 i32) (result i32)
+            (i32.eqz (call $store (i32.const 0) (i32.const 1) (local.get 0) (i32.const 1) (local.get 1))))
+        (func (export "proxy_on_configure") (param i32 i32) (result i32)
+            (if (i32.eqz (call $read)) (then (return (call $write (i32.const 32) (i32.const 0)))))
+            (if (i32.eq (call $read) (i32.const 99))
+                (then (if (call $write (i32.const 33) (i32.load (i32.const 72)))
+                    (then (loop $wait (br_if $wait (i32.ne (call $read) (i32.const 97))))))))
+            (call $write (i32.const 34) (i32.const 0)))"#;
+    if std::thread::available_parallelism().unwrap().get() > 1 {
+        start_with_filter(&Origin::http("").await, meets).await;
+    }
+}
