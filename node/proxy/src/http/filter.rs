@@ -194,6 +194,11 @@ impl FilterChain {
         let mut state = self.context.state();
         state.is_mutable[Direction::Request as usize] = false;
         result?;
+        if self.may_skip_body(Direction::Request)
+            && context::content_length(&state.request) != state.request.framing().content_length
+        {
+            context::set_content_length(&mut state.request, None);
+        }
         *body = frame_request(&mut state.request, *body, self.has_body_callback(Direction::Request));
         request.clone_from(&state.request);
         drop(state);
@@ -250,6 +255,9 @@ impl FilterChain {
             // Here `content-length` describes a body that is not sent (RFC 9110 §8.6).
             _ if is_head || status == 304 => body,
             Framing::Length(1..) if self.has_body_callback(Direction::Response) => {
+                if self.may_skip_body(Direction::Response) && context::content_length(response) != length {
+                    context::set_content_length(response, None);
+                }
                 context::content_length(response).map_or(Framing::UntilClose, Framing::Length)
             }
             // The body's length cannot change, or the body is streamed without one.
@@ -265,6 +273,14 @@ impl FilterChain {
     /// Whether any WebAssembly filter has a body callback for this direction (request or response).
     pub(super) fn has_body_callback(&self, direction: Direction) -> bool {
         self.entries.iter().any(|entry| !entry.is_bypassed && entry.instance.borrow().reads_body(direction))
+    }
+
+    /// Whether the body continues after the failure of a filter that may change it. A new length is then no promise.
+    fn may_skip_body(&self, direction: Direction) -> bool {
+        self.entries.iter().any(|entry| {
+            entry.local.filter.config.failure == FilterFailure::Open
+                && entry.instance.borrow().reads_body(direction)
+        })
     }
 
     /// Prepares the WebAssembly filter chain for a request or response body that arrives with the framing `received`

@@ -783,3 +783,23 @@ async fn the_instances_of_the_workers_start_in_parallel() {
         start_with_filter(&Origin::http("").await, meets).await;
     }
 }
+
+#[tokio::test]
+async fn a_body_passes_a_filter_that_fails_open_whatever_length_it_has_announced() {
+    let origin = echo_origin().await;
+    for side in ["request", "response"] {
+        // The empty value removes the header, and the body has 6 bytes.
+        for length in ["", "0", "3", "6", "99"] {
+            let traps = format!(
+                r#"(func (export "proxy_on_{side}_body") (param i32 i32 i32) (result i32) unreachable)"#
+            );
+            let functions = set_header_callback(side, "content-length", length) + &traps;
+            let (_proxy, listen) =
+                start_with_filters(&origin, vec![filter("traps", &functions, FilterFailure::Open)]).await;
+            for version in BOTH_VERSIONS {
+                let response = send_request(version, listen, post(b"a body")).await;
+                assert!(response.text().contains("a body"), "{side} {length:?} {version:?}: {response:?}");
+            }
+        }
+    }
+}
