@@ -80,7 +80,7 @@ reasons! {
     Busy "busy",
     /// A middleware layer of the program that embeds the proxy failed (500).
     LayerFailed "layer_failed",
-    /// A WebAssembly filter failed (500), or ended a response that had begun.
+    /// A WebAssembly filter failed (500), paused a request for too long (504), or ended a response that had begun.
     FilterFailed "filter_failed",
     /// The proxy aborted the request or session: a drain deadline passed, or its target failed a health check and the
     /// `close_sessions` setting is enabled.

@@ -661,6 +661,12 @@ impl FilterChain {
         self.filters_body(Direction::Response).then_some(self.bodies[Direction::Response as usize].sent)
     }
 
+    /// Whether the whole request body has arrived, and a filter still holds a part of it.
+    pub(super) fn holds_request_body(&self) -> bool {
+        let body = &self.bodies[Direction::Request as usize];
+        body.input_ended && !body.is_complete
+    }
+
     pub(super) fn is_end(&self, direction: Direction) -> bool {
         self.bodies[direction as usize].is_complete
     }
@@ -680,7 +686,7 @@ async fn with_deadline<T>(
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Ok(output)),
         Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expired| match expired {
-            Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+            Expiry::Deadline => Err(ProxyError::FilterTimeout),
             Expiry::Aborted => Err(ProxyError::Aborted),
         }),
     })

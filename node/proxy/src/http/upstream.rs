@@ -80,6 +80,10 @@ pub(crate) trait RequestSource: BodySource {
     fn bytes_received(&self) -> u64 {
         0
     }
+    /// Whether the rest of the body has arrived, and waits for a filter.
+    fn waits_for_filter(&self) -> bool {
+        false
+    }
     /// Writes to the client the interim (1xx) responses queued by [`RequestSource::send_interim`] and
     /// [`RequestSource::send_continue`].
     fn poll_flush_interim(&mut self, cx: &mut Context<'_>) -> Poll<()>;

@@ -51,6 +51,8 @@ pub(crate) enum ProxyError {
     LayerFailed,
     /// A WebAssembly filter failed, or made a change to the request or response that is not allowed.
     FilterFailed,
+    /// A WebAssembly filter paused the request or the response for too long.
+    FilterTimeout,
     /// Authentication is unavailable: an auth provider failed to verify the client in time, or the proxy failed to sign
     /// the request for the upstream.
     AuthUnavailable,
@@ -90,6 +92,7 @@ impl ProxyError {
             ProxyError::ClientDisconnected | ProxyError::Aborted => (502, "request aborted\n"),
             ProxyError::LayerFailed => (500, "a layer failed\n"),
             ProxyError::FilterFailed => (500, "a filter failed\n"),
+            ProxyError::FilterTimeout => (504, "a filter did not respond in time\n"),
             ProxyError::LocalResponse(ref response) => (response.status, ""),
         };
         (status, text.into())
@@ -123,6 +126,7 @@ impl ProxyError {
             | ProxyError::ResponseTimeout
             | ProxyError::LayerFailed
             | ProxyError::FilterFailed
+            | ProxyError::FilterTimeout
             | ProxyError::LocalResponse(_) => false,
         }
     }
@@ -150,7 +154,7 @@ impl ProxyError {
             ProxyError::ClientDisconnected => Reason::ClientGone,
             ProxyError::Aborted => Reason::Cut,
             ProxyError::LayerFailed => Reason::LayerFailed,
-            ProxyError::FilterFailed => Reason::FilterFailed,
+            ProxyError::FilterFailed | ProxyError::FilterTimeout => Reason::FilterFailed,
             ProxyError::AuthUnavailable => Reason::Unverified,
             ProxyError::LocalResponse(_) => Reason::Answered,
         }
@@ -198,6 +202,7 @@ impl ProxyError {
             | ProxyError::Aborted
             | ProxyError::LayerFailed
             | ProxyError::FilterFailed
+            | ProxyError::FilterTimeout
             | ProxyError::LocalResponse(_) => None,
         }
     }

@@ -803,3 +803,29 @@ async fn a_body_passes_a_filter_that_fails_open_whatever_length_it_has_announced
         }
     }
 }
+
+#[tokio::test]
+async fn a_pause_in_any_callback_is_blamed_on_the_filter() {
+    let (silent, responding) = (Origin::new(|stream| Box::pin(hold(stream))).await, echo_origin().await);
+    for (callback, origin) in
+        [("request_headers", &silent), ("request_body", &silent), ("response_headers", &responding)]
+    {
+        let pauses =
+            format!(r#"(func (export "proxy_on_{callback}") (param i32 i32 i32) (result i32) i32.const 1)"#);
+        let (proxy, listen) = serve_http_app(origin, |app| {
+            app.filters = vec![filter("pauses", &pauses, FilterFailure::Closed)];
+            app.timeouts.response_header =
+                Duration::from_millis(if callback == "response_headers" { 2000 } else { 100 });
+        })
+        .await;
+        let (mut log, mut client) = (proxy.watch_log("web"), connect(listen).await);
+        send(&mut client, "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 1\r\n\r\nx").await;
+        assert_eq!(status(&read_head(&mut client).await.unwrap()), 504, "{callback}");
+        let (_, batch) = tokio::time::timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
+        assert_eq!(
+            batch.records().map(|record| record.reason()).next(),
+            Some(Reason::FilterFailed),
+            "{callback}"
+        );
+    }
+}

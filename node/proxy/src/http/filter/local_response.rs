@@ -71,7 +71,7 @@ impl FilterChain {
                 }
             }
             deadline.poll_expired(&self.worker.clock, cx).map(|expired| match expired {
-                Expiry::Deadline => Err(ProxyError::ResponseTimeout),
+                Expiry::Deadline => Err(ProxyError::FilterTimeout),
                 Expiry::Aborted => Err(ProxyError::Aborted),
             })
         })

@@ -127,6 +127,10 @@ impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
         self.body.decoder.bytes()
     }
 
+    fn waits_for_filter(&self) -> bool {
+        self.body_filters().is_some_and(FilterChain::holds_request_body)
+    }
+
     fn expect_trailers(&mut self) {
         if C::IS_FRAMED {
             self.body.decoder.read_until_end_stream();

@@ -63,15 +63,21 @@ struct Attempt<'a, F> {
     interim_bytes: usize,
     /// Whether a 101 has arrived. The new protocol starts only after the request body (RFC 9110 §7.8).
     is_switching: bool,
-    /// Whether sending the request body is waiting for the upstream endpoint to accept data, rather than for the client
-    /// to provide it.
-    is_blocked: bool,
+    blocker: Blocker,
     policy: &'a Policy,
     is_stream: bool,
     /// When the response timeout expires; 0 until the request is sent.
     response_deadline: u64,
     /// Bytes of the request that were not acknowledged at the last check.
     unacked: u32,
+}
+
+/// What the rest of the request body waits for, which decides its timeout and who is blamed for it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Blocker {
+    Client,
+    Filter,
+    Endpoint,
 }
 
 /// The shorter of two timeouts; zero = no limit.
@@ -115,7 +121,7 @@ pub(super) fn send<'a, F: RequestSource>(
         is_switching: false,
         response_deadline: 0,
         unacked: 0,
-        is_blocked: false,
+        blocker: Blocker::Client,
         policy,
         is_stream,
         deadline,
@@ -202,7 +208,7 @@ impl<F: RequestSource> Attempt<'_, F> {
                 return Poll::Ready(Err(AttemptError::ClientDisconnected));
             }
             if self.upload == UploadState::Sending
-                && self.is_blocked
+                && self.blocker != Blocker::Client
                 && self.source.poll_aborted(cx, &self.worker.clock).is_ready()
             {
                 self.conn.stream.reset_on_drop();
@@ -251,12 +257,19 @@ impl<F: RequestSource> Attempt<'_, F> {
                     self.start_response_timeout();
                 }
                 UploadState::Sending => {
-                    let is_blocked = self.request_writer.is_blocked(self.source);
-                    if progress(self) != before || is_blocked != self.is_blocked {
-                        self.is_blocked = is_blocked;
-                        let timeout = match is_blocked && !self.is_stream {
-                            true => min_timeout(self.policy.timeouts.response_header, SEND_TIMEOUT),
-                            false => self.read_timeout(),
+                    let blocker = match self.request_writer.is_blocked(self.source) {
+                        true => Blocker::Endpoint,
+                        false if self.source.waits_for_filter() => Blocker::Filter,
+                        false => Blocker::Client,
+                    };
+                    if progress(self) != before || blocker != self.blocker {
+                        self.blocker = blocker;
+                        let timeout = match blocker {
+                            Blocker::Endpoint if !self.is_stream => {
+                                min_timeout(self.policy.timeouts.response_header, SEND_TIMEOUT)
+                            }
+                            Blocker::Filter => self.policy.timeouts.response_header,
+                            Blocker::Client | Blocker::Endpoint => self.read_timeout(),
                         };
                         self.deadline.start(&self.worker.clock, TimeoutKind::Upstream, timeout);
                     }
@@ -359,7 +372,10 @@ impl<F: RequestSource> Attempt<'_, F> {
                 self.start_body();
                 Ok(())
             }
-            (Expiry::Deadline, UploadState::Sending) if self.has_body && !self.is_blocked => {
+            (Expiry::Deadline, UploadState::Sending) if self.blocker == Blocker::Filter => {
+                Err(AttemptError::FilterTimeout)
+            }
+            (Expiry::Deadline, UploadState::Sending) if self.has_body && self.blocker == Blocker::Client => {
                 self.worker.limit_metrics.body_idle.inc();
                 Err(AttemptError::UploadTimeout)
             }

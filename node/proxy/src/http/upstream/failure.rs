@@ -48,6 +48,7 @@ pub(super) enum AttemptError {
     ClientDisconnected,
     ResponseTimeout,
     UploadTimeout,
+    FilterTimeout,
     /// The request was aborted, along with all other requests and connections that still used the same generation of
     /// the app.
     Aborted,
@@ -80,6 +81,7 @@ impl AttemptError {
             | AttemptError::ClientDisconnected
             | AttemptError::ResponseTimeout
             | AttemptError::UploadTimeout
+            | AttemptError::FilterTimeout
             | AttemptError::Aborted => false,
         }
     }
@@ -102,6 +104,7 @@ impl AttemptError {
             AttemptError::Body(_)
             | AttemptError::ClientDisconnected
             | AttemptError::UploadTimeout
+            | AttemptError::FilterTimeout
             | AttemptError::Aborted => None,
         }
     }
@@ -122,6 +125,7 @@ impl AttemptError {
             AttemptError::Body(_)
             | AttemptError::ClientDisconnected
             | AttemptError::UploadTimeout
+            | AttemptError::FilterTimeout
             | AttemptError::Aborted => false,
         }
     }
@@ -161,6 +165,7 @@ impl From<AttemptError> for ProxyError {
             AttemptError::ClientDisconnected => ProxyError::ClientDisconnected,
             AttemptError::ResponseTimeout => ProxyError::ResponseTimeout,
             AttemptError::UploadTimeout => ProxyError::UploadTimeout,
+            AttemptError::FilterTimeout => ProxyError::FilterTimeout,
             AttemptError::Aborted => ProxyError::Aborted,
         }
     }

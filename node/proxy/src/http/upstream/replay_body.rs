@@ -145,6 +145,10 @@ impl<F: RequestSource> RequestSource for ReplayBody<'_, F> {
         self.source.bytes_received()
     }
 
+    fn waits_for_filter(&self) -> bool {
+        self.source.waits_for_filter()
+    }
+
     fn expect_trailers(&mut self) {
         self.source.expect_trailers();
     }
