@@ -181,6 +181,7 @@ async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel
         in_flight: _in_flight,
         active: _active,
         log_record,
+        mut filter_chain,
     } = *tunnel;
     let Connection {
         io,
@@ -195,17 +196,27 @@ async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel
     deadline.timer.set_generation(generation_guard.generation());
     let first: Bytes = read_buf.into_bytes(&worker.buffers);
     let (timer, first) = (&deadline.timer, [first, buffered_upstream]);
-    let result = match upstream {
-        UpstreamIo::Http1(upstream) => {
-            relay::copy_streams(&worker, timer, client, upstream, idle_timeout, &metrics, first).await
+    let mut copy = std::pin::pin!(async {
+        match upstream {
+            UpstreamIo::Http1(upstream) => {
+                relay::copy_streams(&worker, timer, client, upstream, idle_timeout, &metrics, first).await
+            }
+            UpstreamIo::Http2(stream) => {
+                Box::pin(relay::relay(&worker, timer, client, *stream, idle_timeout, &metrics, first)).await
+            }
         }
-        UpstreamIo::Http2(stream) => {
-            Box::pin(relay::relay(&worker, timer, client, *stream, idle_timeout, &metrics, first)).await
+    });
+    let result = std::future::poll_fn(|cx| {
+        if filter_chain.as_mut().is_some_and(|chain| chain.poll_closed(cx).is_ready()) {
+            timer.abort_handle().abort();
         }
-    };
+        copy.as_mut().poll(cx)
+    })
+    .await;
     if let Some(log_record) = log_record {
+        let was_closed = filter_chain.is_some_and(|chain| chain.has_error());
         log_record.finish_session(
-            Reason::of_session(result.reason, timer),
+            if was_closed { Reason::FilterFailed } else { Reason::of_session(result.reason, timer) },
             result.bytes_up,
             result.bytes_down,
         );

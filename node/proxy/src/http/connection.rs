@@ -231,6 +231,8 @@ pub(crate) struct Tunnel {
     pub(crate) active: Option<UpstreamGuard>,
     /// The request's access log record, which is completed when the tunnel closes.
     pub(crate) log_record: Option<Box<RecordBuilder>>,
+    /// The request's filters, which may close the tunnel and are notified of its end.
+    pub(crate) filter_chain: Option<Box<super::filter::FilterChain>>,
 }
 
 /// The state of one HTTP client connection. While idle, it holds no reference to a config generation, so old

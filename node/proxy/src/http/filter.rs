@@ -343,6 +343,29 @@ impl FilterChain {
         if self.error.is_some() { Poll::Ready(()) } else { Poll::Pending }
     }
 
+    /// Moves the filters' contexts to a chain that outlives the request, for its tunnel.
+    pub(super) fn split_off(&mut self) -> Box<FilterChain> {
+        let mut memory = self.worker_config.local.memory.reservation();
+        memory.resize(IDLE_BYTES);
+        Box::new(FilterChain {
+            worker: Rc::clone(&self.worker),
+            worker_config: Rc::clone(&self.worker_config),
+            context: Arc::clone(&self.context),
+            entries: std::mem::take(&mut self.entries),
+            bodies: Default::default(),
+            error: None,
+            memory,
+            response_bytes: 0,
+            hides_failure: self.hides_failure.clone(),
+        })
+    }
+
+    /// Ready once a filter has closed the tunnel. A tunnel outlives a failed instance, and must not keep its memory.
+    pub(super) fn poll_closed(&mut self, cx: &Context<'_>) -> Poll<()> {
+        self.entries.retain(|entry| !entry.instance.borrow().has_crashed());
+        self.poll_interrupt(cx)
+    }
+
     /// Returns the chain index of the WebAssembly filter that runs at `position` (from 0) in this direction (request or
     /// response).
     fn index_at(&self, direction: Direction, position: usize) -> usize {

@@ -34,6 +34,7 @@ const COMMON: &str = r#"
     (import "env" "proxy_send_local_response" (func $reply (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
     (import "env" "proxy_set_effective_context" (func $switch (param i32) (result i32)))
     (import "env" "proxy_continue_stream" (func $continue (param i32) (result i32)))
+    (import "env" "proxy_close_stream" (func $close (param i32) (result i32)))
     (import "env" "proxy_register_shared_queue" (func $register (param i32 i32 i32) (result i32)))
     (import "env" "proxy_enqueue_shared_queue" (func $enqueue (param i32 i32 i32) (result i32)))
     (import "env" "proxy_dequeue_shared_queue" (func $dequeue (param i32 i32 i32) (result i32)))
@@ -828,4 +829,32 @@ async fn a_pause_in_any_callback_is_blamed_on_the_filter() {
             "{callback}"
         );
     }
+}
+
+#[tokio::test]
+async fn a_filter_closes_a_websocket_from_a_later_event() {
+    // The second request closes the first.
+    let closes = r#"(global $first (mut i32) (i32.const 0))
+        (func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32)
+            (if (global.get $first)
+                (then (drop (call $switch (global.get $first))) (drop (call $close (i32.const 0))))
+                (else (global.set $first (local.get 0))))
+            i32.const 0)"#;
+    let origin = responding_with(
+        "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n",
+    )
+    .await;
+    let (proxy, (mut config, listen)) =
+        (proxy_with(|config| config.workers = 1), app(Protocol::Http, &[origin.address]));
+    config.filters = vec![filter("closes", closes, FilterFailure::Closed)];
+    serve(&proxy, &config).await;
+    let mut clients = [connect(listen).await, connect(listen).await];
+    for client in &mut clients {
+        send(client, "GET / HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: websocket\r\n\r\n").await;
+        assert_eq!(status(&read_head(client).await.unwrap()), 101);
+    }
+    assert!(tokio::time::timeout(TIMEOUT, clients[0].read_u8()).await.unwrap().is_err());
+    // This origin responds to anything that ends like a head.
+    send(&mut clients[1], "frame\r\n\r\n").await;
+    read_head(&mut clients[1]).await.unwrap();
 }

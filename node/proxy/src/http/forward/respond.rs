@@ -479,6 +479,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
         in_flight: upstream_response.in_flight,
         active,
         log_record,
+        filter_chain: exchange.filter_chain.as_mut().map(|chain| chain.split_off()),
     };
     Ok(KeepAlive::Close(CloseAction::Tunnel(Box::new(tunnel))))
 }
