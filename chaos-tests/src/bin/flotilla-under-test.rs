@@ -17,6 +17,9 @@ fn inject_fault(failpoint: Failpoint, labels: &BTreeMap<String, String>, stall: 
         (Failpoint::Compile, Some("panic")) => panic!("asked to"),
         (Failpoint::Compile, Some("background-panic")) => panic_in_a_thread(),
         (Failpoint::Compile, Some("slow")) => sleep_forever(),
+        (Failpoint::Compile, Some("slow-on-demand")) if std::env::var_os("FLOTILLA_IS_SLOW").is_some() => {
+            sleep_forever()
+        }
         _ => {}
     }
 }

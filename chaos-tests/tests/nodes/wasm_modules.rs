@@ -177,3 +177,19 @@ async fn an_invalid_or_missing_module_changes_nothing() {
     fleet.cli(["app", "apply", "-f", &web]).await.assert_exit(0).assert_contains("uploaded module");
     wait_for_module(fleet.node(0), 9011, "web", &module).await;
 }
+
+#[tokio::test]
+async fn a_restarted_node_serves_its_other_apps_while_a_filter_starts() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    fs::write(fleet.directory().join("guard.wasm"), noop_filter(b"")).unwrap();
+    let slow = app("a-slow", 9011, "guard.wasm") + "labels.fault = 'slow-on-demand'\n";
+    let plain = app("plain", 9012, "guard.wasm").replace("filter =", "# filter =");
+    let file = fleet.file("apps.toml", &(slow + &plain));
+    fleet.cli(["app", "apply", "-f", &file]).await.assert_exit(0);
+    fleet.node_mut(0).stop().await;
+    fleet.node_mut(0).settings_mut().environment.push(("FLOTILLA_IS_SLOW".into(), "1".into()));
+    fleet.node_mut(0).start().await;
+    eventually("the app without a filter serves", SOON, async || get(fleet.node(0).port(9012), "/").await)
+        .await;
+    assert!(tokio::net::TcpStream::connect(fleet.node(0).port(9011)).await.is_err());
+}

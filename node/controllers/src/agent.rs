@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use flotilla_proxy::{GenerationStatus, Proxy};
 use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId};
 use flotilla_spec::AppName;
-use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
@@ -138,10 +138,9 @@ pub struct Agent {
     acme_challenges: acme_challenges::ChallengeResponder,
     /// WebAssembly modules of the filters that run on this node.
     modules: ModuleCache,
-    /// At most one, because compiling a module takes much memory.
-    compilation: JoinSet<compile::Compilation>,
-    /// The generation of `compilation`, and those that wait for their turn.
-    compiling: BTreeSet<GenerationKey>,
+    /// Generations with filters that should serve already. They do not wait for those of `to_prepare`.
+    to_serve: compile::CompileQueue,
+    to_prepare: compile::CompileQueue,
     /// The node's drain mode (off, graceful or force-close) that was last applied to the proxy.
     drain_mode: drain::DrainMode,
     /// Apps whose connections the proxy drains, because other nodes serve them better or are taking over.
@@ -192,8 +191,8 @@ impl Agent {
                 started: Instant::now(),
                 acme_challenges: acme_challenges::ChallengeResponder::default(),
                 modules: ModuleCache::default(),
-                compilation: JoinSet::new(),
-                compiling: BTreeSet::new(),
+                to_serve: compile::CompileQueue::default(),
+                to_prepare: compile::CompileQueue::default(),
                 drain_mode: drain::DrainMode::default(),
                 outranked: BTreeSet::new(),
                 moving: BTreeSet::new(),
@@ -281,15 +280,14 @@ impl Agent {
             let premature = self.premature.iter().filter(|(app, _)| apps.contains(app));
             let matured: Vec<_> = premature.filter(|key| !self.is_premature(&fleet, key)).cloned().collect();
             self.dirty.extend(matured.into_iter().map(|(app, _)| app));
-            if self.compilation.is_empty() {
-                self.dirty.extend(self.compiling.pop_first().map(|(app, _)| app));
-            }
+            self.dirty.extend(self.to_serve.pop_if_idle().into_iter().chain(self.to_prepare.pop_if_idle()));
             // Cancel-safe: watch channels, sets of tasks and intervals keep their state.
             tokio::select! {
                 changed = self.desired_state.changed() => changed?,
                 () = proxy.changed() => {}
                 changed = probes.changed() => changed?,
-                Some(done) = self.compilation.join_next() => self.finish_compilation(done?).await,
+                Some(done) = self.to_serve.running.join_next() => self.finish_compilation(done?).await,
+                Some(done) = self.to_prepare.running.join_next() => self.finish_compilation(done?).await,
                 _ = retry.tick() => {
                     self.clear_transient_rejections();
                     let (now, stand_ins) = (Instant::now(), self.stand_ins.apps());
@@ -536,7 +534,17 @@ impl Agent {
     }
 
     fn is_held(&self, key: &GenerationKey) -> bool {
-        self.records.rejection(key).is_some() || self.compiling.contains(key)
+        self.records.rejection(key).is_some() || self.to_prepare.keys.contains(key) || self.is_loading(&key.0)
+    }
+
+    /// Whether the app waits for the filters of a generation that should serve. No other may get its traffic meanwhile.
+    fn is_loading(&self, app: &AppName) -> bool {
+        self.to_serve.keys.range(app_range(app)).next().is_some()
+    }
+
+    /// Whether the old process of a reload still waits for this one to serve.
+    fn is_taking_over(&self) -> bool {
+        self.is_upgrade && self.running.borrow().applied == 0
     }
 
     fn reject(&mut self, key: &GenerationKey, index: u64, rejection: GenerationRejection) {

@@ -1,10 +1,12 @@
 //! Compiles a config generation and loads it into the proxy.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_proxy::{Compiled, config::Additions};
-use flotilla_raft_store::{Desired, Fleet, spec_digest};
+use flotilla_raft_store::{Assignment, Desired, Fleet, spec_digest};
+use flotilla_spec::AppName;
 use futures_util::future::BoxFuture;
+use tokio::task::JoinSet;
 
 use super::{Agent, GenerationKey, plan::CompiledDigests, state::GenerationRejection, translate};
 use crate::security;
@@ -22,32 +24,55 @@ pub(super) struct Compilation {
     pub(super) result: Result<(Box<Compiled>, CompiledDigests), GenerationRejection>,
 }
 
+/// Generations with filters. They are compiled in the background, so that drains, revocations and other apps do not wait.
+#[derive(Default)]
+pub(super) struct CompileQueue {
+    /// At most one, because compiling a module takes much memory.
+    pub(super) running: JoinSet<Compilation>,
+    /// The generation of `running`, and those that wait for their turn.
+    pub(super) keys: BTreeSet<GenerationKey>,
+}
+
+impl CompileQueue {
+    /// Returns the app whose turn it is. It has to be reconciled again.
+    pub(super) fn pop_if_idle(&mut self) -> Option<AppName> {
+        if self.running.is_empty() { self.keys.pop_first().map(|(app, _)| app) } else { None }
+    }
+}
+
 impl Agent {
-    /// Filters that are not needed yet are compiled in the background, so that drains, revocations and other apps do not
-    /// wait for them.
     pub(super) async fn start_preparing(
         &mut self,
         fleet: &Fleet,
         key: GenerationKey,
     ) -> Result<(), GenerationRejection> {
-        let can_wait =
-            fleet.assignment(self.me, &key.0, key.1).is_some_and(|it| it.desired == Desired::Prepare);
-        if !can_wait || fleet.generations.get(&key).is_none_or(|it| it.spec.filter.is_empty()) {
+        let can_wait = self.assignment(fleet, &key).is_some_and(|it| it.desired == Desired::Prepare);
+        // The old process of a reload stops accepting after the first pass.
+        if !can_wait && self.is_taking_over()
+            || fleet.generations.get(&key).is_none_or(|it| it.spec.filter.is_empty())
+        {
             return self.prepare(fleet, key).await;
         }
-        if self.compilation.is_empty() {
+        let queue: fn(&mut Agent) -> &mut CompileQueue =
+            if can_wait { |agent| &mut agent.to_prepare } else { |agent| &mut agent.to_serve };
+        if queue(self).running.is_empty() {
             let compiling = self.compile(fleet, key.clone()).await?;
-            self.compilation.spawn(compiling);
+            queue(self).running.spawn(compiling);
         }
-        self.compiling.insert(key);
+        queue(self).keys.insert(key);
         Ok(())
     }
 
+    fn assignment(&self, fleet: &Fleet, key: &GenerationKey) -> Option<Arc<Assignment>> {
+        self.stand_ins.assignments.get(key).or(fleet.assignment(self.me, &key.0, key.1)).cloned()
+    }
+
     pub(super) async fn finish_compilation(&mut self, done: Compilation) {
-        let (fleet, key) = (self.applied_fleet.clone(), done.key.clone());
-        self.compiling.remove(&key);
+        let key = done.key.clone();
+        self.to_serve.keys.remove(&key);
+        self.to_prepare.keys.remove(&key);
         self.dirty.insert(key.0.clone());
-        if let Some(assignment) = fleet.assignment(self.me, &key.0, key.1)
+        if let Some(assignment) = self.assignment(&self.applied_fleet, &key)
             && matches!(assignment.desired, Desired::Prepare | Desired::Serve)
             && assignment.ports == done.ports
             && let Err(rejection) = self.load(done).await
@@ -78,7 +103,7 @@ impl Agent {
         fleet: &Fleet,
         key: GenerationKey,
     ) -> Result<BoxFuture<'static, Compilation>, String> {
-        let assignment = self.stand_ins.assignments.get(&key).or(fleet.assignment(self.me, &key.0, key.1));
+        let assignment = self.assignment(fleet, &key);
         let (Some(generation), Some(assignment)) = (fleet.generations.get(&key), assignment) else {
             return Err("the generation was not found in the fleet".to_owned());
         };

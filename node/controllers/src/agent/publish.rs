@@ -28,10 +28,10 @@ type Running<'a> = BTreeMap<GenerationKey, &'a GenerationStatus>;
 impl Agent {
     /// Records which of the awaited apps are now loaded, and have an endpoint.
     pub(super) fn observe_awaited(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
-        let waits_for_targets = !self.is_upgrade || self.running.borrow().applied > 0;
+        let waits_for_targets = !self.is_taking_over();
         let lag = self.lag(fleet);
         for app in apps {
-            if !self.awaited.contains(app) {
+            if !self.awaited.contains(app) || self.is_loading(app) {
                 continue;
             }
             let loaded = self.proxy.status_of([app.as_str()]);
@@ -90,6 +90,11 @@ impl Agent {
         running: &Running<'_>,
         state: &mut RunningState,
     ) {
+        let (is_loading, was_unserved) = (self.is_loading(app), state.unserved.contains_key(app));
+        // The reason of a failure stays visible during the next attempt.
+        if is_loading && was_unserved {
+            return;
+        }
         let loaded = || running.range(app_range(app));
         let keys = assigned.range(app_range(app)).map(|(key, _)| key).chain(loaded().map(|(key, _)| key));
         let keys: BTreeSet<&GenerationKey> = keys.collect();
@@ -119,8 +124,8 @@ impl Agent {
             true => self.draining.insert(app.clone()),
             false => self.draining.remove(app),
         };
-        let was_unserved = state.unserved.contains_key(app);
-        match plan::unserved(assigned, app, loaded().map(|(_, status)| *status), was_unserved) {
+        let unserved = plan::unserved(assigned, app, loaded().map(|(_, status)| *status), was_unserved);
+        match unserved.filter(|_| !is_loading) {
             Some(generation) => {
                 let report = reports.iter().find(|(id, _)| *id == generation);
                 state
