@@ -121,8 +121,7 @@ impl Standalone {
         let mut applied = Applied { changed: Vec::new(), removed: removed.collect() };
         let prepared = self.prepare_all(changed, &applied.removed).await?;
         // An app whose targets have not been checked yet could only respond with 503.
-        let _timed_out =
-            tokio::time::timeout(INITIAL_CHECK_TIMEOUT, self.wait_for_initial_checks(&prepared)).await;
+        self.wait_for_initial_checks(&prepared).await;
         // A new port starts accepting once all of its apps serve.
         let ports = prepared.iter().flat_map(|(_, _, app)| &app.listen).map(|listen| listen.port);
         self.proxy.defer_listening(ports.collect());
@@ -149,6 +148,7 @@ impl Standalone {
     }
 
     async fn wait_for_initial_checks(&self, prepared: &[(AppName, GenerationId, AppSpec)]) {
+        let start = tokio::time::Instant::now();
         for (name, generation, _) in prepared {
             let all_checked = || {
                 let status = self.proxy.status_of([name.as_str()]);
@@ -156,7 +156,7 @@ impl Standalone {
                     .iter()
                     .filter(|status| status.generation == generation.0)
                     .flat_map(|status| &status.targets);
-                targets.all(has_check_result)
+                !targets.any(|target| is_awaited(target, start.elapsed()))
             };
             while !all_checked() {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -266,10 +266,12 @@ fn check_shared_ports(apps: &[AppSpec]) -> Result<(), ApplyError> {
     Ok(())
 }
 
-/// Whether an upstream target's first address lookup has finished and all its endpoints have a health status.
-fn has_check_result(target: &TargetStatus) -> bool {
-    let mut endpoints = target.endpoints.iter();
-    target.resolution != Resolution::Pending && endpoints.all(|endpoint| endpoint.available.is_some())
+/// Whether a change still waits for the first lookup or health checks of a target, or for the first calls of a filter,
+/// which the proxy lists as a target for a limited time.
+fn is_awaited(target: &TargetStatus, waited: Duration) -> bool {
+    let is_unchecked = target.resolution == Resolution::Pending
+        || target.endpoints.iter().any(|endpoint| endpoint.available.is_none());
+    is_unchecked && (waited < INITIAL_CHECK_TIMEOUT || target.pool.starts_with("filter:"))
 }
 
 #[cfg(test)]

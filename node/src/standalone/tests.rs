@@ -222,3 +222,14 @@ async fn login_sessions_survive_a_reload_but_not_the_process_that_knows_their_lo
     assert_eq!(first[0], first[1]);
     assert_ne!(first[0], second[0]);
 }
+
+#[test]
+fn the_first_calls_of_a_filter_are_awaited_for_longer_than_a_lookup() {
+    let check = |pool: &str, waited| {
+        let (pool, resolution) = (pool.to_owned(), Resolution::Pending);
+        is_awaited(&TargetStatus { pool, target: "a".into(), resolution, endpoints: Vec::new() }, waited)
+    };
+    assert!(check("default", Duration::ZERO));
+    assert!(!check("default", INITIAL_CHECK_TIMEOUT));
+    assert!(check("filter:keys", 4 * INITIAL_CHECK_TIMEOUT));
+}
