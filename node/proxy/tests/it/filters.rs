@@ -858,3 +858,20 @@ async fn a_filter_closes_a_websocket_from_a_later_event() {
     send(&mut clients[1], "frame\r\n\r\n").await;
     read_head(&mut clients[1]).await.unwrap();
 }
+
+#[tokio::test]
+async fn the_log_callback_reads_the_response_that_replaced_the_targets() {
+    // Replaces each response with a 403, whose body is the status that the previous request has logged.
+    let replaces = r#"(data (i32.const 80) ":status") (data (i32.const 4096) "---")
+        (func (export "proxy_on_response_headers") (param i32 i32 i32) (result i32)
+            (call $reply (i32.const 403) (i32.const 0) (i32.const 0) (i32.const 4096) (i32.const 3)
+                (i32.const 0) (i32.const 0) (i32.const -1)))
+        (func (export "proxy_on_log") (param i32)
+            (drop (call $get (i32.const 2) (i32.const 80) (i32.const 7) (i32.const 64) (i32.const 68))))"#;
+    let origin = Origin::http("").await;
+    let (_proxy, listen) = start_with_filter(&origin, replaces).await;
+    let mut client = connect(listen).await;
+    for logged in ["---", "403"] {
+        assert_eq!(get(&mut client, "/").await.1, logged);
+    }
+}

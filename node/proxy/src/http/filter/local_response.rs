@@ -28,9 +28,12 @@ impl FilterChain {
     ) -> Result<Option<LocalResponse>, ProxyError> {
         let (mut text, mut head) = (Vec::new(), Head::default());
         let head_len = response.write(&self.worker.date.at(self.worker.clock.now()), None, &mut text);
-        if self.context.state().response.is_some()
-            || head.parse_response(&text[..head_len], head_len).is_err()
-        {
+        if head.parse_response(&text[..head_len], head_len).is_err() {
+            return Ok(None);
+        }
+        if let Some(replaced) = &mut self.context.state().response {
+            // `proxy_on_log` reads the response that was sent.
+            *replaced = head;
             return Ok(None);
         }
         // A filter whose failure caused this response must not fail it again.
