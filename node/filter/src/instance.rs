@@ -26,6 +26,8 @@ const AWAITING_DONE_MAX: usize = 1024;
 /// The callback return value with which a filter built on the Proxy-Wasm C++ SDK discards a body chunk
 /// (`StopIterationNoBuffer`).
 const DISCARD: i32 = 3;
+/// A return value of a header callback that Envoy treats like `Continue`.
+const CONTINUE_AND_END_STREAM: i32 = 2;
 
 /// A fatal filter error, such as a trap or a timeout. The instance cannot be used afterwards.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -221,7 +223,7 @@ impl<S: HttpContext> Instance<S> {
             function.as_ref(),
             (id, saturating_i32(header_count), i32::from(is_end)),
         )?;
-        Ok(self.verdict(id, direction, action))
+        Ok(self.verdict(id, direction, action.filter(|action| *action != CONTINUE_AND_END_STREAM)))
     }
 
     /// Buffers a body chunk and calls the filter's body callback. [`Instance::take_body`] returns the data to forward.

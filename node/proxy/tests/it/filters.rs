@@ -875,3 +875,12 @@ async fn the_log_callback_reads_the_response_that_replaced_the_targets() {
         assert_eq!(get(&mut client, "/").await.1, logged);
     }
 }
+
+#[tokio::test]
+async fn a_header_callback_that_returns_2_continues() {
+    let origin = Origin::http("").await;
+    let returns =
+        r#"(func (export "proxy_on_request_headers") (param i32 i32 i32) (result i32) i32.const 2)"#;
+    let (_proxy, listen) = start_with_filter(&origin, returns).await;
+    assert_eq!(get(&mut connect(listen).await, "/").await.0, 200);
+}
