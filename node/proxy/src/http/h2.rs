@@ -366,10 +366,11 @@ impl Session {
             let limits = &worker.limit_metrics;
             let (limit, reason) = match error {
                 // Expired deadlines look the same. Without new streams a reset costs nothing, so the open ones may finish.
+                // Node.js would abort them if the GOAWAY had an error code.
                 FloodError::Resets => {
                     if !std::mem::replace(&mut self.has_too_many_resets, true) {
                         limits.h2_resets.inc();
-                        mux.borrow_mut().send_final_goaway(Reason::ENHANCE_YOUR_CALM);
+                        mux.borrow_mut().send_final_goaway(Reason::NO_ERROR);
                         self.goaway = GoAwayState::Draining(CloseReason::Done);
                         state.start_draining();
                     }

@@ -434,8 +434,7 @@ async fn a_rapid_reset_flood_closes_the_connection() {
         .expect("timed out waiting for the close")
         .unwrap()
         .unwrap();
-    let calm = |error: &h2::Error| error.is_io() || error.reason() == Some(Reason::ENHANCE_YOUR_CALM);
-    assert!(ended.as_ref().err().is_none_or(calm), "{ended:?}");
+    assert!(ended.as_ref().err().is_none_or(h2::Error::is_io), "{ended:?}");
     eventually("the connection is closed", || proxy.connections() == 0).await;
 }
 

@@ -568,7 +568,8 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
                     [pending_request(2 * n + 1, true), frame(RST_STREAM, 0, 2 * n + 1, one)].concat()
                 })
                 .collect(),
-            Connection(ENHANCE_YOUR_CALM),
+            // Open streams may finish, so the GOAWAY is a graceful one.
+            Connection(0),
         ),
         (
             "§10.5 a CONTINUATION flood",

@@ -333,7 +333,7 @@ async fn send_and_ping(raw: &mut RawH2Conn, frames: Vec<u8>) -> Outcome {
 
 #[tokio::test]
 async fn a_client_may_cancel_a_hundred_requests_and_the_next_one_closes_its_connection() {
-    const ENHANCE_YOUR_CALM: Outcome = Outcome::Connection(11);
+    const NO_ERROR: Outcome = Outcome::Connection(0);
     if passed_in_own_process().await {
         return;
     }
@@ -359,7 +359,7 @@ async fn a_client_may_cancel_a_hundred_requests_and_the_next_one_closes_its_conn
             cancelled += next;
         }
         assert!(cancelled > 100, "{outcome:?} after {cancelled}");
-        assert_eq!(outcome, ENHANCE_YOUR_CALM, "after {cancelled}");
+        assert_eq!(outcome, NO_ERROR, "after {cancelled}");
         eventually("the limit hit is counted", || limit_hits("h2_resets") == before + number).await;
     }
     let mut client = connect(listen).await;
