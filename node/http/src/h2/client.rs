@@ -76,6 +76,8 @@ struct RequestState {
     offset: u64,
     is_head: bool,
     is_websocket: bool,
+    /// Whether the response has arrived, and has no body whatever its headers say.
+    is_bodiless: bool,
     /// Interim (1xx) responses that were received from the upstream but not read yet.
     interim: VecDeque<Box<Head>>,
     response: ResponseState,
@@ -95,6 +97,7 @@ enum ResponseState {
 impl ClientStreams {
     pub fn new(buffer_pool: Rc<WriteBufferPool>, head_pool: Rc<ObjectPool<Head>>) -> ClientStreams {
         let limits = Http2Limits {
+            streams: STREAMS_MAX,
             stream_window_bytes: STREAM_WINDOW_BYTES,
             connection_window_bytes: STREAMS_MAX * STREAM_WINDOW_BYTES,
             // A head above this size closes the connection; one above `HEAD_BYTES_MAX` resets only its stream.
@@ -130,6 +133,7 @@ impl ClientStreams {
         if self.is_closing {
             return Err(HeadError::Unprocessed);
         }
+        self.mux.make_room();
         self.mux.begin_stream(self.next_stream_id);
         let slot = self.mux.open_stream(self.next_stream_id, false, None);
         self.next_stream_id += 2;
@@ -199,8 +203,9 @@ impl ClientStreams {
     /// Frees the upstream HTTP/2 stream of a request, and cancels it with RST_STREAM if it is incomplete.
     #[inline]
     pub fn release_stream(&mut self, slot: usize) {
-        self.requests[slot] = RequestState::default();
-        self.mux.release_stream(slot);
+        let released = RequestState { response: ResponseState::Taken, ..RequestState::default() };
+        let request = std::mem::replace(&mut self.requests[slot], released);
+        self.mux.release_request(slot, request.is_bodiless);
     }
 
     /// Handles an HTTP/2 frame from the upstream endpoint. An error closes the connection.
@@ -343,6 +348,7 @@ impl ClientStreams {
             head.set_response_framing(end_stream)?;
         }
         self.mux.recv_response_head(slot, end_stream, head.framing().content_length.filter(|_| has_body));
+        request.is_bodiless = !has_body && !request.is_websocket;
         request.response = ResponseState::Received(head);
         self.has_responded = true;
         Ok(())

@@ -148,6 +148,8 @@ struct Stream {
     is_reset: bool,
     /// Whether the handle of the HTTP/2 stream was dropped, so that no task reads or writes the stream any more.
     is_released: bool,
+    /// Whether [`Mux::cancel_overdue`] has already found this released stream waiting for END_STREAM.
+    is_overdue: bool,
     waker: Option<Waker>,
 }
 
@@ -439,6 +441,7 @@ impl Mux {
             is_send_closed: false,
             is_reset: false,
             is_released: false,
+            is_overdue: false,
             waker: None,
         });
         self.open.push((id, slot));
@@ -581,6 +584,37 @@ impl Mux {
         };
         self.reset_stream(slot, reason);
         self.remove_stream(slot);
+    }
+
+    /// Like [`Mux::release_stream`], but lets an endpoint end a stream whose response has been read completely. Many
+    /// send END_STREAM in a frame of its own, and report a reset before it as a failed request.
+    pub(crate) fn release_request(&mut self, slot: usize, is_bodiless: bool) {
+        let stream = &mut self.streams[slot];
+        let is_read = (is_bodiless || stream.content_length_left == Some(0)) && stream.recv_buf.is_empty();
+        if stream.is_recv_closed || stream.is_reset || !stream.is_send_closed || !is_read {
+            return self.release_stream(slot);
+        }
+        (stream.waker, stream.is_released, stream.recv_buf) = (None, true, VecDeque::new());
+    }
+
+    /// Cancels the released streams that an endpoint has not ended since the previous call.
+    pub fn cancel_overdue(&mut self) {
+        for index in (0..self.open.len()).rev() {
+            let slot = self.open[index].1;
+            let stream = &mut self.streams[slot];
+            if stream.is_released && std::mem::replace(&mut stream.is_overdue, true) {
+                self.release_stream(slot);
+            }
+        }
+    }
+
+    /// Cancels released streams until the endpoint's limit on concurrent streams allows another.
+    pub(crate) fn make_room(&mut self) {
+        while self.open.len() >= self.peer_streams_max.min(self.limits.streams) as usize
+            && let Some(&(_, slot)) = self.open.iter().find(|(_, slot)| self.streams[*slot].is_released)
+        {
+            self.release_stream(slot);
+        }
     }
 
     fn remove_stream(&mut self, slot: usize) {

@@ -60,6 +60,48 @@ fn read_response(streams: &mut ClientStreams, slot: usize) -> String {
 }
 
 #[test]
+fn a_complete_response_is_cancelled_only_if_its_stream_does_not_end() {
+    let (body, end): (TestFrame<'_>, TestFrame<'_>) = ((DATA, 0, b"ab"), (DATA, END_STREAM, b""));
+    // Returns a connection whose request on stream 1 has read `frames`, and has then been released.
+    let released = |method, frames: &[TestFrame<'_>]| {
+        let mut streams = connection();
+        let slot = send_request(&mut streams, method).unwrap();
+        assert!(
+            streams.mux.poll_send_body(slot, &Context::from_waker(Waker::noop()), b"", Some(&[])).is_ready()
+        );
+        flush(&mut streams);
+        frames.iter().for_each(|frame| recv_frame(&mut streams, 1, *frame).unwrap());
+        read_response(&mut streams, slot);
+        streams.release_stream(slot);
+        streams
+    };
+    let is_cancelled = |streams: &ClientStreams| {
+        streams.mux.unsent().starts_with(&[0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, 8])
+    };
+    assert!(is_cancelled(&released("POST", &[TWO_BYTES, (DATA, 0, b"a")])));
+    assert!(is_cancelled(&released("POST", &[OK, body])));
+    for (method, frames) in [
+        ("POST", &[TWO_BYTES, body][..]),
+        ("HEAD", &[TWO_BYTES][..]),
+        ("POST", &[(HEADERS, END_HEADERS, &b"\x89"[..])][..]),
+    ] {
+        for last in [end, (HEADERS, END_HEADERS | END_STREAM, &b"\x00\x01a\x01b"[..])] {
+            let mut streams = released(method, frames);
+            streams.mux.cancel_overdue();
+            recv_frame(&mut streams, 1, last).unwrap();
+            assert!(streams.mux.unsent().is_empty() && !streams.mux.has_streams());
+            assert_eq!(send_request(&mut streams, method), Ok(0), "the slot is free again");
+        }
+        let [mut late, mut stray, mut full] = [(); 3].map(|()| released(method, frames));
+        (0..2).for_each(|_| late.mux.cancel_overdue());
+        recv_frame(&mut stray, 1, body).unwrap();
+        full.mux.peer_streams_max = 1;
+        send_request(&mut full, method).unwrap();
+        assert_eq!([&late, &stray, &full].map(is_cancelled), [true; 3]);
+    }
+}
+
+#[test]
 fn frames_on_one_stream_do_not_affect_the_next_stream() {
     let final_headers = |block| (HEADERS, END_HEADERS | END_STREAM, block);
     let (part, last): (TestFrame<'_>, TestFrame<'_>) = ((DATA, 0, b"a"), (DATA, END_STREAM, b"b"));

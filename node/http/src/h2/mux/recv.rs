@@ -70,6 +70,9 @@ impl Mux {
         let left = stream.content_length_left.map(|expected| expected.checked_sub(data.len() as u64));
         let error = match left {
             _ if stream.recv_window < 0 => Some(Reason::FLOW_CONTROL_ERROR),
+            _ if stream.is_released && self.peer == Peer::Endpoint && !data.is_empty() => {
+                Some(Reason::CANCEL)
+            }
             // RFC 9113 §8.1.1: the body is longer or shorter than its `content-length`.
             Some(None) => Some(Reason::PROTOCOL_ERROR),
             Some(Some(1..)) if end_stream && !stream.may_truncate => Some(Reason::PROTOCOL_ERROR),
@@ -119,6 +122,9 @@ impl Mux {
             self.close_stream(slot);
         }
         self.release_if_drained(slot);
+        if self.peer == Peer::Endpoint && self.streams[slot].is_released {
+            self.remove_stream(slot);
+        }
     }
 
     /// Reads body bytes that the peer has sent on an HTTP/2 stream. A read of zero bytes marks the end of the body.

@@ -299,7 +299,10 @@ impl ConnTask {
 
     fn poll_keepalive(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let SharedState { streams, active_requests, keepalive, .. } = &mut *self.state.borrow_mut();
-        while (*active_requests > 0 || keepalive.is_outstanding()) && self.seconds.poll_tick(cx).is_ready() {
+        while (*active_requests > 0 || streams.mux.has_streams() || keepalive.is_outstanding())
+            && self.seconds.poll_tick(cx).is_ready()
+        {
+            streams.mux.cancel_overdue();
             match keepalive.tick() {
                 Some(Action::Ping) => streams.mux.send_ping([0; 8]),
                 Some(Action::Close) => {
