@@ -202,6 +202,10 @@ pub(crate) fn sorted(mut headers: Vec<Header>) -> Vec<Header> {
 /// Checks that a parsed HTTP/2 or HTTP/3 request contains exactly what its header list `sent` specified, and that it is
 /// unchanged by a round trip through HTTP/1.1 serialization and parsing.
 pub(crate) fn check_request(head: &Head, sent: &[Header]) {
+    let trim = |(name, value): &Header| {
+        (name.clone(), if name.starts_with(b":") { value.clone() } else { value.trim_ascii().to_vec() })
+    };
+    let sent: &[Header] = &sent.iter().map(trim).collect::<Vec<_>>();
     let values = |wanted: &'static [u8]| {
         sent.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| value.as_slice())
     };

@@ -13,7 +13,7 @@ use super::{
     hpack::{DecodeError, Decoder},
     mux::{Mux, Peer},
 };
-use crate::head::builder::{push_trailer, trim_value};
+use crate::head::builder::push_trailer;
 
 /// A header list that exceeds its size limit by this factor is a connection error instead of a stream error.
 const HARD_LIMIT_FACTOR: usize = 4;
@@ -210,9 +210,7 @@ impl FrameDecoder {
         // RFC 9113 §8.1: trailers must end the stream.
         let (mut lines, mut is_valid) = (Vec::new(), block.end_stream && !mux.is_recv_closed(slot));
         let max = self.limits.header_list_bytes as usize;
-        let is_response = mux.peer == Peer::Endpoint;
         self.hpack.decode(&block.bytes, |name, value| {
-            let value = if is_response { trim_value(value) } else { value };
             is_valid &= lines.len() <= max && push_trailer(name, value, &mut lines).is_ok();
         })?;
         if is_valid {

@@ -87,7 +87,8 @@ pub fn qpack(data: &[u8]) {
     // Connection-specific headers are malformed (RFC 9114 §4.2); others that affect framing or routing are dropped.
     let is_allowed = |(name, value): &Header| {
         let names = ["connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"];
-        !names.iter().any(|known| known.as_bytes() == name) && (name != b"te" || value == b"trailers")
+        !names.iter().any(|known| known.as_bytes() == name)
+            && (name != b"te" || value.trim_ascii() == b"trailers")
     };
     assert_eq!(
         trailers.is_ok(),
@@ -95,10 +96,9 @@ pub fn qpack(data: &[u8]) {
         "{trailers:?}"
     );
     if let Ok(trailers) = trailers {
-        let is_kept = |(name, value): &&Header| {
-            header_kind(name).is_allowed_in_trailers() && value.trim_ascii() == value
-        };
-        let kept: Vec<Header> = sent.iter().filter(is_kept).cloned().collect();
+        let kept = sent.iter().filter(|(name, _)| header_kind(name).is_allowed_in_trailers());
+        let kept: Vec<Header> =
+            kept.map(|(name, value)| (name.clone(), value.trim_ascii().to_vec())).collect();
         assert_eq!(trailers, reference::lines(&kept));
         let mut encoded = Vec::new();
         qpack::encode_trailers(&trailers, &mut encoded);

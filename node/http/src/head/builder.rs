@@ -10,7 +10,7 @@ use http::{
 
 use super::{
     Head, KnownHeader, MalformedHead, REQUEST_LINE_MAX, TARGET_CHARS,
-    header_list::{has_control_character, is_same_authority, is_valid_header, write_trailer},
+    header_list::{has_control_character, is_same_authority, write_trailer},
     parse_content_length,
 };
 use crate::byte_set::ByteSet;
@@ -104,11 +104,12 @@ impl<'a> HeadBuilder<'a> {
         if !is_valid_name(name) {
             return Err(MalformedHead::Syntax);
         }
+        let value = trim_value(value);
         match name {
             b"host" => self.push_host(value),
             // RFC 9113 §8.2.3: crumbs must be joined for HTTP/1.1. An empty one would leave trailing whitespace.
             b"cookie" => {
-                if !is_valid_header(KnownHeader::Other, value) {
+                if has_control_character(value) {
                     return Err(MalformedHead::Syntax);
                 }
                 if !value.is_empty() && !self.cookies.is_empty() {
@@ -284,9 +285,9 @@ impl Head {
     }
 }
 
-/// Removes the spaces and tabs around a header value in a response. RFC 9113 §8.2.1 forbids them, but gRPC servers send
-/// them in `grpc-message`, and they are not part of the value (RFC 9110 §5.5).
-pub(crate) fn trim_value(mut value: &[u8]) -> &[u8] {
+/// Removes the spaces and tabs around a header value. RFC 9113 §8.2.1 forbids them, but gRPC allows them in metadata
+/// and `grpc-message`, and they are not part of the value (RFC 9110 §5.5).
+fn trim_value(mut value: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
         value = rest;
     }
@@ -299,7 +300,7 @@ pub(crate) fn push_trailer(name: &[u8], value: &[u8], lines: &mut Vec<u8>) -> Re
     if name.first() == Some(&b':') {
         return Ok(());
     }
-    let kind = super::header_kind(name);
+    let (kind, value) = (super::header_kind(name), trim_value(value));
     if !is_valid_name(name)
         || has_control_character(value)
         || kind.is_connection_specific()
@@ -369,12 +370,13 @@ mod tests {
         let begin = "GET /x?y=z HTTP/1.1\r\nHost: a.test\r\n";
         for (more, want) in [
             (&[][..], Ok("")),
-            (&[("x", ""), ("y", "\tz")], Err(MalformedHead::Syntax)),
+            (&[("x", ""), ("y", "\tz ")], Ok("x: \r\ny: z\r\n")),
+            (&[("x", "a\n ")], Err(MalformedHead::Syntax)),
             (
                 &[("cookie", ""), ("cookie", "b=1"), ("x", "1"), ("cookie", "c=2"), ("cookie", "")],
                 Ok("x: 1\r\nCookie: b=1; c=2\r\n"),
             ),
-            (&[("cookie", "a"), ("cookie", " b")], Err(MalformedHead::Syntax)),
+            (&[("cookie", "a"), ("cookie", " b"), ("cookie", " ")], Ok("Cookie: a; b\r\n")),
             (&[("host", "A.test:80")], Ok("")),
             (&[("host", "b.test")], Err(MalformedHead::Syntax)),
             (&[("host", "a.test"), ("host", "a.test")], Err(MalformedHead::Syntax)),
@@ -459,6 +461,7 @@ mod tests {
     fn framing_and_routing_trailers_are_dropped_or_rejected() {
         for (name, value, want) in [
             ("grpc-status", "0", Ok("grpc-status: 0\r\n")),
+            ("x", " a\t", Ok("x: a\r\n")),
             ("content-length", "3", Ok("")),
             ("host", "a", Ok("")),
             (":method", "GET", Ok("")),

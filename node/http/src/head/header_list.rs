@@ -67,12 +67,10 @@ pub(super) fn is_same_authority(one: &[u8], other: &[u8], scheme: Option<&str>) 
 }
 
 /// Whether a header is allowed in HTTP/2. Connection-specific headers are malformed (RFC 9113 §8.2.2), and so are
-/// values that start or end with whitespace or contain a control character (§8.2.1).
+/// values that contain a control character (§8.2.1). The caller has trimmed the value.
 pub(super) fn is_valid_header(kind: KnownHeader, value: &[u8]) -> bool {
-    let is_space = |byte: Option<&u8>| matches!(byte, Some(b' ' | b'\t'));
-    let is_clean = !is_space(value.first()) && !is_space(value.last()) && !has_control_character(value);
     !kind.is_connection_specific()
-        && is_clean
+        && !has_control_character(value)
         && (kind != KnownHeader::Te || value.eq_ignore_ascii_case(b"trailers"))
 }
 

@@ -471,8 +471,9 @@ async fn every_protocol_violation_gets_the_error_that_the_rfc_requires() {
         ("§8.2.1 an empty name", with("", "b"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 a value with CR and LF", with("x", "a\r\nevil: b"), Stream(PROTOCOL_ERROR)),
         ("§8.2.1 a value with NUL", with("x", "a\0b"), Stream(PROTOCOL_ERROR)),
-        ("§8.2.1 a value that begins with a space", with("x", " a"), Stream(PROTOCOL_ERROR)),
-        ("§8.2.1 a value that ends with a tab", with("x", "a\t"), Stream(PROTOCOL_ERROR)),
+        // Malformed according to the RFC, but valid as gRPC metadata.
+        ("§8.2.1 a value that begins with a space", with("x", " a"), Status(200)),
+        ("§8.2.1 a value that ends with a tab", with("x", "a\t"), Status(200)),
         ("§8.2.2 Connection", with("connection", "x"), Stream(PROTOCOL_ERROR)),
         ("§8.2.2 Keep-Alive", with("keep-alive", "1"), Stream(PROTOCOL_ERROR)),
         ("§8.2.2 Proxy-Connection", with("proxy-connection", "x"), Stream(PROTOCOL_ERROR)),

@@ -100,7 +100,8 @@ fn is_known_difference(headers: &[Header]) -> bool {
         value(b":path").is_some_and(|path| http::uri::PathAndQuery::try_from(&path[..]).is_ok());
     // RFC 9110 §10.1.4 and §8.6: the token is case-insensitive, and a length may have any number of digits.
     let is_unusual = |(name, value): &Header| {
-        name == b"te" && value != b"trailers" || name == b"content-length" && value.len() > 19
+        name == b"te" && value != b"trailers"
+            || name == b"content-length" && (value.len() > 19 || value.trim_ascii() != value)
     };
     !has_strict_path || headers.iter().any(is_unusual)
 }
