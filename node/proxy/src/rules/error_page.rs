@@ -44,7 +44,10 @@ pub(crate) fn for_proxy_error(
         ProxyError::LocalResponse(local_response) => match challenge_of(local_response) {
             Some(challenge) => (local_response.status, challenge.to_vec()),
             None if local_response.body.is_empty() => {
-                (local_response.status, local_response.header_lines.clone())
+                let lines = local_response.header_lines.split_inclusive(|byte| *byte == b'\n');
+                let kept =
+                    lines.filter(|line| !line.split(|byte| *byte == b':').next().is_some_and(is_body_header));
+                (local_response.status, kept.flatten().copied().collect())
             }
             None => return None,
         },
@@ -71,16 +74,17 @@ pub(crate) fn for_upstream_response<'a>(
 
 /// Returns `page` with the status and the headers of an upstream response, except those that describe its body.
 pub(crate) fn replace(page: &ErrorPageConfig, response: &Head) -> LocalResponse {
-    let is_body_header = |name: &[u8]| {
-        name.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case(b"content-"))
-            || BODY_HEADERS.iter().any(|body_header| name.eq_ignore_ascii_case(body_header))
-    };
     let kept = response
         .iter()
         .filter(|header| is_forwardable_header(response, header.name) && !is_body_header(header.name));
     let headers =
         kept.flat_map(|header| [header.name, b": ", header.value, b"\r\n"]).collect::<Vec<_>>().concat();
     build_response(page, response.status(), headers)
+}
+
+fn is_body_header(name: &[u8]) -> bool {
+    name.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case(b"content-"))
+        || BODY_HEADERS.iter().any(|body_header| name.eq_ignore_ascii_case(body_header))
 }
 
 fn matches_status(page: &ErrorPageConfig, status: u16) -> bool {
@@ -131,6 +135,11 @@ mod tests {
         assert_eq!(body(&direct(503, "")), Some("soon".into()));
         assert_eq!(body(&direct(503, "maintenance")), None, "a route's own body is kept");
         assert_eq!(body(&direct(302, "")), None);
+        let header_lines = b"content-type: application/json\r\nX-A: 1\r\nETag: \"1\"\r\n".to_vec();
+        let denial =
+            ProxyError::from_response(LocalResponse { status: 401, header_lines, body: Bytes::new() });
+        let replaced = for_proxy_error(&pages, &denial, &request).unwrap();
+        assert_eq!(replaced.header_lines, b"X-A: 1\r\nContent-Type: text/html\r\n");
         let grpc = head("POST /a.B/C HTTP/1.1\nHost: a\nContent-Type: application/grpc+proto");
         assert!(for_proxy_error(&pages, &ProxyError::ConcurrencyLimited, &grpc).is_none());
     }
