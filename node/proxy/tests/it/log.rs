@@ -84,6 +84,22 @@ async fn each_request_is_logged_with_its_outcome() {
 }
 
 #[tokio::test]
+async fn a_request_whose_client_disconnects_during_a_pause_is_logged() {
+    let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
+    let path = directory.path().join("web.log");
+    let log = LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() };
+    let (proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
+    crate::suspension::pause(&proxy, HOUR, 0);
+    let mut client = connect(listen).await;
+    send(&mut client, "GET /held HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    crate::suspension::wait_for(&proxy, 0, 0, 1).await;
+    reset(client);
+    eventually("one line", || lines(&path).len() == 1).await;
+    let line = &json(&path)[0];
+    assert_eq!((&line["path"], &line["status"]), (&"/held".into(), &499.into()));
+}
+
+#[tokio::test]
 async fn request_and_trace_ids_are_kept_or_generated() {
     let received = Arc::new(std::sync::Mutex::new(Vec::new()));
     let origin = Origin::new({

@@ -23,7 +23,7 @@ fn suspend(proxy: &Proxy, suspension: Suspension) {
     proxy.set_suspensions(&BTreeMap::from([("web".into(), suspension)]));
 }
 
-fn pause(proxy: &Proxy, max: Duration, queue_max: usize) {
+pub(crate) fn pause(proxy: &Proxy, max: Duration, queue_max: usize) {
     suspend(
         proxy,
         Suspension { pause: Some(Pause { until: Instant::now() + max, queue_max }), maintenance: None },
@@ -38,7 +38,7 @@ fn resume(proxy: &Proxy) {
     proxy.set_suspensions(&BTreeMap::new());
 }
 
-async fn wait_for(proxy: &Proxy, requests: u64, sessions: u64, held: u64) {
+pub(crate) async fn wait_for(proxy: &Proxy, requests: u64, sessions: u64, held: u64) {
     let expected = Activity { requests, sessions, held };
     let reached = async {
         while proxy.activity("web").await != expected {

@@ -13,7 +13,7 @@ use crate::{
         deadline::TimeoutKind,
     },
     net::close::CloseReason,
-    rules::error::ProxyError,
+    rules::{error::ProxyError, phases},
     runtime::clock::{NEVER, millis},
     suspension::{Decision, QueueFull},
     worker::generation::WorkerConfig,
@@ -62,15 +62,19 @@ pub(super) async fn hold<C: Downstream>(
                 // A client that has timed out looks like one that has only half-closed. Keeping its request would
                 // execute it once for each of the client's attempts.
                 if client.poll_disconnected(cx).is_ready() || client.decoder.sender.is_half_closed() {
-                    return Poll::Ready(Err(CloseAction::Reset(CloseReason::ClientReset)));
+                    return Poll::Ready(Err(CloseReason::ClientReset));
                 }
                 if let Poll::Ready(expiry) = deadline.poll_expired(&worker.clock, cx) {
-                    return Poll::Ready(Err(CloseAction::Reset(expiry.into())));
+                    return Poll::Ready(Err(CloseReason::from(expiry)));
                 }
                 released.as_mut().poll(cx).map(Ok)
             })
-            .await?
+            .await
         };
+        let released = released.map_err(|reason| {
+            log_abandoned(connection, &worker_config, &bufs.request, start, reason);
+            CloseAction::Reset(reason)
+        })?;
         if let Err(QueueFull) = released {
             let mut exchange = Exchange::new(connection, worker_config);
             exchange.is_hold_refused = true;
@@ -85,6 +89,28 @@ pub(super) async fn hold<C: Downstream>(
     exchange.held = HeldTime(u32::try_from(millis(start.elapsed())).unwrap_or(u32::MAX).max(1));
     exchange.start = start;
     Ok(exchange)
+}
+
+/// Logs a request that has ended while it was held, and so never reaches the pipeline.
+fn log_abandoned<C: Downstream>(
+    Connection { worker, client_info, listener, .. }: &Connection<C>,
+    config: &WorkerConfig,
+    request: &Head,
+    start: Instant,
+    reason: CloseReason,
+) {
+    let port = listener.port.listener.port;
+    if let Some(mut record) = config.log_request(worker, client_info, port, request, C::VERSION)
+        && phases::is_logged(
+            config.shared.rules(),
+            client_info,
+            request,
+            &config.local.metrics.expression_failures,
+        )
+    {
+        record.set_reason(reason.into());
+        record.finish_request(499, None, start.elapsed(), None, start);
+    }
 }
 
 /// Rejects the request if its client is banned. Otherwise registers the client's address, so that a later ban aborts
