@@ -63,6 +63,15 @@ impl PoolConfig {
         Self { targets: targets.collect(), ..Self::default() }
     }
 
+    /// Whether requests other than gRPC calls may be sent in HTTP/2.
+    pub(crate) fn may_use_http2(&self) -> bool {
+        match self.protocol {
+            UpstreamProtocol::Auto => self.tls.is_some(),
+            UpstreamProtocol::Http1 => false,
+            UpstreamProtocol::Http2 => true,
+        }
+    }
+
     /// Returns the soft and the hard concurrency limit per endpoint that are in effect for the pool; 0 = no limit.
     pub(crate) fn target_limits(&self, app: &super::Limits) -> (usize, usize) {
         (self.target_soft.unwrap_or(app.target_soft), self.target_hard.unwrap_or(app.target_hard))

@@ -67,7 +67,7 @@ mod restrictions;
 
 pub(super) use admit::{protocol, template_input};
 
-/// What a request holds while its client does not read: its task, its heads, and a read buffer or a stream window.
+/// What a request holds while its client does not read: its task, its heads, and a read buffer.
 const REQUEST_BYTES: u64 = 64 << 10;
 /// What a response holds while it waits for the next event of its target.
 const IDLE_RESPONSE_BYTES: u64 = 8 << 10;
@@ -503,6 +503,12 @@ fn forward_upstream<C: Downstream>(
         let worker_config = Rc::clone(&exchange.worker_config);
         let policy = worker_config.local.generation.policies.of(exchange.route);
         let worker = Rc::clone(&connection.worker);
+        // A response in HTTP/2 also fills a stream window. What a request body has reserved counts towards that.
+        if worker_config.local.pools[routed.pool].config.may_use_http2()
+            && exchange.memory.bytes() < 2 * REQUEST_BYTES
+        {
+            exchange.reserve(&worker, 2 * REQUEST_BYTES - exchange.memory.bytes())?;
+        }
         let Connection { io, read_buf, deadline, client_info, private_conns, requests, .. } = connection;
         let RequestBuffers {
             request, response, upload, request_writer, response_writer, policy_state, ..

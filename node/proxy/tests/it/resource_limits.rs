@@ -532,6 +532,54 @@ async fn a_session_for_which_no_descriptor_is_left_is_logged_as_busy() {
 }
 
 #[tokio::test]
+async fn a_request_to_an_http2_target_reserves_its_stream_window() {
+    use flotilla_proxy::config::UpstreamProtocol::{Http1, Http2};
+    const BALLAST: usize = 256 << 20;
+    if passed_in_own_process().await {
+        return;
+    }
+    let budget = anon_memory_kib() * 1024 + BALLAST as u64 / 2;
+    let proxy = proxy_with(|config| (config.workers, config.memory_budget) = (1, Some(budget)));
+    let silent = Origin::new(|mut stream| {
+        Box::pin(async move {
+            let _ended = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+        })
+    })
+    .await;
+    // Without free memory, an app is guaranteed 512 KiB.
+    let mut apps = Vec::new();
+    for (name, protocol, admitted) in [("h1", Http1, 8), ("h2", Http2, 4)] {
+        let (mut app, listen) = app(Protocol::Http, &[silent.address]);
+        app.app = name.into();
+        app.pools.get_mut("default").unwrap().protocol = protocol;
+        serve(&proxy, &app).await;
+        let mut clients = Vec::new();
+        for _ in 0..=admitted {
+            let mut client = connect(listen).await;
+            send(&mut client, "OPTIONS / HTTP/1.1\r\nhost: a\r\nmax-forwards: 0\r\n\r\n").await;
+            assert_eq!(status(&read_response(&mut client).await.0), 200);
+            clients.push(client);
+        }
+        apps.push((name, admitted, clients));
+    }
+    let _ballast = std::hint::black_box(vec![1_u8; BALLAST]);
+    eventually("the overload is detected", || proxy.is_overloaded()).await;
+    for (name, admitted, clients) in &mut apps {
+        let (last, others) = clients.split_last_mut().unwrap();
+        for client in others {
+            send(client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        }
+        let are_waiting = async {
+            while proxy.activity(name).await.requests < *admitted {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, are_waiting).await.expect(name);
+        assert_eq!(get(last, "/").await.0, 503, "{name}");
+    }
+}
+
+#[tokio::test]
 async fn streams_of_every_kind_are_reset_if_they_stall_without_memory() {
     const BALLAST: usize = 256 << 20;
     const STREAMS: usize = 16;
