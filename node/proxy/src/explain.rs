@@ -153,7 +153,7 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
         route: None,
         outcome: response_outcome(&response.to_local()),
     };
-    let head = match parse_head(config, &text)? {
+    let mut head = match parse_head(config, &text)? {
         Ok(head) => head,
         Err(too_large) => return Ok(before_app("", FixedResponse::for_malformed_head(too_large))),
     };
@@ -181,6 +181,8 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
     client_info.tls = is_secure.then_some(TlsVersion::V13);
     client_info
         .apply_forwarded_headers(&head, request.client.and(Some(&Networks::new(&port.trusted_proxies))));
+    let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(config, port)).collect();
+    phases::check_forwarded_host(&settings, &claims, &mut head);
     let mut simulation = Simulation {
         rules,
         config,

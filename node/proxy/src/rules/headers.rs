@@ -21,7 +21,7 @@ use super::connection_auth;
 use crate::config::Limits;
 
 mod client_info;
-mod forwarded;
+pub(super) mod forwarded;
 pub(crate) mod loop_detection;
 
 pub(crate) use client_info::ClientInfo;

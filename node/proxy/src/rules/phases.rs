@@ -23,6 +23,7 @@ use super::{
     policy::Policies,
     rewrite::TemplateInput,
     route::{RouteDestination, RouteFilters, RouteRequest, Router, SafePath, Split},
+    virtual_hosts::HostClaims,
 };
 use crate::{
     config::{AppSettings, HashOn, PoolConfig},
@@ -77,6 +78,18 @@ pub(crate) enum RouteAction<'a> {
     /// The proxy responds itself, because the request matched a `respond` or `redirect` route, matched no route, or has
     /// a path that upstream servers could interpret differently.
     Respond(ProxyError),
+}
+
+/// Removes the hosts that a trusted proxy has forwarded, unless an HTTP port of the app serves them. `claims` is in the
+/// order of the ports.
+pub(crate) fn check_forwarded_host(config: &AppSettings, claims: &[HostClaims], request: &mut Head) {
+    headers::forwarded::remove_foreign_hosts(request, |host| {
+        config
+            .ports
+            .iter()
+            .zip(claims)
+            .any(|(port, claims)| port.protocol.is_http() && claims.matches(host, None))
+    });
 }
 
 /// Validates a request head.

@@ -300,6 +300,28 @@ async fn https_terminated_by_a_trusted_proxy_causes_no_redirect_loop() {
 }
 
 #[tokio::test]
+async fn a_forwarded_host_must_be_one_of_the_apps_hosts() {
+    let (origin, proxy) = (head_echo_origin().await, proxy());
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut app = trust_loopback(app);
+    app.ports[0].hosts = vec!["web.test".into(), "*.shop.test".into()];
+    app.ports[0].redirect_https = Some(443);
+    serve(&proxy, &app).await;
+    let mut balancer = connect(listen).await;
+    for (sent, expected) in [("a.shop.test", "a.shop.test"), ("other.test", "web.test")] {
+        let headers = format!("x-forwarded-host: {sent}\r\nforwarded: for=192.0.2.7;host={sent}\r\n");
+        send(&mut balancer, format!("GET / HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
+        let (head, _) = read_response(&mut balancer).await;
+        assert_eq!(header_value(&head, "location"), Some(&*format!("https://{expected}/")));
+        let (_, received) =
+            get_with_headers(&mut balancer, &format!("{headers}x-forwarded-proto: https\r\n")).await;
+        assert_eq!(header_value(&received, "x-forwarded-host"), Some(expected));
+        assert_eq!(header_value(&received, "forwarded").is_some(), sent == expected);
+        assert_eq!(header_value(&received, "x-forwarded-for"), Some("192.0.2.7, 127.0.0.1"));
+    }
+}
+
+#[tokio::test]
 async fn a_health_check_without_a_host_header_is_forwarded_with_the_target_as_host() {
     let origin = head_echo_origin().await;
     let (_proxy, listen) = serve_targets(Protocol::Http, &[origin.address]).await;

@@ -90,6 +90,10 @@ pub(super) fn parse<C: Downstream>(
     let Connection { worker, client_info, listener, .. } = connection;
     // First, so that nothing relies on a header that the target will not receive.
     request.remove_connection_options();
+    let generation = &exchange.worker_config.local.generation;
+    if client_info.is_peer_trusted() {
+        phases::check_forwarded_host(&generation.config, &generation.host_claims, request);
+    }
     exchange.log_record = exchange.worker_config.log_request(
         worker,
         client_info,
@@ -97,7 +101,6 @@ pub(super) fn parse<C: Downstream>(
         request,
         C::VERSION,
     );
-    let generation = &exchange.worker_config.local.generation;
     if generation.policies.has_cors
         && let Some(origin) = cors::origin(request)
     {

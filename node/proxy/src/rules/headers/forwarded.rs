@@ -171,6 +171,25 @@ pub(super) fn host<'a>(request: &'a Head, client_info: &ClientInfo) -> Option<&'
     list_members(request, "x-forwarded-host").last().filter(|host| is_host(host))
 }
 
+/// Removes `X-Forwarded-Host` and `Forwarded` if they name a host that is neither the request's nor `is_own`. Most
+/// proxies pass a client's value on, which would then choose the host of redirects and links.
+pub(crate) fn remove_foreign_hosts(request: &mut Head, is_own: impl Fn(&str) -> bool) {
+    let is_foreign =
+        |host: &[u8]| !str::from_utf8(host).is_ok_and(|host| host == super::host_of(request) || is_own(host));
+    let in_header = list_members(request, "x-forwarded-host").last().is_some_and(is_foreign);
+    let in_chain = request
+        .get_all(KnownHeader::Forwarded)
+        .flat_map(elements)
+        .filter_map(|element| parameter(element, "host"))
+        .any(is_foreign);
+    if in_chain {
+        request.remove_named(b"forwarded");
+    }
+    if in_header {
+        request.remove_named(b"x-forwarded-host");
+    }
+}
+
 /// Whether an `X-Forwarded-*` header from a trusted proxy is forwarded unchanged. This is true only for
 /// `X-Forwarded-Prefix`. All others are regenerated or removed, because not even a trusted proxy may set an identity
 /// header such as `X-Forwarded-User`.
