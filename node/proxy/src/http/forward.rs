@@ -526,6 +526,7 @@ fn forward_upstream<C: Downstream>(
         let mut mirror_request =
             start_mirror(exchange, &worker, request, policy_state.as_deref(), routed.body);
         let mut source = DownstreamBody {
+            app_permit: None,
             is_first_request: *requests == 1 && io.is_first_stream(),
             body: BodyReader {
                 io,
@@ -553,6 +554,10 @@ fn forward_upstream<C: Downstream>(
             exchange.permit =
                 pending_queue::acquire_app_permit(&worker, &worker_config, limits, deadline, &mut source)
                     .await?;
+            // Otherwise the sessions of one slow endpoint would fill the limit while the others are idle.
+            if worker_config.local.pools[routed.pool].is_sticky() {
+                source.app_permit = Some(&mut exchange.permit);
+            }
         }
         if let Some(log_record) = &mut exchange.log_record {
             log_record

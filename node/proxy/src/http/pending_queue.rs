@@ -64,11 +64,21 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
     source: &mut F,
 ) -> Result<PickedEndpoint, ProxyError> {
     deadline.start(&worker.clock, TimeoutKind::Upstream, worker_config.local.pending_queue().timeout());
+    let had_permit = source.app_permit().and_then(Option::take).is_some();
     let result = attempts
         .wait_for_capacity(worker, worker_config.local.pending_queue(), |cx| {
             poll_abandoned(worker, deadline, source, cx)
         })
         .await;
+    if let Some(limits) = &worker_config.local.generation.concurrency_limits
+        && had_permit
+        && result.is_ok()
+    {
+        let permit = acquire_app_permit(worker, worker_config, limits, deadline, source).await?;
+        if let Some(held) = source.app_permit() {
+            *held = permit;
+        }
+    }
     deadline.start(&worker.clock, TimeoutKind::Upstream, policy.timeouts.connect);
     attempts.set_deadline(deadline.timer.deadline());
     result.map_err(|queue_error| match queue_error {

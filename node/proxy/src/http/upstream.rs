@@ -34,6 +34,7 @@ use crate::{
     rules::{error::ProxyError, headers, policy::Policy},
     runtime::clock::{Clock, Expiry},
     upstream::{
+        concurrency_limit::Permit,
         conn::{UpstreamConn, UpstreamIo},
         conn_pool::{Holder, InFlight, LocalEndpoint, PendingConnect},
         connect::{Attempts, ConnectError, PickedEndpoint, ProvisionalSuccess},
@@ -62,6 +63,10 @@ pub(crate) trait RequestSource: BodySource {
     /// Whether this is the first request of a client's connection.
     fn is_first_request(&self) -> bool {
         false
+    }
+    /// The request's permit of `max_in_flight`, if it gives that up while it waits for an endpoint.
+    fn app_permit(&mut self) -> Option<&mut Option<Permit>> {
+        None
     }
     /// Returns `Ready` once the originator of the upstream request, such as a client, has stopped waiting for the
     /// response. Called only while the request body is not being read.

@@ -387,3 +387,28 @@ async fn each_worker_releases_memory_while_idle() {
     });
     eventually("both workers release memory", || WORKERS.lock().unwrap().len() == 2).await;
 }
+
+#[tokio::test]
+async fn a_request_that_waits_for_a_sticky_target_holds_no_place_of_the_app() {
+    let (slow, quick, proxy) = (gated_origin("slow").await, Origin::http("quick").await, proxy());
+    let (mut config, listen) = app(Protocol::Http, &[slow.origin.address]);
+    config.limits = Limits { max_in_flight: 2, target_hard: 1, pending_timeout: HOUR, ..Limits::default() };
+    config.pools.get_mut("default").unwrap().sticky_cookie =
+        Some(flotilla_proxy::config::StickyCookieConfig {
+            cookie: flotilla_spec::StickyCookie::new("srv"),
+            key: flotilla_proxy::config::StickyKey::default(),
+        });
+    config.pools.insert("quick".to_owned(), pool(&[quick.address]));
+    config.routes = vec![RouteConfig::hosts("quick", ["test"], "quick")];
+    serve(&proxy, &config).await;
+    let mut clients = [connect(listen).await, connect(listen).await];
+    for (client, requests) in clients.iter_mut().zip(1..) {
+        send(client, "GET / HTTP/1.1\r\nhost: slow\r\n\r\n").await;
+        crate::suspension::wait_for(&proxy, requests, 0, 0).await;
+    }
+    assert_eq!(get(&mut connect(listen).await, "/").await, (200, "quick".to_owned()));
+    slow.permits.add_permits(2);
+    for client in &mut clients {
+        assert_eq!(status(&read_response(client).await.0), 200);
+    }
+}

@@ -69,6 +69,7 @@ pub(super) async fn read_body<C: Downstream>(
     let (metrics, mut body) = (&std::rc::Rc::clone(&exchange.worker_config.local.metrics), Vec::new());
     grow(&mut body, declared, exchange, worker)?;
     let mut source = DownstreamBody {
+        app_permit: None,
         is_first_request: false,
         body: BodyReader {
             io,

@@ -20,6 +20,7 @@ use crate::{
         route::response_edits::ResponseEdits,
     },
     runtime::clock::Clock,
+    upstream::concurrency_limit::Permit,
 };
 
 /// The client side of a request that is being sent upstream: supplies the request body, and receives interim responses.
@@ -29,6 +30,8 @@ pub(super) struct DownstreamBody<'a, C> {
     pub(super) sent: &'a LocalCounter,
     pub(super) is_http10: bool,
     pub(super) is_first_request: bool,
+    /// See [`RequestSource::app_permit`].
+    pub(super) app_permit: Option<&'a mut Option<Permit>>,
     /// The route's changes to response headers, which also apply to 103.
     pub(super) response_edits: Option<&'a ResponseEdits>,
     /// The copy of the request that is sent to a mirror pool; `None` if the request is not mirrored.
@@ -88,6 +91,10 @@ impl<C: Downstream> BodySource for DownstreamBody<'_, C> {
 }
 
 impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
+    fn app_permit(&mut self) -> Option<&mut Option<Permit>> {
+        self.app_permit.as_deref_mut()
+    }
+
     fn is_first_request(&self) -> bool {
         self.is_first_request
     }

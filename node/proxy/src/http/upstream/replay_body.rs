@@ -11,6 +11,7 @@ use super::RequestSource;
 use crate::{
     http::{body::BodySource, splice::RemainingBody},
     runtime::clock::Clock,
+    upstream::concurrency_limit::Permit,
 };
 
 /// Maximum size of a streamed request body that is buffered for replay, in bytes. A larger body can be sent only once.
@@ -129,6 +130,10 @@ impl<F: BodySource + ?Sized> BodySource for ReplayBody<'_, F> {
 }
 
 impl<F: RequestSource> RequestSource for ReplayBody<'_, F> {
+    fn app_permit(&mut self) -> Option<&mut Option<Permit>> {
+        self.source.app_permit()
+    }
+
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.source.poll_disconnected(cx)
     }
