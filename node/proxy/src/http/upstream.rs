@@ -605,9 +605,9 @@ impl<'a> RetryState<'a> {
         if req.response.has(KnownHeader::KeepAlive) {
             self.picked.in_flight.0.record_keep_alive(req.response);
         }
-        // A server that declines an upgrade may no longer read HTTP from that connection, as in Node.js.
+        // A server that declines a tunnel may no longer read HTTP from that connection, as in Node.js.
         conn.must_close =
-            req.request.get(KnownHeader::Upgrade).is_some() || may_have_stray_body(req.request, req.response);
+            version::requests_tunnel(req.request) || may_have_stray_body(req.request, req.response);
         let finishes_upload = upload == UploadState::Sending && self.expects_rest_of_body(req.response);
         UpstreamResponse {
             conn,

@@ -273,3 +273,15 @@ async fn a_tunnel_survives_a_traffic_shift_and_closes_with_its_generation() {
     proxy.remove("web", 1, Some(Duration::from_millis(200))).unwrap();
     assert_reset(&mut session).await;
 }
+
+#[tokio::test]
+async fn the_connection_of_a_declined_connect_is_not_reused() {
+    let (origin, _) = rejecting_origin().await;
+    let (_proxy, listen) = start_tunnel_proxy(&origin, |_| ()).await;
+    let mut client = connect(listen).await;
+    send(&mut client, CONNECT).await;
+    assert_eq!(status(&read_response(&mut client).await.0), 403);
+    let before = origin.accepted();
+    assert_eq!(get(&mut client, "/").await.0, 200);
+    assert_eq!(origin.accepted(), before + 1);
+}

@@ -7,13 +7,17 @@ use crate::{config::UpstreamProtocol, rules::headers::is_grpc};
 /// The HTTP version that a request requires; `Auto` if any will do. An upgrade or a CONNECT needs a dedicated HTTP/1.1
 /// connection. gRPC uses trailers and full-duplex streaming, which its servers support only over HTTP/2.
 pub(super) fn required_protocol(request: &Head, has_body: bool) -> UpstreamProtocol {
-    if request.get(KnownHeader::Upgrade).is_some() || request.method() == b"CONNECT" {
+    if requests_tunnel(request) {
         UpstreamProtocol::Http1
     } else if has_body && is_grpc(request) {
         UpstreamProtocol::Http2
     } else {
         UpstreamProtocol::Auto
     }
+}
+
+pub(super) fn requests_tunnel(request: &Head) -> bool {
+    request.get(KnownHeader::Upgrade).is_some() || request.method() == b"CONNECT"
 }
 
 #[cfg(test)]
