@@ -640,5 +640,12 @@ mod tests {
         }
         endpoint.sweep(0);
         assert_eq!(idle(), 2, "none were needed");
+        let mut forced = endpoint.checkout(&mut cx, UpstreamProtocol::Http1).unwrap();
+        forced.is_http1_forced = true;
+        endpoint.checkin(forced, 0);
+        // A request that may use HTTP/2 passes over a connection on which that was not offered.
+        let taken = [UpstreamProtocol::Auto, UpstreamProtocol::Auto, UpstreamProtocol::Http1]
+            .map(|protocol| endpoint.checkout(&mut cx, protocol).map(|conn| conn.is_http1_forced));
+        assert_eq!(taken, [Some(false), None, Some(true)]);
     }
 }
