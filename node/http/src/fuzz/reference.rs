@@ -206,6 +206,7 @@ pub(crate) fn check_request(head: &Head, sent: &[Header]) {
         (name.clone(), if name.starts_with(b":") { value.clone() } else { value.trim_ascii().to_vec() })
     };
     let sent: &[Header] = &sent.iter().map(trim).collect::<Vec<_>>();
+    assert_eq!(build_padded(sent, b" \t"), build_padded(sent, b""), "whitespace around values matters");
     let values = |wanted: &'static [u8]| {
         sent.iter().filter(move |(name, _)| name == wanted).map(|(_, value)| value.as_slice())
     };
@@ -232,4 +233,16 @@ pub(crate) fn check_request(head: &Head, sent: &[Header]) {
     assert_eq!(parsed.parse_request(&text, usize::MAX), Ok(Some(text.len())), "{}", text.escape_ascii());
     assert_eq!((parsed.method(), parsed.path_and_query()), (head.method(), head.path_and_query()));
     assert_eq!(headers_of(&parsed), headers_of(head));
+}
+
+/// Returns the headers of a request that is built with `padding` around each regular value; `None` if it is rejected.
+fn build_padded(sent: &[Header], padding: &[u8]) -> Option<Vec<Header>> {
+    let (mut head, mut cookies) = (Head::default(), Vec::new());
+    let mut builder = crate::head::builder::HeadBuilder::new(&mut head, &mut cookies, usize::MAX);
+    for (name, value) in sent {
+        let padding = if name.starts_with(b":") { &[][..] } else { padding };
+        builder.push_header(name, &[padding, &value[..], padding].concat());
+    }
+    builder.finish(false).ok()?;
+    Some(headers_of(&head))
 }
