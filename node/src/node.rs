@@ -657,7 +657,10 @@ impl Node {
         let observer = balancers.clone();
         let routes_to: RoutesTo =
             Arc::new(move |balancer, app, port| observer.routes_to(balancer, app, port));
-        tasks.spawn("certificates", certificates::run(replica, config.clone(), routes_to));
+        tasks.spawn(
+            "certificates",
+            certificates::run(replica, config.clone(), routes_to, control.claim_changes.clone()),
+        );
         tasks.spawn("balancer", balancer::run(balancers.clone()));
         tasks.spawn("balancer without a leader", balancer::leaderless::run(balancers.clone()));
         tasks.spawn("checks", balancer::checks::run(balancers.clone(), config));

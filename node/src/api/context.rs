@@ -86,7 +86,7 @@ pub(crate) struct ControlPlane {
     /// Held from the check that a pool keeps a target until the change is committed.
     pub(crate) target_changes: tokio::sync::Mutex<()>,
     /// Held from the check for conflicts between owners until the change is committed.
-    pub(crate) claim_changes: tokio::sync::Mutex<()>,
+    pub(crate) claim_changes: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl ControlPlane {
@@ -100,7 +100,7 @@ impl ControlPlane {
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
             target_changes: tokio::sync::Mutex::default(),
-            claim_changes: tokio::sync::Mutex::default(),
+            claim_changes: Arc::default(),
             replica,
             reports,
         }

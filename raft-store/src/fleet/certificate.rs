@@ -9,7 +9,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::{ApplyResult, Blob, Fleet, LogPosition, Object, OrderChange, Timestamp};
-use crate::{FormatLevel, Rejection, Reply};
+use crate::{Rejection, Reply};
 
 /// Maximum number of certificates in a cluster when they are stored one at a time, with [`CertificateChange::Put`].
 /// Flotilla 0.2 supports no more than this.
@@ -142,12 +142,6 @@ impl Fleet {
             self.certificates
                 .insert(name.clone(), Arc::new(Certificate { since: at.time, ..certificate.clone() }));
             self.orders.remove(name);
-            // Only imports have owners. Version 0.4 keeps the owner, and must replay the log to the same state.
-            if certificate.origin != Origin::Imported
-                && self.cluster.schema_version >= u32::from(FormatLevel::V0_5)
-            {
-                self.teams.remove_owner(&Object::Certificate(name.clone()));
-            }
         }
         let event = match certificates {
             [] => return Ok(()),

@@ -27,12 +27,19 @@ pub(super) struct AcmeClient {
     pub(super) replica: Arc<Replica>,
     config: Arc<Config>,
     routes_to: RoutesTo,
+    /// The API holds this lock from the authorization of an import until it is committed.
+    pub(super) claim_changes: Arc<Mutex<()>>,
     account: Mutex<Option<account::AccountSession>>,
 }
 
 impl AcmeClient {
-    pub(super) fn new(replica: Arc<Replica>, config: Arc<Config>, routes_to: RoutesTo) -> Self {
-        Self { replica, config, routes_to, account: Mutex::default() }
+    pub(super) fn new(
+        replica: Arc<Replica>,
+        config: Arc<Config>,
+        routes_to: RoutesTo,
+        claim_changes: Arc<Mutex<()>>,
+    ) -> Self {
+        Self { replica, config, routes_to, claim_changes, account: Mutex::default() }
     }
 
     /// Reads the cluster secret that `name` refers to if it has the form `secret:NAME`, and otherwise a local file: the
@@ -58,7 +65,11 @@ impl AcmeClient {
 }
 
 pub(super) async fn propose(replica: &Replica, change: CertificateChange) -> anyhow::Result<()> {
-    match replica.propose(None, Change::Certificate(change)).await {
+    propose_change(replica, Change::Certificate(change)).await
+}
+
+pub(super) async fn propose_change(replica: &Replica, change: Change) -> anyhow::Result<()> {
+    match replica.propose(None, change).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => anyhow::bail!("{rejection}"),
         Err(error) => anyhow::bail!("{error}"),

@@ -351,15 +351,11 @@ pub(super) mod tests {
     #[test]
     fn a_certificate_that_replaces_the_import_of_a_team_serves_the_next_owner_of_its_host() {
         use crate::security::teams::fixture::{TestFleet, put_certificate};
-        for level in [3, 4] {
-            let (mut fixture, host) = (TestFleet::with_teams(), "a.shop.test");
-            fixture.0.fleet.cluster.schema_version = level;
-            for (team, origin) in [(Some("shop"), Origin::Imported), (None, Origin::Ordered)] {
-                fixture.write(team, put_certificate(host, host, origin)).unwrap();
-                let found = certificate(&fixture.0.fleet, &app("web"), host, Origin::Ordered);
-                assert_eq!(found.is_some(), team.is_none());
-            }
-            assert_eq!(is_foreign(&fixture.0.fleet.teams, None, host), level < 4);
+        let (mut fixture, host) = (TestFleet::with_teams(), "a.shop.test");
+        for (team, origin) in [(Some("shop"), Origin::Imported), (None, Origin::Ordered)] {
+            fixture.write(team, put_certificate(host, host, origin)).unwrap();
+            let found = certificate(&fixture.0.fleet, &app("web"), host, Origin::Ordered);
+            assert_eq!(found.is_some(), team.is_none());
         }
     }
 

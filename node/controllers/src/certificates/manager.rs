@@ -9,9 +9,12 @@ use std::{
 };
 
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Certificate, CertificateChange, Fleet, Issuer, OrderChange, Origin};
+use flotilla_raft_store::{
+    Certificate, CertificateChange, Change, Fleet, Issuer, Object, OrderChange, Origin, TeamChange,
+};
 use imbl::{OrdMap, ordmap::DiffItem};
 use tokio::{
+    sync::Mutex,
     task::{JoinError, JoinSet},
     time::{Instant, sleep},
 };
@@ -22,7 +25,7 @@ use super::{
     acme::{self, AcmeClient, RenewalInfo},
     desired::{self, DesiredCertificates},
     internal,
-    plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, plan},
+    plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, former_owner, plan},
     timestamp,
 };
 use crate::{config::Config, host::clock, raft::replica::Replica, security::app_certificates::host_of_name};
@@ -48,7 +51,12 @@ const ALL_TASKS_MAX: usize = 250;
 const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
 
 /// Runs the certificate manager. The task runs on every node, but is active only on the leader.
-pub async fn run(replica: Arc<Replica>, config: Arc<Config>, routes_to: RoutesTo) -> anyhow::Result<()> {
+pub async fn run(
+    replica: Arc<Replica>,
+    config: Arc<Config>,
+    routes_to: RoutesTo,
+    claim_changes: Arc<Mutex<()>>,
+) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut interval = tokio::time::interval(INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -71,7 +79,13 @@ pub async fn run(replica: Arc<Replica>, config: Arc<Config>, routes_to: RoutesTo
             (None, _) => None,
             (Some(term), Some(manager)) if manager.term == term => Some(manager),
             (Some(term), _) => {
-                Some(Manager::new(term, AcmeClient::new(replica.clone(), config.clone(), routes_to.clone())))
+                let client = AcmeClient::new(
+                    replica.clone(),
+                    config.clone(),
+                    routes_to.clone(),
+                    claim_changes.clone(),
+                );
+                Some(Manager::new(term, client))
             }
         };
         let started = Instant::now();
@@ -126,6 +140,7 @@ enum Task {
     Order(String),
     Forget(String),
     Remove(String),
+    Release(String),
     RequestRenewalInfo(String),
     Sign(Vec<SigningJob>),
     UpdateContact,
@@ -212,6 +227,7 @@ impl Manager {
                 Step::Order(host) => self.start(Task::Order(host)),
                 Step::Forget(host) => self.start(Task::Forget(host)),
                 Step::Remove(name) => self.start(Task::Remove(name)),
+                Step::Release(name) => self.start(Task::Release(name)),
             }
         }
         if !jobs.is_empty() {
@@ -235,7 +251,11 @@ impl Manager {
     /// that work is already running. A skipped task is planned again in the next pass.
     fn start(&mut self, task: Task) {
         let key = match &task {
-            Task::Order(name) | Task::Forget(name) | Task::Remove(name) | Task::RequestRenewalInfo(name) => {
+            Task::Order(name)
+            | Task::Forget(name)
+            | Task::Remove(name)
+            | Task::Release(name)
+            | Task::RequestRenewalInfo(name) => {
                 if self.free_slots == 0 {
                     return;
                 }
@@ -325,6 +345,7 @@ impl Task {
                 acme::propose(replica, CertificateChange::Order(OrderChange::Forget { host })).await
             }
             Self::Remove(name) => acme::propose(replica, CertificateChange::Remove { name }).await,
+            Self::Release(name) => release(client, name).await,
         };
         if let Err(error) = result {
             warn!(error = format!("{error:#}"), "failed to update the fleet's certificates");
@@ -333,6 +354,14 @@ impl Task {
         }
         None
     }
+}
+
+async fn release(client: &AcmeClient, name: String) -> anyhow::Result<()> {
+    // Without the lock, an import that the team makes in the meantime would lose its owner.
+    let (_claims, fleet) = (client.claim_changes.lock().await, client.replica.fleet());
+    let Some(team) = former_owner(&fleet, &name) else { return Ok(()) };
+    let change = TeamChange::Release { name: team.to_owned(), objects: [Object::Certificate(name)].into() };
+    acme::propose_change(&client.replica, Change::Team(change)).await
 }
 
 #[cfg(test)]

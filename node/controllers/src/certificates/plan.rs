@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use flotilla_proxy::certificate::select::Fit;
-use flotilla_raft_store::{Fleet, Order, Origin, Timestamp};
+use flotilla_raft_store::{Fleet, Object, Order, Origin, Timestamp};
 use flotilla_spec::ChallengeKind;
 
 use super::{
@@ -61,6 +61,8 @@ pub(super) enum Step {
     Forget(String),
     /// Remove this certificate, which no app needs any more.
     Remove(String),
+    /// Take this certificate from the team whose import it has replaced.
+    Release(String),
 }
 
 /// A certificate that the internal CA is to sign.
@@ -137,7 +139,18 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
     let forgotten = abandoned.chain(unneeded).cloned().map(Step::Forget);
     let removed = validities.iter().filter(|(name, validity)| inputs.is_unneeded(name, validity));
     let removed = removed.map(|(name, _)| Step::Remove(name.clone()));
-    due.into_iter().map(|(_, step)| step).chain(forgotten).chain(removed).collect()
+    let released = fleet.teams.objects().filter_map(|(object, _)| {
+        let Object::Certificate(name) = object else { return None };
+        former_owner(fleet, name).map(|_| Step::Release(name.clone()))
+    });
+    released.chain(due.into_iter().map(|(_, step)| step)).chain(forgotten).chain(removed).collect()
+}
+
+/// Returns the team that is still the owner of a certificate which is no import. The state machine cannot drop it when
+/// it replaces the import, because version 0.4 must replay the log to the same state.
+pub(super) fn former_owner<'a>(fleet: &'a Fleet, name: &str) -> Option<&'a str> {
+    fleet.certificates.get(name).filter(|certificate| certificate.origin != Origin::Imported)?;
+    fleet.teams.team_of(&Object::Certificate(name.to_owned()))
 }
 
 impl PlanInputs<'_> {

@@ -88,6 +88,7 @@ impl Case {
             Step::Sign(signing) => format!("sign {}", signing.name),
             Step::Forget(host) => format!("forget {host}"),
             Step::Remove(name) => format!("remove {name}"),
+            Step::Release(name) => format!("release {name}"),
         });
         assert_eq!(steps.collect::<Vec<_>>().join(", "), expected);
         self
@@ -362,5 +363,16 @@ fn the_import_of_a_team_replaces_an_order_only_for_its_apps_and_those_of_grantee
             teams.write(None, fixture::put_certificate(&name, HOST, Origin::Ordered)).unwrap();
             assert_eq!(served(&teams.0.fleet) == import, gets_import, "{import} for {team:?}");
         }
+    }
+}
+
+#[test]
+fn a_team_owns_no_certificate_that_has_replaced_its_import() {
+    let (mut teams, host) = (TestFleet::with_teams(), "a.shop.test");
+    for (team, origin, expected) in
+        [(Some("shop"), Origin::Imported, ""), (None, Origin::Ordered, "release a.shop.test")]
+    {
+        teams.write(team, fixture::put_certificate(host, host, origin)).unwrap();
+        Case { fleet: teams.0.fleet.clone(), ..Case::default() }.on_day(1, expected);
     }
 }
