@@ -30,7 +30,7 @@ pub use denial::Denial;
 use grants::check_grants;
 pub use keys::split_owner;
 pub use permits::TeamPermits;
-pub use scope::{Scope, check_new_owners};
+pub use scope::{Scope, check_new_owners, new_uses_of_teams};
 pub use visibility::Visibility;
 
 /// Returns the limits that the proxy enforces on each team's apps: the networks that they may connect to, their

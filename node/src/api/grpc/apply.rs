@@ -26,7 +26,7 @@ use crate::{
     },
     error::{ApiError, rejected},
     raft::replica::Replica,
-    security::teams::{Scope, lost_traffic},
+    security::teams::{Scope, lost_traffic, new_uses_of_teams},
 };
 
 /// One new export settles all of them.
@@ -69,7 +69,7 @@ fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Sta
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
     let action =
         format!("change {}", specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>().join(", "));
-    let authorized = caller.authorize(&action, |scope, fleet| scope.check_specs(fleet, &specs))?;
+    let authorized = caller.authorize(&action, |scope, fleet| scope.check_apply(fleet, &specs))?;
     let fleet = &authorized.fleet;
     specs.iter().try_for_each(|spec| secrets::check_secrets(fleet, spec))?;
     specs.iter().try_for_each(|spec| certificates::check_app(&caller.credentials, fleet, spec))?;
@@ -84,7 +84,7 @@ pub(super) fn plan(
     let changes = parse_changes(request.apps)?;
     let fleet = caller.fleet();
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
-    scope.check_specs(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
+    scope.check_apply(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
     let apps = place_all(&caller.control, &fleet, changes)?;
     // Dry run: apply the change to a copy of the fleet state.
     let mut after = (*fleet).clone();
@@ -136,6 +136,8 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
     }
     warnings
         .extend(export_warnings(before, after, apps, has_balancer).into_iter().take(BALANCER_WARNINGS_MAX));
+    let uses = apps.iter().flat_map(|app| new_uses_of_teams(before, after, app));
+    warnings.extend(uses.take(TRAFFIC_WARNINGS_MAX));
     let overridden = apps.iter().filter(|app| {
         before.apps.get(**app).zip(after.apps.get(**app)).is_some_and(|(old, new)| {
             new.scale.is_some_and(|scale| scale.by == ScaledBy::User)

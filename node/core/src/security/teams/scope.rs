@@ -1,12 +1,13 @@
 //! Authorizes changes to apps: which apps an API caller may change, and which specs it may apply.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
-use flotilla_spec::{AppName, AppSpec, Resource};
+use flotilla_spec::{AppName, AppSpec, Certificate, Resource, certificate_names};
 
 use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
-use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
+use crate::security::{Caller, Principal, app_certificates::served_hosts, oidc_users::is_oidc_user};
 
 /// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
 /// unrestricted.
@@ -115,6 +116,13 @@ impl Scope {
         Ok(())
     }
 
+    /// Like [`Self::check_specs`], for specs that the caller has written rather than taken from a history or a backup.
+    pub fn check_apply(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
+        self.check_specs(fleet, specs)?;
+        let has_team = |spec: &AppSpec| self.team.is_some() || fleet.teams.team_of_app(&spec.name).is_some();
+        specs.iter().filter(|spec| !has_team(spec)).try_for_each(|spec| check_imports_of_teams(fleet, spec))
+    }
+
     /// Checks that the caller may return an app to an earlier version.
     pub fn check_rollback(&self, fleet: &Fleet, earlier: &HistoryEntry) -> Result<(), Denial> {
         let name = &earlier.spec.name;
@@ -123,7 +131,7 @@ impl Scope {
         check_new_owners(fleet, &earlier.spec, |object, owner| {
             fleet.teams.team_of_app(name).is_some()
                 || owner.since < earlier.generation.0
-                || fleet.apps.get(name).is_some_and(|app| keys_of(&app.spec).any(|used| used == *object))
+                || is_used(fleet, name, object)
         })
     }
 }
@@ -142,6 +150,47 @@ pub fn check_new_owners(
         )),
         Some(_) | None => Ok(()),
     })
+}
+
+/// Warns of each secret or certificate of a team that an app without a team has begun to use. Names are unique in the
+/// fleet, so the app may have meant another one.
+pub fn new_uses_of_teams(before: &Fleet, after: &Fleet, app: &AppName) -> BTreeSet<String> {
+    let stored = after.apps.get(app).filter(|_| after.teams.team_of_app(app).is_none());
+    let keys = stored.into_iter().flat_map(|stored| keys_of(&stored.spec));
+    let warning = |object: Object| {
+        let team = after.teams.team_of(&object).filter(|_| !is_used(before, app, &object))?;
+        Some(format!("app {app} uses {object} of team {team}, whose members can replace it"))
+    };
+    keys.filter_map(warning).collect()
+}
+
+/// Rejects a new use of a team's import by an app without a team, if it covers none of the listener's hosts. The app has
+/// then meant a file on the nodes, which the import hides.
+fn check_imports_of_teams(fleet: &Fleet, spec: &AppSpec) -> Result<(), Denial> {
+    for listen in &spec.listen {
+        for certificate in listen.tls.iter().flat_map(|tls| &tls.certificate) {
+            let Certificate::Named(written) = certificate else { continue };
+            let stored = certificate_names(written).find_map(|name| fleet.certificates.get_key_value(name));
+            let Some((name, stored)) = stored else { continue };
+            let object = Object::Certificate(name.clone());
+            if let Some(team) = fleet.teams.team_of(&object)
+                && !is_used(fleet, &spec.name, &object)
+                && let hosts @ [_, ..] = served_hosts(spec, listen).as_slice()
+                && CertificateInfo::of(&stored.chain)
+                    .is_some_and(|info| !hosts.iter().any(|host| info.covers(host)))
+            {
+                return Err(Denial::conflict(
+                    format!("{object} belongs to team {team}, and covers no host of app {}", spec.name),
+                    "to use a file on the nodes, write its path: `{ cert = \"...\", key = \"...\" }`",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_used(fleet: &Fleet, app: &AppName, object: &Object) -> bool {
+    fleet.apps.get(app).is_some_and(|app| keys_of(&app.spec).any(|used| used == *object))
 }
 
 fn keys_of(spec: &AppSpec) -> impl Iterator<Item = Object> {

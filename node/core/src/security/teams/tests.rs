@@ -25,7 +25,7 @@ impl TestFleet {
     #[track_caller]
     fn check(&self, scope: &Scope, fields: Value, expected: &str) {
         let spec = spec("shop-new", fields);
-        check(scope.check_specs(&self.0.fleet, &[&spec]), expected);
+        check(scope.check_apply(&self.0.fleet, &[&spec]), expected);
     }
 }
 
@@ -623,4 +623,30 @@ fn a_team_cannot_name_a_host_that_the_default_app_routes() {
     fixture.deploy(None, spec("rest", route(json!({ "match": { "host": ["pay.shop.test"] } }))));
     fixture.check(&team("shop"), http_listener(80, &["pay.shop.test"]), "cannot use");
     fixture.check(&team("shop"), http_listener(80, &["*.shop.test"]), "");
+}
+
+#[test]
+fn no_app_without_a_team_begins_to_use_a_key_of_a_team_unnoticed() {
+    let has_key = |(kind, fields): &&ResourceUse| {
+        fields("bank").to_string().contains("secret:")
+            || kind.ends_with(" certificate")
+            || kind.ends_with(" identity")
+    };
+    for (kind, fields) in USES.iter().filter(has_key) {
+        let mut fixture = TestFleet::with_teams();
+        for (owner, count) in [("nobody", 0), ("bank", 1), ("bank", 0)] {
+            let before = Fleet::clone(&fixture.0.fleet);
+            fixture.deploy(None, spec("web", fields(owner)));
+            assert_eq!(new_uses_of_teams(&before, &fixture.0.fleet, &app("web")).len(), count, "{kind}");
+        }
+    }
+    let (mut fixture, serves) =
+        (TestFleet::with_teams(), |name: &str| https(&json!({ "certificate": [name] })));
+    for (name, expected) in
+        [("shop", ""), ("nobody", ""), ("bank", "covers no host"), ("bank.pem", "covers no host")]
+    {
+        fixture.check(&Scope::default(), serves(name), expected);
+    }
+    fixture.deploy(None, spec("shop-new", serves("bank")));
+    fixture.check(&Scope::default(), serves("bank"), "");
 }
