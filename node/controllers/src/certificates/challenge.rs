@@ -84,19 +84,28 @@ pub(crate) fn waiting_listeners_of<'a>(
 }
 
 /// Returns the extra listeners that `node` must open for ACME challenges of the type `kind`. None is needed if an app
-/// already listens on the challenge port, because the proxy responds to challenges on every app's ports.
+/// already serves the challenge port, because the proxy responds to challenges on every app's ports.
 pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
     let Some(port) = fleet.issuer.as_ref().and_then(|issuer| port_of(&issuer.settings, kind)) else {
         return Vec::new();
     };
     let waiting = waiting_listeners(fleet, node).into_iter().filter(|waiting| waiting.kind == kind);
     // Apps that share a port have the same settings there.
-    let by_address: BTreeMap<_, _> =
+    let mut by_address: BTreeMap<_, _> =
         waiting.map(|waiting| (waiting.listen.address, waiting.listen)).collect();
     let mut pending = fleet.orders.values().filter_map(|order| order.open.as_ref()?.proof.as_ref());
     let is_needed = !by_address.is_empty() || pending.any(|challenge| challenge.kind == kind);
-    if !is_needed || is_port_in_use(fleet, node, port) {
+    if !is_needed {
         return Vec::new();
+    }
+    for (desired, listen) in bound_listeners(fleet, node, port) {
+        // A prepared app has bound the port, but accepts no connections until it is ready.
+        let can_share =
+            listen.protocol == Protocol::Http && listen.tls.is_some() == (kind == ChallengeKind::Tls);
+        if desired == Desired::Serve || !can_share {
+            return Vec::new();
+        }
+        by_address.insert(listen.address, listen);
     }
     if by_address.is_empty() {
         return vec![default_listener(fleet, port)];
@@ -131,20 +140,20 @@ fn default_listener(fleet: &Fleet, port: u16) -> Listen {
     }
 }
 
-/// Whether an app listens on this TCP port on `node`. An app that is waiting for a certificate has not opened its ports
-/// yet.
-fn is_port_in_use(fleet: &Fleet, node: NodeId, port: u16) -> bool {
-    let mut assignments = fleet.assignments.get(&node).into_iter().flatten();
-    assignments.any(|(key, assignment)| match assignment.desired {
-        Desired::Prepare | Desired::Serve => {
-            assignment.ports.contains(&port)
-                && fleet.generations.get(key).is_some_and(|generation| {
-                    let mut ports = generation.spec.listen.iter().zip(&assignment.ports);
-                    ports.any(|(listen, assigned)| *assigned == port && listen.protocol != Protocol::Udp)
-                        && desired::blocking_host(fleet, node, key).is_none()
-                })
-        }
-        Desired::Drain | Desired::Remove => false,
+/// Returns the listeners of the prepared and serving apps on this TCP port of `node`. An app that is waiting for a
+/// certificate has not bound its ports yet.
+fn bound_listeners(fleet: &Fleet, node: NodeId, port: u16) -> impl Iterator<Item = (Desired, &Listen)> {
+    let assignments = fleet.assignments.get(&node).into_iter().flatten();
+    let bound = assignments.filter(move |(key, assignment)| {
+        matches!(assignment.desired, Desired::Prepare | Desired::Serve)
+            && assignment.ports.contains(&port)
+            && desired::blocking_host(fleet, node, key).is_none()
+    });
+    bound.flat_map(move |(key, assignment)| {
+        let all = fleet.generations.get(key).into_iter().flat_map(|generation| &generation.spec.listen);
+        all.zip(&assignment.ports)
+            .filter(move |(listen, assigned)| **assigned == port && listen.protocol != Protocol::Udp)
+            .map(move |(listen, _)| (assignment.desired, listen))
     })
 }
 

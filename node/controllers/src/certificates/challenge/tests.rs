@@ -75,7 +75,23 @@ fn challenge_ports_of_a_waiting_app_use_its_settings_until_the_certificate_is_is
     check(&fleet, NODE, &["80 Require [10.0.0.9/32]", "443 Require [10.0.0.8/32]"]);
     check(&fleet, NodeId(2), &["80 Accept [10.0.0.8/32]"]);
     issue(&mut fleet);
+    fleet.orders.clear();
     check(&fleet, NODE, &[]);
+}
+
+#[test]
+fn an_app_that_is_not_ready_does_not_keep_a_challenge_port_closed() {
+    for (listen, desired, expected) in [
+        (HTTP, Desired::Prepare, &["80 Require [10.0.0.9/32]", "443 Off []"][..]),
+        (HTTP, Desired::Serve, &["443 Off []"]),
+        // The challenge listener would keep this app from binding the port.
+        ("\"tcp:80\"", Desired::Prepare, &["443 Off []"]),
+    ] {
+        let (mut fleet, _) = fleet_with_waiting_app(&[HTTPS]);
+        assign(&mut fleet, "other", &[listen], desired);
+        open_order(&mut fleet, ChallengeKind::Http);
+        check(&fleet, NODE, expected);
+    }
 }
 
 #[test]
