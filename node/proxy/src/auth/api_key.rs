@@ -43,7 +43,8 @@ fn parse(content: &[u8]) -> Result<Digests, String> {
     let text = String::from_utf8_lossy(content);
     let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim).zip(1_usize..);
     lines
-        .filter(|(line, _)| !line.is_empty() && !line.starts_with('#'))
+        // The `[` or `---` of a JSON or YAML file would be a key that anyone can guess.
+        .filter(|(line, _)| !line.bytes().all(|byte| b"[]{}-".contains(&byte)) && !line.starts_with('#'))
         .map(|(key, number)| match key.bytes().all(|byte| byte.is_ascii_graphic()) {
             true => Ok(digest(key)),
             false => Err(format!(":{number}: an API key must be visible ASCII without spaces")),
@@ -65,6 +66,7 @@ mod tests {
         assert_eq!(keys, Digests::from([digest("one"), digest("two")]));
         assert_eq!(parse(b"# all revoked\n"), Ok(Digests::new()));
         assert_eq!(parse(b"\n"), Ok(Digests::new()));
+        assert_eq!(parse(b"---\n[\n]\n"), Ok(Digests::new()));
         assert_eq!(
             parse(b"one\ntwo three").unwrap_err(),
             ":2: an API key must be visible ASCII without spaces"
