@@ -25,10 +25,15 @@ const REPLY_503: &str = "(call $reply (i32.const 503) (i32.const 0) (i32.const 0
 async fn no_chain_of_passive_filters_changes_caching_or_ejection() {
     let good =
         responding_with("HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\ncontent-length: 2\r\n\r\nhi").await;
-    for first in ["", STREAMS, PAUSES] {
+    // A filter that fails open is passive too, whatever it has announced.
+    let fails = set_header_callback("response", "content-length", "1")
+        + &STREAMS.replace("i32.const 0", "unreachable");
+    for first in ["", STREAMS, PAUSES, &fails] {
         for second in [STREAMS, PAUSES] {
-            let filters =
-                vec![filter("a", first, FilterFailure::Closed), filter("b", second, FilterFailure::Closed)];
+            let filters = vec![
+                filter("a", first, if first == fails { FilterFailure::Open } else { FilterFailure::Closed }),
+                filter("b", second, FilterFailure::Closed),
+            ];
             let (_proxy, listen) = serve_http_app(&good, |app| {
                 (app.filters, app.cache) = (filters.clone(), Some(Default::default()))
             })
