@@ -181,6 +181,8 @@ pub(crate) struct Compressor {
     encoder: Encoder,
     /// Number of bytes of the compressor's output that have already been sent.
     sent: usize,
+    /// The same for the whole body.
+    pub(crate) sent_total: u64,
     /// Whether the compressor has flushed all body bytes received so far to its output.
     is_flushed: bool,
     is_done: bool,
@@ -196,6 +198,7 @@ impl Compressor {
         Compressor {
             encoder: Encoder::new(coding, config.level),
             sent: 0,
+            sent_total: 0,
             is_flushed: true,
             is_done: false,
             source_error: None,
@@ -268,6 +271,7 @@ impl<S: BodySource> BodySource for CompressedBody<'_, S> {
 
     fn consume(&mut self, n: usize) {
         self.compressor.sent += n;
+        self.compressor.sent_total += n as u64;
     }
 
     fn is_end(&self) -> bool {

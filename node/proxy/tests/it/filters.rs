@@ -884,3 +884,19 @@ async fn a_header_callback_that_returns_2_continues() {
     let (_proxy, listen) = start_with_filter(&origin, returns).await;
     assert_eq!(get(&mut connect(listen).await, "/").await.0, 200);
 }
+
+#[tokio::test]
+async fn the_log_has_the_size_of_a_compressed_body_without_the_head() {
+    let origin =
+        responding_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 2\r\n\r\nhi").await;
+    let (proxy, listen) = serve_http_app(&origin, |app| {
+        app.compression.insert(Default::default()).bytes_min = 0;
+    })
+    .await;
+    let mut log = proxy.watch_log("web");
+    let request = TestRequest::get("/").with_headers(&[("accept-encoding", "gzip")]);
+    let response = send_request(BOTH_VERSIONS[1], listen, request).await;
+    assert_eq!(response.header_values("content-encoding"), ["gzip"]);
+    let (_, batch) = tokio::time::timeout(TIMEOUT, log.next()).await.unwrap().unwrap();
+    assert_eq!(batch.records().map(|record| record.sent()).next(), Some(response.body.len() as u64));
+}

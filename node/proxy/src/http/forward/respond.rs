@@ -333,7 +333,7 @@ pub(super) fn stream_body<C: Downstream>(
         })
         .await;
         let BodyCopy { compressor, state, upstream_response, .. } = transfer;
-        let RequestBuffers { upload, download, response_writer, .. } = bufs;
+        let RequestBuffers { upload, download, .. } = bufs;
         let read_buf = &mut connection.read_buf;
         let chain = exchange.filter_chain.as_deref().filter(|_| filters_body);
         // A filter can end the body too.
@@ -351,7 +351,7 @@ pub(super) fn stream_body<C: Downstream>(
         }
         metrics.request_bytes.add(upload.bytes() - uploaded);
         exchange.ends_at_first_byte |= !state.has_waited;
-        let compressed = compressor.map(|_| response_writer.bytes_written());
+        let compressed = compressor.map(|it| it.sent_total);
         record_body(exchange, (upload.bytes(), download.bytes()), compressed, abort.as_ref());
         if let Some(close) = abort {
             let has_ended = state.is_grpc && matches!(close, CloseAction::ResetAfterDelivery);
@@ -380,8 +380,8 @@ fn record_grpc_status(exchange: &mut Exchange, status: Option<u32>) {
     exchange.log_record.iter_mut().for_each(|log_record| log_record.set_grpc_status(status));
 }
 
-/// Counts and logs the end of a response, given the bytes that were read of both bodies. The `compressed` size is known
-/// only as a total that includes the head. `abort` is `None` for a complete response.
+/// Counts and logs the end of a response, given the bytes that were read of both bodies. `compressed` is the size of the
+/// response body as sent. `abort` is `None` for a complete response.
 #[inline]
 pub(super) fn record_body(
     exchange: &mut Exchange,

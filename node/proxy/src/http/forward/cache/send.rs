@@ -276,7 +276,7 @@ pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
     if let (true, Some(stats)) = (is_truncated, &worker_config.stats) {
         stats.record_reset();
     }
-    record_body(exchange, (0, body.bytes), compressor.map(|_| writer.bytes_written()), abort.as_ref());
+    record_body(exchange, (0, body.bytes), compressor.map(|it| it.sent_total), abort.as_ref());
     match abort {
         Some(close) => KeepAlive::Close(close),
         None if plan.reuse_downstream => KeepAlive::Reuse,
