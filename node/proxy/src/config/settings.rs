@@ -69,10 +69,10 @@ impl AppSettings {
         std::iter::once(&self.access).chain(self.policies().map(|policy| &policy.access))
     }
 
-    /// Whether a response varies on a header that a login, forward auth or a claim fills.
-    pub(crate) fn varies_on_identity(&self, response: &Head) -> bool {
+    /// Whether a response varies on a header that a login, forward auth or a claim fills, or on one of `others`.
+    pub(crate) fn varies_on_identity(&self, response: &Head, others: &[String]) -> bool {
         let is_identity = |name: &[u8]| {
-            let of_access = self.access_configs().flat_map(headers_set_by);
+            let of_access = self.access_configs().flat_map(headers_set_by).chain(others);
             self.identity_headers.iter().chain(of_access).any(|it| it.as_bytes().eq_ignore_ascii_case(name))
         };
         response.get_all_named(b"vary").flat_map(tokens).any(is_identity)

@@ -108,6 +108,8 @@ pub(super) struct RequestPolicyState {
     origin: Option<Box<[u8]>>,
     /// The claims of the request's verified JWT, or else of its OpenID Connect session.
     pub(super) claims: Option<Claims>,
+    /// The names of the request headers that `ext_authz` has set or removed.
+    pub(super) authz_headers: Vec<String>,
     rate_limit_headers: RateLimitHeaders,
     /// The `Host` of a mirrored request, if the route's own pool has replaced it.
     mirror_host: Option<String>,

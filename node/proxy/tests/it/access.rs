@@ -623,6 +623,8 @@ async fn ext_authz_authorizes_requests_over_grpc() {
         };
         app.pools.insert("authz".to_owned(), grpc);
         app.access.grpc = Some(GrpcAuthConfig { pool: "authz".to_owned(), timeout: TIMEOUT });
+        app.routes.push(crate::route::route("all", "/"));
+        app.routes[0].response_headers.set.push(("vary".to_owned(), "X-User".to_owned()));
     })
     .await;
     let mut client = connect(listen).await;
@@ -633,6 +635,7 @@ async fn ext_authz_authorizes_requests_over_grpc() {
         assert_eq!((status, header_value(&forwarded, "x-user")), (200, Some("ann")), "{forwarded}");
         assert!(!forwarded.contains("root") && forwarded.starts_with("GET /a HTTP/1.1\r\n"), "{forwarded}");
         assert!(head.contains("set-cookie: a=1\r\nset-cookie: b=2\r\n"), "{head}");
+        assert_eq!(header_value(&head, "vary"), Some("X-User, Authorization, Cookie"));
         let (status, head, body) = get_with_headers(&mut client, "").await;
         assert_eq!((status, body.as_str()), (451, "not here"));
         assert!(!head.contains("set-cookie"), "that was for another response: {head}");

@@ -210,12 +210,16 @@ pub(super) async fn authorize<C: Downstream>(
     head.set_content_length(message.len() as u64);
     let auth_request = AuthRequest { pool, head: &mut head, body: &message, is_idempotent: true };
     let auth_response = send_auth_request(connection, worker_config, bufs, auth_request).await?;
-    let RequestBuffers { request, response, auth_headers, .. } = bufs;
+    let RequestBuffers { request, response, auth_headers, policy_state, .. } = bufs;
     if response.status() != 200 || headers::grpc_status(response, &auth_response.trailers) != Some(0) {
         return Err(ProxyError::Upstream("the ext_authz call failed\n"));
     }
     let verdict =
         decode_message(&auth_response.body).ok_or(ProxyError::Upstream("malformed ext_authz response\n"))?;
+    if let Some(ok) = &verdict.ok {
+        let set = ok.headers.iter().filter_map(|option| Some(&option.header.as_ref()?.key));
+        policy_state.get_or_insert_default().authz_headers.extend(set.chain(&ok.headers_to_remove).cloned());
+    }
     apply_check_response(verdict, request, auth_headers).map_err(ProxyError::from_response)
 }
 

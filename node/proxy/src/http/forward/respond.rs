@@ -223,7 +223,11 @@ fn write_head<C: Downstream>(
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
     // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
-    if !policy.auth.is_empty() && exchange.worker_config.local.generation.config.varies_on_identity(response)
+    if !policy.auth.is_empty()
+        && exchange.worker_config.local.generation.config.varies_on_identity(
+            response,
+            policy_state.as_ref().map_or(&[], |state| state.authz_headers.as_slice()),
+        )
     {
         add_vary(response, b"Authorization, Cookie");
         auth_headers.make_private(response);
