@@ -5,7 +5,7 @@ use tracing::{debug, info, warn};
 use url::{Url, form_urlencoded};
 
 use crate::{
-    Endpoint, Event, NoSession, RelyingParty, Request, Response,
+    Digest, Endpoint, Event, NoSession, RelyingParty, Request, Response,
     cookie::{LOGIN_SECONDS, LoginCookie},
     provider::{Authorization, LEEWAY_SECONDS, ProviderError},
     seal::random_token,
@@ -87,7 +87,9 @@ impl RelyingParty {
     }
 
     pub(crate) async fn start_login(&self, request: &Request<'_>, return_path: String) -> Response {
-        self.redirect_to_provider(request, LoginState { return_path, ..LoginState::default() }).await
+        let replaces = self.session_of(request).map(|session| session.id).unwrap_or_default();
+        self.redirect_to_provider(request, LoginState { return_path, replaces, ..LoginState::default() })
+            .await
     }
 
     /// Handles the OpenID Connect login callback, and creates the user's session.
@@ -98,14 +100,17 @@ impl RelyingParty {
             return self.failure_page(request, 400, text, &request.local_path(""));
         };
         let back = Response::redirect(format!("{}{}", request.origin, state.return_path));
-        // A reload, the back button, or another tab has signed in meanwhile. The provider would revoke the tokens if it saw
-        // a code again (RFC 6749 §4.1.2).
-        let current = self.live_session_id(request);
-        if current.as_ref().is_some_and(|id| *id != state.replaces) {
+        let current = self.live_session(request);
+        // A reload. The provider would revoke the tokens if it saw a code again (RFC 6749 §4.1.2).
+        if current.as_ref().is_some_and(|it| it.id == self.session_id(request, &state)) {
             return back;
         }
-        if let Err((status, text)) = self.check_authorization_response(request).await {
-            return self.failure_page(request, status, &text, &state.return_path);
+        let has_other_login = current.as_ref().is_some_and(|it| it.id != state.replaces);
+        match self.check_authorization_response(request).await {
+            Ok(()) => {}
+            // A provider may end the forms in other tabs with an error.
+            Err(_) if has_other_login => return back,
+            Err((status, text)) => return self.failure_page(request, status, &text, &state.return_path),
         }
         let cookies = self.cookies(request);
         let is_bound = cookies.login().is_some_and(|login| login.binding == state.binding);
@@ -123,8 +128,10 @@ impl RelyingParty {
                     }
                 };
                 (self.on_event)(Event::Login);
-                if let Some(replaced) = current {
-                    let _logged = self.revoke(["session", &replaced], u64::MAX).await;
+                // The tab that has just signed in as the same user may be loading its page with that cookie.
+                if let Some(replaced) = current.filter(|it| !has_other_login || it.subject != session.subject)
+                {
+                    let _logged = self.revoke(["session", &replaced.id], u64::MAX).await;
                 }
                 for other in others {
                     // A provider may give a user another `sub` for each client id (OpenID Connect Core §8).
@@ -155,11 +162,16 @@ impl RelyingParty {
         }
     }
 
-    /// Returns the id of the OpenID Connect session in the request's cookies; `None` if there is none, or if it has
-    /// expired or was logged out.
-    fn live_session_id(&self, request: &Request<'_>) -> Option<String> {
+    /// Returns the id of the session that a callback creates. After the back button, one state returns with another code.
+    fn session_id(&self, request: &Request<'_>, state: &LoginState) -> String {
+        let code = request.parameter("code").unwrap_or_default();
+        format!("{:x}", Digest::of(&self.settings, &["login", &state.nonce, &code]).0)
+    }
+
+    /// Returns the session in the request's cookies, unless it has expired or was logged out.
+    fn live_session(&self, request: &Request<'_>) -> Option<Session> {
         let session = self.session_of(request).filter(|session| !self.is_logged_out(session))?;
-        (session.validity(&self.settings, request.now) != Validity::Expired).then_some(session.id)
+        (session.validity(&self.settings, request.now) != Validity::Expired).then_some(session)
     }
 
     /// Checks that the OpenID provider's redirect after a login carries an authorization code. The error holds the HTTP
@@ -196,7 +208,7 @@ impl RelyingParty {
         let authorization = self.authorization(request, state)?;
         let tokens = self.provider.exchange_code(authorization, &code, &secret, request.now).await?;
         let lacks_userinfo = tokens.userinfo.is_none();
-        let session = Session::new(state.nonce.clone(), tokens, &self.settings, request.now);
+        let session = Session::new(self.session_id(request, state), tokens, &self.settings, request.now);
         if lacks_userinfo && let Some(name) = session.missing_claim(&self.settings) {
             return Err(ProviderError::Unavailable(format!(
                 "the UserInfo response is unusable, and the ID token lacks the required claim `{name}`"
@@ -239,8 +251,7 @@ impl RelyingParty {
         let binding = cookies.login().map_or_else(random_token, |login| login.binding);
         let cookie = cookies.set_login(&LoginCookie { binding: binding.clone(), completed_at: 0 });
         let (nonce, pkce_verifier) = (random_token(), random_token());
-        let replaces = self.session_of(request).map(|session| session.id).unwrap_or_default();
-        let state = LoginState { nonce, pkce_verifier, binding, replaces, started_at: request.now, ..state };
+        let state = LoginState { nonce, pkce_verifier, binding, started_at: request.now, ..state };
         let sealed = self.sealer(&state_purpose(request)).seal(&state);
         let url =
             async { self.provider.authorization_url(self.authorization(request, &state)?, &sealed).await };

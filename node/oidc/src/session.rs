@@ -30,7 +30,7 @@ const REFRESH_INTERVAL_MAX_SECONDS: u64 = 3_600;
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub(crate) struct Session {
-    /// The OpenID Connect session's random id, which is the nonce of the login that created the session.
+    /// The OpenID Connect session's id, which is a digest of the nonce and the code of its login.
     #[prost(string, tag = "1")]
     pub(crate) id: String,
     #[prost(uint64, tag = "2")]

@@ -38,15 +38,10 @@ impl Browser {
     async fn open(&mut self, mut path: String, user: &str, wrong_nonces: usize) -> (String, u16) {
         for step in 0..10 {
             let (head, _) = self.get(&path, "text/html").await;
-            let Some(url) = header_value(&head, "location") else { return (path, status(&head)) };
-            path = match (parameter(url, "redirect_uri"), parameter(url, "state"), parameter(url, "nonce")) {
-                (Some(uri), Some(state), Some(nonce)) => {
-                    let nonce = if step < wrong_nonces { "wrong" } else { nonce };
-                    format!("{}?state={state}&code={user}.{nonce}", uri.replace("%2F", "/"))
-                }
-                _ => url.to_owned(),
+            let Some(next) = next_path(&head, user, step < wrong_nonces) else {
+                return (path, status(&head));
             };
-            path = path.split_once("web.test").unwrap().1.to_owned();
+            path = next;
         }
         panic!("redirect loop: {path}")
     }
@@ -61,6 +56,19 @@ impl Browser {
         assert_eq!(users[0], users[1], "{page}");
         users.remove(0)
     }
+}
+
+/// Returns the path to which a redirect leads, after signing in as `user` if it leads to the provider.
+fn next_path(head: &str, user: &str, has_wrong_nonce: bool) -> Option<String> {
+    let url = header_value(head, "location")?;
+    let url = match (parameter(url, "redirect_uri"), parameter(url, "state"), parameter(url, "nonce")) {
+        (Some(uri), Some(state), Some(nonce)) => {
+            let nonce = if has_wrong_nonce { "wrong" } else { nonce };
+            format!("{}?state={state}&code={user}.{nonce}", uri.replace("%2F", "/"))
+        }
+        _ => url.to_owned(),
+    };
+    Some(url.split_once("web.test").unwrap().1.to_owned())
 }
 
 fn parameter<'a>(form: &'a str, name: &str) -> Option<&'a str> {
@@ -142,6 +150,14 @@ async fn a_browser_has_one_user_in_the_whole_app() {
             if action == "login" {
                 user = random.pick(&["ann", "bob"]);
                 start = format!("{endpoint}?rd={}", page.replace('%', "%25"));
+                // Someone else signs in first: in another tab, or with the same form before the back button.
+                if let Some(is_same_form) = random.pick(&[None, Some(false), Some(true)]) {
+                    let own = browser.get(&start, "text/html").await.0;
+                    let other =
+                        if is_same_form { own.clone() } else { browser.get(&start, "text/html").await.0 };
+                    assert_eq!(browser.open(next_path(&other, "eve", false).unwrap(), "eve", 0).await.1, 200);
+                    start = next_path(&own, user, false).unwrap();
+                }
             }
             assert_eq!(browser.open(start, user, wrong_nonces).await, (page, 200), "seed {seed}");
             for page in ["/", "/admin"] {
