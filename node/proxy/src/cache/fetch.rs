@@ -166,7 +166,8 @@ impl Lookup<'_> {
     /// one. `known` holds the cached response that an earlier lookup found, if any. It is replaced with the one that is
     /// cached now, because the earlier one may have been purged since.
     pub(crate) fn start(&self, collapse: Collapse, known: &mut Option<Arc<CachedResponse>>) -> Start {
-        let partition = self.policy.app.partition.load_full();
+        let (partition, forbids_storing) =
+            (self.policy.app.partition.load_full(), self.traits().forbids_storing);
         let mut fetches = partition.fetches();
         let resource = partition.peek(self.key);
         *known = resource.and_then(|all| all.select(self.selector, self.request, self.credentials).cloned());
@@ -186,8 +187,8 @@ impl Lookup<'_> {
             selector: Arc::clone(&selector),
             requested_at: self.now,
             joinable_by: match collapse {
-                Collapse::By(vary) => Some(vary),
-                Collapse::Never | Collapse::OnlyJoin => None,
+                Collapse::By(vary) if !forbids_storing => Some(vary),
+                Collapse::By(_) | Collapse::Never | Collapse::OnlyJoin => None,
             },
             purged_tags: Some(Vec::new()),
         });
@@ -310,6 +311,16 @@ impl Fetch {
             resource.variants.retain(|stored| superseded.is_none_or(|old| !Arc::ptr_eq(old, stored)));
             resource.uncacheable_until[self.credentials as usize] = now + UNCACHEABLE_MILLIS;
         });
+    }
+
+    /// Ends a fetch whose response says nothing about those that others get. Collapsing stops only if a request has
+    /// waited in vain, and resumes with the next response that is stored.
+    pub(crate) fn end_unshared(self, now: u64) {
+        // The registration has one receiver.
+        match self.outcome.receiver_count() > 1 {
+            true => self.mark_uncacheable(None, now),
+            false => self.publish(Outcome::Private),
+        }
     }
 
     /// Ends an upstream fetch for the HTTP cache without storing its response, and removes the cached response

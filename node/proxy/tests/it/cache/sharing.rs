@@ -137,3 +137,24 @@ async fn a_client_that_reads_a_hit_slowly_is_not_idle() {
     }
     receive(&mut client, LENGTH - 40 * STEP).await;
 }
+
+#[tokio::test]
+async fn requests_that_cannot_share_a_response_wait_for_each_other_at_most_once() {
+    for (header, has_waited) in [("cache-control: no-store\r\n", false), ("", true)] {
+        let site = Cached::new(|app| app.cache.as_mut().unwrap().lock_timeout = HOUR).await;
+        let headers = [MANUAL, header].concat();
+        let mut first = site.begin("GET /", &headers).await;
+        let (_, mut upstream) = site.target.next_request().await;
+        let _second = site.begin("GET /", &headers).await;
+        if has_waited {
+            site.wait_for_requests(2).await;
+            send(&mut upstream, response("408 Request Timeout", "")).await;
+            assert_eq!(status(&read_response(&mut first).await.0), 408);
+        }
+        let _pending = site.target.next_request().await;
+        let _third = site.begin("GET /", &headers).await;
+        site.target.next_request().await;
+        let _fourth = site.begin("GET /", &headers).await;
+        site.target.next_request().await;
+    }
+}

@@ -346,10 +346,10 @@ impl OwnFetch {
         }
         match status {
             _ if is_server_error(status) && self.stale.is_some() => self.fetch.publish(Outcome::ServerError),
-            _ if self.traits.forbids_storing => self.fetch.publish(Outcome::Private),
+            _ if self.traits.forbids_storing => self.fetch.end_unshared(now),
             304 if self.wants_body => self.fetch.mark_uncacheable(None, now),
             // These depend on the request, and say nothing about the responses that others get.
-            206 | 304 | 400 | 406 | 408 | 412 | 416 | 431 => self.fetch.publish(Outcome::Private),
+            206 | 304 | 400 | 406 | 408 | 412 | 416 | 431 => self.fetch.end_unshared(now),
             // One client's rejection does not supersede the response that is stored for all.
             407 | 428 | 429 | 511 => self.fetch.mark_uncacheable(None, now),
             _ => self.fetch.mark_uncacheable(self.stale.as_ref(), now),
