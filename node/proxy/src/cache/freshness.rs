@@ -172,10 +172,12 @@ pub(crate) fn evaluate(
     }
     let stated_age =
         directives::list(response, b"age").next().and_then(directives::parse_seconds).unwrap_or(0);
-    // `default_ttl` shields a target, so a slow response must not use it up.
+    // Unlike in RFC 9111 §4.2.3, the target's delay is no part of the age: a short lifetime would stop shielding it as
+    // soon as it becomes slow. Some servers take the `Date` when the request arrives.
+    let apparent_age = (arrival.unix_seconds.saturating_sub(date) * 1000).saturating_sub(arrival.delay);
     let initial_age = match explicit.is_none() && lifetime == millis(config.default_ttl) {
         true => stated_age * 1000,
-        false => (arrival.unix_seconds.saturating_sub(date) * 1000).max(stated_age * 1000 + arrival.delay),
+        false => apparent_age.max(stated_age * 1000),
     };
     // `s-maxage` forbids stale responses too, but it is commonly combined with the directives that allow them.
     let allows_stale = !directives.no_cache && !directives.must_revalidate;
@@ -385,6 +387,19 @@ mod tests {
         assert_eq!(windows("s-maxage=5"), [0, 0, 0]);
         assert_eq!(windows("s-maxage=5, stale-while-revalidate=7, stale-if-error=9"), [7, 9, 9]);
         assert_eq!(windows("max-age=5, stale-while-revalidate=7, proxy-revalidate"), [0, 0, 0]);
+    }
+
+    #[test]
+    fn a_slow_response_keeps_its_lifetime_less_its_age() {
+        let (mut head, date) = (Head::default(), parse_date(DATE.as_bytes()).unwrap());
+        let text = format!("HTTP/1.1 200 OK\r\ndate: {DATE}\r\nage: 1\r\ncache-control: s-maxage=2\r\n\r\n");
+        head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
+        for (since_date, delay, age) in [(0, 9_000, Some(1_000)), (9, 9_000, Some(1_000)), (9, 0, None)] {
+            let (config, arrival) =
+                (CacheConfig::default(), Arrival { unix_seconds: date + since_date, delay });
+            let freshness = evaluate(&config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival);
+            assert_eq!(freshness.map(|it| it.initial_age), age, "{since_date} {delay}");
+        }
     }
 
     #[test]
