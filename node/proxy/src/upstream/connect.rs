@@ -535,6 +535,8 @@ impl<'a> Attempts<'a> {
             Some(code) if is_grpc_error(code) => Outcome::Error,
             _ => Outcome::from_status(status),
         };
+        let outcome =
+            if outcome == Outcome::Error && self.pool.is_auth_service { Outcome::Failed } else { outcome };
         self.report(services, picked, outcome)
     }
 

@@ -46,6 +46,8 @@ pub(crate) struct LocalPool {
     pub(crate) tracks_latency: bool,
     /// Whether the app records request outcomes per target.
     pub(crate) has_target_metrics: bool,
+    /// Whether this is an auth service. It has one resource, so any server error is a fault of the endpoint.
+    pub(super) is_auth_service: bool,
     wants_key: bool,
     limits: Option<EndpointLimits>,
     view: RefCell<Rc<EndpointView>>,
@@ -125,6 +127,11 @@ impl LocalPool {
             config: Arc::clone(&pool.config),
             tracks_latency: balance.wants_latency(),
             has_target_metrics: config.metrics >= MetricsDetail::Target,
+            is_auth_service: config.has_auth_service
+                && config.access_configs().any(|access| {
+                    access.forward.as_ref().is_some_and(|it| *it.pool == *pool.name)
+                        || access.grpc.as_ref().is_some_and(|it| *it.pool == *pool.name)
+                }),
             wants_key: balance.wants_key(),
             balance,
             transport: pool.transport.clone(),

@@ -232,3 +232,23 @@ async fn a_response_that_varies_on_the_user_is_private_for_caches_in_front() {
         assert_eq!(header_value(&head, "vary").unwrap(), format!("{name}{more}"));
     }
 }
+
+#[tokio::test]
+async fn an_instance_of_the_service_that_responds_with_500_is_ejected() {
+    let instance = async |status: u16| {
+        let response = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        Origin::respond_once(response, AfterResponse::Close).await
+    };
+    let (origin, proxy, instances) =
+        (head_echo_origin().await, proxy(), [instance(200).await, instance(500).await]);
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    app.pools.insert("auth".to_owned(), pool(&[instances[0].address, instances[1].address]));
+    let (pool, path) = ("auth".to_owned(), "/".to_owned());
+    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+    serve(&proxy, &app).await;
+    let (deadline, mut successes) = (tokio::time::Instant::now() + TIMEOUT, 0);
+    while successes < 30 {
+        assert!(tokio::time::Instant::now() < deadline, "the instance still gets requests");
+        successes = if status(&exchange(listen, "").await.0) == 200 { successes + 1 } else { 0 };
+    }
+}
