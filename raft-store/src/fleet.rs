@@ -72,7 +72,8 @@ pub use security::{
     SECRETS_MAX, Trust, TrustChange, USER_KEYS_MAX, USERS_MAX, User, host_of,
 };
 pub use target::{
-    TARGETS_SET_MAX, TargetOverride, TargetSetting, pools_emptied, same_port_targets, targets_of,
+    TARGETS_SET_MAX, TargetOverride, TargetSetting, all_targets_of, auth_services_of, pools_emptied,
+    same_port_targets, targets_of,
 };
 pub use team::{Object, Owner, Quota, Team, TeamChange, Teams};
 

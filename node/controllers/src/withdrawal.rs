@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId};
-use flotilla_spec::{AppName, AppSpec, Match, PoolSettings};
+use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId, auth_services_of};
+use flotilla_spec::{AppName, AppSpec, Match, PoolSettings, Target};
 
 use crate::cluster::observed::{
     GenerationKey, GenerationReport, Generations, ObservedState, Readiness, Resolution, TargetReport,
@@ -96,6 +96,19 @@ impl<'a> Targets<'a> {
     /// Grades a pool, from worst to best.
     fn grade(&self, pool: &PoolSettings<'_>) -> [bool; 3] {
         [self.has_endpoint(pool), self.works(pool), self.works_and_passes(pool)]
+    }
+
+    /// Grades an auth service: `None` if all its targets are drained, and otherwise whether one of the rest works.
+    fn grade_service(&self, targets: &[Target]) -> Option<bool> {
+        let is_drained =
+            |name: &String| self.app.targets.get(name).is_some_and(|it| it.weight_override() == Some(0));
+        let is_used = |one: &&TargetReport| {
+            one.pool.starts_with(AUTH_POOL_PREFIX)
+                && targets.iter().any(|target| target.address == one.target && target.weight > 0)
+                && !is_drained(&one.target)
+                && (one.addresses.is_empty() || !one.addresses.iter().all(is_drained))
+        };
+        self.reports.iter().filter(is_used).map(|one| one.available > one.failing + one.ejected).max()
     }
 
     /// Returns a pool with traffic that answers no request.
@@ -239,6 +252,9 @@ pub fn emptied_pools<'a>(
         let is_emptied =
             |pool: &PoolSettings<'_>| Targets { app: after, ..before }.grade(pool) < before.grade(pool);
         emptied.extend(generation.spec.pools().filter(is_emptied).map(|pool| pool.name));
+        emptied.extend(auth_services_of(&generation.spec).filter_map(|(name, all)| {
+            (Targets { app: after, ..before }.grade_service(all) < before.grade_service(all)).then_some(name)
+        }));
     }
     emptied.sort_unstable();
     emptied.dedup();

@@ -13,7 +13,7 @@ use std::{
 use flotilla_spec::{AppName, AppSpec, Target};
 
 use super::{App, ApplyResult, Fleet, LogPosition, Timestamp, assignment::stale};
-use crate::{AppChanged, Outcome, Reply};
+use crate::{AppChanged, FormatLevel, Outcome, Reply};
 
 /// Maximum number of targets with manual overrides per app.
 pub const TARGETS_SET_MAX: usize = 1_000;
@@ -59,6 +59,10 @@ impl App {
     /// already have an override, or be an IP address that a host name in the spec may resolve to. The pattern `HOST:*`
     /// is also allowed. It selects the targets on that host whose port is the same as their listener's.
     pub fn may_set_target(&self, target: &str) -> bool {
+        self.has_target(target, all_targets_of(&self.spec))
+    }
+
+    fn has_target<'a>(&self, target: &str, mut listed: impl Iterator<Item = (&'a str, &'a Target)>) -> bool {
         let is_host_name = |entry: &Target| {
             entry.address.parse::<SocketAddr>().is_err() && !entry.address.starts_with("unix:")
         };
@@ -66,8 +70,7 @@ impl App {
             |entry: &Target| is_host_name(entry) && target.parse::<SocketAddr>().is_ok();
         self.targets.contains_key(target)
             || !same_port_targets(&self.spec, target).is_empty()
-            || targets_of(&self.spec)
-                .any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
+            || listed.any(|(_, entry)| entry.address == target || may_resolve_to_target(entry))
     }
 
     /// Returns the operator's overrides of upstream targets (drain state and weight) that apply once the app's spec is
@@ -107,6 +110,20 @@ pub fn targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
     spec.targets.iter().map(|target| ("", target)).chain(named)
 }
 
+/// Returns the targets of each auth service of an app spec, with the name of its table.
+pub fn auth_services_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &[Target])> {
+    spec.route.iter().map(|route| &route.access).chain([&spec.access]).flat_map(|access| {
+        let forward = access.forward.iter().map(|it| ("access.forward", it.targets.as_slice()));
+        forward.chain(access.ext_authz.iter().map(|it| ("access.ext_authz", it.targets.as_slice())))
+    })
+}
+
+/// Like [`targets_of`], followed by the targets of the auth services.
+pub fn all_targets_of(spec: &AppSpec) -> impl Iterator<Item = (&str, &Target)> {
+    let of_services = auth_services_of(spec).flat_map(|(name, all)| all.iter().map(move |one| (name, one)));
+    targets_of(spec).chain(of_services)
+}
+
 /// Expands the pattern `HOST:*` to a set of an app's upstream targets. A target matches if it is on `HOST` and has the
 /// same port number as the listener that forwards to it. Returns an empty set if `pattern` has any other form.
 pub fn same_port_targets<'a>(spec: &'a AppSpec, pattern: &str) -> BTreeSet<&'a str> {
@@ -137,11 +154,9 @@ impl Fleet {
         target: &str,
         change: TargetOverride,
     ) -> ApplyResult {
-        let record = self.live_app(app)?;
-        if !record.may_set_target(target) {
-            return Err(stale("the app has no such target"));
-        }
-        self.store_targets(at, &Arc::clone(&record.spec), target, change)
+        let record = App::clone(self.live_app(app)?);
+        self.set_target_of(at, &record, target, change)
+            .unwrap_or_else(|| Err(stale("the app has no such target")))
     }
 
     pub(super) fn set_serving_target(
@@ -151,9 +166,25 @@ impl Fleet {
         target: &str,
         change: TargetOverride,
     ) -> ApplyResult {
-        let serving = self.with_serving_spec(self.live_app(app)?).filter(|app| app.may_set_target(target));
-        let serving = serving.ok_or_else(|| stale("the serving version has no such target"))?;
-        self.store_targets(at, &serving.spec, target, change)
+        let serving = self.with_serving_spec(self.live_app(app)?);
+        let result = serving.and_then(|serving| self.set_target_of(at, &serving, target, change));
+        result.unwrap_or_else(|| Err(stale("the serving version has no such target")))
+    }
+
+    /// Returns `None` if the app has no such target. For version 0.4, those of auth services do not count.
+    fn set_target_of(
+        &mut self,
+        at: LogPosition,
+        app: &App,
+        target: &str,
+        change: TargetOverride,
+    ) -> Option<ApplyResult> {
+        if app.has_target(target, targets_of(&app.spec)) {
+            return Some(self.store_targets(at, &app.spec, target, change));
+        }
+        (self.supported_level() >= FormatLevel::V0_5 && app.may_set_target(target)).then(|| {
+            self.store_targets(at, &app.spec, target, change).inspect(|_| self.enter_level(FormatLevel::V0_5))
+        })
     }
 
     /// Changes the manual drain or weight override of one upstream target, or of all targets in the app's spec that the

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_api::v1;
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase};
-use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, TargetSetting, targets_of};
+use flotilla_raft_store::{App, Desired, Fleet, GenerationId, NodeId, TargetSetting, all_targets_of};
 use flotilla_spec::{AppName, AppSpec};
 
 use super::app::versions;
@@ -26,7 +26,7 @@ pub(crate) fn targets_to_pb(fleet: &Fleet, app: &str, observed: Option<&Observed
         let serving = |&node: &NodeId| Some((node, fleet.newest_serving_generation(node, name)?));
         let nodes: Vec<_> = fleet.assignments.keys().filter_map(serving).collect();
         let (spec, mut seen) = (fleet.current_spec(app), BTreeSet::new());
-        let in_spec = targets_of(spec).map(|(_, target)| target.address.as_str());
+        let in_spec = all_targets_of(spec).map(|(_, target)| target.address.as_str());
         let all = in_spec.chain(app.targets.keys().map(String::as_str));
         let targets = all.filter(|target| seen.insert(*target));
         listed.extend(targets.map(|target| target_to_pb(fleet, (app, spec), target, &nodes, observed)));
@@ -59,7 +59,7 @@ pub(crate) fn targets_by_version_to_pb(
                 .find(|(known, _)| *known == generation.0)
                 .map_or(0, |(_, version)| version);
             let mut seen = BTreeSet::new();
-            let targets = targets_of(&record.spec).filter(|(_, target)| seen.insert(&target.address));
+            let targets = all_targets_of(&record.spec).filter(|(_, target)| seen.insert(&target.address));
             listed.extend(targets.map(|(_, target)| v1::Target {
                 version,
                 ..target_to_pb(fleet, (app, &record.spec), &target.address, &nodes, observed)
@@ -85,7 +85,7 @@ fn target_to_pb(
     observed: Option<&ObservedState>,
 ) -> v1::Target {
     let name = &spec.name;
-    let in_spec: Vec<_> = targets_of(spec).filter(|(_, known)| known.address == target).collect();
+    let in_spec: Vec<_> = all_targets_of(spec).filter(|(_, known)| known.address == target).collect();
     let setting = app.targets.get_key_value(target);
     let weight_override = setting.and_then(|(_, setting)| setting.weight_override());
     let (reports, unknown_nodes) = reports_by_node(fleet, observed, name, target, nodes);

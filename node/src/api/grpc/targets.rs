@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets};
-use flotilla_raft_store::{App, Change, Fleet, TargetOverride, TooNew, targets_of};
+use flotilla_raft_store::{App, Change, Fleet, TargetOverride, TooNew, all_targets_of};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{
     sync::MutexGuard,
@@ -50,7 +50,7 @@ impl Targets for Service {
         let edit = |app: &App| edit::add(&app.spec, &request);
         let (before, changed) = self.apply(&adding, &app, request.wait_ms, edit).await?;
         // An override outlasts the removal of its target, and is not meant for a new server at the same address.
-        let is_new = targets_of(&before.spec).all(|(_, target)| target.address != request.target);
+        let is_new = all_targets_of(&before.spec).all(|(_, target)| target.address != request.target);
         let old = before.targets.get(&request.target).copied().filter(|_| is_new).unwrap_or_default();
         let resets = [
             old.weight.and(Some(TargetOverride::Weigh(None))),

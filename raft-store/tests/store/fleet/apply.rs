@@ -1235,6 +1235,25 @@ fn a_target_stays_drained_until_it_is_undrained() {
 }
 
 #[test]
+fn a_target_of_an_auth_service_can_be_drained_once_all_members_support_it() {
+    for (version, is_supported) in [("0.4.0", false), ("0.5.0", true)] {
+        let (mut scenario, mut change) = (Scenario::with_version(version), app_change(APP, &[80], &[N1]));
+        let Change::ApplyApps { apps } = &mut change else { panic!("expected Change::ApplyApps") };
+        let text = "[[app]]\nname = 'a'\nlisten = ['http:80']\ntargets = ['a:1']\naccess.forward.targets = ['10.0.0.9:80']";
+        apps[0].spec.access =
+            flotilla_spec::parse(text, flotilla_spec::Format::Toml).unwrap().remove(0).access;
+        scenario.apply(change);
+        let drain = Change::SetTarget {
+            app: name(APP),
+            target: "10.0.0.9:80".to_owned(),
+            order: TargetOverride::Drain,
+        };
+        assert_eq!(scenario.try_apply(drain).is_ok(), is_supported, "{version}");
+        assert_eq!(scenario.fleet.is_readable_by("0.4.0"), !is_supported, "{version}");
+    }
+}
+
+#[test]
 fn draining_the_last_target_of_a_pool_is_detected() {
     let mut scenario = Scenario::new();
     scenario.roll_out(&[80], &[N1]);

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_api::v1::{
     GetTargetActivityRequest, TargetActivity, TargetActivityOnNode, targets_client::TargetsClient,
 };
-use flotilla_raft_store::{NodeId, same_port_targets, targets_of};
+use flotilla_raft_store::{NodeId, all_targets_of, same_port_targets};
 use flotilla_spec::AppSpec;
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -40,7 +40,7 @@ pub(super) async fn get(
     let mut targets: BTreeSet<_> =
         same_port_targets(&app.spec, &query.target).into_iter().map(str::to_owned).collect();
     targets.insert(query.target.clone());
-    let lists = |spec: &AppSpec| targets_of(spec).any(|(_, one)| targets.contains(&one.address));
+    let lists = |spec: &AppSpec| all_targets_of(spec).any(|(_, one)| targets.contains(&one.address));
     let is_in_use = fleet.specs_in_use(&app).any(|spec| lists(spec));
     let is_listed = is_in_use
         || targets.iter().any(|target| app.targets.contains_key(target))
