@@ -2,12 +2,10 @@
 //!
 //! Pure: takes results, durations and random bits, and returns decisions. The checks themselves are in `health_check`.
 
-use std::{io::ErrorKind, time::Duration};
+use std::time::Duration;
 
 use super::weighted_index::scale;
 
-/// The end of the error of a check whose connect has timed out.
-pub(super) const WHILE_CONNECTING: &str = " while connecting";
 /// Limits the interval while an endpoint is only presumed to be up, because a rollout or reload waits for it.
 pub(super) const PRESUMED_CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Minimum delay between the health checks of a newly discovered endpoint that has not passed one yet.
@@ -15,6 +13,37 @@ const STARTUP_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
 /// How long a newly discovered endpoint may fail its health checks before it is reported as down, provided that its
 /// target has another working endpoint. This keeps a rolling update of the backends from marking the app as degraded.
 pub(super) const STARTUP_GRACE: Duration = Duration::from_secs(10);
+
+pub(super) type CheckResult = Result<(), CheckError>;
+
+/// Why a health check has failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct CheckError {
+    pub(super) kind: FailureKind,
+    pub(super) reason: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FailureKind {
+    /// Nothing listens at the address.
+    Refused,
+    /// The connect has timed out or found no route.
+    Unreachable,
+    Other,
+}
+
+impl From<String> for CheckError {
+    fn from(reason: String) -> Self {
+        Self { kind: FailureKind::Other, reason }
+    }
+}
+
+#[cfg(test)]
+impl CheckError {
+    pub(super) fn refused() -> Self {
+        Self { kind: FailureKind::Refused, reason: "connection refused".to_owned() }
+    }
+}
 
 /// The health state of one endpoint, derived from its health check results.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,7 +53,7 @@ pub(super) struct Health {
     /// Number of consecutive health check results that contradict the endpoint's current state: failures while it is
     /// up, or passes while it is down.
     opposite_streak: u32,
-    last_error: Option<String>,
+    last_error: Option<CheckError>,
     is_presumed: bool,
 }
 
@@ -36,7 +65,7 @@ impl Health {
 
     /// Returns the state of an endpoint that is excluded from both traffic and health checks.
     pub(super) fn excluded(reason: &str) -> Self {
-        Self { available: Some(false), last_error: Some(reason.to_owned()), ..Self::default() }
+        Self { available: Some(false), last_error: Some(reason.to_owned().into()), ..Self::default() }
     }
 
     /// Returns the state of an endpoint that is up in the pool or process that this one replaces.
@@ -56,20 +85,25 @@ impl Health {
 
     /// Returns the reason why the endpoint's last health check failed; `None` if it passed.
     pub(super) fn last_error(&self) -> Option<&str> {
-        self.last_error.as_deref()
+        self.last_error.as_ref().map(|error| error.reason.as_str())
+    }
+
+    pub(super) fn has_failed_with(&self, kind: FailureKind) -> bool {
+        self.last_error.as_ref().is_some_and(|error| error.kind == kind)
     }
 
     /// Whether no server is at the endpoint's address. A single timeout may only be a slow server, and a route may be
     /// missing only for a moment.
     pub(super) fn is_vacant(&self) -> bool {
         let is_down = self.available == Some(false);
-        self.last_error().is_some_and(|error| is_refusal(error) || is_down && is_unreachable(error))
+        self.has_failed_with(FailureKind::Refused)
+            || is_down && self.has_failed_with(FailureKind::Unreachable)
     }
 
     /// Records the result of a health check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive
     /// failures mark it down (a threshold of 0 counts as 1). The first result applies immediately, so that a new
     /// endpoint serves traffic, or is reported as down, without delay. Returns whether the user-visible status changed.
-    pub(super) fn record(&mut self, result: Result<(), String>, rise: u32, fall: u32) -> bool {
+    pub(super) fn record(&mut self, result: CheckResult, rise: u32, fall: u32) -> bool {
         let before = (self.available, self.last_error.take(), self.is_presumed);
         let passed = result.is_ok();
         self.last_error = result.err();
@@ -86,17 +120,6 @@ impl Health {
         self.is_presumed &= self.opposite_streak > 0;
         before.0 != self.available || before.1 != self.last_error || before.2 != self.is_presumed
     }
-}
-
-/// Whether a check has failed because nothing listens at its address.
-pub(super) fn is_refusal(error: &str) -> bool {
-    [ErrorKind::ConnectionRefused, ErrorKind::HostUnreachable].iter().any(|kind| error == kind.to_string())
-}
-
-/// Whether the connect of a check has timed out or found no route. Linux reports a blackhole route as `EINVAL`.
-fn is_unreachable(error: &str) -> bool {
-    let no_route = [ErrorKind::NetworkUnreachable, ErrorKind::InvalidInput];
-    error.ends_with(WHILE_CONNECTING) || no_route.iter().any(|kind| error == kind.to_string())
 }
 
 /// Returns the delay between one health check and the next.
@@ -139,7 +162,7 @@ mod tests {
         let actual: String = results
             .chars()
             .map(|result| {
-                health.record(if result == '+' { Ok(()) } else { Err("down".to_owned()) }, 2, 3);
+                health.record(if result == '+' { Ok(()) } else { Err("down".to_owned().into()) }, 2, 3);
                 if health.available() == Some(true) { 'U' } else { 'D' }
             })
             .collect();
@@ -153,7 +176,7 @@ mod tests {
             for has_passed in (0..6).map(|bit| results >> bit & 1 == 1) {
                 for health in [&mut old, &mut new] {
                     health.record(
-                        if has_passed { Ok(()) } else { Err("timed out after 2s".to_owned()) },
+                        if has_passed { Ok(()) } else { Err("timed out after 2s".to_owned().into()) },
                         2,
                         3,
                     );
@@ -171,18 +194,15 @@ mod tests {
 
     #[test]
     fn an_address_is_vacant_after_a_refusal_or_once_failed_connects_mark_it_down() {
-        for (error, expected) in [
-            (ErrorKind::ConnectionRefused.to_string(), [true, true]),
-            (ErrorKind::HostUnreachable.to_string(), [true, true]),
-            (ErrorKind::NetworkUnreachable.to_string(), [false, true]),
-            (ErrorKind::InvalidInput.to_string(), [false, true]),
-            (format!("timed out after 2s{WHILE_CONNECTING}"), [false, true]),
-            ("status 503".to_owned(), [false, false]),
+        for (kind, expected) in [
+            (FailureKind::Refused, [true, true]),
+            (FailureKind::Unreachable, [false, true]),
+            (FailureKind::Other, [false, false]),
         ] {
             let mut health = Health::unchecked();
             for (failures, is_vacant) in (1..).zip(expected) {
-                health.record(Err(error.clone()), 2, 2);
-                assert_eq!(health.is_vacant(), is_vacant, "{error}, {failures} times");
+                health.record(Err(CheckError { kind, ..CheckError::refused() }), 2, 2);
+                assert_eq!(health.is_vacant(), is_vacant, "{kind:?}, {failures} times");
             }
         }
     }
@@ -211,7 +231,7 @@ mod tests {
     #[test]
     fn a_rise_or_fall_of_zero_is_one() {
         let mut health = Health::default();
-        for (result, expected) in [(Ok(()), true), (Err(String::new()), false), (Ok(()), true)] {
+        for (result, expected) in [(Ok(()), true), (Err(String::new().into()), false), (Ok(()), true)] {
             health.record(result, 0, 0);
             assert_eq!(health.available(), Some(expected));
         }
@@ -220,14 +240,14 @@ mod tests {
     #[test]
     fn a_change_is_reported_when_the_state_or_the_reason_changes() {
         let mut health = Health::default();
-        let refused = || Err("connection refused".to_owned());
+        let refused = || Err(CheckError::refused());
         for (result, changed, error) in [
             (Ok(()), true, None),
             (Ok(()), false, None),
             (refused(), true, Some("connection refused")),
             (refused(), false, Some("connection refused")),
-            (Err("status 500".to_owned()), true, Some("status 500")),
-            (Err("status 500".to_owned()), false, Some("status 500")),
+            (Err("status 500".to_owned().into()), true, Some("status 500")),
+            (Err("status 500".to_owned().into()), false, Some("status 500")),
             (Ok(()), true, None),
         ] {
             assert_eq!(health.record(result, 2, 3), changed);

@@ -25,6 +25,7 @@ use crate::{
     upstream::{
         dial::dial_unix,
         grpc_health::{check_origin, grpc_health},
+        health::{CheckError, CheckResult, FailureKind},
     },
 };
 
@@ -63,33 +64,39 @@ pub(super) struct Probe {
     pub(super) transport: Option<Arc<UpstreamTransport>>,
 }
 
-/// Runs a health check. The error is a short human-readable reason why the endpoint is unhealthy.
-pub(super) async fn run(probe: &Probe) -> Result<(), String> {
+pub(super) async fn run(probe: &Probe) -> CheckResult {
     let may_be_silent = matches!(&probe.kind, CheckKind::Udp { expect, .. } if expect.is_empty());
     let limit = if may_be_silent { Duration::MAX } else { probe.timeout };
     loop {
-        let mut stage = "";
-        let result = tokio::time::timeout(limit, run_without_timeout(probe, &mut stage)).await;
+        let mut is_connecting = false;
+        let result = tokio::time::timeout(limit, run_without_timeout(probe, &mut is_connecting)).await;
         match result {
             // The endpoint keeps its state until it can be checked.
-            Ok(Err(reason)) if reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
+            Ok(Err(error)) if error.reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
             Ok(result) => return result,
-            Err(_) => return Err(format!("timed out after {:?}{stage}", probe.timeout)),
+            Err(_) if is_connecting => {
+                let reason = format!("timed out after {:?} while connecting", probe.timeout);
+                return Err(CheckError { kind: FailureKind::Unreachable, reason });
+            }
+            Err(_) => return Err(format!("timed out after {:?}", probe.timeout).into()),
         }
     }
 }
 
-async fn run_without_timeout(probe: &Probe, stage: &mut &'static str) -> Result<(), String> {
+async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckResult {
     if probe.kind == CheckKind::None {
         return Ok(());
     }
     if let CheckKind::Udp { send, expect } = &probe.kind {
-        let address = probe.address.inet().ok_or("UDP health checks are not supported for Unix sockets")?;
+        let address = probe
+            .address
+            .inet()
+            .ok_or_else(|| "UDP health checks are not supported for Unix sockets".to_owned())?;
         return check_udp(address, send.as_bytes(), expect.as_bytes(), probe.timeout)
             .await
-            .map_err(|err| describe_io_error(&err));
+            .map_err(|err| connect_error(&err));
     }
-    *stage = super::health::WHILE_CONNECTING;
+    *is_connecting = true;
     let stream = match &probe.address {
         Address::Inet(address) => connect(*address, probe)
             .await
@@ -97,8 +104,8 @@ async fn run_without_timeout(probe: &Probe, stage: &mut &'static str) -> Result<
             .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
         Address::Unix(path) => dial_unix(path, Ceiling::NONE).await,
     };
-    *stage = "";
-    let stream = stream.map_err(|err| describe_io_error(&err))?;
+    *is_connecting = false;
+    let stream = stream.map_err(|err| connect_error(&err))?;
     // Checks repeat for as long as the endpoint exists. Closing with a reset leaves no TIME_WAIT socket on either side,
     // where an orderly close would leave thousands. Nothing is lost: any data in flight was only for the check.
     // After a LOCAL header, however, the server reads the peer address from the socket, which fails once it is reset.
@@ -115,7 +122,7 @@ async fn run_without_timeout(probe: &Probe, stage: &mut &'static str) -> Result<
         stream.writable().await.map_err(|err| describe_io_error(&err))?;
         stream.try_write(&header).map_err(|err| describe_io_error(&err))?;
     }
-    match &probe.kind {
+    let result = match &probe.kind {
         CheckKind::None | CheckKind::Udp { .. } => Ok(()),
         // An endpoint whose certificate fails verification accepts connections but cannot serve traffic.
         CheckKind::Tcp => match tls_params(probe)? {
@@ -141,7 +148,20 @@ async fn run_without_timeout(probe: &Probe, stage: &mut &'static str) -> Result<
                 }
             }
         }
-    }
+    };
+    Ok(result?)
+}
+
+fn connect_error(err: &io::Error) -> CheckError {
+    let kind = match err.kind() {
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => FailureKind::Refused,
+        // Linux reports a blackhole route as `EINVAL`.
+        io::ErrorKind::NetworkUnreachable | io::ErrorKind::InvalidInput | io::ErrorKind::TimedOut => {
+            FailureKind::Unreachable
+        }
+        _ => FailureKind::Other,
+    };
+    CheckError { kind, reason: describe_io_error(err) }
 }
 
 /// A TCP check delays the last ACK of its handshake, as HAProxy does, so that the server accepts nothing before the
@@ -244,6 +264,24 @@ mod tests {
     };
 
     use super::*;
+
+    async fn run(probe: &Probe) -> Result<(), String> {
+        super::run(probe).await.map_err(|error| error.reason)
+    }
+
+    #[test]
+    fn a_failed_connect_is_classified_by_its_error_number() {
+        for (code, kind) in [
+            (libc::ECONNREFUSED, FailureKind::Refused),
+            (libc::EHOSTUNREACH, FailureKind::Refused),
+            (libc::ENETUNREACH, FailureKind::Unreachable),
+            (libc::EINVAL, FailureKind::Unreachable),
+            (libc::ETIMEDOUT, FailureKind::Unreachable),
+            (libc::EADDRNOTAVAIL, FailureKind::Other),
+        ] {
+            assert_eq!(connect_error(&io::Error::from_raw_os_error(code)).kind, kind, "{code}");
+        }
+    }
 
     fn http(path: &str, expect: &[(u16, u16)]) -> CheckKind {
         CheckKind::Http { path: path.to_owned(), host: None, expect: expect.to_vec() }
@@ -351,7 +389,7 @@ mod tests {
     async fn a_closed_port_is_refused() {
         let address = flotilla_panics::free_addr();
         for kind in [CheckKind::Tcp, http("/", &[(200, 399)])] {
-            assert_eq!(run(&probe(address, kind)).await, Err("connection refused".to_owned()));
+            assert_eq!(super::run(&probe(address, kind)).await, Err(CheckError::refused()));
         }
     }
 

@@ -29,7 +29,7 @@ use super::{
     breaker::{self, Circuit, Transition},
     discovery,
     endpoint_stats::EndpointStats,
-    health::{self, Health},
+    health::{self, CheckResult, FailureKind, Health},
     health_check::Probe,
     known_healthy::{self, HealthyGuard},
     life_cycle::NameState,
@@ -491,7 +491,7 @@ impl PoolTask {
     }
 
     /// Returns a future that health-checks an endpoint outside its schedule.
-    fn recheck(&self, address: &NamedAddress) -> impl Future<Output = Result<(), String>> + use<> {
+    fn recheck(&self, address: &NamedAddress) -> impl Future<Output = CheckResult> + use<> {
         let (probe, now) = (self.probe(address, &self.endpoints[address]), Instant::now());
         let shared_check = self.shared_check(&probe);
         async move { shared_check.outcome(&probe, now).await.result }
@@ -664,7 +664,7 @@ impl PoolTask {
     }
 
     /// `needed` is the number of such results in a row that changes the endpoint's state.
-    fn record_health(&mut self, address: &NamedAddress, result: Result<(), String>, needed: u32) -> bool {
+    fn record_health(&mut self, address: &NamedAddress, result: CheckResult, needed: u32) -> bool {
         let Some(EndpointState {
             health,
             healthy_guard,
@@ -678,7 +678,7 @@ impl PoolTask {
         else {
             return false;
         };
-        if result.is_ok() && health.last_error().is_some_and(health::is_refusal) {
+        if result.is_ok() && health.has_failed_with(FailureKind::Refused) {
             // The server has been restarted.
             ejection.expire(Instant::now());
         }

@@ -68,7 +68,7 @@ pub(super) struct Subscription {
 #[derive(Clone, Debug)]
 pub(super) struct CheckOutcome {
     /// The result of a health check; `Err` holds the reason why the endpoint is unhealthy.
-    pub(super) result: Result<(), String>,
+    pub(super) result: health::CheckResult,
     started_at: Instant,
     /// When the next health check of the endpoint is due.
     pub(super) next_at: Instant,

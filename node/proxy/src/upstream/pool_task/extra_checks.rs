@@ -14,7 +14,11 @@ use super::{CHECKS_PER_UPSTREAM_MAX, EndpointState, PoolTask, with_port};
 use crate::{
     limit::lock,
     metrics,
-    upstream::{NamedAddress, health, life_cycle::Report},
+    upstream::{
+        NamedAddress,
+        health::{CheckError, CheckResult, FailureKind},
+        life_cycle::Report,
+    },
 };
 
 /// Minimum time between two rounds of extra checks, and between two looks at the failures of clients.
@@ -23,7 +27,7 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(200);
 const REFUSAL_PERIOD: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
-type CheckResults = Vec<(NamedAddress, Result<(), String>)>;
+type CheckResults = Vec<(NamedAddress, CheckResult)>;
 
 /// Tells a pool's task that requests or sessions have found no server.
 #[derive(Default)]
@@ -122,9 +126,7 @@ impl PoolTask {
     }
 
     /// Returns the checks of a round, if one is due.
-    pub(super) fn start_round(
-        &mut self,
-    ) -> Vec<impl Future<Output = (NamedAddress, Result<(), String>)> + use<>> {
+    pub(super) fn start_round(&mut self) -> Vec<impl Future<Output = (NamedAddress, CheckResult)> + use<>> {
         let mut round = Vec::new();
         if self.rounds.next_at(self.check.interval).is_some_and(|at| at <= Instant::now()) {
             self.rounds.last_at = Some(Instant::now());
@@ -149,10 +151,10 @@ impl PoolTask {
     }
 
     /// A result counts towards `rise`, but not towards `fall`, which would then tolerate much shorter hiccups.
-    pub(super) fn record_extra_check(&mut self, address: &NamedAddress, result: Result<(), String>) -> bool {
+    pub(super) fn record_extra_check(&mut self, address: &NamedAddress, result: CheckResult) -> bool {
         self.rounds.running.remove(address);
         metrics::target_checks(&self.app, result.is_ok()).increment(1);
-        if result.as_ref().is_err_and(|error| health::is_refusal(error)) {
+        if result.as_ref().is_err_and(|error| error.kind == FailureKind::Refused) {
             self.withdraw(self.check.port, |endpoint, _| address.inet() == Some(endpoint));
         }
         self.endpoints.get(address).is_some_and(EndpointState::is_down)
@@ -160,7 +162,7 @@ impl PoolTask {
     }
 
     /// Records the result of a requested check, and returns whether the endpoint has changed.
-    pub(super) fn answer(&mut self, request: CheckRequest, result: Result<(), String>) -> bool {
+    pub(super) fn answer(&mut self, request: CheckRequest, result: CheckResult) -> bool {
         let mut has_changed = self.record_extra_check(&request.address, result.clone());
         let set = self.upstream.set.load_full();
         if set.endpoints.iter().any(|one| one.weight == 0 && one.key() == request.address) {
@@ -168,6 +170,7 @@ impl PoolTask {
         }
         let is_usable = self.endpoints.get(&request.address).is_some_and(EndpointState::is_usable);
         let recovering = || "it passes its check, but is still down or ejected".to_owned();
+        let result = result.map_err(|error| error.reason);
         drop(request.reply.send(result.and_then(|()| is_usable.then_some(()).ok_or_else(recovering))));
         has_changed
     }
@@ -194,7 +197,7 @@ impl PoolTask {
     }
 
     /// `fall` is for hiccups of a server in use. One that was drained or paused has probably been restarted.
-    fn mark_down(&mut self, address: &NamedAddress, error: String) -> bool {
+    fn mark_down(&mut self, address: &NamedAddress, error: CheckError) -> bool {
         let Some(state) = self.endpoints.get_mut(address).filter(|state| state.is_usable()) else {
             return false;
         };

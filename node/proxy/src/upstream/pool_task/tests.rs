@@ -8,6 +8,7 @@ use super::*;
 use crate::{
     config::{StickyCookieConfig, StickyKey},
     upstream::{
+        health::CheckError,
         life_cycle::{Answer, Report},
         resolve::{ResolvedAddress, SrvData},
     },
@@ -97,14 +98,14 @@ async fn no_order_of_changes_and_passed_checks_moves_clients_to_a_lower_rank() {
 
 #[tokio::test]
 async fn a_passed_check_ends_an_ejection_only_after_a_restart() {
-    for (error, is_ejected) in [("connection refused", false), ("status 500", true)] {
+    for (error, is_ejected) in [(CheckError::refused(), false), ("status 500".to_owned().into(), true)] {
         let task = &mut with_backup("127.0.0.1:1");
         task.record_health(&address(1), Ok(()), 1);
         assert!(task.eject(&[address(1)], Instant::now()));
-        task.record_health(&address(1), Err(error.to_owned()), 3);
+        task.record_health(&address(1), Err(error.clone()), 3);
         task.record_health(&address(1), Ok(()), 1);
         task.evaluate_outcomes();
-        assert_eq!(task.has_ejected, is_ejected, "{error}");
+        assert_eq!(task.has_ejected, is_ejected, "{error:?}");
     }
 }
 
@@ -119,7 +120,7 @@ async fn a_stale_endpoint_is_checked_often_and_withdrawn_from_the_pools_that_use
         task.targets[0].source.as_ref().unwrap().0.report(Report::Failed(String::new()));
         task.update_targets();
         assert!(task.rounds.next_at(task.check.interval).is_some(), "{target}");
-        task.record_extra_check(&address(1), Err("connection refused".to_owned()));
+        task.record_extra_check(&address(1), Err(CheckError::refused()));
         let kept = [task, other].map(|pool| {
             pool.update_targets();
             pool.endpoints.contains_key(&address(1))
@@ -133,7 +134,7 @@ async fn a_backup_keeps_its_sticky_sessions_only_while_no_primary_is_available()
     let task = &mut with_backup("127.0.0.1:1");
     let cookie = flotilla_spec::StickyCookie::new("srv");
     task.config.sticky_cookie = Some(StickyCookieConfig { cookie, key: StickyKey::default() });
-    for primary in [Err("status 503".to_owned()), Ok(())] {
+    for primary in [Err("status 503".to_owned().into()), Ok(())] {
         task.record_health(&address(1), primary.clone(), 1);
         task.publish();
         let kept = Vec::from_iter(task.upstream.set.load().endpoints.iter().map(|one| one.keeps_sessions));
@@ -167,7 +168,11 @@ async fn every_mode_finds_the_best_server_that_is_up_after_any_failures() {
             for up in (0..64_u16).flat_map(|pair| [pair / 8, pair % 8]) {
                 let (is_up, mut chosen) = (|port: u16| up & (1 << (port - 1)) != 0, Vec::new());
                 for port in (1..=3).cycle().take(12) {
-                    task.record_health(&address(port), is_up(port).then_some(()).ok_or_else(String::new), 1);
+                    task.record_health(
+                        &address(port),
+                        is_up(port).then_some(()).ok_or_else(|| String::new().into()),
+                        1,
+                    );
                     chosen = step(task, &listed, &[]);
                 }
                 let working = || listed.iter().filter(|one| is_up(one.0));

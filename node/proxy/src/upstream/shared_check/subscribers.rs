@@ -7,6 +7,8 @@ use metrics::Counter;
 use slab::Slab;
 use tokio::{sync::oneshot, time::Instant};
 
+use crate::upstream::health::CheckResult;
+
 /// The pools that use one shared health check. At least one of them is always active, that is, not suspended.
 #[derive(Default)]
 pub(super) struct Subscribers {
@@ -57,7 +59,7 @@ impl Subscribers {
     }
 
     /// Records the result of a scheduled health check. A failure resumes all suspended pools.
-    pub(super) fn record(&mut self, result: &Result<(), String>, next_at: Instant) {
+    pub(super) fn record(&mut self, result: &CheckResult, next_at: Instant) {
         match result {
             Ok(()) => self.pools.iter().flat_map(|(_, pool)| pool).for_each(|pool| pool.passes.increment(1)),
             Err(_) => self.resume(usize::MAX),
@@ -101,7 +103,7 @@ mod tests {
         let mut resumed = subscribers.suspend(a, times[0], Counter::from_arc(passes.clone())).unwrap();
         subscribers.record(&Ok(()), times[1]);
         assert!(resumed.try_recv().is_err());
-        subscribers.record(&Err("refused".to_owned()), times[2]);
+        subscribers.record(&Err("refused".to_owned().into()), times[2]);
         assert_eq!((resumed.try_recv(), passes.load(Relaxed)), (Ok(times[1]), 1));
         assert!(subscribers.suspend(b, times[1], Counter::noop()).is_none(), "it would miss the failure");
     }
