@@ -2,10 +2,10 @@
 
 use std::{
     collections::HashMap,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     sync::{Arc, Mutex},
 };
 
-use super::hash_key;
 use crate::{
     config::{CheckConfig, PoolConfig},
     limit::lock,
@@ -23,7 +23,7 @@ pub(crate) struct HealthyGuard(Arc<KnownHealthy>, u64);
 pub(super) fn id(app: &str, pool: &PoolConfig, host: &str, address: &Address) -> u64 {
     let CheckConfig { kind, port, headers, body, .. } = &pool.check;
     let connection = (address, port, &pool.tls, pool.accepts_any_certificate, pool.send_proxy);
-    hash_key::hash(format!("{:?}", (app, host, kind, headers, body, connection)).as_bytes())
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((app, host, kind, headers, body, connection))
 }
 
 impl KnownHealthy {
