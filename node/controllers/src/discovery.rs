@@ -47,7 +47,9 @@ struct BuiltIn<W: Watcher>(W::Settings);
 impl<W: Watcher> Source for BuiltIn<W> {
     fn follow(&self, query: &str, endpoints: Endpoints) -> BoxFuture<'static, ()> {
         match W::new(&self.0, query, Transport::of(&endpoints), endpoints.family()) {
-            Ok(watcher) => Box::pin(follow(watcher, format!("{}:{query}", W::SOURCE), endpoints)),
+            Ok(watcher) => {
+                Box::pin(follow(watcher, self.0.clone(), format!("{}:{query}", W::SOURCE), endpoints))
+            }
             Err(error) => {
                 endpoints.clear(error);
                 Box::pin(ready(()))

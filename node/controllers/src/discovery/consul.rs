@@ -171,6 +171,11 @@ impl Watcher for ConsulWatcher {
         Ok(snapshot)
     }
 
+    async fn ping(agent: &Arc<ConsulAgent>) -> anyhow::Result<()> {
+        let client = load_client(&agent.settings).await?;
+        client.stream("/v1/status/leader").await.map(drop)
+    }
+
     fn stale_reason(&self) -> Option<String> {
         if self.is_cut_off {
             return Some("the Consul server that responds has no contact with a leader".to_owned());

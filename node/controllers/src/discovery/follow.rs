@@ -4,10 +4,16 @@
 use std::time::Duration;
 
 use flotilla_proxy::{DiscoveredEndpoint, Endpoints, config::Family};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep, sleep_until},
+};
 use tracing::{info, warn};
 
-use super::{Transport, client::retry_after};
+use super::{
+    Transport,
+    client::{StatusError, retry_after},
+};
 use crate::telemetry::metrics;
 
 /// Backoff after the first failure of a discovery source; doubled for each further one, up to [`BACKOFF_MAX`].
@@ -17,6 +23,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// because a source may accept every request and then close the connection.
 const BACKOFF_RESET: Duration = Duration::from_secs(30);
 
+/// Limits the connections for pings, because a Consul agent accepts only 200 from one address.
+static PINGS: Semaphore = Semaphore::const_new(8);
+
 /// The endpoints of a target according to its discovery source, or the reason why the target has none.
 pub(super) type Snapshot = Result<Vec<DiscoveredEndpoint>, String>;
 
@@ -25,7 +34,7 @@ pub(super) trait Watcher: Sized + Send + 'static {
     /// The name of the discovery source in targets, logs and metrics.
     const SOURCE: &'static str;
     /// The type of the node's settings for this service discovery source.
-    type Settings: Send + Sync;
+    type Settings: Clone + Send + Sync + 'static;
 
     /// Creates the service discovery watcher for one upstream target. `query` is the part of the target's address after
     /// the name of the discovery source. Performs no I/O.
@@ -41,6 +50,11 @@ pub(super) trait Watcher: Sized + Send + 'static {
     /// that the source is unavailable, not that the endpoints are gone.
     fn next(&mut self) -> impl Future<Output = anyhow::Result<Snapshot>> + Send;
 
+    /// Sends a cheap request, which shows whether the source hangs while [`Watcher::next`] waits.
+    fn ping(_settings: &Self::Settings) -> impl Future<Output = anyhow::Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Returns the partial result of a failed service discovery query: the endpoints, if any, that the last call of
     /// [`Watcher::next`] found before it failed.
     fn take_partial(&mut self) -> Option<Snapshot> {
@@ -55,7 +69,25 @@ pub(super) trait Watcher: Sized + Send + 'static {
 }
 
 /// Reports the discovered endpoints of `target` to the proxy, until the future is dropped.
-pub(super) async fn follow<W: Watcher>(mut watcher: W, target: String, endpoints: Endpoints) {
+pub(super) async fn follow<W: Watcher>(
+    watcher: W,
+    settings: W::Settings,
+    target: String,
+    endpoints: Endpoints,
+) {
+    let ping = || async {
+        let _permit = PINGS.acquire().await;
+        // A source that refuses the request for lack of a permission does not hang.
+        W::ping(&settings).await.err().is_none_or(|error| error.is::<StatusError>())
+    };
+    // Neither ends.
+    tokio::select! {
+        () = report(watcher, target, &endpoints) => {}
+        never = endpoints.ping_on_vacancy(ping) => match never {},
+    }
+}
+
+async fn report<W: Watcher>(mut watcher: W, target: String, endpoints: &Endpoints) {
     let (mut outage, mut backoff) = (Outage::new(W::SOURCE), Backoff::default());
     let publish = |snapshot: Snapshot| match snapshot {
         Ok(found) => endpoints.set_discovered(found),

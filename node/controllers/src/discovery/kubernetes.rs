@@ -129,6 +129,11 @@ impl Watcher for KubernetesWatcher {
         Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
     }
 
+    async fn ping(api: &Arc<KubernetesApi>) -> anyhow::Result<()> {
+        let client = api.client().await?;
+        client.stream("/version").await.map(drop)
+    }
+
     /// Returns the endpoints from the latest Kubernetes list request for the Service, if they have not been returned
     /// yet. Used when the watch request that follows the list has failed. Each retry sends a new list request, so a
     /// node that lacks the permission to watch still gets updates, by polling.

@@ -11,9 +11,11 @@ use std::{
     sync::Arc,
 };
 
+use tokio::time::{sleep, timeout};
+
 use super::{
     last_known::Store,
-    life_cycle::{Answer, Publisher, Report},
+    life_cycle::{Answer, OVERDUE_AFTER, Publisher, Report},
     resolve::{Query, ResolvedAddress, SrvData},
 };
 use crate::config::Family;
@@ -128,6 +130,17 @@ impl Endpoints {
         self.publisher.report(Report::Warning(reason.into()));
     }
 
+    /// Calls `ping` whenever no server is found at an endpoint, at most once per second. Unless it returns `true` within
+    /// 2 s, the source counts as failed until it does, or publishes again. For a source that would notice a hang only late.
+    pub async fn ping_on_vacancy<F: Future<Output = bool>>(&self, ping: impl Fn() -> F) -> Infallible {
+        loop {
+            self.publisher.vacancy().await;
+            let responds = timeout(OVERDUE_AFTER, ping()).await.unwrap_or(false);
+            self.publisher.report(if responds { Report::Responsive } else { Report::Overdue });
+            sleep(OVERDUE_AFTER / 2).await;
+        }
+    }
+
     /// Removes all endpoints that service discovery has published for an upstream target, and records the reason.
     pub fn clear(&self, reason: impl Into<String>) {
         self.set_stale([], reason);
@@ -217,6 +230,23 @@ pub(super) fn server_name(target: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_vacant_endpoint_is_withdrawn_only_while_its_source_ignores_pings() {
+        let (publisher, address) =
+            (Arc::new(Publisher::new(Family::Any)), SocketAddr::from(([10, 0, 0, 1], 80)));
+        let endpoints = Endpoints { publisher: publisher.clone(), family: Family::Any, is_udp: false };
+        endpoints.set([address]);
+        for (delay, is_withdrawn) in [(1, false), (60, true), (1, false)] {
+            publisher.report(Report::Vacant(address));
+            let ping = || async move {
+                sleep(OVERDUE_AFTER / 2 * delay).await;
+                true
+            };
+            assert!(timeout(OVERDUE_AFTER * 2, endpoints.ping_on_vacancy(ping)).await.is_err());
+            assert_eq!(publisher.sender.borrow().withdrawn.contains(&address), is_withdrawn);
+        }
+    }
 
     #[test]
     fn a_target_prefix_selects_the_source_but_docker_with_a_port_is_a_host() {

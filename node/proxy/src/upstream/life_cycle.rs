@@ -2,7 +2,8 @@
 //! reports what it has found, or that it has failed; [`LifeCycle`], which is pure, decides what is in use.
 //!
 //! An address is *stale* while its source cannot confirm it. It stays in use, but only for as long as its server does:
-//! once nothing listens there, the next server at that address may be another one.
+//! once nothing listens there, the next server at that address may be another one. A source that hangs reports
+//! its failure late, so such a vacancy also makes the source show that it still responds.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -21,6 +22,9 @@ use crate::{config::Family, limit::lock};
 
 /// How long the addresses of a name that no longer exists stay in use, as with HAProxy's `hold nx`.
 pub(super) const ABSENT_HOLD: Duration = Duration::from_secs(30);
+
+/// How long a source has to respond after a vacancy, before the vacant addresses are withdrawn.
+pub(super) const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 
 /// The zone of each discovered endpoint that has one.
 pub(super) type Zones = HashMap<SocketAddr, String>;
@@ -51,6 +55,10 @@ pub(super) enum Report {
     Warning(String),
     /// A pool has found no server at this endpoint, or at this port of its health check.
     Vacant(SocketAddr),
+    /// The source has responded after a vacancy, so it would have reported a change.
+    Responsive,
+    /// It has not, within [`OVERDUE_AFTER`].
+    Overdue,
 }
 
 /// What the pools of a target know about its addresses.
@@ -66,6 +74,10 @@ pub(super) struct LifeCycle {
     family: Family,
     state: NameState,
     expires_at: Option<Instant>,
+    /// Confirmed endpoints that have been vacant since the source last responded.
+    vacant: BTreeSet<SocketAddr>,
+    /// Whether those count as withdrawn.
+    is_overdue: bool,
 }
 
 impl LifeCycle {
@@ -75,11 +87,18 @@ impl LifeCycle {
             answer: Answer::default(),
             withdrawn: BTreeSet::new(),
         };
-        Self { family, state, expires_at: None }
+        Self { family, state, expires_at: None, vacant: BTreeSet::new(), is_overdue: false }
     }
 
     pub(super) fn apply(&mut self, report: Report, now: Instant) {
         let state = &mut self.state;
+        if matches!(report, Report::Found { .. } | Report::Failed(_) | Report::Responsive) {
+            let vacant = std::mem::take(&mut self.vacant);
+            if std::mem::take(&mut self.is_overdue) {
+                // Those that the report leaves confirmed are dropped again below.
+                state.withdrawn.extend(vacant);
+            }
+        }
         match report {
             Report::Found { answer, mut problem, keep_for } => {
                 state.answer = answer.of_family(self.family);
@@ -105,7 +124,14 @@ impl LifeCycle {
                 return self.apply(Report::Failed(reason), now);
             }
             Report::Warning(reason) => state.resolution = Resolution::Failed(reason),
-            Report::Vacant(endpoint) => drop(state.withdrawn.insert(endpoint)),
+            Report::Vacant(endpoint) => {
+                state.withdrawn.insert(endpoint);
+                if state.answer.addresses.iter().any(|one| !one.is_stale && one.ip == endpoint.ip()) {
+                    self.vacant.insert(endpoint);
+                }
+            }
+            Report::Responsive => {}
+            Report::Overdue => self.is_overdue = !self.vacant.is_empty(),
         }
         let addresses = &state.answer.addresses;
         state
@@ -116,6 +142,11 @@ impl LifeCycle {
     pub(super) fn state(&self) -> NameState {
         match self.state.resolution {
             Resolution::Pending => Self::new(self.family).state,
+            Resolution::Resolved | Resolution::Failed(_) if self.is_overdue => NameState {
+                resolution: Resolution::Failed("the source does not respond".to_owned()),
+                answer: self.state.answer.to_stale(),
+                withdrawn: &self.state.withdrawn | &self.vacant,
+            },
             Resolution::Resolved | Resolution::Failed(_) => self.state.clone(),
         }
     }
@@ -150,6 +181,7 @@ pub(super) struct Publisher {
     pub(super) changed: Notify,
     /// Notified when a client or a health check finds no server.
     pub(super) wanted: Notify,
+    vacated: Notify,
     /// The name from the DNS search list that resolved last.
     pub(super) full_name: Mutex<Option<String>>,
 }
@@ -163,6 +195,7 @@ impl Publisher {
             sender,
             changed: Notify::new(),
             wanted: Notify::new(),
+            vacated: Notify::new(),
             full_name: Mutex::default(),
         }
     }
@@ -170,10 +203,20 @@ impl Publisher {
     pub(super) fn report(&self, report: Report) {
         let mut cycle = lock(&self.cycle);
         cycle.apply(report, Instant::now());
+        if !cycle.vacant.is_empty() {
+            self.vacated.notify_one();
+        }
         let state = cycle.state();
         if *self.sender.borrow() != state {
             self.sender.send_replace(state);
             self.changed.notify_one();
+        }
+    }
+
+    /// Waits until an endpoint has been vacant since the source last responded. Cancel-safe.
+    pub(super) async fn vacancy(&self) {
+        while lock(&self.cycle).vacant.is_empty() {
+            self.vacated.notified().await;
         }
     }
 
@@ -209,6 +252,8 @@ mod tests {
                 "stored" => Report::Stored { answer, keep_for },
                 "failed" => Report::Failed("away".into()),
                 "warning" => Report::Warning("polling".into()),
+                "responsive" => Report::Responsive,
+                "overdue" => Report::Overdue,
                 _ => Report::Vacant((ips.clone().next().unwrap(), 80).into()),
             };
             cycle.apply(report, start + Duration::from_secs(second));
@@ -232,12 +277,39 @@ mod tests {
             ("found ::1, vacant ::1, failed", r#"Failed("away") ::1?"#),
             ("found ::1, warning, vacant ::1", r#"Failed("polling") ::1"#),
             ("found ::1, failed, failed, failed, failed, failed", r#"Failed("away")"#),
+            ("found ::1 ::2, vacant ::1, overdue", r#"Failed("the source does not respond") ::1! ::2?"#),
+            ("found ::1 ::2, vacant ::1, overdue, vacant ::2, failed", r#"Failed("away") ::1! ::2!"#),
+            ("found ::1, vacant ::1, overdue, responsive, failed", r#"Failed("away") ::1?"#),
+            ("found ::1, vacant ::1, overdue, found ::1", "Resolved ::1"),
+            ("found ::1, vacant ::1, responsive, overdue", "Resolved ::1"),
             ("stored ::1", "Pending"),
             ("stored ::1, failed", r#"Failed("away") ::1?"#),
             ("stored ::1, found ::2", "Resolved ::2"),
             ("stored ::1, failed, failed, failed, failed, failed", r#"Failed("away")"#),
         ] {
             assert_eq!(after(Family::Any, steps), expected, "{steps}");
+        }
+    }
+
+    #[test]
+    fn in_any_order_of_events_an_address_that_is_vacant_in_an_outage_stays_unused_until_the_source_returns() {
+        let events = ["found ::1", "failed", "vacant ::1", "overdue", "responsive", "warning"];
+        for number in 0..6_usize.pow(4) {
+            let steps = [1, 6, 36, 216].map(|digit| events[number / digit % 6]);
+            let (mut is_down, mut is_overdue, mut was_vacant, mut is_lost) = (false, false, false, false);
+            for step in steps {
+                match step {
+                    "found ::1" => (is_down, is_overdue, was_vacant, is_lost) = (false, false, false, false),
+                    "failed" => (is_down, is_overdue, was_vacant) = (true, false, false),
+                    "responsive" => (is_overdue, was_vacant, is_lost) = (false, false, is_lost && is_down),
+                    "overdue" => is_overdue = was_vacant,
+                    "vacant ::1" => was_vacant = true,
+                    _ => {}
+                }
+                is_lost |= was_vacant && (is_down || is_overdue);
+            }
+            let state = after(Family::Any, &format!("found ::1, {}", steps.join(", ")));
+            assert_eq!(state.ends_with('!'), is_lost, "{steps:?}: {state}");
         }
     }
 

@@ -312,7 +312,9 @@ impl PoolTask {
     /// Reports the stale endpoints that are vacant. Ends a replacement once its priority has an available endpoint, or no
     /// unchecked one ranks above the available ones.
     fn settle_targets(&mut self) {
-        self.withdraw(self.check.port, |_, state| state.health.is_vacant());
+        if self.targets.iter().any(|target| target.is_stale) {
+            self.report_vacant(self.check.port, |one| self.endpoints[one].health.is_vacant());
+        }
         for index in 0..self.targets.len() {
             let target = &self.targets[index];
             let Some(replaced) = target.replaced_priority else { continue };
@@ -644,6 +646,9 @@ impl PoolTask {
         let rise = if was_starting { 1 } else { self.check.rise };
         let needed = if result.is_ok() { rise } else { self.check.fall };
         let has_changed = self.record_health(&address, result, needed);
+        if self.endpoints[&address].health.is_vacant() {
+            self.report_vacant(self.check.port, |one| *one == address);
+        }
         let Some(EndpointState { health, subscription, is_suspended, .. }) = self.endpoints.get_mut(&address)
         else {
             return false;

@@ -29,7 +29,7 @@ use self::{
 use super::{
     Resolution,
     discovery::Sources,
-    life_cycle::{Answer, NameState, Publisher, Report},
+    life_cycle::{Answer, NameState, OVERDUE_AFTER, Publisher, Report},
     scale,
 };
 use crate::{
@@ -287,17 +287,24 @@ async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -
     let (mut system, mut effective) = (shared.system.subscribe(), query.clone());
     loop {
         let config = Arc::clone(&system.borrow_and_update());
+        let before = publisher.sender.borrow().resolution.clone();
+        let overdue = async {
+            publisher.vacancy().await;
+            sleep(OVERDUE_AFTER).await;
+            publisher.report(Report::Overdue);
+            std::future::pending::<Infallible>().await
+        };
         // Abandon the lookup if the resolver configuration changes.
         let answer = tokio::select! {
             answer = shared.look_up(&config, query, &mut family_cache) => answer,
             Ok(()) = system.changed() => continue,
+            never = overdue => match never {},
         };
         lock(&publisher.full_name).clone_from(&family_cache.candidate);
         if let Ok(answer) = &answer {
             effective.max_ttl = query.max_ttl_from(&config.servers.addresses, answer.ttl);
         }
         let (report, wait) = schedule.update(answer, &effective);
-        let before = publisher.sender.borrow().resolution.clone();
         publisher.report(report);
         log_change(&query.host, &before, &publisher.sender.borrow());
         let wait = with_jitter(wait, random.hash_one(Instant::now()));

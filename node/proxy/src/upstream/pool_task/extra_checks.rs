@@ -118,7 +118,7 @@ impl PoolTask {
     pub(super) fn record_client_failures(&mut self, refusing: &[SocketAddr]) {
         let now = Instant::now();
         self.rounds.failures_due_at = Some(now + ROUND_INTERVAL);
-        self.withdraw(None, |endpoint, _| refusing.contains(&endpoint));
+        self.report_vacant(None, |one| one.inet().is_some_and(|at| refusing.contains(&at)));
         if self.lacks_healthy_endpoint() {
             self.rounds.refused_at = self.has_health_checks().then_some(now);
         }
@@ -155,7 +155,7 @@ impl PoolTask {
         self.rounds.running.remove(address);
         metrics::target_checks(&self.app, result.is_ok()).increment(1);
         if result.as_ref().is_err_and(|error| error.kind == FailureKind::Refused) {
-            self.withdraw(self.check.port, |endpoint, _| address.inet() == Some(endpoint));
+            self.report_vacant(self.check.port, |one| one == address);
         }
         self.endpoints.get(address).is_some_and(EndpointState::is_down)
             && self.record_health(address, result, self.check.rise)
@@ -206,14 +206,14 @@ impl PoolTask {
         self.record_health(address, Err(error), 1)
     }
 
-    /// Reports the stale endpoints that are vacant to their life cycle, which takes them from all pools that use or
+    /// Reports the endpoints that are vacant to their life cycle, which may take them from all pools that use or
     /// check the port that was tried. That is `port`, or else the endpoint's own.
-    pub(super) fn withdraw(&self, port: Option<u16>, is_vacant: impl Fn(SocketAddr, &EndpointState) -> bool) {
-        for target in self.targets.iter().filter(|target| target.is_stale) {
+    pub(super) fn report_vacant(&self, port: Option<u16>, is_vacant: impl Fn(&NamedAddress) -> bool) {
+        for target in &self.targets {
             let Some((publisher, _)) = &target.source else { continue };
-            for one in target.addresses.iter().filter(|one| one.is_stale) {
-                let vacant = one.address.inet().filter(|at| is_vacant(*at, &self.endpoints[&one.address]));
-                vacant.into_iter().for_each(|at| publisher.report(Report::Vacant(with_port(at, port))));
+            let vacant = target.addresses.iter().filter(|one| is_vacant(&one.address));
+            for at in vacant.filter_map(|one| one.address.inet()) {
+                publisher.report(Report::Vacant(with_port(at, port)));
             }
         }
     }

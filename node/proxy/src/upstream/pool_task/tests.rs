@@ -130,6 +130,20 @@ async fn a_stale_endpoint_is_checked_often_and_withdrawn_from_the_pools_that_use
 }
 
 #[tokio::test]
+async fn an_endpoint_that_has_refused_a_client_is_withdrawn_once_its_source_is_overdue() {
+    for target in TARGETS {
+        let task = &mut with_backup(target);
+        step(task, &[(1, 0)], &[1]);
+        task.record_client_failures(&[address(1).inet().unwrap()]);
+        for (report, is_kept) in [(Report::Overdue, false), (Report::Responsive, true)] {
+            task.targets[0].source.as_ref().unwrap().0.report(report);
+            task.update_targets();
+            assert_eq!(task.endpoints.contains_key(&address(1)), is_kept, "{target}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_backup_keeps_its_sticky_sessions_only_while_no_primary_is_available() {
     let task = &mut with_backup("127.0.0.1:1");
     let cookie = flotilla_spec::StickyCookie::new("srv");
