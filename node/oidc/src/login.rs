@@ -92,10 +92,18 @@ impl RelyingParty {
             .await
     }
 
+    /// Whether a request to the callback carries the state of a login that this client has started.
+    pub fn has_started(&self, request: &Request<'_>) -> bool {
+        self.state_of(request).is_some()
+    }
+
+    fn state_of(&self, request: &Request<'_>) -> Option<LoginState> {
+        self.sealer(&state_purpose(request)).open(&request.parameter("state")?)
+    }
+
     /// Handles the OpenID Connect login callback, and creates the user's session.
     pub(crate) async fn finish_login(&self, request: &Request<'_>, others: &[&Self]) -> Response {
-        let sealed = request.parameter("state").unwrap_or_default();
-        let Some(state) = self.sealer(&state_purpose(request)).open::<LoginState>(&sealed) else {
+        let Some(state) = self.state_of(request) else {
             let text = "The sign-in link is invalid or outdated.";
             return self.failure_page(request, 400, text, &request.local_path(""));
         };

@@ -450,6 +450,10 @@ impl ControlState {
             let check_transport = pool.upstream.transport();
             self.transports.extend(pool.transport.iter().chain(check_transport).map(Arc::downgrade));
         }
+        for other in app.generations.values() {
+            other.generation.share_logins_of(&generation);
+            generation.share_logins_of(&other.generation);
+        }
         let entry = GenerationEntry {
             generation,
             pools,

@@ -174,6 +174,7 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
         access_rules: access_rules.as_deref(),
         redirect: redirect.as_ref(),
         skips_route_address_rules: request.client.is_none(),
+        has_other_login: false,
         verifies_client_certificates: settings.verifies_client_certificates(),
     };
     let client = SocketAddr::new(request.client.unwrap_or(EXAMPLE_CLIENT.into()), 0);

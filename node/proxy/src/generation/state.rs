@@ -4,11 +4,12 @@ use std::{
     net::IpAddr,
     path::Path,
     sync::{
-        Arc,
+        Arc, OnceLock, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
+use arc_swap::ArcSwap;
 use flotilla_http::head::Head;
 
 use super::listener_filters::ListenerFilters;
@@ -62,9 +63,21 @@ pub(crate) struct Generation {
     /// The host names that the app is configured to serve on each of its ports, in the order of `config.ports`.
     pub(crate) host_claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
+    /// Another generation of the app, with a login that this one lacks. In a rollout, its callbacks arrive here too.
+    pub(crate) other_login: OnceLock<ArcSwap<Weak<Generation>>>,
 }
 
 impl Generation {
+    /// Lets this generation finish the logins of `other`, if it cannot do so with its own.
+    pub(crate) fn share_logins_of(&self, other: &Arc<Generation>) {
+        let is_own = |path: &str| {
+            self.config.access_configs().filter_map(|it| it.oidc.as_ref()).any(|it| it.client.path == path)
+        };
+        if other.policies.logins.iter().flat_map(|it| &it.clients).any(|it| !is_own(&it.settings().path)) {
+            self.other_login.get_or_init(ArcSwap::default).store(Arc::new(Arc::downgrade(other)));
+        }
+    }
+
     /// Returns the index of the upstream pool to which a listening port forwards its TCP or UDP sessions.
     pub(crate) fn session_pool(&self, port: &PortConfig) -> Option<usize> {
         self.pools.iter().position(|pool| *pool.name == *port.pool.as_deref().unwrap_or(DEFAULT_POOL))
@@ -248,6 +261,7 @@ impl ActiveConfig {
             access_rules: self.access_rules.as_deref(),
             redirect: self.redirect.as_deref(),
             skips_route_address_rules: self.is_probe_listener,
+            has_other_login: generation.other_login.get().is_some(),
             verifies_client_certificates: generation.verifies_client_certificates,
         }
     }

@@ -398,6 +398,9 @@ pub(crate) async fn serve_request<C: Downstream>(
         {
             Box::pin(wait_for_rate_limits(connection, exchange, bufs, pending)).await?;
         }
+        if exchange.worker_config.local.generation.other_login.get().is_some() {
+            Box::pin(login::serve_other_callback(connection, exchange, bufs)).await?;
+        }
         if exchange.policy().needs_access_phase || exchange.worker_config.local.layers.is_some() {
             Box::pin(authorize(connection, exchange, bufs)).await?;
         }

@@ -44,6 +44,8 @@ pub(crate) struct Rules<'a> {
     pub(crate) redirect: Option<&'a Redirect>,
     /// Whether the IP allow and deny lists of the matched route's policy are skipped, as for the node's own probes.
     pub(crate) skips_route_address_rules: bool,
+    /// Whether login cookies stay until the login of another generation has seen the request.
+    pub(crate) has_other_login: bool,
     /// Whether any port of the app has a CA for client certificates.
     pub(crate) verifies_client_certificates: bool,
 }
@@ -152,7 +154,7 @@ pub(crate) fn replace_untrusted_headers(
 ) {
     request.remove_reserved_aliases();
     rules.config.identity_headers.iter().for_each(|name| request.remove(name.as_bytes()));
-    if rules.policies.gets_foreign_logins {
+    if rules.policies.gets_foreign_logins && !rules.has_other_login {
         headers::remove_login_cookies(request);
     }
     headers::set_forwarding_headers(request, client_info);

@@ -175,4 +175,18 @@ async fn a_browser_has_one_user_in_the_whole_app() {
         tokio::time::sleep(Duration::from_millis(50)).await;
         browser.get("/app/", "*/*").await;
     }
+
+    // In a rollout that adds the login, a callback reaches a generation without it.
+    let (mut browser, mut open) = (Browser { listen, cookies: BTreeMap::new() }, config.clone());
+    let form = browser.get("/app/", "text/html").await.0;
+    (open.generation, open.access.oidc, open.routes) = (config.generation + 1, None, Vec::new());
+    let with_login = flotilla_proxy::AppConfig { generation: open.generation + 1, ..config };
+    serve(&proxy, &open).await;
+    proxy.prepare(with_login.clone()).await.unwrap();
+    let (head, _) = browser.get(&next_path(&form, "bob", false).unwrap(), "text/html").await;
+    assert_eq!(header_value(&head, "location"), Some("http://web.test/app/"));
+    let (_, forwarded) = browser.get("/app/first/callback?state=other", "*/*").await;
+    assert!(forwarded.contains("state=other") && header_value(&forwarded, "cookie").is_none(), "{forwarded}");
+    proxy.serve(&with_login.app, with_login.generation).unwrap();
+    assert_eq!(browser.user("/").await.as_deref(), Some("bob"));
 }

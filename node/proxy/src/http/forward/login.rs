@@ -60,6 +60,29 @@ pub(super) async fn serve_endpoint<C: Downstream>(
     Err(respond(with_timeout(connection, TIMEOUT, response).await?.map(|it| it.with_cookies_for(&others))))
 }
 
+/// Finishes a login that another generation of the app has started. Any other request for that path continues, because
+/// in this generation it may belong to the target.
+pub(super) async fn serve_other_callback<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+) -> Result<(), ProxyError> {
+    let other = exchange.worker_config.local.generation.other_login.get().and_then(|it| it.load().upgrade());
+    if let Some(logins) = other.as_ref().and_then(|other| other.policies.logins.as_ref())
+        && let Some((client, Endpoint::Callback)) =
+            logins.endpoint_of(headers::host_name(&bufs.request), bufs.request.path())
+        && BrowserRequest::of(&bufs.request, &connection.client_info, exchange, logins)
+            .is_ok_and(|sent| client.has_started(&sent.request()))
+    {
+        serve_endpoint(connection, exchange, bufs, logins).await?;
+    }
+    // A generation with a login of its own removes them after it has read them.
+    if exchange.worker_config.local.generation.policies.logins.is_none() {
+        headers::remove_login_cookies(&mut bufs.request);
+    }
+    Ok(())
+}
+
 /// Whether a request is for the app's OpenID Connect logout or back-channel logout endpoint.
 #[cold]
 pub(super) fn is_logout(exchange: &Exchange, request: &Head) -> bool {
