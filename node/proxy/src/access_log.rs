@@ -13,6 +13,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use arc_swap::ArcSwap;
@@ -45,8 +46,9 @@ const READER_LAG_MAX: usize = 256;
 /// A message to the access log writer thread.
 pub(crate) enum WriterMessage {
     Batch(Batch),
-    /// Makes the access log writer write all earlier batches, and then acknowledge on this channel.
-    Flush(oneshot::Sender<()>),
+    /// Makes the access log writer write all earlier batches, and then acknowledge on this channel. It waits
+    /// this long for a sink that is unavailable.
+    Flush(Duration, oneshot::Sender<()>),
 }
 
 /// The access log state shared by workers, the writer thread and readers.
@@ -88,10 +90,10 @@ impl AccessLog {
         let _queue_full = self.writer.try_send(WriterMessage::Batch(Batch::note(app, text)));
     }
 
-    /// Waits until all submitted access log records are written, as far as their sinks accept them.
-    pub(crate) async fn flush(&self) {
+    /// Waits until all submitted access log records are written, as far as their sinks accept them within `patience`.
+    pub(crate) async fn flush(&self, patience: Duration) {
         let (done, flushed) = oneshot::channel();
-        if self.writer.send(WriterMessage::Flush(done)).await.is_ok() {
+        if self.writer.send(WriterMessage::Flush(patience, done)).await.is_ok() {
             // The writer may have exited already.
             let _closed = flushed.await;
         }

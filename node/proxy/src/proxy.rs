@@ -839,15 +839,23 @@ impl Proxy {
     /// Shuts down gracefully: accepts the queued connections, closes the ports, and signals HTTP clients to close after
     /// their next response. Waits for sessions until `deadline` has passed, then force-closes the rest.
     pub async fn shutdown(self, deadline: Duration) {
-        self.shutdown_with_idle_timeout(deadline, deadline / 2).await;
+        self.stop(deadline, deadline / 2, Duration::ZERO).await;
     }
 
     /// Like [`Proxy::shutdown`], but closes HTTP connections that have been idle for `idle`, not for half of `deadline`.
+    /// It suits a process that has been replaced, whose end nothing waits for: access log lines also wait until `deadline`
+    /// for a destination that is unavailable.
     pub async fn shutdown_with_idle_timeout(self, deadline: Duration, idle: Duration) {
+        self.stop(deadline, idle, deadline).await;
+    }
+
+    async fn stop(self, deadline: Duration, idle: Duration, log_deadline: Duration) {
         let inner = Arc::clone(&self.0);
         // The work runs on the control runtime, so that the caller needs no runtime of its own.
-        let stopped =
-            self.0.tasks.spawn_on(async move { inner.shutdown(deadline, idle).await }, &self.0.control);
+        let stopped = self
+            .0
+            .tasks
+            .spawn_on(async move { inner.shutdown(deadline, idle, log_deadline).await }, &self.0.control);
         // This fails only if the control thread has ended, and then everything else has ended too.
         let _closed = stopped.await;
     }
@@ -992,8 +1000,9 @@ impl Inner {
         }
     }
 
-    async fn shutdown(self: Arc<Self>, deadline: Duration, idle: Duration) {
-        let end = Instant::now() + deadline;
+    async fn shutdown(self: Arc<Self>, deadline: Duration, idle: Duration, log_deadline: Duration) {
+        let start = Instant::now();
+        let end = start + deadline;
         let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX).max(1);
         self.shared.shutdown_idle_millis.store(idle, Relaxed);
         self.close_all_ports();
@@ -1012,7 +1021,7 @@ impl Inner {
         // The result is not needed: a worker that panicked has ended as well.
         let _panicked =
             tokio::task::spawn_blocking(|| threads.into_iter().for_each(|thread| drop(thread.join()))).await;
-        self.shared.log.flush().await;
+        self.shared.log.flush(log_deadline.saturating_sub(start.elapsed())).await;
     }
 
     async fn wait_until_empty(self: &Arc<Self>, end: Instant) {

@@ -18,7 +18,7 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep, timeout},
 };
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{Record, format};
 use crate::{
@@ -71,6 +71,19 @@ impl Queue {
             metrics::log_lines("receiver", lines.len());
         }
         let _already_woken = self.wake.try_send(());
+    }
+}
+
+/// Reports the lines that are still queued when the task of a sink is aborted.
+struct LossGuard<'a>(&'a LogTo, &'a Mutex<VecDeque<Lines>>);
+
+impl Drop for LossGuard<'_> {
+    fn drop(&mut self) {
+        let lines: u64 = lock(self.1).iter().map(Lines::len).sum();
+        if lines > 0 {
+            metrics::log_lines("receiver", lines);
+            warn!(to = destination(self.0), lines, "dropped access log lines that could not be written");
+        }
     }
 }
 
@@ -142,11 +155,11 @@ fn is_syslog_hostname(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Writes queued access log lines to their sink until the queue is closed. They stay queued while the sink cannot be
+/// Writes queued access log lines to their sink until the queue is closed and empty. They stay queued while the sink cannot be
 /// opened. A failed write is not repeated, because a part of it may have arrived.
 async fn run(to: LogTo, writes: Arc<Mutex<VecDeque<Lines>>>, mut woken: mpsc::Receiver<()>) {
     let (mut sink, mut peer) = (None, None);
-    let concern = crate::Concern::default();
+    let (concern, _guard) = (crate::Concern::default(), LossGuard(&to, &writes));
     while !lock(&writes).is_empty() || woken.recv().await.is_some() {
         if lock(&writes).is_empty() {
             continue;
@@ -170,9 +183,6 @@ async fn run(to: LogTo, writes: Arc<Mutex<VecDeque<Lines>>>, mut woken: mpsc::Re
             }
             Err(error) => {
                 concern.raise(&format!("failed to write the access log to {}: {error}", destination(&to)));
-                if woken.is_closed() {
-                    return metrics::log_lines("receiver", lock(&writes).iter().map(Lines::len).sum());
-                }
                 sleep(RETRY_DELAY).await;
             }
         }

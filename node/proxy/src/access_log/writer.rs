@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, io, sync::Arc, thread, time::Duration};
 use tokio::{
     runtime::Builder,
     sync::mpsc,
-    task::JoinSet,
+    task::{AbortHandle, JoinSet},
     time::{Instant, MissedTickBehavior, interval, timeout},
 };
 
@@ -22,11 +22,12 @@ use crate::{
 
 /// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the access log destinations may take to write the remaining lines at shutdown.
+/// The least time that the access log destinations get to write the remaining lines at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SinkHandle {
     queue: sink::Queue,
+    task: AbortHandle,
     last_used: Instant,
 }
 
@@ -69,14 +70,20 @@ async fn run(log: std::sync::Weak<AccessLog>, mut inbox: mpsc::Receiver<WriterMe
                         None => return,
                     }
                 }
-                Some(WriterMessage::Flush(done)) => {
-                    writer.flush().await;
+                Some(WriterMessage::Flush(patience, done)) => {
+                    writer.flush(patience).await;
                     // The caller may have stopped waiting.
                     let _closed = done.send(());
                 }
                 None => return,
             },
-            _ = sweep.tick() => writer.sinks.retain(|_, handle| handle.last_used.elapsed() < SINK_IDLE_TIMEOUT),
+            _ = sweep.tick() => writer.sinks.retain(|_, handle| {
+                let is_in_use = handle.last_used.elapsed() < SINK_IDLE_TIMEOUT;
+                if !is_in_use {
+                    handle.task.abort();
+                }
+                is_in_use
+            }),
             Some(_) = writer.tasks.join_next() => {}
         }
     }
@@ -114,8 +121,8 @@ impl Writer {
     fn send(&mut self, to: &LogTo, lines: Lines) {
         if !self.sinks.contains_key(to) {
             let (queue, task) = sink::Queue::new(to.clone());
-            self.tasks.spawn(task);
-            self.sinks.insert(to.clone(), SinkHandle { queue, last_used: Instant::now() });
+            let task = self.tasks.spawn(task);
+            self.sinks.insert(to.clone(), SinkHandle { queue, task, last_used: Instant::now() });
         }
         let handle = self.sinks.get_mut(to).expect("the sink was just inserted");
         handle.last_used = Instant::now();
@@ -123,10 +130,11 @@ impl Writer {
     }
 
     /// Closes all access log sinks, and gives them time to write their queued lines.
-    async fn flush(&mut self) {
+    async fn flush(&mut self, patience: Duration) {
         self.sinks.clear();
         let all = async { while self.tasks.join_next().await.is_some() {} };
         // A sink that takes longer loses its last lines.
-        let _timed_out = timeout(FLUSH_TIMEOUT, all).await;
+        let _timed_out = timeout(patience.clamp(FLUSH_TIMEOUT, SINK_IDLE_TIMEOUT), all).await;
+        self.tasks.shutdown().await;
     }
 }

@@ -439,3 +439,17 @@ async fn an_unlogged_route_leaves_no_record_or_span_in_whichever_phase_its_reque
         assert_eq!(lines(&path).len(), 1);
     }
 }
+
+#[tokio::test]
+async fn a_replaced_process_keeps_its_lines_for_a_destination_that_is_unavailable() {
+    let (origin, address) = (Origin::http("hello").await, free_addr());
+    let log = LogConfig { to: LogTo::SyslogTcp(address.to_string()), ..LogConfig::default() };
+    let (proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
+    assert_eq!(get(&mut connect(listen).await, "/kept").await.0, 200);
+    let mut stopped = Box::pin(proxy.shutdown_with_idle_timeout(HOUR, Duration::ZERO));
+    assert!(timeout(Duration::from_secs(3), &mut stopped).await.is_err(), "the line was given up");
+    let server = TcpListener::bind(address).await.unwrap();
+    let (mut stream, _) = timeout(TIMEOUT, server.accept()).await.unwrap().unwrap();
+    assert!(String::from_utf8_lossy(&read_to_end(&mut stream).await.unwrap()).contains("/kept"));
+    timeout(TIMEOUT, stopped).await.unwrap();
+}
