@@ -95,7 +95,7 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
         client.discover_nodes().await;
     }
     let (mut log_table, mut has_received, mut has_requests) = (LogTable::new(globals.output), false, false);
-    let mut last_us = 0;
+    let (mut last_us, mut has_gap) = (0, false);
     loop {
         match client.read(async |channel| fleet(channel).watch_logs(request.clone()).await).await {
             Ok(mut stream) => {
@@ -112,6 +112,7 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
                         }
                     });
                     has_requests |= reply.records.iter().any(|record| record.kind() != Kind::Event);
+                    has_gap |= !reply.silent.is_empty();
                     last_us = reply.records.iter().map(|record| record.time_us).fold(last_us, u64::max);
                     print_batch(&reply, &mut log_table, globals)?;
                     has_received = true;
@@ -132,7 +133,9 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
         }
         sleep(RECONNECT_DELAY).await;
     }
-    if !has_requests {
+    if !has_requests && has_gap {
+        globals.output.note("no matching requests found in the remaining records");
+    } else if !has_requests {
         globals.output.note(
             "no matching requests found: apps without `[app.log]` are recorded only while -f is running",
         );

@@ -13,7 +13,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use arc_swap::ArcSwap;
@@ -69,6 +69,8 @@ pub(crate) struct AccessLog {
 struct History {
     batches: VecDeque<Arc<Batch>>,
     bytes: usize,
+    /// For each app, the time of the last batch with its records that was evicted.
+    evicted_at: BTreeMap<Arc<str>, SystemTime>,
     live: broadcast::Sender<Arc<Batch>>,
 }
 
@@ -76,8 +78,12 @@ impl AccessLog {
     /// Creates the access log, and returns it with the receiving end of the writer thread's queue.
     pub(crate) fn new(workers: usize) -> (AccessLog, mpsc::Receiver<WriterMessage>) {
         let (writer, inbox) = mpsc::channel(workers * QUEUED_BATCHES_MAX);
-        let history =
-            History { batches: VecDeque::new(), bytes: 0, live: broadcast::Sender::new(READER_LAG_MAX) };
+        let history = History {
+            batches: VecDeque::new(),
+            bytes: 0,
+            evicted_at: BTreeMap::new(),
+            live: broadcast::Sender::new(READER_LAG_MAX),
+        };
         let (is_watched, watched) = (AtomicBool::new(false), ArcSwap::default());
         let (history, is_traced, trace_sender) =
             (Mutex::new(history), AtomicBool::new(false), Mutex::default());
@@ -126,6 +132,11 @@ impl AccessLog {
             && let Some(oldest) = history.batches.pop_front()
         {
             history.bytes -= oldest.size();
+            if let Some((_, time)) = oldest.clock_reference {
+                history
+                    .evicted_at
+                    .extend(oldest.sources.iter().map(|source| (Arc::clone(&source.app), time)));
+            }
         }
         // An error only means that there is no reader.
         let _no_readers = history.live.send(batch);
@@ -159,6 +170,7 @@ pub struct Watch {
     live: broadcast::Receiver<Arc<Batch>>,
     /// Sequence number of the next access log record that the reader expects, if none is lost.
     next_sequence: u64,
+    evicted_at: Option<SystemTime>,
 }
 
 impl Watch {
@@ -168,8 +180,15 @@ impl Watch {
         let history = log.lock_history();
         let (batches, live) = (history.batches.clone(), history.live.subscribe());
         let next_sequence = batches.front().map_or(0, |first| first.first_sequence);
+        let evicted = history.evicted_at.iter().filter(|(name, _)| app.is_empty() || ***name == *app);
+        let evicted_at = evicted.map(|(_, time)| *time).max();
         drop(history);
-        Watch { log: Arc::clone(log), app: app.into(), backlog: batches, live, next_sequence }
+        Watch { log: Arc::clone(log), app: app.into(), backlog: batches, live, next_sequence, evicted_at }
+    }
+
+    /// Returns the time up to which the app's records were displaced by newer ones; `None` if none were.
+    pub fn evicted_until(&self) -> Option<SystemTime> {
+        self.evicted_at
     }
 
     /// Whether this access log reader has caught up: it has returned all batches that were retained when it was
@@ -209,4 +228,15 @@ impl Drop for Watch {
 /// Whether google/rpc/code.proto maps this gRPC status to a 5xx.
 pub fn is_grpc_error(status: u32) -> bool {
     matches!(status, 2 | 4 | 12..=15)
+}
+
+#[test]
+fn a_reader_learns_that_the_records_of_its_app_were_displaced() {
+    let (log, text) = (Arc::new(AccessLog::new(1).0), "x".repeat(60_000));
+    let clock_reference = Some((tokio::time::Instant::now().into_std(), SystemTime::UNIX_EPOCH));
+    for app in ["web"].into_iter().chain(["busy"; 200]).chain(["new"]) {
+        log.publish(Arc::new(Batch { clock_reference, ..Batch::note(&app.into(), &text) }));
+    }
+    let is_displaced = ["web", "", "new"].map(|app| Watch::new(&log, app).evicted_until().is_some());
+    assert_eq!(is_displaced, [true, true, false]);
 }

@@ -57,6 +57,16 @@ pub(super) fn local(
     let log = shared.proxy.watch_log(&request.app);
     let since = request.since_ms.map_or(0, |since| now_micros().saturating_sub(since.saturating_mul(1000)));
     let limiter = RateLimiter::new(request.per_second_max);
+    let evicted = log.evicted_until().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let gap = evicted.filter(|until| !request.follow && until.as_micros() > u128::from(since)).map(|until| {
+        let age = Duration::from_secs((now_micros() / 1_000_000).saturating_sub(until.as_secs()));
+        let reason = format!(
+            "{} has room only for those of the last {}",
+            shared.config.name,
+            humantime::format_duration(age)
+        );
+        LogsReply { silent: vec![reason], ..LogsReply::default() }
+    });
     let stream = LocalLogStream {
         shared: shared.clone(),
         visibility,
@@ -68,7 +78,7 @@ pub(super) fn local(
         limiter,
         _reader: TapSessionGuard::start(),
     };
-    futures_util::stream::unfold(Some(stream), LocalLogStream::next)
+    futures_util::stream::iter(gap).chain(futures_util::stream::unfold(Some(stream), LocalLogStream::next))
 }
 
 struct LocalLogStream {
