@@ -186,6 +186,17 @@ impl HeaderEdits {
             || self.secrets.0.iter().any(|(added, secret)| is(added) && secret.equals(value))
     }
 
+    /// Returns a hash of the headers of `request` that were set from secrets; `None` if there are none.
+    pub(crate) fn hash_secrets(&self, request: &Head) -> Option<u64> {
+        (!self.secrets.is_empty()).then(|| {
+            let mut hasher = std::hash::DefaultHasher::new();
+            // The secret follows the values of the client and of the spec.
+            let values = self.secrets.names().map(|name| request.get_all_named(name.as_bytes()).last());
+            values.for_each(|value| std::hash::Hash::hash(&value, &mut hasher));
+            std::hash::Hasher::finish(&hasher)
+        })
+    }
+
     /// Whether this set of header changes includes every change in `other`.
     pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
         other.to_remove.iter().all(|name| self.to_remove.contains(name))

@@ -199,6 +199,11 @@ pub(super) fn look_up<C: Downstream>(
         is_secure: client_info.is_secure(),
     };
     selector.write(request, &mut cache.identity);
+    // A secret changes without a new generation, and may select another account at the target.
+    let filters = route.and_then(|route| generation.router.route_filters(route));
+    if let Some(hash) = filters.and_then(|filters| filters.request.hash_secrets(request)) {
+        cache.identity.extend(hash.to_le_bytes());
+    }
     // A stored response may contain it, even if the target does not get it.
     if let Some(host) = &exchange.client_host {
         cache.identity.extend(b"\n:".iter().chain(host.as_bytes()));

@@ -158,3 +158,18 @@ async fn requests_that_cannot_share_a_response_wait_for_each_other_at_most_once(
         site.target.next_request().await;
     }
 }
+
+#[tokio::test]
+async fn a_response_is_not_served_after_the_secret_of_its_request_has_changed() {
+    let secrets = flotilla_proxy::files::MemoryDirectory::create("secret:cache").unwrap();
+    let reference = secrets.write("key", b"first".into()).display().to_string();
+    let site = Cached::new(|app| {
+        app.routes = vec![route("all", "/")];
+        app.routes[0].request_headers.set.push(("x-api-key".to_owned(), reference));
+    })
+    .await;
+    for (secret, expected) in [("first", "1"), ("first", "1"), ("second", "2"), ("second", "2")] {
+        secrets.write("key", secret.into());
+        assert_eq!(site.get("/", FRESH).await, expected);
+    }
+}
