@@ -76,6 +76,9 @@ pub(crate) struct Session {
     /// The [`LOGIN_CLAIMS`] of earlier ID tokens that the latest one lacks, as JSON.
     #[prost(bytes = "vec", tag = "15")]
     login_claims: Vec<u8>,
+    /// Like `confirmed_claims`, for the members of claims that are objects, as `.claim.member`.
+    #[prost(string, repeated, tag = "16")]
+    confirmed_members: Vec<String>,
 }
 
 /// The verified tokens from a response of the OpenID provider's token endpoint.
@@ -200,6 +203,7 @@ impl Session {
                 earlier.extend(self.confirmed_claims.iter().filter_map(|name| kept.remove_entry(name)));
             }
             self.confirmed_claims.clear();
+            self.confirmed_members.clear();
             let newer = self.id_token_claims();
             kept.retain(|name, _| {
                 LOGIN_CLAIMS.contains(&&**name) && newer.get(name).is_none_or(Value::is_null)
@@ -215,6 +219,7 @@ impl Session {
         if let Some(mut userinfo) = userinfo.or(earlier) {
             userinfo.retain(|name, value| !value.is_null() && !PROTOCOL_CLAIMS.contains(&&**name));
             bind_email_verification(&mut userinfo, &claims);
+            merge_members(&mut userinfo, &claims, "", &mut self.confirmed_members);
             let is_new = |name: &&String| claims.contains_key(*name) && !self.confirmed_claims.contains(name);
             let confirmed: Vec<_> = userinfo.keys().filter(is_new).cloned().collect();
             self.confirmed_claims.extend(confirmed.into_iter().filter(|name| name != "email_verified"));
@@ -255,6 +260,23 @@ pub fn without_unverified_email(mut claims: Map<String, Value>) -> Map<String, V
         claims.remove("email");
     }
     claims
+}
+
+/// Completes the objects in a UserInfo response with the members that only the ID token has. A member that UserInfo has
+/// reported before no longer holds.
+fn merge_members(userinfo: &mut Claims, id_token: &Claims, path: &str, confirmed: &mut Vec<String>) {
+    for (name, own) in id_token {
+        let member = format!("{path}.{name}");
+        let may_be_added = !path.is_empty() && !confirmed.contains(&member);
+        if let (Some(Value::Object(reported)), Value::Object(own)) = (userinfo.get_mut(name), own) {
+            merge_members(reported, own, &member, confirmed);
+        }
+        if may_be_added && userinfo.contains_key(name) {
+            confirmed.push(member);
+        } else if may_be_added {
+            userinfo.insert(name.clone(), own.clone());
+        }
+    }
 }
 
 /// Adjusts the `email_verified` of a UserInfo response, so that neither it nor the ID token verifies an address that only

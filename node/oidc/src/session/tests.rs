@@ -96,6 +96,21 @@ fn a_claim_ends_when_userinfo_stops_reporting_it() {
 }
 
 #[test]
+fn userinfo_replaces_only_the_members_of_a_claim_that_it_reports_or_has_reported() {
+    let userinfo = |apps: Value| Tokens {
+        id_token: None,
+        userinfo: json!({ "apps": apps }).as_object().cloned(),
+        ..tokens(None)
+    };
+    let id_token = Some(id_token(&json!({ "apps": { "wiki": ["read"], "shop": ["read"] } })));
+    let login = Tokens { id_token, ..userinfo(json!({ "shop": ["write"] })) };
+    let session = Session::new(String::new(), login, &settings(), 0);
+    assert_eq!(session.claims()["apps"], json!({ "wiki": ["read"], "shop": ["write"] }));
+    let session = session.refreshed(userinfo(json!({})), &settings(), 0);
+    assert_eq!(session.claims()["apps"], json!({ "wiki": ["read"] }));
+}
+
+#[test]
 fn an_unverified_email_address_is_no_claim() {
     for (verified, has_email) in [
         (json!(null), true),
