@@ -97,8 +97,10 @@ impl CredentialHeaders {
 
     /// Whether the proxy has removed or changed a header with credentials that the client `sent`.
     pub(crate) fn are_rewritten(&self, sent: &Head, forwarded: &Head) -> bool {
-        self.names().any(|name| is_rewritten(name, sent, forwarded))
-            || sent.iter().any(|it| Credentials::may_be_in(it.name) && is_rewritten(it.name, sent, forwarded))
+        let is_credential = |name: &[u8]| {
+            Credentials::may_be_in(name) || self.names().any(|it| it.eq_ignore_ascii_case(name))
+        };
+        sent.iter().any(|it| is_credential(it.name) && is_rewritten(it.name, sent, forwarded))
     }
 
     pub(super) fn are_in_vary_of(&self, response: &Head) -> bool {
@@ -111,7 +113,7 @@ impl CredentialHeaders {
 }
 
 fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
-    sent.get_all_named(name).next().is_some() && normalized(sent, name) != normalized(forwarded, name)
+    normalized(sent, name) != normalized(forwarded, name)
 }
 
 /// Whether the `Vary` header of a response lists the request header `name`.
