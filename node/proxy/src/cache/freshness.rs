@@ -239,6 +239,11 @@ fn implicit_lifetime(
     // RFC 9110 §15.1.
     let is_cacheable_by_default =
         matches!(response.status(), 200 | 203 | 204 | 300 | 301 | 308 | 404 | 405 | 410 | 414 | 501);
+    if !has(response, b"cache-control")
+        && directives::list(response, b"pragma").any(|it| it.eq_ignore_ascii_case(b"no-cache"))
+    {
+        return None;
+    }
     let modified = first_date(response, b"last-modified").filter(|_| !request.has_query);
     let unchanged_for = date.saturating_sub(modified.unwrap_or(date));
     let lifetime =
@@ -337,6 +342,7 @@ mod tests {
             "200|cache-control: max-age=5; private",
             "200|cache-control: max-age=5;No-Store",
             "200|cache-control: private|cdn-cache-control: stale-if-error=9|last-modified: Sat, 06 Nov 1993 08:39:37 GMT",
+            "200|pragma: no-cache|last-modified: Sat, 06 Nov 1993 08:39:37 GMT",
             "401|cache-control: max-age=5",
             "429|cache-control: max-age=5",
             "431|cache-control: max-age=5",
