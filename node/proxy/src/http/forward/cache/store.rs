@@ -116,7 +116,7 @@ impl FetchContext {
     /// Counts a background refresh for the rollout gate, without latency because no client waits for it. Successes
     /// count too, because the gate compares the error rates of forwarded requests.
     pub(super) fn record_refresh(&self, status: u16) {
-        if matches!(status, 408 | 429 | 500..) {
+        if matches!(status, 400 | 406 | 408 | 429 | 431 | 500..) {
             self.back_off(status);
         }
         if let (Some(_), Some(stats)) = (&self.refreshed, &self.worker_config.stats) {
