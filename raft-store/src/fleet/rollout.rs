@@ -489,7 +489,7 @@ impl Fleet {
     }
 
     /// Ends an app's unfinished rollout because the app is being updated again or deleted. On nodes where the rollout's
-    /// config generation already serves traffic, it keeps serving until a newer generation replaces it. From nodes
+    /// config generation already serves traffic, it keeps serving until the coordinator withdraws it. From nodes
     /// where it was only prepared, it is removed immediately.
     pub(super) fn supersede(&mut self, at: LogPosition, app: &AppName) {
         let Some((generation, rollout)) = self.newest_rollout(app) else { return };

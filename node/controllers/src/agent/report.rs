@@ -237,10 +237,7 @@ impl RolloutComparisons {
             let total = self.read(&key.0, key.1, proxy)?;
             Some((key.clone(), self.marks.get(key).map_or(total.clone(), |[older, _]| delta(&total, older))))
         };
-        // The node may still serve a generation whose rollout was superseded.
-        let serving = self.pairs.keys().filter_map(|app| Some((app.clone(), fleet.traffic(me, app)?.newest)));
-        let serving: Vec<GenerationKey> = serving.collect();
-        self.pairs.values().flatten().chain(&serving).filter_map(tally).collect()
+        self.pairs.values().flatten().filter_map(tally).collect()
     }
 
     fn track_generations(&mut self, fleet: &Fleet, app: &AppName) {

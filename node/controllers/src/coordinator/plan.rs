@@ -160,7 +160,10 @@ fn plan_app(view: &AppView<'_>, budget: &mut ShiftBudget, plan: &mut Plan) {
     let joins =
         newest.map(|(generation, rollout)| join::joins(view, generation, rollout)).unwrap_or_default();
     joins.iter().for_each(|join| join.add_to(view, plan));
-    if let Some((generation, rollout)) = newest {
+    let planned = plan.commands.len();
+    rollback::withdraw_superseded(view, plan);
+    // The next step depends on what the nodes are left with.
+    if let Some((generation, rollout)) = newest.filter(|_| plan.commands.len() == planned) {
         match rollout.state {
             RolloutState::Progressing => progress::progress(view, generation, rollout, &joins, budget, plan),
             RolloutState::RollingBack => rollback::progress(view, generation, rollout, plan),

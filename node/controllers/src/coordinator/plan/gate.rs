@@ -107,7 +107,7 @@ pub(super) fn check_small_samples<'a>(
     check_failures(policy, &sum, old, from)
 }
 
-pub(super) fn check_failures(
+fn check_failures(
     policy: &AbortOn,
     new: &GenerationStats,
     old: &GenerationStats,

@@ -14,7 +14,7 @@ use super::{
     gate::{self, Verdict},
     handover::{self, NextOwner},
     join::Join,
-    rollback::{rollback_obstacle, withdraw_superseded},
+    rollback::rollback_obstacle,
 };
 use crate::{
     balancer::names,
@@ -105,7 +105,6 @@ pub(super) fn progress(
     if let Some(cause) = failed_handover(&next_owners).or_else(|| active.failed_small_samples()) {
         return active.roll_back_or_pause(cause, plan);
     }
-    withdraw_superseded(view, generation, rollout, plan);
     active.advance_passed(&passed, &mut moves, &mut waits);
     active.shift(&may_shift, &next_owners, budget, &mut moves, &mut waits);
     active.record_ready(&may_shift, &mut moves, &mut waits);

@@ -1,12 +1,14 @@
 //! Decides whether a rollout may be rolled back, and when its rollback has finished.
 
-use flotilla_proxy::GenerationStats;
+use std::cell::LazyCell;
+
 use flotilla_raft_store::{Desired, Fleet, GenerationId, NodeId, Rollout, Transition};
 use flotilla_spec::AppName;
 
-use super::{AppView, NodeLiveness, Plan, WaitReason, gate};
+use super::{AppView, DesiredState, NodeLiveness, Plan, WaitReason};
 use crate::{
     cluster::observed::{GenerationKey, GenerationReport, ObservedState, Readiness},
+    coordinator::pace,
     withdrawal::{Coverage, coverage, targets},
 };
 
@@ -69,37 +71,34 @@ fn stable_and_new<'a>(
     Some([stable, new])
 }
 
-/// Returns nodes to the stable generation if a superseded one fails their requests. That generation keeps its traffic
-/// until the rollout to `generation` reaches the node, which may wait for its targets or for a promotion.
-pub(super) fn withdraw_superseded(
-    view: &AppView<'_>,
-    generation: GenerationId,
-    rollout: &Rollout,
-    plan: &mut Plan,
-) {
-    let Some(from) = rollout.from else { return };
-    let key = |id: GenerationId| (view.name.clone(), id);
-    let fails = |node: NodeId, id: GenerationId| -> Option<bool> {
-        let policy = &view.fleet.generation(view.name, id).ok()?.spec.rollout;
-        let covered = |id: GenerationId| Some(coverage(view.fleet, &key(id), view.report(node, id)?));
-        let may_return = policy.auto_rollback
-            && !policy.min_healthy.is_zero()
-            && !view.is_leaving(node)
-            && view.fleet.newest_serving_generation(node, view.name) == Some(id)
-            && view.fleet.assignment(node, view.name, from)?.desired == Desired::Serve
-            && covered(from)? >= covered(id)?;
-        let new = view.observed.live(node)?.stats.get(&key(id))?;
-        let mut old = GenerationStats::default();
-        for stats in view.observed.reports.values().filter_map(|report| report.stats.get(&key(from))) {
-            gate::add(&mut old, stats);
-        }
-        Some(may_return && gate::check_failures(&policy.abort_on, new, &old, from).is_some())
-    };
-    for entry in view.with_desired(Desired::Serve) {
-        let (node, id) = (entry.node, entry.generation);
-        if from < id && id < generation && fails(node, id) == Some(true) {
-            let app = view.name.clone();
-            plan.commands.push(Transition::Assign { node, app, generation: id, desired: Desired::Drain });
+/// Takes the traffic from superseded generations, which no gate watches any more, wherever a failed gate would have
+/// taken it. The status names those that are left with traffic.
+pub(super) fn withdraw_superseded(view: &AppView<'_>, plan: &mut Plan) {
+    let AppView { fleet, observed, name, app, .. } = *view;
+    let Some(stable) = app.serving else { return };
+    let is_superseded =
+        |entry: &&DesiredState<'_>| stable < entry.generation && entry.generation < app.wanted;
+    let is_safe = LazyCell::new(|| {
+        observed.grace_period_elapsed() && rollback_obstacle(fleet, observed, name).is_none()
+    });
+    for &DesiredState { node, generation, .. } in view.with_desired(Desired::Serve).filter(is_superseded) {
+        let was_gated = !pace::is_expedited(fleet, name, generation)
+            && fleet.generation(name, generation).is_ok_and(|record| {
+                record.spec.rollout.auto_rollback && !record.spec.rollout.min_healthy.is_zero()
+            });
+        let covered = |id| Some(coverage(fleet, &(name.clone(), id), view.report(node, id)?));
+        let has = |id| fleet.assignment(node, name, id).is_some_and(|one| one.desired == Desired::Serve);
+        // Without either generation, the newest one would get more than its share.
+        let can_return = if has(stable) { covered(stable) >= covered(generation) } else { !has(app.wanted) };
+        if was_gated && can_return && observed.live(node).is_some() && !view.is_leaving(node) && *is_safe {
+            plan.commands.push(Transition::Assign {
+                node,
+                app: name.clone(),
+                generation,
+                desired: Desired::Drain,
+            });
+        } else if fleet.traffic(node, name).is_some_and(|traffic| traffic.share_of(generation) > 0) {
+            plan.waiting.push(view.wait_status(generation, node, WaitReason::Superseded));
         }
     }
 }
@@ -193,27 +192,32 @@ mod tests {
     }
 
     #[test]
-    fn a_superseded_version_loses_its_traffic_if_it_fails_and_the_stable_one_can_answer() {
-        for (errors, stable, is_withdrawn) in
-            [(50, "default:up", true), (1, "default:up", false), (50, "default:down", false)]
-        {
+    fn a_superseded_version_loses_its_traffic_unless_it_had_no_gate_or_the_stable_one_cannot_answer() {
+        let (gated, added) = (r#""min_healthy":"20s""#, NodeId(2));
+        for (policy, node, stable, is_withdrawn) in [
+            (gated, NODE, "default:up", true),
+            (gated, added, "default:up", true),
+            (gated, NODE, "default:down", false),
+            (gated, added, "default:down", false),
+            (r#""min_healthy":"0s""#, NODE, "default:up", false),
+            (r#""min_healthy":"20s","auto_rollback":false"#, NODE, "default:up", false),
+        ] {
             let (mut scenario, listen, web) = (Scenario::default(), r#""http:80""#, app("web"));
             let from = scenario.apply("web", listen, "", &[NODE]);
             scenario.roll_out("web");
-            let generation = scenario.apply("web", listen, r#","rollout":{"min_healthy":"20s"}"#, &[NODE]);
-            scenario.shift("web", generation, &[NODE]);
-            scenario.apply("web", listen, r#","description":"third""#, &[NODE]);
+            let generation = scenario.apply("web", listen, &format!(r#","rollout":{{{policy}}}"#), &[node]);
+            scenario.shift("web", generation, &[node]);
+            scenario.apply("web", listen, r#","description":"third""#, &[node]);
             scenario.report_assignments();
-            for (id, states, errors) in [(from, stable, 0), (generation, "default:up", errors)] {
-                let (report, key) = (scenario.report(NODE), (web.clone(), id));
-                Arc::make_mut(&mut report.generations[&key]).targets = targets(states);
-                report
-                    .stats
-                    .insert(key, GenerationStats { requests: 100, errors, ..GenerationStats::default() });
+            for (node, id, states) in [(NODE, from, stable), (node, generation, "default:up")] {
+                Arc::make_mut(&mut scenario.report(node).generations[&(web.clone(), id)]).targets =
+                    targets(states);
             }
-            let commands = plan(&scenario.log.fleet, &scenario.observed, scenario.log.now).commands;
-            let drain = Transition::Assign { node: NODE, app: web, generation, desired: Desired::Drain };
-            assert_eq!(commands.contains(&drain), is_withdrawn, "{errors} errors, {stable}");
+            let plan = plan(&scenario.log.fleet, &scenario.observed, scenario.log.now);
+            let drain = Transition::Assign { node, app: web, generation, desired: Desired::Drain };
+            let is_named = plan.waiting.iter().any(|wait| wait.reason == WaitReason::Superseded);
+            let actual = (plan.commands.contains(&drain), is_named);
+            assert_eq!(actual, (is_withdrawn, !is_withdrawn), "{policy}, {node}, {stable}");
         }
     }
 

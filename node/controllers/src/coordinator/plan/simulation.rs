@@ -18,7 +18,7 @@ use flotilla_raft_store::{
 };
 use flotilla_spec::{AppName, Replicas, RolloutStrategy};
 
-use super::{Plan, plan, plan_apps};
+use super::{Plan, WaitReason, WaitStatus, plan, plan_apps};
 use crate::{
     cluster::observed::{ObservedNode, ObservedState, Readiness},
     coordinator::{dirty_set::DirtySet, pace, placement, traffic_window::BakeWindows},
@@ -295,6 +295,7 @@ impl Simulation {
         let observed = self.observed();
         let full_plan = plan(&self.log.fleet, &observed, self.log.now);
         self.check_incremental_plan(&observed, &full_plan);
+        check_gated(&self.log.fleet, &observed, &full_plan);
         let term = self.log.fleet.cluster.controller.term;
         for transition in full_plan.commands {
             if self.random.chance(fault_percent / 4) {
@@ -493,6 +494,34 @@ fn check_share(before: &Fleet, transition: &Transition) {
             !is_partial || before.traffic(*node, app).is_some(),
             "{transition:?} gives node {node} 100 %"
         );
+    }
+}
+
+/// Checks that a generation that is not stable has traffic only under a running gate. The exceptions, which the status
+/// must name, are one that had no gate, and a node that is not known to have a working stable generation.
+fn check_gated(fleet: &Fleet, observed: &ObservedState, plan: &Plan) {
+    for (&node, assigned) in &fleet.assignments {
+        for key in assigned.keys() {
+            let (app, generation) = key.clone();
+            let record = &fleet.apps[&app];
+            let Some(stable) = record.serving else { continue };
+            let share = fleet.traffic(node, &app).map_or(0, |traffic| traffic.share_of(generation));
+            let drain = Transition::Assign { node, app: app.clone(), generation, desired: Desired::Drain };
+            if share == 0 || [stable, record.wanted].contains(&generation) || plan.commands.contains(&drain) {
+                continue;
+            }
+            let had_gate = fleet.generations[key].spec.rollout.auto_rollback
+                && !pace::is_expedited(fleet, &app, generation);
+            let report =
+                observed.live(node).and_then(|report| report.generations.get(&(app.clone(), stable)));
+            let can_return = report.is_some_and(|report| report.is_healthy())
+                && fleet.assignment(node, &app, stable).is_some_and(|one| one.desired == Desired::Serve)
+                && !fleet.members[&node].is_releasing_apps()
+                && observed.grace_period_elapsed();
+            assert!(!had_gate || !can_return, "{key:?} has {share} % on node {node} without a gate");
+            let status = WaitStatus { app, generation, node, reason: WaitReason::Superseded };
+            assert!(plan.waiting.contains(&status), "{key:?} serves unnoticed on node {node}");
+        }
     }
 }
 

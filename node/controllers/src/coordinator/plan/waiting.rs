@@ -113,6 +113,8 @@ pub(crate) enum WaitReason {
     /// The node is not part of the app's rollout yet, because it must first run the app's previous config generation
     /// and report it as healthy.
     StableFirst,
+    /// The generation still has traffic on the node, although its rollout was superseded.
+    Superseded,
     /// Nodes cannot be added to an app during its rollout while any cluster member is older than version 0.3.
     OlderMembers,
     NoCapacity {
@@ -183,6 +185,7 @@ impl WaitStatus {
             | WaitReason::AwaitingReplacement
             | WaitReason::Handover { .. }
             | WaitReason::StableFirst
+            | WaitReason::Superseded
             | WaitReason::OlderMembers => None,
         }
     }
@@ -207,6 +210,7 @@ impl fmt::Display for WaitStatusDisplay<'_> {
                 let left = ceil_seconds(*left);
                 write!(f, "went down while shifting to generation {generation}, {left} s left to recover")
             }
+            WaitReason::Superseded => write!(f, "generation {generation} was superseded, and still serves"),
             WaitReason::NoReportYet => write!(f, "has not reported to the new leader yet"),
             WaitReason::Preparing { detail } => {
                 write!(f, "preparing generation {generation}{}", detail_suffix(detail))
