@@ -57,6 +57,8 @@ pub struct ObservedState {
     pub reports: BTreeMap<NodeId, ObservedNode>,
     /// How long this node has been the leader.
     pub leader_for: Duration,
+    /// Time since this leader last stalled for so long that it may have missed reports; `None` if it has not.
+    pub since_stall: Option<Duration>,
     /// How long a node may go without sending a status report to the leader before it counts as down: three heartbeats.
     /// A new leader also counts no node as down for this long, because reports may still be in flight.
     pub report_timeout: Duration,
@@ -455,9 +457,10 @@ impl ObservedState {
     }
 
     /// Whether nodes that send no status reports to the leader count as down. False shortly after an election, when
-    /// nodes may not have found the new leader yet.
+    /// nodes may not have found the new leader yet, and after a stall of the leader.
     pub fn grace_period_elapsed(&self) -> bool {
         self.leader_for >= self.report_timeout
+            && self.since_stall.is_none_or(|since| since >= self.report_timeout)
     }
 }
 

@@ -98,7 +98,24 @@ pub struct Reports {
     /// When this node became the leader; `None` if it is not the leader.
     leader_since: Mutex<Option<Instant>>,
     absent_before: Mutex<Arc<BTreeMap<NodeId, Duration>>>,
+    arrivals: Mutex<Arrivals>,
     changed: watch::Sender<()>,
+}
+
+/// Detects stalls of the leader. It reports to itself too, so only a stall keeps all reports from arriving.
+#[derive(Default)]
+struct Arrivals {
+    /// When this leader last received a report from any node.
+    last: Option<Instant>,
+    stalled_until: Option<Instant>,
+}
+
+impl Arrivals {
+    fn stalled_until(&self, now: Instant, timeout: Duration) -> Option<Instant> {
+        // A report may be a heartbeat old when a stall begins, so two more let it expire.
+        let is_stalled = self.last.is_some_and(|last| now.duration_since(last) > timeout * 2 / 3);
+        is_stalled.then_some(now).or(self.stalled_until)
+    }
 }
 
 struct ReceivedReport {
@@ -123,6 +140,7 @@ impl Reports {
             events: Mutex::default(),
             leader_since: Mutex::default(),
             absent_before: Mutex::default(),
+            arrivals: Mutex::default(),
             changed: watch::Sender::new(()),
         }
     }
@@ -150,6 +168,10 @@ impl Reports {
         let still_live = previous.filter(|previous| now.duration_since(previous.at) <= self.liveness.timeout);
         let mut live_since = still_live.map_or(now, |previous| previous.live_since);
         let leader_since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut arrivals = self.arrivals.lock().unwrap_or_else(PoisonError::into_inner);
+        let stalled_until = arrivals.stalled_until(now, self.liveness.timeout);
+        *arrivals = Arrivals { last: leader_since.map(|_| now), stalled_until };
+        drop(arrivals);
         // The requests may be from an earlier term, or from before the node was started again.
         let limit = self.liveness.timeout.max(STUCK_AFTER);
         let is_unreachable = leader_since
@@ -239,7 +261,11 @@ impl Reports {
 
     /// Sets when this node became the leader; `None` if it is not the leader.
     pub fn set_leader_since(&self, since: Option<Instant>) {
-        *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = since;
+        let before =
+            std::mem::replace(&mut *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner), since);
+        if before != since {
+            *self.arrivals.lock().unwrap_or_else(PoisonError::into_inner) = Arrivals::default();
+        }
     }
 
     /// Takes over what earlier leaders have recorded about absent nodes, at the start of a term.
@@ -276,9 +302,13 @@ impl Reports {
             };
             (node, observed)
         });
+        // The ages are taken first, so that a stall in between is noticed.
+        let reports = reports.collect();
+        let arrivals = self.arrivals.lock().unwrap_or_else(PoisonError::into_inner);
         ObservedState {
-            reports: reports.collect(),
+            reports,
             leader_for,
+            since_stall: arrivals.stalled_until(Instant::now(), self.liveness.timeout).map(|at| at.elapsed()),
             report_timeout: self.liveness.timeout,
             lost_after: None,
             absent_before: self.absent_before.lock().unwrap_or_else(PoisonError::into_inner).clone(),
@@ -374,6 +404,23 @@ mod tests {
         assert_eq!(reports.last_report(NODE).map(|(age, _)| age), Some(Duration::from_secs(300)));
         reports.set_leader_since(Some(Instant::now()));
         assert_eq!(reports.last_report(NODE), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_of_the_leader_starts_a_grace_period_and_a_silent_node_does_not() {
+        let reports = Reports::new(Arc::new(Liveness::new(HEARTBEAT)));
+        reports.set_leader_since(Some(Instant::now()));
+        let has_grace = || !reports.observed(HEARTBEAT * 99).grace_period_elapsed();
+        let own = |sequence| report(1, sequence, GenerationReports::Full(with_pins([])));
+        reports.insert(NODE, own(0), Instant::now());
+        let steps =
+            [(1, false), (1, false), (1, false), (1, false), (3, true), (1, true), (1, true), (1, false)];
+        for (sequence, (heartbeats, expected)) in (1..).zip(steps) {
+            tokio::time::advance(HEARTBEAT * heartbeats).await;
+            assert_eq!(has_grace(), expected, "before report {sequence}");
+            reports.insert(NodeId(1), own(sequence), Instant::now());
+            assert_eq!(has_grace(), expected, "after report {sequence}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -36,6 +36,9 @@ const BAKES_MAX: u32 = 3;
 /// written.
 const READY_RECORD_DELAY: Duration = Duration::from_millis(250);
 
+/// For how many report timeouts a silent node holds a rollout if it last reported a problem with the new generation.
+const NOT_READY_TIMEOUTS: u32 = 10;
+
 /// The next action of a rollout on one node.
 enum NodeAction {
     Step(Step),
@@ -469,10 +472,12 @@ impl ActiveRollout<'_> {
         });
         let steps = &self.rollout.steps;
         let has_started = self.has_started_shifting();
-        let is_down = |node: &NodeId| matches!(self.view.liveness(*node), NodeLiveness::Down);
         let can_shift: BTreeSet<NodeId> = may_shift.iter().copied().collect();
         let ready = |(node, step): (&NodeId, &Step)| {
-            *step == Step::Ready || step.share().is_some() || can_shift.contains(node) || is_down(node)
+            *step == Step::Ready
+                || step.share().is_some()
+                || can_shift.contains(node)
+                || self.is_skipped(*node)
         };
         let reason = if !has_started && !steps.iter().all(ready) {
             Some(WaitReason::OthersNotReady)
@@ -648,13 +653,22 @@ impl ActiveRollout<'_> {
         view.is_serving_healthy(node) && !another && (!alone || self.awaits_join)
     }
 
+    /// Whether the rollout continues without `node`, because it is down. A few lost reports must not void a failed check.
+    fn is_skipped(&self, node: NodeId) -> bool {
+        let observed = self.view.observed;
+        let held = observed.report_timeout..observed.report_timeout * NOT_READY_TIMEOUTS;
+        let last = observed.reports.get(&node).filter(|last| held.contains(&last.age) && !last.stopping);
+        let report = last.and_then(|last| last.generations.get(&(self.view.name.clone(), self.generation)));
+        matches!(self.view.liveness(node), NodeLiveness::Down)
+            && report.is_none_or(|report| report.detail.is_empty())
+    }
+
     /// Whether all nodes have finished the rollout, except those that are down. When such a node returns, it catches up
     /// to the config generation that the cluster state assigns to it.
     fn is_complete(&self) -> bool {
         let steps = &self.rollout.steps;
         let settled = |(node, step): (&NodeId, &Step)| {
-            *step == Step::Done
-                || (matches!(self.view.liveness(*node), NodeLiveness::Down) && !self.in_flight(*node, step))
+            *step == Step::Done || (self.is_skipped(*node) && !self.in_flight(*node, step))
         };
         steps.values().any(|step| *step == Step::Done) && steps.iter().all(settled)
     }

@@ -1,5 +1,5 @@
 //! Runs rollouts under random faults: nodes that crash, restart, lag or are partitioned, lost reports and commands,
-//! leader changes, failing ports and targets, and conflicting user commands. Then all faults are healed, and the fleet
+//! leader changes and stalls, failing ports and targets, and conflicting user commands. Then all faults are healed, and the fleet
 //! must converge.
 //!
 //! Each seed is one run. `SEED=7` runs only that seed and prints a trace; `SEEDS=2000` runs more seeds. The fuzzer
@@ -105,6 +105,8 @@ struct Simulation {
     /// the last report arrived, and that report.
     reports: BTreeMap<NodeId, (u64, u64, ObservedNode)>,
     leader_since: u64,
+    /// When the last stall of the leader ended. The reports of that moment have not arrived yet.
+    stalled_until: Option<u64>,
     windows: BakeWindows,
     /// Tracks which apps have changed, so that the simulation replans the same apps as the real rollout coordinator
     /// would.
@@ -133,6 +135,7 @@ impl Simulation {
             nodes,
             reports: BTreeMap::new(),
             leader_since: 0,
+            stalled_until: None,
             windows: BakeWindows::default(),
             dirty_set: DirtySet::default(),
             incremental_windows: BakeWindows::default(),
@@ -190,6 +193,11 @@ impl Simulation {
                     RolloutAction::Abort,
                 ]);
                 self.apply_as_user(Change::Steer { app: name, if_version: None, steer: action });
+            }
+            39 => {
+                self.trace(|| "the leader stalls".to_owned());
+                self.stalled_until = Some(self.log.now.0 + 1_700);
+                self.step(Duration::from_millis(1_700), 20);
             }
             33 if self.nodes.len() > 3 => {
                 self.apply_as_user(Change::SetAvailability { node: id, availability: Availability::Left });
@@ -264,6 +272,7 @@ impl Simulation {
             reports,
             windows,
             leader_for,
+            since_stall: self.stalled_until.map(|at| Duration::from_millis(now - at)),
             report_timeout: REPORT_TIMEOUT,
             ..ObservedState::default()
         }
@@ -278,7 +287,8 @@ impl Simulation {
             let lags = self.random.chance(fault_percent);
             let pins = self.random.below(3);
             let requests = self.random.below(self.requests_max);
-            let loses_report = self.random.chance(fault_percent);
+            let loses_report =
+                self.random.chance(fault_percent) || self.stalled_until == Some(self.log.now.0);
             let node = self.nodes.get_mut(&id).unwrap();
             if !node.up {
                 continue;
@@ -310,6 +320,7 @@ impl Simulation {
             check_replicas(&before, &self.log.fleet, &observed, &transition);
             check_wave(&before, &self.log.fleet, &transition);
             check_share(&before, &transition);
+            check_readiness(&before, &observed, &transition);
             check_completion(&before, &observed, &transition);
         }
         self.trace(|| {
@@ -478,6 +489,27 @@ fn check_completion(before: &Fleet, observed: &ObservedState, transition: &Trans
             !serves || !is_eligible || rollout.steps.contains_key(node),
             "node {node} loses {app}: {rollout:?}"
         );
+    }
+}
+
+/// Checks that a rollout neither begins to shift nor completes past a node that has recently reported a failed check.
+fn check_readiness(before: &Fleet, observed: &ObservedState, transition: &Transition) {
+    let (Transition::Advance { app, generation, .. } | Transition::Complete { app, generation }) = transition
+    else {
+        return;
+    };
+    let key = (app.clone(), *generation);
+    let steps = &before.rollouts[&key].steps;
+    if let Transition::Advance { steps: moves, .. } = transition
+        && (steps.values().any(|step| step.share().is_some())
+            || moves.iter().all(|(_, step)| step.share().is_none()))
+    {
+        return;
+    }
+    for (node, _) in steps.iter().filter(|(_, step)| matches!(step, Step::Preparing { .. })) {
+        let last = observed.reports.get(node).filter(|last| last.age < REPORT_TIMEOUT * 5);
+        let report = last.and_then(|last| last.generations.get(&key));
+        assert!(report.is_none_or(|report| report.detail.is_empty()), "{transition:?} skips node {node}");
     }
 }
 
