@@ -691,7 +691,7 @@ impl Agent {
     }
 
     /// Starts the timer after which a newly activated config generation is considered stable: it must serve for
-    /// `rollout.min_healthy` without the node crashing.
+    /// its activation period without the node crashing.
     fn start_bake(&mut self, fleet: &Fleet, key: &GenerationKey) {
         let Some(generation) = fleet.generations.get(key) else { return };
         #[cfg(feature = "test-hooks")]
@@ -699,7 +699,9 @@ impl Agent {
             self.proxy.stall_worker(0, Duration::from_secs(3600));
         });
         if self.crash_journal.is_activating(key) {
-            let bake_end = Instant::now() + generation.spec.rollout.min_healthy;
+            let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
+            let bake_end = Instant::now()
+                + crash_journal::activation_period(generation.spec.rollout.min_healthy, rollout);
             self.records.get_or_default(key.clone()).runtime.bake_end = Some(bake_end);
             self.next_bake_end = Some(self.next_bake_end.map_or(bake_end, |next| next.min(bake_end)));
         }

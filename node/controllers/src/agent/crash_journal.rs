@@ -250,6 +250,16 @@ impl Drop for CrashJournal {
     }
 }
 
+/// Returns how long a generation must serve before a crash no longer counts against it. Once its rollout has completed,
+/// the node has no other to serve, so only a crash loop is worth holding it back.
+pub(crate) fn activation_period(min_healthy: Duration, rollout: Option<RolloutState>) -> Duration {
+    if has_completed(rollout) { min_healthy.min(BACKOFF_MIN) } else { min_healthy }
+}
+
+fn has_completed(rollout: Option<RolloutState>) -> bool {
+    rollout.is_none_or(|state| state == RolloutState::Completed)
+}
+
 /// Decides whether the node may retry loading a config generation that previously crashed it. Returns `None` if it may,
 /// and otherwise the reason why not. Performs no I/O.
 ///
@@ -260,19 +270,8 @@ pub(crate) fn rejection_reason(
     rollout: Option<RolloutState>,
     uptime: Duration,
 ) -> Option<String> {
-    let survived_elsewhere = match rollout {
-        Some(RolloutState::Completed) | None => true,
-        Some(
-            RolloutState::Progressing
-            | RolloutState::Paused
-            | RolloutState::RollingBack
-            | RolloutState::RolledBack
-            | RolloutState::Failed
-            | RolloutState::Superseded,
-        ) => false,
-    };
     let times = if crashes == 1 { "once".to_owned() } else { format!("{crashes} times") };
-    if !survived_elsewhere {
+    if !has_completed(rollout) {
         return Some(format!("crash: the node went down {times} while activating this generation"));
     }
     let backoff = match crashes {
@@ -471,6 +470,18 @@ mod tests {
         check(&["", ""], &[(7, 1)]);
         check(&["", "a"], &[(7, 1)]);
         check(&["a", ""], &[(7, 1)]);
+    }
+
+    #[test]
+    fn a_long_bake_ends_with_its_rollout() {
+        let s = Duration::from_secs;
+        for (min_healthy, rollout, expected) in [
+            (300, RolloutState::Progressing, 300),
+            (300, RolloutState::Completed, 10),
+            (1, RolloutState::Completed, 1),
+        ] {
+            assert_eq!(activation_period(s(min_healthy), Some(rollout)), s(expected), "{rollout:?}");
+        }
     }
 
     #[test]
