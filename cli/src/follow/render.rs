@@ -154,7 +154,9 @@ pub(crate) fn render_result(rollout: &Rollout, elapsed: Duration, flotilla: &str
         }));
     } else if rollout_outcome(rollout) != RolloutOutcome::Superseded {
         let undo = match rollout_outcome(rollout) {
-            RolloutOutcome::Paused => format!("      {flotilla} app rollback {app}"),
+            RolloutOutcome::Paused => {
+                format!("\n  then {flotilla} rollout resume {app}, or {flotilla} app rollback {app}")
+            }
             _ => String::new(),
         };
         lines.push(format!("  see  {flotilla} events {app}      {flotilla} app describe {app}{undo}"));
@@ -490,7 +492,8 @@ mod tests {
             &paused,
             "✗ web 13 failed after 0:38 and is paused: done on 1 of 2 nodes
   n2: no
-  see  flotilla events web      flotilla app describe web      flotilla app rollback web",
+  see  flotilla events web      flotilla app describe web
+  then flotilla rollout resume web, or flotilla app rollback web",
         );
 
         check(&rollout("superseded", Vec::new()), "! web 13 was superseded by a later change");

@@ -668,23 +668,21 @@ impl Agent {
     }
 
     /// Marks the config generations that have crashed this node as rejected, so that they are not loaded again. A
-    /// rejected generation is retried only after its rollout has completed on the other nodes and a backoff has
-    /// elapsed.
+    /// rejected generation is retried only if its rollout is resumed, or has completed on the other nodes and a backoff
+    /// has elapsed.
     fn reject_crashed_generations(&mut self, fleet: &Fleet) {
         let uptime = self.started.elapsed();
-        let mut retryable = Vec::new();
-        for (key, crashes) in self.crash_journal.crashed_generations() {
-            let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
-            match crash_journal::rejection_reason(crashes, rollout, uptime) {
-                Some(reason) => {
-                    self.records.get_or_default(key.clone()).rejection =
-                        Some(GenerationRejection { is_permanent: true, ..reason.into() })
-                }
-                None => retryable.push(key.clone()),
-            }
-        }
-        for key in retryable {
-            if self.records.get_or_default(key.clone()).rejection.take().is_some() {
+        let crashed = self.crash_journal.crashed_generations().map(|(key, crashes)| (key.clone(), crashes));
+        for (key, crashes) in Vec::from_iter(crashed) {
+            let rollout = fleet.rollouts.get(&key);
+            let step = rollout.and_then(|rollout| rollout.steps.get(&self.me));
+            let is_resumed = self.crash_journal.is_resumed(&key, step);
+            let reason =
+                crash_journal::rejection_reason(crashes, rollout.map(|rollout| rollout.state), uptime);
+            let rejection = &mut self.records.get_or_default(key.clone()).rejection;
+            if let Some(reason) = reason.filter(|_| !is_resumed) {
+                *rejection = Some(GenerationRejection { is_permanent: true, ..reason.into() });
+            } else if rejection.take().is_some() {
                 info!(app = %key.0, generation = %key.1, "retrying generation after a crash");
             }
         }

@@ -14,7 +14,8 @@
 //! process restart.
 //!
 //! If a generation's rollout has completed, the other nodes ran it without a crash, so it is retried on this node:
-//! immediately after the first crash, then with exponential backoff.
+//! immediately after the first crash, then with exponential backoff. It is also retried when a user resumes the
+//! rollout that the crash has paused.
 //!
 //! The journal is an append-only text file next to the Raft store, with one record per line. A written record survives
 //! a process crash immediately. It is synced to disk in the background, because nothing needs to wait for that.
@@ -28,7 +29,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{GenerationId, RolloutState};
+use flotilla_raft_store::{GenerationId, RolloutState, Step};
 use flotilla_spec::AppName;
 use tokio::task::JoinSet;
 
@@ -56,6 +57,8 @@ struct Activation {
     /// Whether the node's last attempt to activate this config generation was interrupted by a host reboot. Crash-loop
     /// protection does not count such a reboot as a crash caused by the generation, unless it happens twice in a row.
     host_rebooted: bool,
+    /// Whether this process has seen the rollout fail on this node. Not stored.
+    has_failed_rollout: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -195,6 +198,15 @@ impl CrashJournal {
         self.activations.values().any(|activation| activation.state == ActivationState::Activating)
     }
 
+    /// Follows this node's `step` in the rollout of a generation that has crashed it. Returns whether that rollout has
+    /// failed here and was then resumed, which allows one more attempt.
+    pub(crate) fn is_resumed(&mut self, key: &GenerationKey, step: Option<&Step>) -> bool {
+        let Some((activation, step)) = self.activations.get_mut(key).zip(step) else { return false };
+        let is_failed = matches!(step, Step::Failed { .. });
+        activation.has_failed_rollout |= is_failed;
+        activation.has_failed_rollout && !is_failed
+    }
+
     /// Returns the config generations that crashed the node and have not been retried since, each with its crash count.
     pub(crate) fn crashed_generations(&self) -> impl Iterator<Item = (&GenerationKey, u32)> {
         let has_crashed =
@@ -319,7 +331,7 @@ fn attribute_crashes(
         }
         let host_rebooted = boot_id_changed && !activation.host_rebooted;
         let crashes = activation.crashes + u32::from(!host_rebooted);
-        *activation = Activation { state: ActivationState::Untried, crashes, host_rebooted };
+        *activation = Activation { crashes, host_rebooted, ..Activation::default() };
         if host_rebooted {
             tracing::info!(%app, %generation, "host rebooted while the generation was activating; retrying it");
         }
@@ -424,6 +436,23 @@ mod tests {
         crash_journal.record_survived([&key(7)]).unwrap();
         crash(crash_journal);
         assert_eq!(crash_counts(&open()), []);
+    }
+
+    #[tokio::test]
+    async fn each_resume_of_a_failed_rollout_allows_one_more_attempt() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut crash_journal = CrashJournal::open(directory.path());
+        for crashes in 1..3 {
+            crash_journal.record_activating([&key(7)]).unwrap();
+            crash(crash_journal);
+            crash_journal = CrashJournal::open(directory.path());
+            assert_eq!(crash_counts(&crash_journal), [(7, crashes)]);
+            let steps = [Step::Ready, Step::Failed { reason: String::new() }, Step::Ready];
+            assert_eq!(
+                steps.map(|step| crash_journal.is_resumed(&key(7), Some(&step))),
+                [false, false, true]
+            );
+        }
     }
 
     #[tokio::test]

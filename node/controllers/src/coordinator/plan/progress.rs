@@ -188,7 +188,7 @@ impl ActiveRollout<'_> {
         };
         if let Some(report) = report {
             match report.readiness {
-                Readiness::Rejected if self.will_reallocate_ports(node) => {
+                Readiness::Rejected if self.will_reallocate_ports(node) || self.has_just_resumed(step) => {
                     return NodeAction::Wait(WaitReason::Preparing { detail: report.detail.clone() });
                 }
                 Readiness::Rejected => return NodeAction::Fail(report.detail.clone()),
@@ -253,6 +253,12 @@ impl ActiveRollout<'_> {
         entry.is_some_and(|entry| {
             replaceable_ports(self.view, entry).is_some() || !self.view.has_applied(node, entry.assignment)
         })
+    }
+
+    /// Whether the step has begun again so recently that the node's report may be about the attempt before.
+    fn has_just_resumed(&self, step: &Step) -> bool {
+        matches!(step, Step::Preparing { since }
+            if *since > self.rollout.started && self.view.now.since(*since) < self.view.observed.report_timeout)
     }
 
     fn check_deadline(
