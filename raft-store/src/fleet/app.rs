@@ -15,7 +15,7 @@ use super::{
     APPS_MAX, ApplyResult, Desired, Fleet, GenerationId, HISTORY_MAX, LogPosition, NodeId, Object, Rollout,
     RolloutState, Scale, Step, TargetSetting, Timestamp, assignment::stale, port::PortClaims,
 };
-use crate::{AppChanged, ApplyApp, Outcome, Rejection, Reply, RestoreApp};
+use crate::{AppChanged, ApplyApp, FormatLevel, Outcome, Rejection, Reply, RestoreApp};
 
 /// The replicated state of an app: its latest spec, the config generation that serves its traffic, and its version
 /// history.
@@ -343,7 +343,7 @@ impl Fleet {
             cause: proposal.cause.clone(),
             outcome: None,
         });
-        history.drain(..history.len().saturating_sub(HISTORY_MAX));
+        self.trim_history(&mut history);
 
         let node_names: Vec<String> = ports.keys().map(|node| self.node_name(*node)).collect();
         let steps = ports.keys().map(|node| (*node, Step::Preparing { since: at.time })).collect();
@@ -383,6 +383,22 @@ impl Fleet {
         );
         self.collect_garbage(at, name);
         AppChanged { app: name.clone(), outcome, version, generation }
+    }
+
+    /// Drops the oldest versions, except the last two that completed: the stable one, and the target of a rollback.
+    /// Version 0.4 drops those too, and so does this one while any member runs it.
+    fn trim_history(&mut self, history: &mut VecDeque<HistoryEntry>) {
+        while history.len() > HISTORY_MAX {
+            let has_completed = |index: &usize| history[*index].outcome == Some(RolloutState::Completed);
+            let kept = Vec::from_iter((0..history.len()).rev().filter(has_completed).take(2));
+            let oldest = (0..history.len()).take_while(|index| kept.contains(index)).count();
+            if oldest > 0 && self.supported_level() >= FormatLevel::V0_5 {
+                self.enter_level(FormatLevel::V0_5);
+                history.remove(oldest);
+            } else {
+                history.pop_front();
+            }
+        }
     }
 
     pub(super) fn live_app(&self, app: &AppName) -> Result<&Arc<App>, Rejection> {

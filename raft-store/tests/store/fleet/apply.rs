@@ -753,6 +753,23 @@ fn a_user_can_roll_back_to_any_version_in_the_history() {
 }
 
 #[test]
+fn failed_applies_do_not_push_the_target_of_a_rollback_out_of_the_history() {
+    for (version, target) in [("0.5.0", Some(1)), ("0.4.0", None)] {
+        let mut scenario = Scenario::with_version(version);
+        scenario.roll_out(&[80], &[N1]);
+        for _ in 0..HISTORY_MAX {
+            assert!(scenario.fleet.is_readable_by("0.4.0"));
+            let (generation, empty) = (scenario.apply_app(APP, &[81], &[N1]), String::new);
+            scenario.coordinate(Transition::RollBack { app: name(APP), generation, reason: empty() });
+            scenario.coordinate(Transition::RolledBack { app: name(APP), generation, missing: empty() });
+        }
+        scenario.roll_out(&[82], &[N1]);
+        assert_eq!(scenario.fleet.apps[&name(APP)].last_completed().map(|entry| entry.version), target);
+        assert_eq!(scenario.fleet.is_readable_by("0.4.0"), target.is_none());
+    }
+}
+
+#[test]
 fn only_the_leader_of_the_current_term_advances_rollouts() {
     let mut scenario = Scenario::new();
     let generation = scenario.apply_app(APP, &[80], &[N1]);
