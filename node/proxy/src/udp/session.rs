@@ -2,8 +2,11 @@
 
 use std::{io, mem, net::SocketAddr, rc::Rc, time::Duration};
 
+use tokio::time::Instant;
+
 use crate::{
     access_log::{Reason, RecordBuilder},
+    generation::stats::LocalStats,
     metrics::{AppMetrics, Outcome, UdpMetrics},
     net::{address::Address, close::CloseReason, datagrams::LocalAddr},
     runtime::clock::millis,
@@ -66,6 +69,8 @@ pub(super) struct SessionState {
     /// The target's concurrency permits of the pending requests beyond the first.
     permits: Vec<Permit>,
     has_response: bool,
+    /// Set until the first response, if one is expected.
+    waiting: Option<WaitingGuard>,
     /// Since when a response has been outstanding.
     unanswered_since: Option<u64>,
     /// When the client sent the first datagram that has not yet counted as accepted.
@@ -78,6 +83,23 @@ pub(super) struct SessionState {
     retry_datagram: Vec<u8>,
     tried: Vec<Address>,
     _upstream_guard: UpstreamGuard,
+}
+
+/// Lets a rollout see a missing response long before the session times out.
+struct WaitingGuard(Rc<LocalStats>, Instant);
+
+impl WaitingGuard {
+    fn new(stats: Rc<LocalStats>) -> WaitingGuard {
+        let start = Instant::now();
+        stats.add_waiting(start, 1);
+        WaitingGuard(stats, start)
+    }
+}
+
+impl Drop for WaitingGuard {
+    fn drop(&mut self) {
+        self.0.add_waiting(self.1, -1);
+    }
 }
 
 /// The state that a UDP session keeps when it is retried on another target, because its target was unreachable and
@@ -119,6 +141,7 @@ impl SessionState {
             pending_responses: 0,
             permits: Vec::new(),
             has_response: false,
+            waiting: config.stats.clone().filter(|_| config.shared.udp_responses > 0).map(WaitingGuard::new),
             unanswered_since: None,
             unconfirmed_since: None,
             is_banned: false,
@@ -170,7 +193,7 @@ impl SessionState {
         let further = self.pending_responses.saturating_sub(1) / u64::from(self.responses_per_request.max(1));
         self.permits.truncate(usize::try_from(further).unwrap_or(usize::MAX));
         if !self.has_response {
-            self.has_response = true;
+            (self.has_response, self.waiting) = (true, None);
             self.picked.report(worker, Outcome::Success);
             self.metrics.connects_ok.inc();
             self.admitted.record_connected();

@@ -677,3 +677,17 @@ async fn each_pending_request_of_a_socket_counts_for_the_target_limit() {
     client.send(b"4").await.unwrap();
     recv_response(&target).await;
 }
+
+#[tokio::test]
+async fn a_rollout_sees_a_missing_response_before_the_session_ends() {
+    let (target, proxy) = (UdpSocket::bind(ANY).await.unwrap(), proxy());
+    let (app, listen) = udp(&[target.local_addr().unwrap()], 1);
+    serve(&proxy, &app).await;
+    let client = client(listen).await;
+    client.send(b"query").await.unwrap();
+    let (_, from) = target.recv_from(&mut [0; 16]).await.unwrap();
+    tokio::time::sleep(flotilla_proxy::GenerationStats::UNANSWERED_AFTER).await;
+    eventually("the query is unanswered", || proxy.unanswered_requests("web", 1) == 1).await;
+    target.send_to(b"late", from).await.unwrap();
+    eventually("the query is answered", || proxy.unanswered_requests("web", 1) == 0).await;
+}
