@@ -117,8 +117,11 @@ impl BakeWindows {
             let policy = &record.spec.rollout;
             // What still ends on the old generation is then no sample, only its slowest requests.
             let is_replaced = rollout.steps.values().all(|step| step.share() == Some(100));
-            let changes_ports =
-                fleet.generation(app, from).is_ok_and(|old| old.spec.listen != record.spec.listen);
+            let Ok(stable) = fleet.generation(app, from) else { continue };
+            let changes_ports = stable.spec.listen != record.spec.listen;
+            // A request that its client has closed is a reset with this setting, and hangs without it. A version that
+            // changes the setting only moves such requests from one count to the other.
+            let cancels = (stable.spec.cancel_on_half_close, record.spec.cancel_on_half_close);
             let old_unanswered = reports.reports.keys().map(|node| reports.unanswered(*node, from)).sum();
             for (&node, step) in &rollout.steps {
                 let percent = match step {
@@ -182,10 +185,12 @@ impl BakeWindows {
                     old.errors = (old.errors + local_errors(own, &traffic.before, old.requests))
                         .min(old.requests.max(old.errors));
                 }
+                let resets = if cancels == (false, true) { 0 } else { new.resets };
+                let unanswered = if cancels == (true, false) { 0 } else { unanswered };
                 let window = BakeWindow {
                     age: now.since(open.bake.cohort.opened_at),
                     node_requests: baked.requests + reports.old_since(&open.bake.cohort, node).requests,
-                    new: GenerationStats { rejected: new.rejected.min(baked.rejected), ..new },
+                    new: GenerationStats { rejected: new.rejected.min(baked.rejected), resets, ..new },
                     old,
                     new_unanswered: unanswered.saturating_sub(open.start.unanswered),
                     old_unanswered,
@@ -322,6 +327,29 @@ mod tests {
                 windows.update(&log.fleet, [&web], &observed.reports, log.now).pop_first().unwrap().1
             });
             assert_eq!((window.old.errors, window.baseline.min_rate), expected, "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn abandoned_requests_do_not_count_against_a_change_of_cancel_on_half_close() {
+        for (old, new, expected) in [(false, true, (0, 9)), (true, false, (9, 0)), (true, true, (9, 9))] {
+            let (mut scenario, web, node) = (Scenario::default(), app("web"), NODES[0]);
+            let tables = |cancels| format!(r#","cancel_on_half_close":{cancels}"#);
+            scenario.deploy("web", r#""http:80""#, &tables(old));
+            let generation = scenario.apply("web", r#""http:81""#, &tables(new), &NODES);
+            scenario.shift("web", generation, &[node]);
+            let mut windows = BakeWindows::default();
+            let [_, window] = [0, 9].map(|count| {
+                let (report, key) = (scenario.report(node), (web.clone(), generation));
+                Arc::make_mut(&mut report.load).unanswered.insert(key.clone(), count);
+                report.stats.insert(
+                    key,
+                    GenerationStats { requests: count, resets: count, ..GenerationStats::default() },
+                );
+                let Scenario { log, observed } = &scenario;
+                windows.update(&log.fleet, [&web], &observed.reports, log.now).pop_first().unwrap().1
+            });
+            assert_eq!((window.new.resets, window.new_unanswered), expected, "{old} to {new}");
         }
     }
 
