@@ -1,9 +1,7 @@
 //! Converts rollouts to API messages, and parses rollout actions.
 
 use flotilla_api::v1;
-use flotilla_raft_store::{
-    Fleet, GenerationId, NodeId, Promotion, Rollout, RolloutAction, RolloutState, Step,
-};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, Rollout, RolloutAction, RolloutState, Step};
 use flotilla_spec::{AppName, RolloutStrategy};
 
 use super::{
@@ -41,8 +39,7 @@ pub(crate) fn rollout_to_pb(
     let waits = all_waits[all_waits.partition_point(|wait| wait.app() < app)..]
         .iter()
         .take_while(|wait| !finished && wait.app() == app)
-        // The plan may be older than the promotion.
-        .filter(|wait| !wait.awaits_promotion() || rollout.promotion == Promotion::AsSpecified);
+        .filter(|wait| !wait.is_outdated(rollout));
     Some(v1::Rollout {
         app: app.to_string(),
         from: rollout.from.map_or(0, |from| from.0),

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use flotilla_raft_store::{Fleet, GenerationId, NodeId};
+use flotilla_raft_store::{Fleet, GenerationId, NodeId, Promotion, Rollout, RolloutState};
 use flotilla_spec::AppName;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -141,6 +141,21 @@ impl WaitStatus {
 
     pub fn awaits_promotion(&self) -> bool {
         self.reason == WaitReason::Promotion
+    }
+
+    /// Whether the plan that this is from preceded a promotion or a rollback.
+    pub fn is_outdated(&self, rollout: &Rollout) -> bool {
+        let is_cleanup = matches!(
+            self.reason,
+            WaitReason::Draining { .. }
+                | WaitReason::StillServing
+                | WaitReason::Removing { .. }
+                | WaitReason::AwaitingReplacement
+        );
+        (self.awaits_promotion() && rollout.promotion != Promotion::AsSpecified)
+            || (rollout.state == RolloutState::RollingBack
+                && rollout.from != Some(self.generation)
+                && !is_cleanup)
     }
 
     /// Describes the fault that blocks a rollout on a node. Returns `None` if the delay is a normal part of the
