@@ -503,16 +503,13 @@ impl Agent {
                 return acted;
             }
             acted += actions.len();
-            let to_prepare = actions.iter().filter_map(|action| match action {
-                Action::Prepare { key } => Some(key),
-                Action::Serve { .. }
-                | Action::Share { .. }
-                | Action::Drain { .. }
-                | Action::Remove { .. } => None,
+            let to_activate = actions.iter().filter_map(|action| match action {
+                Action::Prepare { key } | Action::Serve { key } | Action::Share { key, .. } => Some(key),
+                Action::Drain { .. } | Action::Remove { .. } => None,
             });
             // A generation is not to blame for a stall that began before it.
             if self.proxy.stalled_for() < STALL_SUSPECTED
-                && let Err(error) = self.crash_journal.record_activating(to_prepare)
+                && let Err(error) = self.crash_journal.record_activating(to_activate)
             {
                 warn!(%error, "failed to record generation activation in the crash journal");
             }
@@ -696,10 +693,16 @@ impl Agent {
         crate::failpoints::trigger(crate::failpoints::Failpoint::Serve, &generation.spec.labels, &|| {
             self.proxy.stall_worker(0, Duration::from_secs(3600));
         });
+        let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
+        self.end_activation_after(
+            key,
+            crash_journal::activation_period(generation.spec.rollout.min_healthy, rollout),
+        );
+    }
+
+    fn end_activation_after(&mut self, key: &GenerationKey, period: Duration) {
         if self.crash_journal.is_activating(key) {
-            let rollout = fleet.rollouts.get(key).map(|rollout| rollout.state);
-            let bake_end = Instant::now()
-                + crash_journal::activation_period(generation.spec.rollout.min_healthy, rollout);
+            let bake_end = Instant::now() + period;
             self.records.get_or_default(key.clone()).runtime.bake_end = Some(bake_end);
             self.next_bake_end = Some(self.next_bake_end.map_or(bake_end, |next| next.min(bake_end)));
         }
@@ -716,7 +719,9 @@ impl Agent {
             .records
             .iter_mut()
             .filter_map(|(key, record)| record.runtime.bake_end.take_if(|at| *at <= now).map(|_| key));
-        if let Err(error) = self.crash_journal.record_survived(baked) {
+        let running = self.running.borrow().generations.clone();
+        let is_idle = |key: &GenerationKey| running.get(key).is_some_and(|report| report.percent == 0);
+        if let Err(error) = self.crash_journal.record_survived(baked, is_idle) {
             warn!(%error, "failed to record survived generations in the crash journal");
         }
         self.next_bake_end = self.records.next_bake_end().map(|next| next.max(now + BAKE_CHECK_INTERVAL_MIN));

@@ -93,7 +93,10 @@ impl Agent {
     async fn load(&mut self, done: Compilation) -> Result<(), GenerationRejection> {
         let (compiled, digests) = done.result?;
         self.proxy.prepare_compiled(*compiled).await?;
-        self.records.get_or_default(done.key).runtime.compiled = Some(digests);
+        // A generation that serves already, and is only repaired, keeps its bake.
+        if self.records.get_or_default(done.key.clone()).runtime.compiled.replace(digests).is_none() {
+            self.end_activation_after(&done.key, super::crash_journal::START_PERIOD);
+        }
         Ok(())
     }
 

@@ -48,6 +48,8 @@ const BOOT_PREFIX: &str = "boot ";
 /// further crash.
 const BACKOFF_MIN: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// For how long after its start a generation that is in no bake is blamed for a crash.
+pub(crate) const START_PERIOD: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Activation {
@@ -99,9 +101,7 @@ enum JournalRecord {
     /// A record, written as `survived`, in the on-disk journal that protects a node from crash loops. It means that the
     /// config generation served for the minimum healthy time (`rollout.min_healthy`) without crashing the node.
     Survived,
-    /// The record `stopped` in the on-disk journal that protects a node from crash loops: the node shut down cleanly
-    /// while it was activating a config generation. The restart therefore does not count as a crash caused by that
-    /// generation.
+    /// The activation ended without a verdict: the node shut down cleanly, or the generation waits for traffic.
     Stopped,
     /// A crash journal record with the number of times that a config generation had crashed the node when the journal
     /// was last compacted. It is written as `crashed n`. The journal is kept on disk for crash-loop protection.
@@ -172,19 +172,29 @@ impl CrashJournal {
         self.write(&lines)
     }
 
+    /// Ends the activation of generations that have not crashed the node. One that `is_idle` has only been prepared, and
+    /// is activated again when it gets traffic.
     pub(crate) fn record_survived<'a>(
         &mut self,
         keys: impl IntoIterator<Item = &'a GenerationKey>,
+        is_idle: impl Fn(&GenerationKey) -> bool,
     ) -> io::Result<()> {
         let mut lines = String::new();
         for key in keys {
-            if let Some(activation) = self
+            match self
                 .activations
                 .get_mut(key)
                 .filter(|activation| activation.state == ActivationState::Activating)
             {
-                *activation = Activation { state: ActivationState::Survived, ..Activation::default() };
-                format_record(&mut lines, key, JournalRecord::Survived);
+                Some(activation) if is_idle(key) => {
+                    activation.state = ActivationState::Untried;
+                    format_record(&mut lines, key, JournalRecord::Stopped);
+                }
+                Some(activation) => {
+                    *activation = Activation { state: ActivationState::Survived, ..Activation::default() };
+                    format_record(&mut lines, key, JournalRecord::Survived);
+                }
+                None => {}
             }
         }
         self.write(&lines)
@@ -265,7 +275,7 @@ impl Drop for CrashJournal {
 /// Returns how long a generation must serve before a crash no longer counts against it. Once its rollout has completed,
 /// the node has no other to serve, so only a crash loop is worth holding it back.
 pub(crate) fn activation_period(min_healthy: Duration, rollout: Option<RolloutState>) -> Duration {
-    if has_completed(rollout) { min_healthy.min(BACKOFF_MIN) } else { min_healthy }
+    if has_completed(rollout) { min_healthy.min(START_PERIOD) } else { min_healthy }
 }
 
 fn has_completed(rollout: Option<RolloutState>) -> bool {
@@ -420,7 +430,7 @@ mod tests {
         let open = || CrashJournal::open(directory.path());
         let mut crash_journal = open();
         crash_journal.record_activating([&key(6), &key(7)]).unwrap();
-        crash_journal.record_survived([&key(6)]).unwrap();
+        crash_journal.record_survived([&key(6)], |_| false).unwrap();
         assert!(crash_journal.is_activating(&key(7)) && !crash_journal.is_activating(&key(6)));
         crash(crash_journal);
 
@@ -433,7 +443,7 @@ mod tests {
 
         let mut crash_journal = open();
         crash_journal.record_activating([&key(7)]).unwrap();
-        crash_journal.record_survived([&key(7)]).unwrap();
+        crash_journal.record_survived([&key(7)], |_| false).unwrap();
         crash(crash_journal);
         assert_eq!(crash_counts(&open()), []);
     }
@@ -453,6 +463,17 @@ mod tests {
                 [false, false, true]
             );
         }
+    }
+
+    #[tokio::test]
+    async fn a_generation_that_waits_for_traffic_is_blamed_only_once_it_gets_some() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut crash_journal = CrashJournal::open(directory.path());
+        crash_journal.record_activating([&key(6), &key(7)]).unwrap();
+        crash_journal.record_survived([&key(6), &key(7)], |_| true).unwrap();
+        crash_journal.record_activating([&key(7)]).unwrap();
+        crash(crash_journal);
+        assert_eq!(crash_counts(&CrashJournal::open(directory.path())), [(7, 1)]);
     }
 
     #[tokio::test]
