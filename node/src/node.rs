@@ -545,6 +545,14 @@ impl Node {
         }
         match join::request_admission(&self.shared.membership, addresses).await {
             Ok(identity) => {
+                // A node that rejoins may have been refused these at its start, and its ports open once it has caught up.
+                if self.identity().is_some() {
+                    let connector = &self.shared.membership.connector;
+                    self.shared
+                        .restrictions
+                        .fetch(&identity, &flotilla_raft_store::Fleet::default(), addresses, connector)
+                        .await;
+                }
                 self.create_store(&identity).await?;
                 Ok(Ok(identity))
             }

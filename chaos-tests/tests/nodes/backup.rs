@@ -291,6 +291,25 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     assert_output(as_user(&fleet, "bob", "secret list"), 1, "E0602");
 }
 
+#[tokio::test]
+async fn a_node_with_its_old_disk_stops_beside_the_restored_cluster() {
+    let mut fleet = TestFleet::start(PROGRAM, 2).await;
+    run(&fleet, "cluster recovery-key create fra.key").await;
+    run(&fleet, "cluster backup backup").await;
+    fleet.node_mut(1).kill();
+    fleet.node_mut(0).kill();
+    fleet.node_mut(0).wipe();
+    fleet.node_mut(0).start().await;
+    run(&fleet, "cluster init --name successor").await;
+    run(&fleet, "cluster restore backup --recovery-key fra.key --yes").await;
+    fleet.node_mut(1).start_and_fail().await;
+    assert!(
+        fleet.node(1).log().contains("has been removed from the cluster"),
+        "{}",
+        fleet.node(1).log_tail()
+    );
+}
+
 /// Converts a certificate from hex-encoded DER to PEM.
 fn pem(hex: &str) -> String {
     use base64::{Engine as _, prelude::BASE64_STANDARD};

@@ -7,7 +7,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_raft_store::{ClusterId, Identity, LastKnownGood, OpenError, OpenedStore, Store};
+use flotilla_raft_store::{ClusterId, Identity, OpenError, OpenedStore, Store};
 use futures_util::FutureExt as _;
 use openraft::ServerState;
 use tokio::{task::JoinError, time::timeout};
@@ -128,9 +128,7 @@ impl Node {
     async fn fetch_restrictions_if_skipped(&mut self, replica: &Replica) {
         let has_peers = |serving: &ServingState| serving.desired.borrow().fleet.members.len() > 1;
         if !self.serving.borrow().as_ref().is_some_and(has_peers) {
-            let stored = LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() };
-            self.peer_index =
-                self.shared.restrictions.fetch(&stored, self.shared.membership.connector.clone()).await;
+            self.fetch_from_peers(&replica.identity, &replica.fleet()).await;
         }
     }
 

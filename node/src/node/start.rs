@@ -13,7 +13,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_proxy::Proxy;
-use flotilla_raft_store::{Identity, LastKnownGood, LastKnownGoodFile, OpenError, Store, StoreStatus};
+use flotilla_raft_store::{Fleet, Identity, LastKnownGood, LastKnownGoodFile, OpenError, Store, StoreStatus};
 use futures_util::FutureExt as _;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -191,8 +191,7 @@ impl Node {
         if let Some(last_known_good) = last_known_good {
             Store::ensure_unlocked(&config.data_dir)?;
             if !is_upgrade {
-                self.peer_index =
-                    shared.restrictions.fetch(&last_known_good, shared.membership.connector.clone()).await;
+                self.fetch_from_peers(&last_known_good.identity, &last_known_good.fleet).await;
             }
             info!(index = last_known_good.fleet.index, "serving the last known good state");
             self.start_agent(last_known_good, if is_upgrade { Start::Upgrade } else { Start::Cold });
@@ -237,6 +236,14 @@ impl Node {
         security::remove_stale_links(&config.data_dir);
         info!(cluster = %config.cluster_listen, admin = %config.admin_listen, "node started");
         Ok(())
+    }
+
+    /// Fetches the bans, pauses and maintenance, and the log index that the node must reach before it opens its ports.
+    pub(super) async fn fetch_from_peers(&mut self, identity: &Identity, fleet: &Fleet) {
+        let mut seeds = self.shared.config.join.clone();
+        seeds.retain(|seed| *seed != self.shared.config.cluster_advertise);
+        self.peer_index =
+            self.shared.restrictions.fetch(identity, fleet, &seeds, &self.shared.membership.connector).await;
     }
 
     fn start_telemetry(&mut self) {

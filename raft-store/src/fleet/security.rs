@@ -74,7 +74,7 @@ pub struct Trust {
 #[serde(deny_unknown_fields)]
 pub struct Predecessor {
     /// Identifies a former CA of the cluster. If the CA belonged to an earlier cluster whose backup was restored, this
-    /// is that cluster's id. If it was retired by a CA rotation in this cluster, this is
+    /// is that cluster's id, with `/trial` after a trial restore. If it was retired by a CA rotation in this cluster, this is
     /// `CLUSTER_ID/retired-LOG_INDEX`.
     pub cluster: String,
     /// The Raft log index at which the restored backup was taken.

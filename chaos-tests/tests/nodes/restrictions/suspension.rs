@@ -343,13 +343,34 @@ async fn a_node_that_starts_from_its_store_during_a_pause_forwards_nothing() {
     .await;
 }
 
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_node_that_starts_during_a_pause_of_a_recovered_cluster_forwards_nothing() {
+    let (mut fleet, web) = fleet_with_a_stopped_node().await;
+    fleet.node_mut(1).kill();
+    eventually("the cluster is recovered", SOON, async || {
+        let output = fleet.cli_at(0, ["cluster", "recover", "--yes"]).await;
+        if output.code == Some(0) { Ok(()) } else { Err(output.stderr) }
+    })
+    .await;
+    start_during_a_pause(fleet, &web).await;
+}
+
 async fn check_start_during_a_pause(damage: impl FnOnce(&Path)) {
-    let mut fleet = TestFleet::start(PROGRAM, 3).await;
-    let web = Http::start("web");
-    fleet.apply(&spec::app("web", WEB, &[web.address()], "")).await.assert_exit(0);
-    let (address, saved) = (fleet.node(2).port(8080), fleet.node(2).data_dir().join("restrictions"));
-    fleet.node_mut(2).stop().await;
+    let (fleet, web) = fleet_with_a_stopped_node().await;
     damage(&fleet.node(2).data_dir());
+    start_during_a_pause(fleet, &web).await;
+}
+
+async fn fleet_with_a_stopped_node() -> (TestFleet, Http) {
+    let (mut fleet, web) = (TestFleet::start(PROGRAM, 3).await, Http::start("web"));
+    fleet.apply(&spec::app("web", WEB, &[web.address()], "")).await.assert_exit(0);
+    fleet.node_mut(2).stop().await;
+    (fleet, web)
+}
+
+async fn start_during_a_pause(mut fleet: TestFleet, web: &Http) {
+    let (address, saved) = (fleet.node(2).port(8080), fleet.node(2).data_dir().join("restrictions"));
     run(&fleet, 0, "app pause web --max 5m").await.assert_exit(0);
     assert!(!saved.exists());
     let first_request = async {

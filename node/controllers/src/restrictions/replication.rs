@@ -4,17 +4,20 @@
 //! and sends any entries that the peer lacks, regardless of which node wrote them. A node that has no entries sends
 //! nothing.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use flotilla_api::v1::{
-    PushRestrictionsReply, PushRestrictionsRequest, RestrictionRun,
-    restrictions_peer_client::RestrictionsPeerClient,
+    Envelope, PushRestrictionsReply, PushRestrictionsRequest, RecallRequest, RestrictionRun,
+    peer_client::PeerClient, restrictions_peer_client::RestrictionsPeerClient,
 };
-use flotilla_raft_store::{Fleet, FormatLevel, LastKnownGood, Member, NodeId, TooNew};
+use flotilla_raft_store::{Fleet, FormatLevel, Identity, Member, NodeId, TooNew};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{
-    sync::watch,
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout, timeout_at},
 };
@@ -22,8 +25,9 @@ use tracing::debug;
 
 use super::{Restrictions, Transaction, map::VersionVector, upkeep::KnownApps};
 use crate::raft::{
+    consistency::poll,
     peer::{
-        Connector, Peers,
+        ANY_NODE, Connector, Peers,
         channel::{PeerChannel, transfer_time},
     },
     replica::Replica,
@@ -37,7 +41,7 @@ const BATCH_MAX: usize = 20_000;
 /// Maximum number of replicated restrictions, such as client bans, that a starting node fetches from a peer. Active app
 /// pauses and maintenance periods do not count towards this limit.
 const FETCH_MAX: usize = 5_000;
-/// Number of peers from which a starting node fetches client bans, app pauses and maintenance entries.
+/// Number of members, and of seeds, from which a starting node fetches client bans, app pauses and maintenance entries.
 const FETCH_PEERS_MAX: usize = 8;
 /// How long a starting node waits for a peer to send the current client bans, app pauses and maintenance entries before
 /// it serves with its own saved copy.
@@ -121,29 +125,42 @@ impl Restrictions {
         .await
     }
 
-    /// Merges the bans, pauses and maintenance of the peers, up to the first that follows a leader. Returns the log index
-    /// of that peer, or 0. A node calls it before it opens its ports, to find what it has missed while it was down.
-    pub async fn fetch(self: &Arc<Self>, served: &LastKnownGood, connector: Connector) -> u64 {
-        let LastKnownGood { identity, fleet } = served;
-        let (_sender, fleet_watch) = watch::channel(Arc::clone(fleet));
-        let channels = Peers::new(identity.cluster.clone(), identity.node, fleet_watch, connector);
-        let nodes = peers(fleet, identity.node).take(FETCH_PEERS_MAX);
-        let mut calls: FuturesUnordered<_> = nodes.map(|(node, _)| fetch_from(&channels, node)).collect();
-        let deadline = Instant::now() + FETCH_TIMEOUT;
+    /// Merges the bans, pauses and maintenance of the members of `fleet` and of `seeds`, up to the first that follows a
+    /// leader. A node calls it before it opens its ports, to find what it has missed while it was down.
+    ///
+    /// Returns the log index of that peer. Without one, returns `u64::MAX` if a peer reports that this node's membership
+    /// has ended, and otherwise 0.
+    pub async fn fetch(
+        self: &Arc<Self>,
+        identity: &Identity,
+        fleet: &Fleet,
+        seeds: &[String],
+        connector: &Connector,
+    ) -> u64 {
+        let mut addresses: BTreeSet<&String> = seeds.iter().take(FETCH_PEERS_MAX).collect();
+        addresses.extend(
+            peers(fleet, identity.node).take(FETCH_PEERS_MAX).map(|(_, member)| &member.cluster_address),
+        );
+        let mut calls = FuturesUnordered::new();
+        for address in addresses {
+            calls.push(fetch_from(connector, identity, address));
+        }
+        let (deadline, mut index) = (Instant::now() + FETCH_TIMEOUT, 0);
         while let Ok(Some(result)) = timeout_at(deadline, calls.next()).await {
             match result {
-                Ok((runs, applied)) => {
+                Ok(Fetched::Entries { runs, applied }) => {
                     self.transact(move |transaction| transaction.merge(runs)).await;
                     if let Some(index) = applied {
                         return index;
                     }
                 }
+                Ok(Fetched::MembershipEnded) => index = u64::MAX,
                 Err(error) => {
                     debug!(error = format!("{error:#}"), "failed to fetch bans, pauses and maintenance")
                 }
             }
         }
-        0
+        index
     }
 
     async fn merge(self: &Arc<Self>, apps: KnownApps, runs: Vec<RestrictionRun>) {
@@ -209,11 +226,35 @@ impl Restrictions {
     }
 }
 
-async fn fetch_from(peers: &Peers, node: NodeId) -> anyhow::Result<(Vec<RestrictionRun>, Option<u64>)> {
-    let request = PushRestrictionsRequest { envelope: peers.envelope(node), runs: Vec::new(), fetch: true };
-    let mut client = RestrictionsPeerClient::new(peers.channel(node, PeerChannel::Forwarded)?);
-    let (metadata, reply, _) = client.push(request).await?.into_parts();
-    Ok((reply.runs, metadata.get(APPLIED_KEY).and_then(|index| index.to_str().ok()?.parse().ok())))
+/// A peer's response to a starting node.
+enum Fetched {
+    Entries {
+        runs: Vec<RestrictionRun>,
+        applied: Option<u64>,
+    },
+    /// The node was removed, or its cluster was replaced by one that has a leader.
+    MembershipEnded,
+}
+
+async fn fetch_from(connector: &Connector, me: &Identity, address: &str) -> anyhow::Result<Fetched> {
+    let channel = connector.channel(address)?;
+    // Another member may have the address by now.
+    let envelope = Some(Envelope { cluster_id: me.cluster.0.clone(), from: me.node.0, to: ANY_NODE.0 });
+    let request = PushRestrictionsRequest { envelope: envelope.clone(), runs: Vec::new(), fetch: true };
+    let error = match RestrictionsPeerClient::new(channel.clone()).push(request).await {
+        Ok(response) => {
+            let (metadata, reply, _) = response.into_parts();
+            let applied = metadata.get(APPLIED_KEY).and_then(|index| index.to_str().ok()?.parse().ok());
+            return Ok(Fetched::Entries { runs: reply.runs, applied });
+        }
+        Err(error) => error,
+    };
+    // Former members may make only this call.
+    let request = tonic::Request::new(RecallRequest { envelope, ..RecallRequest::default() });
+    let reply = poll::recall(connector, PeerClient::new(channel), request).await.unwrap_or_default();
+    let has_leader = reply.state.is_some_and(|state| !state.leader_address.is_empty());
+    anyhow::ensure!(reply.dismissed || (reply.successor.is_some() && has_leader), error);
+    Ok(Fetched::MembershipEnded)
 }
 
 /// Replicates client bans and the paused or maintenance state of apps to the other nodes, with one task per node, until

@@ -137,6 +137,10 @@ impl Credentials {
     /// A missing or damaged certificate is reissued from `last_known`, the cluster state that the node last saved to
     /// disk.
     pub fn load(&self, config: &Config, last_known: Option<&Fleet>) -> anyhow::Result<()> {
+        // The first calls to peers precede the store. Their keys outlast a rotated CA and a wrong clock.
+        if let Some(fleet) = last_known {
+            self.members.track(watch::channel(Arc::new(fleet.clone())).1);
+        }
         let error = match Identity::read(&config.data_dir, self.members.clone()) {
             Ok(Some(identity)) => {
                 self.set_identity(identity);

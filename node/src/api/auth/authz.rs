@@ -292,8 +292,15 @@ impl AuthzLayer {
             self.warn_of_unknown_leader(principal);
         }
         let fleet = self.shared.fleet();
-        let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
-        let error = denial_status(&cluster, denied);
+        let cluster = fleet.as_ref().map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
+        let mut error = denial_status(&cluster, denied);
+        if permission == Ok(Permission::MemberOrFormer) {
+            let predecessors =
+                fleet.iter().flat_map(|fleet| &fleet.trust).flat_map(|trust| &trust.predecessors);
+            for id in predecessors.filter_map(|old| old.cluster.parse().ok()) {
+                error.metadata_mut().append(crate::raft::consistency::poll::RESTORED_FROM_KEY, id);
+            }
+        }
         if let (DenyReason::Role { .. } | DenyReason::ConfinedToTeam, Some(change), Some(replica)) = (
             denied,
             Method::from_path(call).and_then(describe_change),

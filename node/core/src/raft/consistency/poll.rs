@@ -15,7 +15,10 @@ use super::decide::{
     ClusterRef, ClusterRelation, ClusterView, Difference, LocalNode, LogState, MembershipStatus, PeerState,
     RelatedNode,
 };
-use crate::raft::{convert, peer, replica::Replica};
+use crate::{
+    raft::{convert, peer, replica::Replica},
+    security::TlsMode,
+};
 
 /// How long a node waits for a peer's response when it checks that its Raft log is consistent with those of its peers.
 /// The timeout is short, because the peers may not be running yet when the whole cluster starts.
@@ -31,6 +34,8 @@ const PREDECESSORS_MAX: usize = 4;
 const UNKNOWN_CALLER_HEARTBEATS: u32 = 120;
 /// The metadata of a `Recall` request that holds the caller's cluster address.
 pub const CALLER_ADDRESS_KEY: &str = "flotilla-caller-address";
+/// The metadata of a denied `Recall` request that holds the ids of the clusters whose backups were restored into this one.
+pub const RESTORED_FROM_KEY: &str = "flotilla-restored-from";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How a node reaches its peers to check whether its Raft store is stale or has diverged: over gRPC, or over the
@@ -86,7 +91,7 @@ impl Transport for GrpcTransport<'_> {
     }
 
     async fn recall(&self, target: &PollTarget, request: v1::RecallRequest) -> Option<v1::RecallReply> {
-        let mut client = match target.node {
+        let client = match target.node {
             Some(node) => self.replica.peers.client(node).ok()?,
             None => PeerClient::new(self.replica.peers.connector.channel(&target.address).ok()?),
         };
@@ -94,8 +99,40 @@ impl Transport for GrpcTransport<'_> {
         if let Ok(address) = self.replica.member.cluster_address.parse() {
             request.metadata_mut().insert(CALLER_ADDRESS_KEY, address);
         }
-        Some(client.recall(request).await.ok()?.into_inner())
+        recall(&self.replica.peers.connector, client, request).await
     }
+}
+
+/// Sends the `Recall` RPC over a channel of `connector`. Returns `None` if the call failed.
+///
+/// A cluster that was restored from a backup of the caller's cluster rejects the caller's key. That counts as the reply
+/// of a successor that has removed the caller, but only over TLS: the peer has then proven that the caller's own CA has
+/// signed its CA.
+pub async fn recall(
+    connector: &peer::Connector,
+    mut client: PeerClient<tonic::transport::Channel>,
+    request: tonic::Request<v1::RecallRequest>,
+) -> Option<v1::RecallReply> {
+    let cluster = request.get_ref().envelope.as_ref()?.cluster_id.clone();
+    let mode = connector.credentials.client_tls().mode();
+    match client.recall(request).await {
+        Ok(reply) => Some(reply.into_inner()),
+        Err(status) => reply_of_restored_cluster(&status, &cluster, mode),
+    }
+}
+
+fn reply_of_restored_cluster(
+    status: &tonic::Status,
+    cluster: &str,
+    mode: TlsMode,
+) -> Option<v1::RecallReply> {
+    let is_restored =
+        status.metadata().get_all(RESTORED_FROM_KEY).iter().any(|id| id.as_bytes() == cluster.as_bytes());
+    (is_restored && mode == TlsMode::Required).then(|| v1::RecallReply {
+        successor: Some(v1::Successor::default()),
+        dismissed: true,
+        ..v1::RecallReply::default()
+    })
 }
 
 /// Queries the other nodes concurrently for their Raft state, and returns it together with this node's, so that lost
@@ -308,7 +345,9 @@ fn related_node(
     };
     let node = target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node));
     let Some(state) = reply.state else {
-        return Some(RelatedNode { relation, cluster, node, ..RelatedNode::default() });
+        // A restored cluster, which does not give its id, admits no node of the old one.
+        let has_removed_us = cluster.id.0.is_empty();
+        return Some(RelatedNode { relation, cluster, node, has_removed_us, ..RelatedNode::default() });
     };
     let their_write = state.history.and_then(|history| history.last_write).map(event_id);
     let is_later = |event: EventId| state.recovered_at_ms.is_some_and(|recovered| event.time.0 > recovered);
@@ -474,4 +513,27 @@ fn voters(replica: &Replica) -> BTreeSet<NodeId> {
 
 fn event_id(id: v1::EventId) -> EventId {
     EventId { index: id.index, time: Timestamp(id.time_ms) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_authenticated_restore_of_this_cluster_ends_the_membership() {
+        for (restored_from, mode, expected) in [
+            (&["older", "ours"][..], TlsMode::Required, true),
+            (&["ours"], TlsMode::Preferred, false),
+            (&["ours"], TlsMode::Plaintext, false),
+            (&["ours/trial", "ours/retired-7"], TlsMode::Required, false),
+            (&[], TlsMode::Required, false),
+        ] {
+            let mut status = tonic::Status::unauthenticated("unknown key");
+            for id in restored_from {
+                status.metadata_mut().append(RESTORED_FROM_KEY, id.parse().unwrap());
+            }
+            let reply = reply_of_restored_cluster(&status, "ours", mode);
+            assert_eq!(reply.is_some_and(|reply| reply.dismissed), expected, "{restored_from:?} {mode:?}");
+        }
+    }
 }

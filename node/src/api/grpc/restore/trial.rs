@@ -9,6 +9,8 @@ use flotilla_spec::{AppSpec, LogOutput};
 /// a syslog server go to stdout.
 pub(super) fn without_outside_effects(mut backup: Fleet) -> Fleet {
     backup.issuer = None;
+    // A node stops when it finds a cluster that names its own as a predecessor.
+    backup.cluster.id.0 += "/trial";
     let apps = backup.apps.into_iter().map(|(name, mut app)| {
         let record = Arc::make_mut(&mut app);
         keep_log_local(&mut record.spec);
