@@ -53,12 +53,16 @@ impl Replica {
 }
 
 /// Checks at every heartbeat interval which node is the Raft leader, so that leader changes are recorded even if
-/// nothing else queries them.
+/// nothing else queries them. Announced addresses expire only while there is one.
 pub async fn watch(replica: Arc<Replica>) -> anyhow::Result<()> {
     let mut ticker = tokio::time::interval(replica.heartbeat);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
         replica.leader_status();
+        // Not the leader's status: with a wrong address for the leader, this node's reports get no response.
+        if replica.leader().is_some_and(|leader| leader != replica.me() || replica.has_quorum()) {
+            replica.peers.age_announcements();
+        }
     }
 }

@@ -35,6 +35,9 @@ pub use responses::PendingAppends;
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// A wildcard node id, used as the recipient of a peer message that any node at the destination address may accept.
 pub const ANY_NODE: NodeId = NodeId(0);
+/// How many heartbeat intervals with a leader an announced address outlasts. A node that still has the address gets it
+/// committed by then.
+const ANNOUNCEMENT_HEARTBEATS: u32 = 20;
 
 /// This node's connections to the other members of the Raft cluster.
 pub struct Peers {
@@ -53,8 +56,8 @@ pub struct Peers {
 #[derive(Default)]
 struct AddressBook {
     /// Network addresses that cluster members have announced for themselves, but that are not in the Raft-replicated
-    /// state yet.
-    announced: BTreeMap<NodeId, String>,
+    /// state yet, each with the heartbeat intervals that it has left.
+    announced: BTreeMap<NodeId, (String, u32)>,
     /// The gRPC channels to each node, with the address and TLS mode that they were created for. A channel is recreated
     /// when either changes, for example when mTLS is enabled.
     channels: BTreeMap<(NodeId, PeerChannel), (String, TlsMode, Channel)>,
@@ -85,7 +88,15 @@ impl Peers {
     /// elect a leader to commit it.
     pub fn set_announced_address(&self, node: NodeId, address: String) {
         let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        book.announced.insert(node, address);
+        book.announced.insert(node, (address, ANNOUNCEMENT_HEARTBEATS));
+    }
+
+    /// Counts a heartbeat interval in which the cluster could have committed the announced addresses.
+    pub(super) fn age_announcements(&self) {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).announced.retain(|_, (_, left)| {
+            *left -= 1;
+            *left > 0
+        });
     }
 
     /// Returns a channel to `node`, which connects on first use and reconnects as needed.
@@ -103,11 +114,9 @@ impl Peers {
     ) -> Result<Channel, NoAddress> {
         let committed = self.fleet.borrow().members.get(&node).map(|member| member.cluster_address.clone());
         let mut book = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        if committed.is_some() && book.announced.get(&node) == committed.as_ref() {
-            book.announced.remove(&node);
-        }
-        let address =
-            book.announced.get(&node).cloned().or(committed).or_else(|| fallback.map(str::to_owned));
+        book.announced.retain(|other, (address, _)| *other != node || committed.as_ref() != Some(&*address));
+        let announced = book.announced.get(&node).map(|(address, _)| address.clone());
+        let address = announced.or(committed).or_else(|| fallback.map(str::to_owned));
         let address = address.ok_or(NoAddress { node })?;
         let mode = self.connector.credentials.client_tls().mode();
         match book.channels.get(&(node, kind)) {
@@ -165,4 +174,29 @@ fn peer_client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_announced_address_that_no_leader_commits_expires() {
+        let (node, member) = (NodeId(2), crate::testing::member("n2"));
+        let committed = member.cluster_address.clone();
+        let mut fleet = Fleet::default();
+        fleet.members.insert(node, Arc::new(member));
+        let fleet = watch::channel(Arc::new(fleet)).1;
+        let peers = Peers::new(ClusterId::default(), NodeId(1), fleet, Connector::default());
+        let dialed = || {
+            drop(peers.channel(node, PeerChannel::Control).unwrap());
+            peers.state.lock().unwrap().channels[&(node, PeerChannel::Control)].0.clone()
+        };
+        peers.set_announced_address(node, "moved.invalid:7400".to_owned());
+        for _ in 0..ANNOUNCEMENT_HEARTBEATS {
+            assert_eq!(dialed(), "moved.invalid:7400");
+            peers.age_announcements();
+        }
+        assert_eq!(dialed(), committed);
+    }
 }
