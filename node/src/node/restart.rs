@@ -19,7 +19,7 @@ use crate::{
     cluster::rejoin::{self, Rejoin},
     config::Config,
     error::ApiError,
-    host::data_dir,
+    host::{clock, data_dir},
     raft::{
         consistency::{self, Action, Destination, poll},
         disk,
@@ -230,7 +230,8 @@ impl Node {
         let config = self.shared.config.clone();
         let cluster = ClusterId(format!("{:032x}", rand::random::<u128>()));
         let (address, store) = (&config.cluster_advertise, disk::store_options(&config));
-        let recovered = Store::recover(&config.data_dir, store, cluster, address, old.now()).await;
+        let recovered =
+            Store::recover_at(&config.data_dir, store, cluster, address, old.now(), clock::now()).await;
         // Whether or not the recovery took effect, this leaves a complete store.
         Store::finish_recovery(&config.data_dir).context("failed to finish the recovery")?;
         match Store::open(&config.data_dir, disk::store_options(&config)).await {

@@ -26,7 +26,7 @@ use super::{
     sync_dir,
 };
 use crate::{
-    ClusterId, Fleet, Timestamp, codec,
+    ClusterId, Fleet, FormatLevel, Timestamp, WallClockOffset, codec,
     types::{LogId, Membership, SnapshotMeta, StorageError, StoredMembership, Vote},
 };
 
@@ -51,7 +51,24 @@ impl Store {
         address: &str,
         time: Timestamp,
     ) -> Result<Identity, OpenError> {
-        let ReplayedStore { identity, fleet: saved, last, vote } = replay(dir, options).await?;
+        Self::recover_at(dir, options, cluster, address, time, Timestamp(0)).await
+    }
+
+    /// Like [`Self::recover`], but dates the recovery no earlier than `wall_time`. `time`, on the cluster's clock, lacks
+    /// the time for which this node was down.
+    pub async fn recover_at(
+        dir: &Path,
+        options: StoreOptions,
+        cluster: ClusterId,
+        address: &str,
+        time: Timestamp,
+        wall_time: Timestamp,
+    ) -> Result<Identity, OpenError> {
+        let ReplayedStore { identity, fleet: mut saved, last, vote } = replay(dir, options).await?;
+        let time = time.max(saved.time);
+        if saved.wall_time(time) < wall_time && saved.supported_level() >= FormatLevel::V0_3 {
+            saved.cluster.day_offset = WallClockOffset::between(time, wall_time);
+        }
         let end = last.map_or(0, |last| last.index + 1);
         let identity = Identity { cluster, ..identity };
         // The new term is higher than every term that this node has seen.

@@ -164,6 +164,7 @@ async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = create(dir.path()).await;
     let (id, name) = (identity().cluster, "berlin".to_owned());
+    let member = |name| flotilla_raft_store::Member { binary_version: "0.3.0".to_owned(), ..member(name) };
     let changes = [
         Change::InitCluster { id: id.clone(), name, member: member("n1") },
         Change::AddMember { member: member("n2") },
@@ -185,9 +186,16 @@ async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
     close(opened).await;
 
     let (new, address) = (ClusterId("new".to_owned()), "127.0.0.1:7400");
-    let recovered = Store::recover(dir.path(), StoreOptions::default(), new.clone(), address, Timestamp(99))
-        .await
-        .unwrap();
+    let recovered = Store::recover_at(
+        dir.path(),
+        StoreOptions::default(),
+        new.clone(),
+        address,
+        Timestamp(99),
+        Timestamp(5_000),
+    )
+    .await
+    .unwrap();
     assert_eq!((&recovered.cluster, recovered.node), (&new, identity().node));
     assert_eq!(Store::read_identity(dir.path()).unwrap(), Some(recovered));
 
@@ -207,6 +215,11 @@ async fn a_survivor_recovers_the_cluster_with_its_entire_log() {
         assert_eq!((&fleet.cluster.id, &fleet.cluster.formerly[..]), (&new, &[id.clone()][..]), "{time}");
         let remaining: Vec<_> = fleet.members.keys().filter(|node| fleet.member(**node).is_ok()).collect();
         assert_eq!(remaining, [&NodeId(7)]);
+        // The node was down for a while, which the cluster's clock has not counted.
+        assert_eq!(
+            (fleet.time, fleet.recovery.last.map(|last| last.time)),
+            (Timestamp(99), Some(Timestamp(5_000)))
+        );
         // The uncommitted entry was applied too: that node became a member before it was removed.
         assert!(fleet.members.contains_key(&NodeId(8)));
         raft.shutdown().await.unwrap();

@@ -12,6 +12,7 @@ use tonic::Status;
 use crate::{
     config::Config,
     error::ApiError,
+    host::clock,
     raft::{consistency::poll, elections::is_voter, replica::Replica},
 };
 
@@ -76,7 +77,8 @@ pub(super) async fn preflight(replica: &Arc<Replica>, config: &Config) -> Result
         node: me,
         index,
         last_change_ms: fleet.events.back().map_or(0, |event| event.time.0),
-        now_ms: fleet.wall_time(replica.now()).0,
+        // The cluster's clock has stood still while this node was down.
+        now_ms: fleet.wall_time(replica.now()).max(clock::now()).0,
         seen: highest_index,
         others: others.into_iter().map(other).collect(),
         apps: u32::try_from(fleet.apps.values().filter(|app| !app.deleted).count()).unwrap_or(u32::MAX),
