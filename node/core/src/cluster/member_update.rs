@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
-use flotilla_raft_store::{Change, Fleet, Member};
+use flotilla_raft_store::{Change, Fleet, Member, NodeId};
 use tokio::{sync::watch, time::Instant};
 use tracing::{debug, info};
 
@@ -33,14 +33,17 @@ pub async fn run(
     let mut fleet = replica.fleet.clone();
     let mut backoff = replica.heartbeat * 2;
     let mut duplicate_since = None;
+    let name_conflict = flotilla_proxy::Concern::default();
     let mut check_at = Some(Instant::now() + replica.heartbeat * UNREACHED_HEARTBEATS);
     loop {
-        let recorded = fleet.borrow_and_update().members.get(&replica.me()).cloned();
+        let current = fleet.borrow_and_update().clone();
+        let recorded = current.members.get(&replica.me()).cloned();
         let local =
             Member { traffic_address: traffic_address.borrow_and_update().clone(), ..replica.member.clone() };
         // A node that has received no member record yet may have joined with an unreachable address.
-        let wanted =
-            recorded.as_deref().map_or_else(|| local.clone(), |recorded| updated_record(recorded, &local));
+        let (wanted, fault) = wanted_record(&current, replica.me(), local);
+        name_conflict.set(fault);
+        drop(current);
         match recorded {
             Some(recorded) if *recorded == wanted => {
                 (backoff, duplicate_since) = (replica.heartbeat * 2, None);
@@ -84,8 +87,7 @@ pub async fn run(
                         drop(new?);
                         backoff = replica.heartbeat * 2;
                     }
-                    // Back off: each announcement is a log entry, and a rejection can be permanent, for example if
-                    // another node has the name.
+                    // Back off: each announcement is a log entry.
                     () = tokio::time::sleep(backoff) => backoff = (backoff * 2).min(BACKOFF_MAX),
                 }
             }
@@ -94,9 +96,16 @@ pub async fn run(
 }
 
 /// Returns this node's cluster member record, updated with its local values such as address, version and labels.
-/// Availability and drain state are managed by the cluster and stay unchanged.
-fn updated_record(recorded: &Member, local: &Member) -> Member {
-    Member { availability: recorded.availability, drain: recorded.drain, ..local.clone() }
+/// Availability and drain state are managed by the cluster and stay unchanged. So does the name if another member has
+/// the new one, because the whole update would be rejected; the second value then says so.
+fn wanted_record(fleet: &Fleet, me: NodeId, mut local: Member) -> (Member, Option<String>) {
+    let Some(recorded) = fleet.members.get(&me) else { return (local, None) };
+    let mut fault = None;
+    if local.name != recorded.name && fleet.member_named(&local.name).is_some() {
+        fault = Some(format!("another member is named {}: change `name` in node.toml", local.name));
+        local.name.clone_from(&recorded.name);
+    }
+    (Member { availability: recorded.availability, drain: recorded.drain, ..local }, fault)
 }
 
 /// The outcome of sending this node's updated member record to the cluster.
@@ -171,6 +180,23 @@ async fn send(
         Err(_) => {
             debug!("announcement timed out");
             AnnounceOutcome::Failed
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::member;
+
+    #[test]
+    fn a_name_that_is_taken_is_reported_and_does_not_hold_up_other_changes() {
+        let mut fleet = Fleet::default();
+        fleet.members.extend([(NodeId(2), Arc::new(member("n2"))), (NodeId(3), Arc::new(member("n3")))]);
+        for (name, expected, is_fault) in [("n2", "n2", false), ("new", "new", false), ("n3", "n2", true)] {
+            let local = Member { zone: "moved".to_owned(), ..member(name) };
+            let (wanted, fault) = wanted_record(&fleet, NodeId(2), local);
+            assert_eq!((&*wanted.name, &*wanted.zone, fault.is_some()), (expected, "moved", is_fault));
         }
     }
 }
