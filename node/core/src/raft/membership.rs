@@ -154,15 +154,14 @@ fn desired_voters(
         let zone_size = |node: &NodeId| count_in_zone(&existing, candidates, &candidates[node].zone);
         let is_better = |learner: &NodeId, voter: &NodeId| {
             candidates[learner].preference == VoterPreference::Preferred
-                || zone_size(learner) + 1 < zone_size(voter)
+                || (*voter != current.leader && zone_size(learner) + 1 < zone_size(voter))
         };
         let replaceable = existing.iter().copied().filter(|node| {
-            *node != current.leader
-                && candidates[node].preference == VoterPreference::Open
+            candidates[node].preference == VoterPreference::Open
                 && promotable.iter().any(|learner| is_better(learner, node))
         });
-        if let Some(replaced) =
-            replaceable.max_by_key(|node| (zone_size(node), !candidates[node].live, *node))
+        if let Some(replaced) = replaceable
+            .max_by_key(|node| (*node != current.leader, zone_size(node), !candidates[node].live, *node))
         {
             chosen.remove(&replaced);
         }
@@ -179,6 +178,22 @@ fn desired_voters(
     }
     let live = chosen.iter().filter(|node| candidates[*node].live).count();
     if live > chosen.len() / 2 { chosen } else { existing }
+}
+
+/// Returns a member whose `cluster promote` or `demote` is not in effect, and why, given that [`plan`] has no change.
+fn unmet_preference(
+    candidates: &BTreeMap<NodeId, VoterCandidate>,
+    current: &RaftMembership,
+) -> Option<(NodeId, &'static str)> {
+    candidates.iter().find_map(|(node, candidate)| {
+        match (candidate.preference, current.voters.contains(node)) {
+            (VoterPreference::Preferred, false) if candidate.promotable && !candidate.leaving => {
+                Some((*node, "was promoted, but can replace no voter: demote one"))
+            }
+            (VoterPreference::Never, true) => Some((*node, "was demoted, but the quorum needs its vote")),
+            (VoterPreference::Open | VoterPreference::Preferred | VoterPreference::Never, _) => None,
+        }
+    })
 }
 
 /// Returns the number of Raft voters that the cluster should have, given how many current `voters` remain and how many
@@ -210,6 +225,7 @@ pub async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::Result<
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut leader_since = None;
+    let preference = flotilla_proxy::Concern::default();
     loop {
         let change = {
             let metrics = metrics.borrow_and_update().clone();
@@ -217,9 +233,14 @@ pub async fn run(replica: Arc<Replica>, lost_after: Duration) -> anyhow::Result<
             if metrics.state == ServerState::Leader {
                 let leader_for = leader_since.get_or_insert_with(Instant::now).elapsed();
                 let candidates = candidates(&fleet, &metrics, &replica.liveness, leader_for, lost_after);
-                plan(&candidates, &raft_membership(&fleet, &metrics, &replica.liveness))
+                let current = raft_membership(&fleet, &metrics, &replica.liveness);
+                let change = plan(&candidates, &current);
+                let unmet = unmet_preference(&candidates, &current).filter(|_| change.is_none());
+                preference.set(unmet.map(|(node, reason)| format!("{} {reason}", fleet.node_name(node))));
+                change
             } else {
                 leader_since = None;
+                preference.clear();
                 None
             }
         };
@@ -508,7 +529,34 @@ mod tests {
                 }
             }
         }
+        // A promotion takes effect unless all voters are promoted too, and every unmet preference is reported.
+        let is_unmet = |(node, candidate): (&NodeId, &VoterCandidate)| match current.voters.contains(node) {
+            true => candidate.preference == VoterPreference::Never,
+            false if candidate.preference == VoterPreference::Preferred && candidate.promotable => {
+                let is_open = |voter: &NodeId| candidates[voter].preference == VoterPreference::Open;
+                assert!(!current.voters.iter().any(is_open), "{members:?}: {steps:?}");
+                true
+            }
+            false => false,
+        };
+        assert_eq!(
+            unmet_preference(&candidates, &current).is_some(),
+            candidates.iter().any(is_unmet),
+            "{members:?}"
+        );
         steps
+    }
+
+    #[test]
+    fn every_combination_of_preferences_is_met_or_reported() {
+        for (size, voters) in [(2, &[1][..]), (3, &[1, 2, 3]), (4, &[1, 2, 3]), (6, &[1, 2, 3, 4, 5])] {
+            for choice in 0..3_usize.pow(size) {
+                let word = |node: u32| ["open", "promoted", "demoted"][choice / 3_usize.pow(node - 1) % 3];
+                let members =
+                    Vec::from_iter((1..=size).map(|node| format!("{node} {} {}", node % 3, word(node))));
+                simulate(&Vec::from_iter(members.iter().map(String::as_str)), voters);
+            }
+        }
     }
 
     #[test]
@@ -541,11 +589,13 @@ mod tests {
         assert_eq!(simulate(&["1 a", "2 b", "3 c demoted", "4 d"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
         assert_eq!(simulate(&["1 a", "2 b", "3 c demoted"], &[1, 2, 3]), ["voters [1, 2]"]);
         assert_eq!(simulate(&["1 a demoted"], &[1]), none);
-        // The replaced voter is neither the leader nor promoted, and shares its zone with another voter if possible.
+        // The replaced voter is not promoted. If possible it is not the leader, and shares its zone with another voter.
         assert_eq!(simulate(&["1 a", "2 b", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 2, 4]"]);
         assert_eq!(simulate(&["1 a", "2 a", "3 c", "4 d promoted"], &[1, 2, 3]), ["voters [1, 3, 4]"]);
         let all = ["1 a", "2 b promoted", "3 c promoted", "4 d promoted"];
-        assert_eq!(simulate(&all, &[1, 2, 3]), none);
+        assert_eq!(simulate(&all, &[1, 2, 3]), ["voters [2, 3, 4]"]);
+        assert_eq!(simulate(&["1 a", "2 b promoted"], &[1]), ["voters [2]"]);
+        assert_eq!(simulate(&["1 a promoted", "2 b promoted"], &[1]), none);
         assert_eq!(simulate(&["1 a", "2 b", "3 c", "4 d promoted slow"], &[1, 2, 3]), none);
     }
 
