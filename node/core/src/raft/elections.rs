@@ -43,6 +43,8 @@ use crate::raft::{convert, peer, replica::Replica};
 
 /// Number of consecutive elections after which the election backoff stops growing.
 const BACKOFF_EXPONENT_MAX: u32 = 5;
+/// How many writes to disk follow each other between a vote and the first message of the elected leader.
+const ELECTION_SYNCS: u32 = 6;
 /// Lower bound of the timeout for a pre-vote response.
 const PRE_VOTE_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 /// Timeout for a leadership transfer: the target must catch up on the log and win the election within it.
@@ -57,7 +59,8 @@ pub struct LeadershipState {
     started: Instant,
     /// The leader from which this node last received a message, and when; `None` if there has been none since it started.
     last_leader_contact: Mutex<Option<(NodeId, Instant)>>,
-    /// The candidate that this node last voted for in a Raft election, which may be itself, and the time of that vote.
+    /// The candidate that this node last voted for in a Raft election, which may be itself, and until when that
+    /// election may last. `None` once a leader has made contact.
     last_vote: Mutex<Option<(NodeId, Instant)>>,
     /// Held exclusively during a Raft leadership transfer, and shared by proposals. The log must not grow during a
     /// transfer, because a node that lacks an entry loses the election.
@@ -90,16 +93,19 @@ impl LeadershipState {
         2 * self.timings.election_max
     }
 
-    fn record_vote(&self, candidate: NodeId) {
-        *self.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, Instant::now()));
+    /// Records a vote that took `sync_time` to store, and returns how much longer such a disk makes the election.
+    fn record_vote(&self, candidate: NodeId, sync_time: Duration) -> Duration {
+        let delay = sync_time.min(self.timings.election_max) * ELECTION_SYNCS;
+        let until = Instant::now() + self.timings.election_min / 2 + delay;
+        *self.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((candidate, until));
+        delay
     }
 
     /// Whether this node recently voted for a node other than `candidate` in a Raft election. If so, that election may
     /// still be in progress.
     fn recently_voted_for_other(&self, candidate: NodeId) -> bool {
         let last_vote = self.last_vote.lock().unwrap_or_else(PoisonError::into_inner);
-        last_vote
-            .is_some_and(|(other, at)| other != candidate && at.elapsed() < self.timings.election_min / 2)
+        last_vote.is_some_and(|(other, until)| other != candidate && Instant::now() < until)
     }
 
     /// Waits until no leadership transfer is in progress, and delays the next one until the guard is dropped.
@@ -144,6 +150,7 @@ impl Replica {
         if leader.committed && leader.leader_id >= self.raft.metrics().borrow().vote.leader_id {
             *self.leadership.last_leader_contact.lock().unwrap_or_else(PoisonError::into_inner) =
                 Some((leader.leader_id.node_id, Instant::now()));
+            *self.leadership.last_vote.lock().unwrap_or_else(PoisonError::into_inner) = None;
         }
     }
 
@@ -201,9 +208,10 @@ impl Replica {
             return Ok(VoteResponse { vote, vote_granted: false, last_log_id: None });
         }
         self.end_lease(&request.vote, transfer_term).await;
+        let started = Instant::now();
         let response = self.raft.vote(request).await?;
         if response.vote_granted {
-            self.leadership.record_vote(candidate);
+            self.leadership.record_vote(candidate, started.elapsed());
         }
         Ok(response)
     }
@@ -275,14 +283,20 @@ pub async fn run<F: Future<Output = Option<v1::CanvassReply>>>(
         }
         // Randomize the timeout, so that two simultaneous candidates do not collide again.
         election_timeout = heartbeat / 2 + jitter(heartbeat);
-        // On a busy machine the pre-vote is slow, and the leader may make contact meanwhile.
-        let asked = Instant::now();
-        let is_silent =
-            || replica.leadership.since_leader_contact().is_none_or(|idle| idle > asked.elapsed());
+        // On a busy machine the pre-vote is slow, and the leader or another candidate may make contact meanwhile.
+        let (asked, leadership, me) = (Instant::now(), &replica.leadership, replica.me());
+        let is_silent = || {
+            leadership.since_leader_contact().is_none_or(|idle| idle > asked.elapsed())
+                && !leadership.recently_voted_for_other(me)
+        };
         if pre_vote(&replica, &voters, &send).await && is_silent() {
             info!("no contact with a leader and pre-vote succeeded; starting an election");
-            replica.leadership.record_vote(replica.me());
+            let started = Instant::now();
+            leadership.record_vote(me, election_max);
             replica.raft.trigger().elect().await.context("failed to start an election")?;
+            // Raft responds once it has stored its vote. Until then, the disk counts as slow.
+            let _stored_or_stopped = replica.raft.with_raft_state(|_| ()).await;
+            election_timeout += leadership.record_vote(me, started.elapsed());
             // Back off, because collecting the votes can be slow on a busy machine.
             election_timeout += (election_min / 2 * 2_u32.pow(attempts)).min(election_max);
             attempts = (attempts + 1).min(BACKOFF_EXPONENT_MAX);
@@ -495,5 +509,64 @@ mod tests {
         check(&[&[1, 2, 3], &[3, 4, 5]], &[1, 3], false);
         check(&[&[1, 2, 3], &[3, 4, 5]], &[1, 3, 4], true);
         check(&[], &[1], false);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_vote_protects_its_election_for_longer_on_a_slow_disk() {
+        for (sync_ms, after_ms, expected) in [
+            (5, 700, true),
+            (5, 800, false),
+            (1_000, 6_000, true),
+            (1_000, 7_000, false),
+            (60_000, 20_000, false),
+        ] {
+            let state = LeadershipState::new(Timings::PRODUCTION);
+            state.record_vote(NodeId(2), Duration::from_millis(sync_ms));
+            tokio::time::advance(Duration::from_millis(after_ms)).await;
+            assert_eq!(state.recently_voted_for_other(NodeId(3)), expected, "{sync_ms} {after_ms}");
+            assert!(!state.recently_voted_for_other(NodeId(2)));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pre_vote_starts_no_election_if_a_leader_or_a_candidate_has_made_contact_meanwhile() {
+        use flotilla_raft_store::{ClusterId, Identity, Store, StoreOptions};
+
+        let (directory, me, other) = (tempfile::tempdir().unwrap(), NodeId(2), NodeId(3));
+        let text = "name = 'n2'\nregion = 'a'\nzone = 'a'\ndata_dir = '/nowhere'\n\
+                    [cluster]\nlisten = '127.0.0.1:7400'\n[traffic]\naddress = '127.0.0.1'";
+        let config = toml::from_str::<crate::config::ConfigFile>(text).unwrap().resolve().unwrap();
+        let (cluster, name) = (ClusterId("a".to_owned()), "n2".to_owned());
+        let identity = Identity { cluster, cluster_name: name.clone(), node: me, node_name: name };
+        let options = StoreOptions { free_space_min_bytes: 0, ..StoreOptions::default() };
+        let opened = Store::create(directory.path(), &identity, options).await.unwrap();
+        let (replica, _proposer) = Replica::start(opened, peer::Connector::default(), &config).await.unwrap();
+        // The address is invalid, so Raft sends nothing.
+        let voters = [me, other].map(|node| (node, openraft::BasicNode::new("no address")));
+        replica.raft.initialize(std::collections::BTreeMap::from(voters)).await.unwrap();
+        let term =
+            async || replica.raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.unwrap();
+        let first = term().await;
+        tokio::time::pause();
+
+        let (requests, mut pre_votes) = tokio::sync::mpsc::channel(1);
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(run(replica.clone(), move |_, _| {
+            let (reply, response) = tokio::sync::oneshot::channel();
+            requests.try_send(reply).unwrap();
+            async move { response.await.ok() }
+        }));
+        let mut pending = pre_votes.recv().await.unwrap();
+        for (contact, expected) in [("leader", first), ("candidate", first), ("nobody", first + 1)] {
+            *replica.leadership.last_vote.lock().unwrap() = None;
+            match contact {
+                "leader" => replica.record_leader_contact(&Vote::new_committed(first, other)),
+                "candidate" => _ = replica.leadership.record_vote(other, Duration::ZERO),
+                _ => {}
+            }
+            pending.send(v1::CanvassReply { would_vote: true, leads: false }).unwrap();
+            pending = pre_votes.recv().await.unwrap();
+            assert_eq!(term().await, expected, "{contact}");
+        }
     }
 }

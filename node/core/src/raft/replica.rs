@@ -310,11 +310,17 @@ pub struct StoreParts {
 }
 
 fn raft_config(config: &Config) -> anyhow::Result<Arc<openraft::Config>> {
+    let recommended = flotilla_raft_store::types::recommended_config(config.raft).validate();
+    let recommended = recommended.context("invalid Raft timings")?;
     let config = openraft::Config {
         enable_elect: false,
-        ..flotilla_raft_store::types::recommended_config(config.raft)
+        // Without its election timer, openraft uses these only as the timeout of a vote request, which takes four syncs,
+        // and as the lease, which `elections` ends by itself.
+        election_timeout_min: recommended.election_timeout_max.saturating_mul(2) - 1,
+        election_timeout_max: recommended.election_timeout_max.saturating_mul(2),
+        ..recommended
     };
-    Ok(Arc::new(config.validate().context("invalid Raft timings")?))
+    Ok(Arc::new(config))
 }
 
 pub fn leader_term(metrics: &RaftMetrics<NodeId, BasicNode>) -> Option<u64> {
