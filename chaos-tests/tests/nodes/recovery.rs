@@ -8,6 +8,7 @@ use std::{
     process::{Command, Stdio},
 };
 
+use flotilla_api::v1::{BackupRequest, cluster_client::ClusterClient};
 use flotilla_chaos_tests::{
     client::whoami,
     load::Load,
@@ -315,6 +316,28 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
     let piped = Command::new("sh").args(["-c", &pipe]).env("FLOTILLA_ADDR", address).output().unwrap();
     let piped: serde_json::Value = serde_json::from_slice(&piped.stdout).unwrap();
     assert_eq!((&piped["clusterName"], &piped["apps"][0]["name"]), (&"test".into(), &"web".into()));
+}
+
+#[tokio::test]
+async fn a_leader_that_has_lost_its_quorum_gives_a_backup_only_with_allow_stale() {
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let leader = fleet.leader().await;
+    let endpoint = format!("http://{}", fleet.node(leader).cluster_address());
+    let channel = tonic::transport::Endpoint::from_shared(endpoint).unwrap().connect().await.unwrap();
+    fleet.node_mut((leader + 1) % 3).kill();
+    fleet.node_mut((leader + 2) % 3).kill();
+    // As an older CLI does, which would write the file without checking it.
+    let refusal = ClusterClient::new(channel).backup(BackupRequest {}).await.unwrap_err();
+    assert!(refusal.message().contains("leader"), "{refusal}");
+
+    let file = fleet.file("backup", "a good backup");
+    fleet
+        .cli_at(leader, ["cluster", "backup", &file])
+        .await
+        .assert_exit(4)
+        .assert_contains("nothing was written");
+    assert_eq!(fs::read_to_string(&file).unwrap(), "a good backup");
+    fleet.cli_at(leader, ["cluster", "backup", "--allow-stale", &file]).await.assert_exit(0);
 }
 
 /// Tests that a rollout is not rolled back when all nodes lose power while they activate the new version of an app.
