@@ -100,7 +100,7 @@ fn render_plan(plan: &RecoverReply, style: Style) -> String {
     lines.push(
         "  a node that comes back joins as a new node; its old data is set aside, not deleted".to_owned(),
     );
-    lines.push(format!("  traffic continues, and node {node} keeps its id and its apps"));
+    lines.push(format!("  traffic continues, and node {node} keeps its id and its apps; if it is drained, run `flotilla node undrain {node}`"));
     lines.join("\n")
 }
 
