@@ -48,6 +48,7 @@ use crate::{
     },
     config::Config,
     coordinator::{self, CoordinatorContext},
+    discovery,
     error::ApiError,
     host::{allocator, fd_limit},
     limits::FleetLimits,
@@ -479,6 +480,7 @@ impl Node {
         );
         self.draining_tasks = JoinSet::new();
         let connector = self.shared.membership.connector.clone();
+        discovery::peers::connect(desired.subscribe(), connector.clone());
         let (sessions, replica) = (self.shared.oidc_sessions.clone(), self.replica.subscribe());
         self.draining_tasks.spawn(sessions.run(connector.clone(), desired.subscribe(), replica).boxed());
         self.draining_tasks.spawn(self.shared.limits.clone().run(connector, desired.subscribe()).boxed());

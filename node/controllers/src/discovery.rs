@@ -2,7 +2,8 @@
 //!
 //! Each source is a `Watcher`, which only queries its API. `follow` reports the results to the proxy, which
 //! decides what stays in use, and retries after failures. Every node watches on its own, so
-//! endpoints never enter the Raft log and discovery needs no quorum.
+//! endpoints never enter the Raft log and discovery needs no quorum. Only a node that has started without its source
+//! queries its `peers`.
 
 use std::{future::ready, sync::Arc};
 
@@ -24,6 +25,7 @@ mod follow;
 mod kubernetes;
 #[cfg(test)]
 mod mock_server;
+pub mod peers;
 
 /// Name of the service discovery source for Docker containers. An embedding program may replace this source.
 pub(crate) const DOCKER: &str = "docker";

@@ -104,6 +104,37 @@ async fn consul_instances_are_targets_through_updates_an_outage_and_a_restart() 
     assert_token_is_not_exposed(&fleet, READ_TOKEN).await;
 }
 
+#[tokio::test]
+async fn a_node_that_starts_without_consul_prefers_the_endpoints_of_a_peer_to_its_stored_ones() {
+    if ["consul", "curl"].map(peers::program).contains(&None) || !network::enter_namespace(NETWORK) {
+        return;
+    }
+    let consul = ConsulAgent::start(Ipv4Addr::new(10, 0, 1, 1)).await;
+    let _targets = [2, 3].map(start_target);
+    consul.register(instance(2, &[])).await;
+    let mut fleet = start_fleet().await;
+    let token_file = fleet.file("second.token", READ_TOKEN);
+    let extra_config = format!("[consul]\naddress = \"http://10.0.1.1:8500\"\ntoken_file = {token_file:?}");
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.join(1, 0).await;
+    fleet.apply(&app("web", 8080, "consul:web", "")).await.assert_exit(0);
+    let [first, second] = [0, 1].map(|node| fleet.node(node).port(8080));
+    wait_for_targets(second, &[2]).await;
+
+    fleet.node_mut(1).stop().await;
+    fs::remove_file(token_file).unwrap();
+    consul.register(instance(3, &[])).await;
+    consul.deregister("2").await;
+    wait_for_targets(first, &[3]).await;
+    fleet.node_mut(1).start().await;
+    let body = eventually("the node serves", SOON, async || match get(second, "/").await? {
+        (status, body) if status == 200 => Ok(body),
+        (_, body) => Err(body),
+    })
+    .await;
+    assert_eq!(body.trim(), "3");
+}
+
 /// Starts a cluster of one node that uses the Consul agent at 10.0.1.1.
 async fn start_fleet() -> TestFleet {
     let mut fleet = TestFleet::empty(PROGRAM);

@@ -11,8 +11,9 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{
-    Transport,
+    DOCKER, Transport,
     client::{StatusError, retry_after},
+    peers::SharedAnswer,
 };
 use crate::telemetry::metrics;
 
@@ -93,35 +94,50 @@ async fn report<W: Watcher>(mut watcher: W, target: String, endpoints: &Endpoint
         Ok(found) => endpoints.set_discovered(found),
         Err(reason) => endpoints.clear(reason),
     };
+    let shared = SharedAnswer::new(format!("{} {target}", Transport::of(endpoints).name()));
+    // Whether the endpoints in use are not from this process's source. Each node has its own container engine.
+    let mut is_stored = W::SOURCE != DOCKER && endpoints.has_last_known();
     loop {
-        match (watcher.next().await, watcher.stale_reason()) {
-            (Ok(Ok(found)), Some(reason)) => {
-                outage.record(&target, &reason);
-                endpoints.set_stale(found, with_last_known(&reason));
+        let result = watcher.next().await;
+        let delay = result.as_ref().err().map(|error| {
+            backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0)) + retry_after(error)
+        });
+        // Without a snapshot, the last known endpoints stay in use.
+        let (snapshot, problem) = match (result, watcher.stale_reason()) {
+            (Ok(Err(_)), Some(reason)) if is_stored || endpoints.has_last_known() => (None, Some(reason)),
+            (Ok(Err(reason)), _) => (Some(Err(reason)), None),
+            (Ok(found), reason) => (Some(found), reason),
+            (Err(error), _) => (watcher.take_partial(), Some(format!("{error:#}"))),
+        };
+        match &problem {
+            Some(reason) => outage.record(&target, reason),
+            None if outage.end() => info!(name = target, "discovery source is available again"),
+            None => {}
+        }
+        is_stored &= snapshot.is_none();
+        let is_current = delay.is_some() || watcher.stale_reason().is_none();
+        shared.set(snapshot.clone().filter(|_| is_current).map(Result::unwrap_or_default));
+        let of_peer = if is_stored { shared.fetch().await } else { None };
+        let describe =
+            |reason: String| if endpoints.has_last_known() { with_last_known(&reason) } else { reason };
+        match (snapshot, problem, of_peer) {
+            (Some(Ok(found)), Some(reason), _) if !is_current => {
+                endpoints.set_stale(found, with_last_known(&reason))
             }
-            (Ok(Err(_)), Some(reason)) if endpoints.has_last_known() => {
-                outage.record(&target, &reason);
-                endpoints.set_error(with_last_known(&reason));
-            }
-            (Ok(snapshot), _) => {
+            (Some(snapshot), warning, _) => {
                 publish(snapshot);
-                if outage.end() {
-                    info!(name = target, "discovery source is available again");
+                if let Some(warning) = warning {
+                    endpoints.set_warning(describe(warning));
                 }
             }
-            (Err(error), _) => {
-                let is_current = watcher.take_partial().map(publish).is_some();
-                let reason = format!("{error:#}");
-                outage.record(&target, &reason);
-                let reason = if endpoints.has_last_known() { with_last_known(&reason) } else { reason };
-                if is_current {
-                    endpoints.set_warning(reason)
-                } else {
-                    endpoints.set_error(reason)
-                }
-                let delay = backoff.next(Instant::now()).mul_f64(rand::random_range(0.5..=1.0));
-                sleep(delay + retry_after(&error)).await;
+            (None, reason, Some(found)) => {
+                let reason = reason.unwrap_or_default();
+                endpoints.set_stale(found, format!("{reason} (using the endpoints of another node)"));
             }
+            (None, reason, None) => endpoints.set_error(describe(reason.unwrap_or_default())),
+        }
+        if let Some(delay) = delay {
+            sleep(delay).await;
         }
     }
 }

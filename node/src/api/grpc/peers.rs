@@ -23,6 +23,7 @@ use crate::{
         sync::{self, SyncError},
     },
     cluster::{self, enable_mtls},
+    discovery,
     error::ApiError,
     raft::{
         self,
@@ -120,7 +121,9 @@ impl Peer for Service {
         let (metadata, _, request) = request.into_parts();
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let last = request.last_log_id.map(raft::convert::log_id);
-        Ok(raft::link_probe::respond(&metadata, replica.handle_pre_vote(from, last)))
+        let mut response = raft::link_probe::respond(&metadata, replica.handle_pre_vote(from, last));
+        discovery::peers::respond(&metadata, response.metadata_mut());
+        Ok(response)
     }
 
     async fn take_over(
