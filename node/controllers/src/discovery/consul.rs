@@ -460,6 +460,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn blocking_queries_that_return_at_once_are_paced() {
+        let server = MockServer::start().await;
+        let (watcher, start) = (&mut watcher(&server, "web"), Instant::now());
+        for _ in 0..4 {
+            next(watcher, &server, &[("", INDEX_7, INSTANCE)]).await;
+        }
+        assert!(start.elapsed() >= QUERY_INTERVAL_MIN * 2);
+    }
+
+    #[tokio::test]
     async fn wan_addresses_are_the_default_only_in_another_datacenter() {
         let server = MockServer::start().await;
         let exchanges =

@@ -1,5 +1,6 @@
 //! Kubernetes discovery: the target `k8s:NAMESPACE/SERVICE:PORT` resolves to the endpoints in the `EndpointSlices` of a
 //! Service. They are listed once and then watched, as in "Efficient detection of changes" of the Kubernetes API concepts.
+//! The Service itself is watched too, if the node may, because its slices remain when it becomes an `ExternalName`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,6 +12,7 @@ use http::StatusCode;
 use http_body_util::BodyExt as _;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
+use tracing::debug;
 
 pub(super) use self::kubeconfig::KubernetesApi;
 use self::slices::{EndpointSlice, Metadata};
@@ -48,6 +50,9 @@ pub(super) struct KubernetesWatcher {
     /// The URL of the server that the slices were listed from, and when.
     listed: Option<(String, Instant)>,
     watch: Option<Watch>,
+    /// Any data in this response means that the Service has changed.
+    service_watch: Option<ResponseBody>,
+    is_external_name: bool,
     rate_limit: RateLimit,
 }
 
@@ -111,6 +116,8 @@ impl Watcher for KubernetesWatcher {
             has_new_list: false,
             listed: None,
             watch: None,
+            service_watch: None,
+            is_external_name: false,
             rate_limit: RateLimit::default(),
         })
     }
@@ -126,7 +133,7 @@ impl Watcher for KubernetesWatcher {
             return Err(error);
         }
         self.has_new_list = false;
-        Ok(slices::endpoints(self.slices.values(), &self.service, self.transport))
+        Ok(self.snapshot())
     }
 
     async fn ping(api: &Arc<KubernetesApi>) -> anyhow::Result<()> {
@@ -138,12 +145,21 @@ impl Watcher for KubernetesWatcher {
     /// yet. Used when the watch request that follows the list has failed. Each retry sends a new list request, so a
     /// node that lacks the permission to watch still gets updates, by polling.
     fn take_partial(&mut self) -> Option<Snapshot> {
-        std::mem::take(&mut self.has_new_list)
-            .then(|| slices::endpoints(self.slices.values(), &self.service, self.transport))
+        std::mem::take(&mut self.has_new_list).then(|| self.snapshot())
     }
 }
 
 impl KubernetesWatcher {
+    fn snapshot(&mut self) -> Snapshot {
+        if self.is_external_name {
+            let KubernetesService { namespace, name, port: _ } = &self.service;
+            return Err(format!(
+                "the Kubernetes Service {namespace}/{name} is an ExternalName: use that name as the target"
+            ));
+        }
+        slices::endpoints(self.slices.values(), &self.service, self.transport)
+    }
+
     /// Returns once the Kubernetes `EndpointSlices` have been listed, or a watch event has changed them.
     async fn wait_for_change(&mut self) -> anyhow::Result<()> {
         loop {
@@ -154,10 +170,12 @@ impl KubernetesWatcher {
                 }
                 continue;
             };
-            let applied = watch
-                .next_events()
-                .await
-                .and_then(|events| events.map(|events| self.apply(events)).transpose());
+            // Cancel-safe: both only read frames, and the watch keeps its buffer.
+            let events = tokio::select! {
+                events = watch.next_events() => events,
+                () = has_data(&mut self.service_watch) => continue,
+            };
+            let applied = events.and_then(|events| events.map(|events| self.apply(events)).transpose());
             let applied =
                 applied.with_context(|| format!("failed to watch EndpointSlices at {}", watch.server))?;
             watch.has_had_event |= applied.is_some();
@@ -193,6 +211,12 @@ impl KubernetesWatcher {
                 .await
                 .with_context(|| format!("failed to list EndpointSlices at {client}"))?,
         };
+        // The permission is optional. Without it, the node tries again only with each list.
+        if (self.service_watch.take().is_some() || self.has_new_list || self.is_external_name)
+            && let Err(error) = self.watch_service(&client).await
+        {
+            debug!(error = format!("{error:#}"), "failed to watch a Kubernetes Service");
+        }
         let path = format!(
             "{path}&watch=true&allowWatchBookmarks=true&timeoutSeconds={}&resourceVersion={}",
             WATCH_DURATION.as_secs(),
@@ -215,6 +239,22 @@ impl KubernetesWatcher {
             Err(error) if has_status(&error, StatusCode::GONE) => Ok(()),
             Err(error) => Err(error.context(format!("failed to watch EndpointSlices at {client}"))),
         }
+    }
+
+    async fn watch_service(&mut self, client: &Client) -> anyhow::Result<()> {
+        let KubernetesService { namespace, name, port: _ } = &self.service;
+        let path = format!("/api/v1/namespaces/{namespace}/services?fieldSelector=metadata.name%3D{name}");
+        let list: serde_json::Value = client.get(&path, Duration::ZERO).await?.into_body();
+        let is_external_name = list["items"][0]["spec"]["type"] == "ExternalName";
+        self.has_new_list |=
+            std::mem::replace(&mut self.is_external_name, is_external_name) != is_external_name;
+        let version =
+            percent_encode(list["metadata"]["resourceVersion"].as_str().unwrap_or_default()).to_string();
+        // It outlasts the watch of the slices, with which it is renewed.
+        let seconds = 2 * WATCH_DURATION.as_secs();
+        let path = format!("{path}&watch=true&timeoutSeconds={seconds}&resourceVersion={version}");
+        self.service_watch = Some(client.stream(&path).await?);
+        Ok(())
     }
 
     /// Replaces the known `EndpointSlices` with a new list from the Kubernetes API, and returns the resource version of
@@ -283,6 +323,14 @@ impl Watch {
                 return events.map(Some).context("invalid event");
             }
         }
+    }
+}
+
+/// Returns once the response has data or has ended.
+async fn has_data(body: &mut Option<ResponseBody>) {
+    match body {
+        Some(body) => drop(body.frame().await),
+        None => std::future::pending().await,
     }
 }
 

@@ -24,6 +24,11 @@ impl MockServer {
         while !head.ends_with("\r\n\r\n") {
             assert_ne!(stream.read_line(&mut head).await.unwrap(), 0, "{head}");
         }
+        if head.contains("/services?") && !suffix.contains("metadata.name") {
+            // A Kubernetes role need not allow it.
+            stream.write_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n").await.unwrap();
+            return Box::pin(self.respond(suffix, response)).await;
+        }
         assert!(head.contains(&format!("{suffix} HTTP/1.1\r\n")), "expected {suffix} in {head}");
         stream.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.unwrap();
         stream.into_inner()

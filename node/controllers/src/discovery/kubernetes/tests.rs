@@ -140,3 +140,42 @@ async fn a_watch_resumes_from_bookmarks_and_lists_again_after_410_and_after_sile
     assert_eq!(watcher.take_partial().unwrap().unwrap()[0].address.to_string(), "10.0.0.6:80");
     assert_eq!(watcher.take_partial(), None);
 }
+
+#[tokio::test]
+async fn the_slices_of_a_service_are_unused_while_it_is_an_external_name() {
+    let (server, file) = (MockServer::start().await, tempfile::NamedTempFile::new().unwrap());
+    write_kubeconfig(&file, &server);
+    let (watcher, mut streams) = (&mut new_watcher(&file), Vec::new());
+    for kind in ["ClusterIP", "ExternalName", "ClusterIP"] {
+        let service =
+            json!({ "metadata": { "resourceVersion": "7" }, "items": [{ "spec": { "type": kind } }] });
+        let (found, mut of_service) = join!(watcher.next(), async {
+            if streams.is_empty() {
+                server.respond(LIST, &list("5", "10.0.0.1")).await;
+            }
+            server.respond("metadata.name%3Dweb", &format!("{OK}{service}")).await;
+            let of_service = server
+                .respond("metadata.name%3Dweb&watch=true&timeoutSeconds=60&resourceVersion=7", OK)
+                .await;
+            streams.push(server.respond("resourceVersion=5", OK).await);
+            of_service
+        });
+        assert_eq!(found.unwrap().is_ok(), kind == "ClusterIP");
+        of_service.write_all(event("MODIFIED", &json!({})).as_bytes()).await.unwrap();
+        streams.push(of_service);
+    }
+}
+
+#[tokio::test]
+async fn watches_that_the_server_ends_at_once_are_paced() {
+    let (server, file) = (MockServer::start().await, tempfile::NamedTempFile::new().unwrap());
+    write_kubeconfig(&file, &server);
+    let (watcher, start) = (&mut new_watcher(&file), Instant::now());
+    for count in 0..3 {
+        join!(next(watcher), async {
+            server.respond(LIST, &list("5", "10.0.0.1")).await;
+            server.respond("resourceVersion=5", OK).await;
+        });
+        assert!(start.elapsed() >= WATCH_INTERVAL_MIN * count);
+    }
+}
