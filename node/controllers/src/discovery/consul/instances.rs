@@ -181,9 +181,14 @@ impl Instance {
         self.critical_checks().next().is_some() && self.critical_checks().all(is_unknown)
     }
 
-    /// Whether the Consul instance has a critical check of a kind that can fail without any output.
-    pub(super) fn may_fail_silently(&self) -> bool {
-        self.critical_checks().any(|check| ["ttl", "script", "docker"].contains(&check.kind.as_str()))
+    /// Whether a critical check may have failed without any output: by its kind, or because it had none in the `healthy`
+    /// state of the instance either, as with `discard_check_output`.
+    pub(super) fn may_fail_silently(&self, healthy: &Self) -> bool {
+        let had_output =
+            |id: &str| healthy.checks.iter().flatten().any(|old| old.id == id && !old.output.is_empty());
+        self.critical_checks()
+            .filter(|check| check.id != AGENT_CHECK)
+            .any(|check| ["ttl", "script", "docker"].contains(&check.kind.as_str()) || !had_output(&check.id))
     }
 
     /// Whether the instance's node runs a Consul agent, unlike an external node.

@@ -72,7 +72,8 @@ impl RecentInstances {
             let is_unknown = listed.get(key).map_or(!has_healthy && may_return, |instance| {
                 // A failure without any output looks like a check that has not run.
                 let may_have_restarted = follows_outage || entry.unknown_since.is_some();
-                instance.is_health_unknown() && (may_have_restarted || !instance.may_fail_silently())
+                instance.is_health_unknown()
+                    && (may_have_restarted || !instance.may_fail_silently(&entry.instance))
             });
             is_unknown && now - *entry.unknown_since.get_or_insert(now) < GRACE_PERIOD
         });
@@ -141,6 +142,7 @@ mod tests {
         let (address, state) = text.split_once('=').unwrap();
         let check = match state {
             "passing" => json!({ "Status": "passing", "CheckID": "serfHealth" }),
+            "quiet" => json!({ "Status": "passing", "Type": "http" }),
             "external" => json!({ "Status": "passing" }),
             "unchecked" => json!({ "Status": "critical", "Type": "http" }),
             "failed" => json!({ "Status": "critical", "Type": "http", "Output": "refused" }),
@@ -150,14 +152,19 @@ mod tests {
             other => panic!("unknown state {other}"),
         };
         let service = json!({ "Address": address, "Port": if address == "no-port" { 0 } else { 80 } });
-        serde_json::from_value(json!({ "Node": { "Node": "n" }, "Service": service, "Checks": [check] }))
+        let own = (state == "passing").then(|| json!({ "Status": "passing", "Output": "200 OK" }));
+        let checks = Vec::from_iter(own.into_iter().chain([check]));
+        serde_json::from_value(json!({ "Node": { "Node": "n" }, "Service": service, "Checks": checks }))
             .unwrap()
     }
 
     #[test]
     fn instances_of_unknown_health_are_a_fallback_for_a_limited_time() {
         // Each step is a time in seconds, and a response or an event. The instances `a` and `b` start healthy.
-        let cases: [(&[(u64, &str)], &str); 29] = [
+        let cases: [(&[(u64, &str)], &str); 32] = [
+            (&[(1, "a=quiet b=quiet"), (2, "a=unchecked b=unchecked")], ""),
+            (&[(1, "a=quiet b=quiet"), (2, "outage"), (3, "a=unchecked b=unchecked")], "a b"),
+            (&[(1, "a=quiet b=quiet"), (2, "a=agent-down"), (3, "a=unchecked b=failed")], "a"),
             (&[(1, "a=script b=script")], ""),
             (&[(1, "outage"), (2, "a=script b=script")], "a b"),
             (&[(1, "a=external b=passing"), (2, "")], "b"),
