@@ -51,6 +51,9 @@ pub(super) trait Watcher: Sized + Send + 'static {
     /// that the source is unavailable, not that the endpoints are gone.
     fn next(&mut self) -> impl Future<Output = anyhow::Result<Snapshot>> + Send;
 
+    /// Tells the watcher which port the endpoints had before the node restarted.
+    fn set_stored_port(&mut self, _port: u16) {}
+
     /// Sends a cheap request, which shows whether the source hangs while [`Watcher::next`] waits.
     fn ping(_settings: &Self::Settings) -> impl Future<Output = anyhow::Result<()>> + Send {
         std::future::ready(Ok(()))
@@ -97,6 +100,9 @@ async fn report<W: Watcher>(mut watcher: W, target: String, endpoints: &Endpoint
     let shared = SharedAnswer::new(format!("{} {target}", Transport::of(endpoints).name()));
     // Whether the endpoints in use are not from this process's source. Each node has its own container engine.
     let mut is_stored = W::SOURCE != DOCKER && endpoints.has_last_known();
+    if let Some(port) = endpoints.last_known_port() {
+        watcher.set_stored_port(port);
+    }
     loop {
         let result = watcher.next().await;
         let delay = result.as_ref().err().map(|error| {

@@ -7,15 +7,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::BytesMut;
 use flotilla_proxy::{config::Family, upstream::one_shot::ResponseBody};
-use flotilla_spec::KubernetesService;
+use flotilla_spec::{KubernetesPort, KubernetesService};
 use http::StatusCode;
 use http_body_util::BodyExt as _;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout_at};
-use tracing::debug;
+use tracing::{debug, warn};
 
 pub(super) use self::kubeconfig::KubernetesApi;
-use self::slices::{EndpointSlice, Metadata};
+use self::slices::{EndpointSlice, Metadata, PortInUse};
 use super::{
     Transport,
     client::{Client, RESPONSE_BYTES_MAX, RESPONSE_TIMEOUT, has_status, percent_encode},
@@ -53,6 +53,8 @@ pub(super) struct KubernetesWatcher {
     /// Any data in this response means that the Service has changed.
     service_watch: Option<ResponseBody>,
     is_external_name: bool,
+    /// For a target that names no port.
+    port: PortInUse,
     rate_limit: RateLimit,
 }
 
@@ -118,6 +120,7 @@ impl Watcher for KubernetesWatcher {
             watch: None,
             service_watch: None,
             is_external_name: false,
+            port: PortInUse::default(),
             rate_limit: RateLimit::default(),
         })
     }
@@ -134,6 +137,10 @@ impl Watcher for KubernetesWatcher {
         }
         self.has_new_list = false;
         Ok(self.snapshot())
+    }
+
+    fn set_stored_port(&mut self, port: u16) {
+        self.port.number = Some(port.into());
     }
 
     async fn ping(api: &Arc<KubernetesApi>) -> anyhow::Result<()> {
@@ -157,7 +164,23 @@ impl KubernetesWatcher {
                 "the Kubernetes Service {namespace}/{name} is an ExternalName: use that name as the target"
             ));
         }
-        slices::endpoints(self.slices.values(), &self.service, self.transport)
+        let mut service = self.service.clone();
+        if service.port == KubernetesPort::Only
+            && let Some(port) = slices::port_in_use(self.slices.values(), &self.port, self.transport)
+        {
+            if let Some(name) = port.name.clone().filter(|_| !port.is_only) {
+                if self.port.is_only || self.port.name.is_none() {
+                    warn!(
+                        service = service.name,
+                        port = name,
+                        "the Kubernetes Service has several ports; name one in the target"
+                    );
+                }
+                service.port = KubernetesPort::Name(name);
+            }
+            self.port = port;
+        }
+        slices::endpoints(self.slices.values(), &service, self.transport)
     }
 
     /// Returns once the Kubernetes `EndpointSlices` have been listed, or a watch event has changed them.

@@ -93,7 +93,12 @@ impl Endpoints {
 
     /// Whether any endpoints would stay in use after [`Endpoints::set_error`].
     pub fn has_last_known(&self) -> bool {
-        self.publisher.has_addresses()
+        self.publisher.first_address().is_some()
+    }
+
+    /// The port of the first of those endpoints.
+    pub fn last_known_port(&self) -> Option<u16> {
+        Some(self.publisher.first_address()?.service?.port)
     }
 
     /// Replaces the upstream endpoints that a service discovery source has found with these addresses. Endpoints that

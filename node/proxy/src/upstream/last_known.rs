@@ -169,7 +169,7 @@ impl Entry {
     /// Stores every change. The stored addresses may belong to other servers by now, so a source that is only slow is awaited.
     pub(super) async fn follow(mut self, publisher: &Publisher) -> Infallible {
         let is_late = timeout(SOURCE_TIMEOUT, publisher.changed.notified()).await.is_err();
-        if is_late && publisher.has_addresses() {
+        if is_late && publisher.first_address().is_some() {
             publisher.report(Report::Failed("the source has not responded yet".to_owned()));
         }
         let concern = Concern::default();

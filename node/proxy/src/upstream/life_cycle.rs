@@ -220,9 +220,9 @@ impl Publisher {
         }
     }
 
-    /// Whether there are addresses that would stay in use if the source failed now.
-    pub(super) fn has_addresses(&self) -> bool {
-        !lock(&self.cycle).state.answer.addresses.is_empty()
+    /// The first of the addresses that would stay in use if the source failed now.
+    pub(super) fn first_address(&self) -> Option<ResolvedAddress> {
+        lock(&self.cycle).state.answer.addresses.first().copied()
     }
 
     pub(super) fn time_left(&self) -> Option<Duration> {

@@ -58,6 +58,13 @@ struct Port {
     number: Option<i32>,
 }
 
+#[derive(Default)]
+pub(super) struct PortInUse {
+    pub(super) name: Option<String>,
+    pub(super) number: Option<i32>,
+    pub(super) is_only: bool,
+}
+
 /// Returns the endpoints of a Kubernetes Service that are ready, or terminating but still serving. An address may be
 /// listed twice while it moves between `EndpointSlices`.
 pub(super) fn endpoints<'a>(
@@ -98,6 +105,23 @@ pub(super) fn endpoints<'a>(
         KubernetesPort::Number(port) => format!("has no {transport} port with the targetPort {port}"),
     };
     Err(format!("{name} {problem}: end the target with the name or targetPort of one of its ports ({ports})"))
+}
+
+/// Returns the port to use after the `previous` one, for a target that names none. A Service
+/// that has gained a second port keeps the one of the same name, or else number, because an only port need not have a name.
+pub(super) fn port_in_use<'a>(
+    slices: impl Iterator<Item = &'a EndpointSlice>,
+    previous: &PortInUse,
+    transport: Transport,
+) -> Option<PortInUse> {
+    let slices = slices.filter(|slice| slice.endpoints.iter().flatten().next().is_some());
+    let ports = slices.flat_map(|slice| slice.ports.iter().flatten());
+    let ports = Vec::from_iter(ports.filter(|port| port.protocol() == transport.name()));
+    let only = ports.first().filter(|first| ports.iter().all(|port| port.name == first.name));
+    let by_name = || ports.iter().find(|port| port.name.is_some() && port.name == previous.name);
+    let by_number = || ports.iter().find(|port| port.number.is_some() && port.number == previous.number);
+    let port = only.or_else(by_name).or_else(by_number)?;
+    Some(PortInUse { name: port.name.clone(), number: port.number, is_only: only.is_some() })
 }
 
 impl EndpointSlice {

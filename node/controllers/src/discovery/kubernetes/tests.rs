@@ -179,3 +179,24 @@ async fn watches_that_the_server_ends_at_once_are_paced() {
         assert!(start.elapsed() >= WATCH_INTERVAL_MIN * count);
     }
 }
+
+#[test]
+fn a_target_without_a_port_keeps_its_port_when_the_service_gains_another() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let port_of = |watcher: &mut KubernetesWatcher, ports: &[(&str, u16)]| {
+        let mut slice = slice("a", "1", "10.0.0.1");
+        slice["ports"] = ports.iter().map(|(name, port)| json!({ "name": name, "port": port })).collect();
+        watcher.slices.insert("a".to_owned(), serde_json::from_value(slice).unwrap());
+        watcher.snapshot().ok().map(|found| found[0].address.port())
+    };
+    let (watcher, both) = (&mut new_watcher(&file), [("metrics", 90), ("http", 80)]);
+    assert_eq!(port_of(watcher, &both), None);
+    assert_eq!(port_of(watcher, &[("", 80)]), Some(80));
+    assert_eq!(port_of(watcher, &both), Some(80));
+    assert_eq!(port_of(watcher, &[("metrics", 80), ("http", 81)]), Some(81));
+    assert_eq!(port_of(watcher, &[("metrics", 90), ("grpc", 91)]), None);
+
+    let restarted = &mut new_watcher(&file);
+    restarted.set_stored_port(80);
+    assert_eq!(port_of(restarted, &both), Some(80));
+}
