@@ -80,6 +80,9 @@ struct State {
     running: bool,
     #[serde(default)]
     paused: bool,
+    /// Such a container counts as running, but has no address.
+    #[serde(default)]
+    restarting: bool,
     #[serde(default)]
     health: Option<Health>,
     #[serde(default)]
@@ -240,7 +243,7 @@ pub(super) fn endpoint(
     host: &Host,
 ) -> Result<Option<SocketAddr>, String> {
     let ContainerDetails { name, state, config, host_config, network_settings } = container;
-    if !state.running || state.paused || !state.is_healthy() {
+    if !state.running || state.paused || state.restarting || !state.is_healthy() {
         return Ok(None);
     }
     let name = name.trim_start_matches('/');
@@ -363,6 +366,7 @@ mod tests {
             assert!(text.contains(expected), "{text}, not {expected}");
         };
         check(&|_| {}, None, "10.88.0.7:3000");
+        check(&|details| details["State"]["Restarting"] = true.into(), None, "none");
         check(&|_| {}, Some(81), "10.88.0.7:81");
         check(&|details| details["Config"]["Labels"]["flotilla.port"] = "82".into(), None, "10.88.0.7:82");
         check(
