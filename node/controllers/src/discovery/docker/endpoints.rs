@@ -158,7 +158,12 @@ impl ContainerDetails {
     pub(super) fn stop_signal(&self) -> i32 {
         let text = self.config.stop_signal.to_string().to_ascii_uppercase();
         let name = text.trim_matches('"').trim_start_matches("SIG");
-        name.parse().unwrap_or_else(|_| format!("SIG{name}").parse().unwrap_or(Signal::SIGTERM) as i32)
+        // Docker numbers the real-time signals as glibc does.
+        let real_time = |prefix: &str, base: i32| {
+            Some(base + name.strip_prefix(prefix)?.parse::<i8>().map_or(0, i32::from))
+        };
+        let number = name.parse().ok().or_else(|| real_time("RTMIN", 34)).or_else(|| real_time("RTMAX", 64));
+        number.unwrap_or_else(|| format!("SIG{name}").parse().unwrap_or(Signal::SIGTERM) as i32)
     }
 
     /// Returns the port in the container's `flotilla.port` label, if it has that label. Fails if it is not a port.
@@ -453,10 +458,19 @@ mod tests {
 
     #[test]
     fn a_stop_signal_is_a_name_or_a_number() {
-        let signals = [json!(null), json!("SIGQUIT"), json!("int"), json!("9"), json!(3)].map(|signal| {
+        let signals = [
+            json!(null),
+            json!("SIGQUIT"),
+            json!("int"),
+            json!("9"),
+            json!(3),
+            json!("SIGRTMIN+3"),
+            json!("RTMAX-1"),
+        ]
+        .map(|signal| {
             let details = json!({ "State": { "Running": true }, "Config": { "StopSignal": signal } });
             serde_json::from_value::<ContainerDetails>(details).unwrap().stop_signal()
         });
-        assert_eq!(signals, [15, 3, 2, 9, 3]);
+        assert_eq!(signals, [15, 3, 2, 9, 3, 37, 63]);
     }
 }
