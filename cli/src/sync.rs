@@ -2,19 +2,12 @@
 //! ConfigMap.
 //!
 //! The directory is applied atomically, at startup and after every change. Manual changes in between are not reverted:
-//! a rollback stays in effect until the app's spec changes. Running several syncs of identical directories is
+//! the leader keeps a rollback in effect until the app's spec changes. Running several syncs of identical directories is
 //! harmless, because applying an unchanged spec does nothing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    future::pending,
-    path::Path,
-    time::Duration,
-};
+use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
-use flotilla_api::v1::{
-    App, AppChanged, HistoryEntry, ListAppsRequest, TellEventRequest, app_changed::Outcome,
-};
+use flotilla_api::v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome};
 use flotilla_spec::{AppSpec, Specs};
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -24,8 +17,8 @@ use tokio::{
 use crate::{
     app::{
         OWNER_LABEL,
-        apply::{self, Wait},
-        describe, failed_apply, modules, plan, prune,
+        apply::{self, Sender, Wait},
+        failed_apply, modules, plan, prune,
     },
     cert,
     client::{Client, fleet},
@@ -93,7 +86,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let syncer = Syncer { args, globals };
     if syncer.args.once || syncer.args.dry_run {
         let snapshot = scan::take_snapshot(&syncer.args.folders);
-        return syncer.sync_once(&mut globals.client(), &snapshot, &mut BTreeSet::new()).await;
+        return syncer.sync_once(&mut globals.client(), &snapshot).await;
     }
     // A running sync would only report this and retry.
     if syncer.args.prune {
@@ -120,12 +113,12 @@ impl Syncer<'_> {
         let watch = DirWatcher::new(folders);
         let mut client = self.globals.client();
         client.discover_nodes().await;
-        let (mut last_error, mut previous) = (String::new(), BTreeSet::new());
+        let mut last_error = String::new();
         loop {
             let snapshot = scan::wait_until_stable(folders).await;
             // Cancel the sync if the directories change again, because its specs are then outdated.
             let result = tokio::select! {
-                result = self.sync_once(&mut client, &snapshot, &mut previous) => result,
+                result = self.sync_once(&mut client, &snapshot) => result,
                 () = watch.wait_for_change(&snapshot) => continue,
             };
             let retry_delay = match result {
@@ -169,13 +162,7 @@ impl Syncer<'_> {
 
     /// Applies the app specs in the synced directories to the cluster once. `snapshot` records the files as they were
     /// before reading. If the files have changed since, this run deletes no apps whose specs are missing.
-    /// `previous` has the specs of the last run that was not rejected, in canonical JSON.
-    async fn sync_once(
-        &self,
-        client: &mut Client,
-        snapshot: &Snapshot,
-        previous: &mut BTreeSet<Vec<u8>>,
-    ) -> Result<Exit, Failure> {
+    async fn sync_once(&self, client: &mut Client, snapshot: &Snapshot) -> Result<Exit, Failure> {
         let Args { folders, name, prune, once, dry_run } = &self.args;
         snapshot.as_ref().map_err(|reason| Failure::usage(reason.clone()))?;
         if *prune {
@@ -200,11 +187,13 @@ impl Syncer<'_> {
             if specs.is_empty() {
                 return Ok(Exit::Done);
             }
-            let changes = apply::app_changes(&specs, None)?;
+            let reply =
+                plan::fetch(client, apply::app_changes(&specs, None)?, &modules, Sender::Sync).await?;
+            self.report_held(&specs, reply.apps.iter().map(|plan| plan.app.as_str()), &mut prunable);
             if *prune {
-                prune::print_plan(self.globals, &plan::fetch(client, changes, &modules).await?, &prunable)?;
+                prune::print_plan(self.globals, &reply, &prunable)?;
             } else {
-                plan::show(client, self.globals, folders, changes, &modules).await?;
+                plan::print(self.globals, &reply)?;
             }
             return Ok(Exit::Done);
         }
@@ -218,44 +207,15 @@ impl Syncer<'_> {
             }
         }
         modules::upload(self.globals, client, &modules).await?;
-        let may_keep = |app: &&App| !*once && !app.is_out_of_scope && app.state != "deleting";
-        let candidates: BTreeSet<&str> =
-            listed.apps.iter().filter(may_keep).map(|app| app.name.as_str()).collect();
-        let (all, mut held, mut served) =
-            (apply::app_changes(&specs, None)?, BTreeSet::new(), BTreeMap::new());
-        for (spec, change) in specs.iter().zip(&all) {
-            let app = spec.name.as_str();
-            if candidates.contains(app) {
-                let history = describe(client, app).await?.history;
-                held.extend(
-                    (history.iter().any(|entry| entry.version > 1)
-                        && is_rolled_back(&change.spec, &history, previous))
-                    .then_some(app),
-                );
-                let completed = history.iter().filter(|entry| entry.outcome == "completed");
-                let last = completed.max_by_key(|entry| entry.version);
-                served.extend(last.and_then(|entry| Some((app, AppSpec::from_json(&entry.spec).ok()?))));
-            }
-        }
-        release_linked(&mut held, &specs, &served);
-        for app in &held {
-            self.globals.output.note(format!("! {app} stays rolled back until its spec changes"));
-        }
-        let current: BTreeSet<Vec<u8>> = all.iter().map(|change| change.spec.clone()).collect();
-        let changes = specs.iter().zip(all).filter(|(spec, _)| !held.contains(spec.name.as_str()));
-        let changes = Vec::from_iter(changes.map(|(_, change)| change));
-        // The version that was rolled back may have been meant to replace those apps.
-        if changes.len() < specs.len() && !std::mem::take(&mut prunable).is_empty() {
-            self.globals.output.eprint(&format!("an app is rolled back, so {NOT_PRUNED}"));
-        }
-        if changes.is_empty() {
-            *previous = current;
-            return Ok(Exit::Done);
-        }
-        let apps = apply::send(self.globals, client, changes).await?.apps;
-        *previous = current;
+        let apps =
+            apply::send(self.globals, client, apply::app_changes(&specs, None)?, Sender::Sync).await?.apps;
+        let is_any_held = self.report_held(&specs, apps.iter().map(|app| app.app.as_str()), &mut prunable);
         if *once || !prunable.is_empty() {
             let exit = apply::wait_and_report(self.globals, client, &apps, Wait::Serving).await?;
+            if is_any_held && exit == Exit::Done {
+                self.globals.output.eprint("to roll such a spec out again, run: flotilla app apply -f FILE");
+                return Ok(Exit::Failed);
+            }
             if prunable.is_empty() {
                 return Ok(exit);
             }
@@ -281,6 +241,25 @@ impl Syncer<'_> {
         apply::wait_and_report(self.globals, client, &changed, Wait::Committed).await
     }
 
+    /// Names the apps that the leader has left out because they are rolled back, and returns whether there are any.
+    fn report_held<'a>(
+        &self,
+        specs: &[AppSpec],
+        sent: impl Iterator<Item = &'a str>,
+        prunable: &mut Vec<App>,
+    ) -> bool {
+        let (output, sent) = (&self.globals.output, BTreeSet::from_iter(sent));
+        for spec in specs.iter().filter(|spec| !sent.contains(spec.name.as_str())) {
+            output.eprint(&format!("! {} stays rolled back until its spec changes", spec.name));
+        }
+        let is_any_held = sent.len() < specs.len();
+        // The version that was rolled back may have been meant to replace those apps.
+        if is_any_held && !std::mem::take(prunable).is_empty() {
+            output.eprint(&format!("an app is rolled back, so {NOT_PRUNED}"));
+        }
+        is_any_held
+    }
+
     /// Adds a message from `flotilla sync` to the cluster's event log. A failure to add it is only logged, because the
     /// command also prints sync failures locally.
     async fn record_event(&self, client: &Client, message: &str) {
@@ -295,36 +274,6 @@ impl Syncer<'_> {
         if let Err(failure) = result {
             tracing::debug!(%failure, "failed to record the event");
         }
-    }
-}
-
-/// Whether a user or the gate has rolled back the last apply of `spec`.
-///
-/// A later apply may have been an earlier content of the file, which has now returned to `spec`. If `spec` is among the
-/// `previous` ones, the file has not changed, so later applies are edits such as `target add`, and do not count.
-fn is_rolled_back(spec: &[u8], history: &[HistoryEntry], previous: &BTreeSet<Vec<u8>>) -> bool {
-    let is_unchanged = previous.contains(spec);
-    let is_edit = |entry: &HistoryEntry| is_unchanged && entry.cause == "applied" && entry.spec != spec;
-    let entries: Vec<&HistoryEntry> = history.iter().filter(|&entry| !is_edit(entry)).collect();
-    let newest = entries.iter().max_by_key(|entry| entry.version);
-    let applied = entries.iter().filter(|entry| entry.cause == "applied").max_by_key(|entry| entry.version);
-    applied.is_some_and(|applied| applied.spec == spec)
-        && newest.is_some_and(|newest| {
-            newest.spec != spec || matches!(&*newest.outcome, "rolling back" | "rolled back")
-        })
-}
-
-/// Removes from `held` the apps that exchange hosts with one that is sent, because half of a move loses the host.
-fn release_linked(held: &mut BTreeSet<&str>, specs: &[AppSpec], served: &BTreeMap<&str, AppSpec>) {
-    let gives = |one: &AppSpec, other: &AppSpec| {
-        let [old, before] = [one, other].map(|spec| served.get(spec.name.as_str()));
-        old.is_some_and(|old| !flotilla_spec::handed_over((old, one), (before, other)).is_empty())
-    };
-    loop {
-        let (kept, sent): (Vec<_>, Vec<_>) = specs.iter().partition(|spec| held.contains(spec.name.as_str()));
-        let linked = kept.iter().find(|one| sent.iter().any(|other| gives(one, other) || gives(other, one)));
-        let Some(linked) = linked else { return };
-        held.remove(linked.name.as_str());
     }
 }
 
@@ -426,76 +375,6 @@ mod tests {
     }
 
     #[test]
-    fn a_rollback_stays_until_the_spec_changes() {
-        let json = |name: &str| specs(&[name])[0].to_json();
-        let history = [
-            (1, "applied", "good"),
-            (2, "applied", "bad"),
-            (3, "rolled back to 1", "good"),
-            (4, "applied", "new"),
-            (5, "applied", "aborted"),
-            (6, "applied", "aborting"),
-        ]
-        .map(|(version, cause, name)| HistoryEntry {
-            version,
-            cause: cause.to_owned(),
-            spec: json(name),
-            outcome: match name {
-                "aborted" => "rolled back",
-                "aborting" => "rolling back",
-                _ => "completed",
-            }
-            .to_owned(),
-            ..HistoryEntry::default()
-        });
-        for (versions, file, is_kept) in [
-            (2, "bad", false),
-            (3, "bad", true),
-            (3, "good", false),
-            (3, "new", false),
-            (4, "bad", false),
-            (5, "aborted", true),
-            (5, "new", false),
-            (6, "aborting", true),
-        ] {
-            assert_eq!(
-                is_rolled_back(&json(file), &history[..versions], &BTreeSet::new()),
-                is_kept,
-                "{file} after {versions} versions"
-            );
-        }
-    }
-
-    #[test]
-    fn an_edit_of_the_app_does_not_end_a_rollback() {
-        let json = |name: &str| specs(&[name])[0].to_json();
-        let previous = BTreeSet::from([json("file")]);
-        let (old, file) = (("applied", "old", "completed"), ("applied", "file", "completed"));
-        let (rollback, edit) = (("rolled back to 1", "old", "completed"), ("applied", "edited", "completed"));
-        for (entries, is_kept) in [
-            (vec![old, file, rollback, edit], true),
-            (vec![old, ("applied", "file", "rolled back"), edit], true),
-            (vec![old, file, edit], false),
-            (vec![old, file, ("applied", "edited", "rolled back")], false),
-            (vec![old, file, edit, ("rolled back to 2", "file", "completed"), edit], false),
-            (vec![old, file, rollback, file, edit], false),
-        ] {
-            let history: Vec<HistoryEntry> = entries
-                .iter()
-                .zip(1..)
-                .map(|(&(cause, name, outcome), version)| HistoryEntry {
-                    version,
-                    cause: cause.to_owned(),
-                    spec: json(name),
-                    outcome: outcome.to_owned(),
-                    ..HistoryEntry::default()
-                })
-                .collect();
-            assert_eq!(is_rolled_back(&json("file"), &history, &previous), is_kept, "{entries:?}");
-        }
-    }
-
-    #[test]
     fn an_app_belongs_to_one_sync() {
         let fleet = [app("web", "shop"), app("db", "")];
         let check =
@@ -511,21 +390,5 @@ mod tests {
         assert!(
             add_owner_label(&mut spec, "office").unwrap_err().message.contains("which is reserved for sync")
         );
-    }
-
-    #[test]
-    fn both_sides_of_a_move_are_held_or_sent() {
-        let on = |(name, host): (&str, &str)| {
-            let json = serde_json::json!({ "name": name, "listen": ["http:80"], "hosts": [host], "targets": ["a:1"] });
-            AppSpec::from_json(json.to_string().as_bytes()).unwrap()
-        };
-        let served =
-            [("old", "m.test"), ("new", "b.test"), ("other", "c.test")].map(|it| (it.0, on(it))).into();
-        let specs = [("old", "a.test"), ("new", "m.test"), ("other", "d.test")].map(on);
-        for (before, after) in [("old new", "old new"), ("old other", "other"), ("new other", "other")] {
-            let mut held = before.split(' ').collect();
-            release_linked(&mut held, &specs, &served);
-            assert_eq!(held, after.split(' ').collect());
-        }
     }
 }

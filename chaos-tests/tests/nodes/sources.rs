@@ -129,6 +129,12 @@ async fn sync_can_run_once_or_as_a_dry_run() {
         .await
         .assert_exit(5)
         .assert_contains("is owned by sync `shop`");
+    let once = ["sync", at, "--once", "--name", "shop"];
+    fs::write(folder.join("web.toml"), app("web", 9011, "bad")).unwrap();
+    fleet.cli(once).await.assert_exit(0);
+    fleet.cli(["app", "rollback", "web"]).await.assert_exit(0);
+    fleet.cli(once).await.assert_exit(1).assert_contains("web stays rolled back");
+    wait_for_body(&fleet, 9011, "web").await;
     fs::remove_file(folder.join("web.toml")).unwrap();
     let prune = ["sync", at, "--once", "--name", "shop", "--prune"];
     fleet.cli([&prune[..], &["--dry-run"]].concat()).await.assert_exit(0).assert_contains("1 app deleted");

@@ -67,6 +67,23 @@ pub(crate) enum Wait {
     Committed,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Sender {
+    User,
+    /// The leader leaves out the apps that stay rolled back.
+    Sync,
+}
+
+impl Sender {
+    pub(super) fn request<T>(self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if self == Self::Sync {
+            request.metadata_mut().insert(flotilla_api::SYNC_KEY, 1.into());
+        }
+        request
+    }
+}
+
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     if args.prune {
         prune::check_directories(&args.file)?;
@@ -109,7 +126,7 @@ async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &Specs) -> R
     }
 
     modules::upload(globals, &client, &specs.modules).await?;
-    let reply = send(globals, &client, changes).await?;
+    let reply = send(globals, &client, changes, Sender::User).await?;
     wait_and_report(globals, &mut client, &reply.apps, if args.no_wait { Wait::Committed } else { args.wait })
         .await
 }
@@ -132,7 +149,7 @@ async fn apply_and_prune(
     }
     pruning.confirm(globals, args.yes)?;
     modules::upload(globals, client, &specs.modules).await?;
-    let reply = send(globals, client, changes).await?;
+    let reply = send(globals, client, changes, Sender::User).await?;
     let (exit, rollouts) = wait(globals, client, &reply.apps, WaitUntil::Finished).await?;
     let mut apps = reply.apps;
     if exit == Exit::Done {
@@ -164,7 +181,7 @@ pub(crate) async fn wait_and_report(
 /// Applies specs through `client` and waits until they are serving, as `app apply` does.
 pub(crate) async fn apply(globals: &GlobalArgs, client: &mut Client, specs: &Specs) -> Result<Exit, Failure> {
     modules::upload(globals, client, &specs.modules).await?;
-    let reply = send(globals, client, app_changes(&specs.apps, None)?).await?;
+    let reply = send(globals, client, app_changes(&specs.apps, None)?, Sender::User).await?;
     wait_and_report(globals, client, &reply.apps, Wait::Serving).await
 }
 
@@ -172,10 +189,14 @@ pub(crate) async fn send(
     globals: &GlobalArgs,
     client: &Client,
     apps: Vec<AppChange>,
+    sender: Sender,
 ) -> Result<ApplyAppsReply, Failure> {
     let request = ApplyAppsRequest { request: Some(client.request_id()), apps };
     let call = async |channel| {
-        fleet(channel).apply_apps(request.clone()).await.inspect(|response| warn(globals, response))
+        fleet(channel)
+            .apply_apps(sender.request(request.clone()))
+            .await
+            .inspect(|response| warn(globals, response))
     };
     client.write(globals.request_timeout(), call).await
 }

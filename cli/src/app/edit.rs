@@ -100,5 +100,5 @@ async fn submit(
     }
     spec_file::warn(&specs, &globals.output);
     modules::upload(globals, client, &specs.modules).await?;
-    apply::send(globals, client, apply::app_changes(&specs.apps, Some(version))?).await
+    apply::send(globals, client, apply::app_changes(&specs.apps, Some(version))?, apply::Sender::User).await
 }

@@ -6,7 +6,10 @@ use flotilla_api::v1::{
 use flotilla_spec::Modules;
 use serde_json::json;
 
-use super::{apply, modules};
+use super::{
+    apply::{self, Sender},
+    modules,
+};
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
@@ -42,7 +45,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let (mut failed, mut pending) = (None, Vec::new());
     for region in globals.regions() {
         globals.output.note(format!("region {}", region.name));
-        match fetch(&region.globals.client(), changes.clone(), &specs.modules).await {
+        match fetch(&region.globals.client(), changes.clone(), &specs.modules, Sender::User).await {
             Ok(reply) => {
                 print(globals, &reply)?;
                 pending.extend(reply.apps.iter().any(has_changes).then_some(region.name));
@@ -70,7 +73,7 @@ pub(crate) async fn show(
     apps: Vec<AppChange>,
     modules: &Modules,
 ) -> Result<bool, Failure> {
-    let reply = fetch(client, apps, modules).await?;
+    let reply = fetch(client, apps, modules, Sender::User).await?;
     print(globals, &reply)?;
     let pending = reply.apps.iter().filter(|plan| has_changes(plan)).count();
     if pending > 0 {
@@ -79,7 +82,7 @@ pub(crate) async fn show(
     Ok(pending > 0)
 }
 
-fn print(globals: &GlobalArgs, reply: &PlanAppsReply) -> Result<(), Failure> {
+pub(crate) fn print(globals: &GlobalArgs, reply: &PlanAppsReply) -> Result<(), Failure> {
     globals.output.emit(
         "Plan",
         || {
@@ -98,9 +101,10 @@ pub(crate) async fn fetch(
     client: &Client,
     apps: Vec<AppChange>,
     modules: &Modules,
+    sender: Sender,
 ) -> Result<PlanAppsReply, Failure> {
     let request = PlanAppsRequest { apps, modules: modules::pending(modules) };
-    client.read(async |channel| fleet(channel).plan_apps(request.clone()).await).await
+    client.read(async |channel| fleet(channel).plan_apps(sender.request(request.clone())).await).await
 }
 
 pub(super) fn render(reply: &PlanAppsReply, style: Style) -> String {

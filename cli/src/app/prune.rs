@@ -11,7 +11,7 @@ use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsReq
 use flotilla_spec::Specs;
 use serde_json::json;
 
-use super::plan;
+use super::{apply::Sender, plan};
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
@@ -92,7 +92,7 @@ pub(super) async fn plan(
     let should_delete =
         |app: &App| !app.is_out_of_scope && app.state != "deleting" && !desired.contains(app.name.as_str());
     let to_delete: Vec<App> = listed.apps.into_iter().filter(should_delete).collect();
-    let reply = plan::fetch(client, changes, &specs.modules).await.map_err(|failure| {
+    let reply = plan::fetch(client, changes, &specs.modules, Sender::User).await.map_err(|failure| {
         match to_delete.as_slice() {
         // The port or host name of a pruned app is released only after its last connection has drained.
         [first, ..] if failure.code.as_deref() == Some("E0201") => failure.help(format!(

@@ -66,6 +66,10 @@ pub const CHANGED_KEY: &str = "flotilla-changed";
 /// Response metadata of `ApplyApps`, with one value for each warning about the change.
 pub const WARNING_KEY: &str = "flotilla-warning";
 
+/// The request metadata key with which `ApplyApps` and `PlanApps` leave out the specs that a sync has sent before, and
+/// that are rolled back. Their apps are missing from the reply. Leaders before version 0.5 ignore it.
+pub const SYNC_KEY: &str = "flotilla-sync";
+
 /// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
 pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
 /// The request metadata key with which a caller of `SteerRollout` aborts although a route of the stable version is down.

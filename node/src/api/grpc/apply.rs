@@ -10,6 +10,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppName, AppSpec};
 use tonic::Status;
 
+pub(super) use self::sync_hold::Sender;
 use super::{caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
 use crate::{
     agent::extensions,
@@ -29,19 +30,26 @@ use crate::{
     security::teams::{Scope, lost_traffic, new_uses_of_teams},
 };
 
+mod sync_hold;
+
 /// One new export settles all of them.
 const BALANCER_WARNINGS_MAX: usize = 3;
 /// They must fit into the response headers. The rest is only counted.
 const TRAFFIC_WARNINGS_MAX: usize = 8;
+
+pub(super) fn sender<T>(request: &tonic::Request<T>) -> Sender {
+    if request.metadata().contains_key(flotilla_api::SYNC_KEY) { Sender::Sync } else { Sender::User }
+}
 
 /// Applies app specs for the caller, and returns once the change is committed.
 pub(super) async fn commit(
     shared: &NodeContext,
     caller: &CallerContext,
     request: v1::ApplyAppsRequest,
+    sender: Sender,
 ) -> Result<Vec<v1::AppChanged>, Status> {
     let (applier, claims) = (caller.clone(), caller.lock_claims().await);
-    let change = spawn_blocking(move || admit(&applier, request.apps)).await?;
+    let change = spawn_blocking(move || admit(&applier, request.apps, sender)).await?;
     let reply = caller.propose(request_id(request.request), change).await?;
     drop(claims);
     let Reply::Apps { apps } = reply.map_err(|rejection| rejected(&rejection))? else {
@@ -64,7 +72,7 @@ pub(super) async fn commit(
 
 /// Builds the Raft command that applies the given app specs. Fails unless the API caller is authorized to apply all of
 /// them.
-fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Status> {
+fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>, sender: Sender) -> Result<Change, Status> {
     let changes = parse_changes(apps)?;
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
     let action =
@@ -73,19 +81,20 @@ fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>) -> Result<Change, Sta
     let fleet = &authorized.fleet;
     specs.iter().try_for_each(|spec| secrets::check_secrets(fleet, spec))?;
     specs.iter().try_for_each(|spec| certificates::check_app(&caller.credentials, fleet, spec))?;
-    Ok(authorized.bind(Change::ApplyApps { apps: place_all(&caller.control, fleet, changes)? }))
+    Ok(authorized.bind(Change::ApplyApps { apps: place_all(&caller.control, fleet, changes, sender)? }))
 }
 
 /// Performs a dry run of applying app specs: computes the resulting changes without modifying the cluster.
 pub(super) fn plan(
     caller: &CallerContext,
     request: v1::PlanAppsRequest,
+    sender: Sender,
 ) -> Result<v1::PlanAppsReply, Status> {
     let changes = parse_changes(request.apps)?;
     let fleet = caller.fleet();
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_apply(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
-    let apps = place_all(&caller.control, &fleet, changes)?;
+    let apps = place_all(&caller.control, &fleet, changes, sender)?;
     // Dry run: apply the change to a copy of the fleet state.
     let mut after = (*fleet).clone();
     for v1::ModuleToCome { module, size } in request.modules {
@@ -148,7 +157,11 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
         format!("a manual count overrides `replicas`; to remove it, run: flotilla app scale {app} --auto")
     }));
     let is_synced = |fleet: &Fleet, app: &AppName| {
-        fleet.apps.get(app).filter(|app| !app.deleted).map(|app| app.spec.labels.contains_key("synced-from"))
+        fleet
+            .apps
+            .get(app)
+            .filter(|app| !app.deleted)
+            .map(|app| app.spec.labels.contains_key(sync_hold::OWNER_LABEL))
     };
     let released =
         apps.iter().filter(|app| is_synced(before, app).zip(is_synced(after, app)) == Some((true, false)));
@@ -200,15 +213,22 @@ fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>
 fn place_all(
     control: &ControlPlane,
     fleet: &Fleet,
-    changes: Vec<(AppSpec, Option<u64>)>,
+    mut changes: Vec<(AppSpec, Option<u64>)>,
+    sender: Sender,
 ) -> Result<Vec<ApplyApp>, Status> {
+    for (spec, _) in &mut changes {
+        fleet.normalize_for_members(spec);
+    }
+    if sender == Sender::Sync {
+        sync_hold::remove_held(fleet, &mut changes);
+    }
     check_backend_names(control, fleet, changes.iter().map(|(spec, _)| (&spec.name, Some(spec))))?;
     hosts::check(fleet, changes.iter().map(|(spec, _)| spec)).map_err(|why| rejected(&why))?;
     let mut placer = Placer::new(control, fleet);
     changes
         .into_iter()
         .map(|(mut spec, if_version)| {
-            fleet.normalize_for_members(&mut spec);
+            sync_hold::set_label(fleet, &mut spec, sender);
             let placed = placer.place(&spec)?;
             check_extensions(&control.reports, fleet, &spec, &placed)?;
             Ok(ApplyApp { spec, if_version, placed })

@@ -89,17 +89,19 @@ pub(super) fn is_unreachable(status: &Status) -> bool {
 impl fleet_server::Fleet for Service {
     async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
         apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
+        let sender = apply::sender(&request);
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let before = caller.fleet();
-        let apps = apply::commit(&self.shared, &caller, request).await?;
+        let apps = apply::commit(&self.shared, &caller, request, sender).await?;
         let names = apps.iter().map(|changed| app_name(&changed.app)).collect::<Result<Vec<_>, _>>()?;
         Ok(apply::with_warnings(&caller, &before, &Vec::from_iter(&names), v1::ApplyAppsReply { apps }))
     }
 
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
         apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
+        let sender = apply::sender(&request);
         let (caller, request) = on_leader!(self, request, client, plan_apps);
-        spawn_blocking(move || apply::plan(&caller, request)).await.map(Response::new)
+        spawn_blocking(move || apply::plan(&caller, request, sender)).await.map(Response::new)
     }
 
     async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> RpcResult<v1::PutModuleReply> {

@@ -133,7 +133,8 @@ impl Service {
                 continue;
             }
             let apps = vec![v1::AppChange { spec: spec.to_json(), if_version: Some(app.version) }];
-            match apply::commit(&self.shared, caller, v1::ApplyAppsRequest { request: None, apps }).await {
+            let request = v1::ApplyAppsRequest { request: None, apps };
+            match apply::commit(&self.shared, caller, request, apply::Sender::User).await {
                 Err(error) if error.metadata().get("flotilla-code").is_some_and(|code| code == CONFLICT) => {}
                 result => return Ok((app, result?.pop().unwrap_or_default())),
             }
