@@ -8,7 +8,7 @@
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
 use flotilla_api::v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome};
-use flotilla_spec::{AppSpec, Specs};
+use flotilla_spec::AppSpec;
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
@@ -18,9 +18,8 @@ use crate::{
     app::{
         OWNER_LABEL,
         apply::{self, Sender, Wait},
-        failed_apply, modules, plan, prune,
+        failed_apply, plan, prune,
     },
-    cert,
     client::{Client, fleet},
     exit::{Exit, Failure},
     globals::GlobalArgs,
@@ -168,48 +167,40 @@ impl Syncer<'_> {
         if *prune {
             prune::check_directories(folders)?;
         }
-        let Specs { apps: mut specs, acme, modules, .. } =
-            SpecFiles::new(folders.clone()).read_all_quiet()?;
+        let mut files = SpecFiles::new(folders.clone()).read_all_quiet()?;
         if let Some(name) = name {
-            specs.iter_mut().try_for_each(|spec| add_owner_label(spec, name))?;
+            files.apps.iter_mut().try_for_each(|spec| add_owner_label(spec, name))?;
         }
+        let specs = &files.apps;
         let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-        check_owners(&specs, &listed.apps, name.as_deref())?;
+        check_owners(specs, &listed.apps, name.as_deref())?;
         let mut prunable = match name.as_deref().filter(|_| *prune) {
-            Some(name) => prunable_apps(&specs, &listed.apps, name),
+            Some(name) => prunable_apps(specs, &listed.apps, name),
             None => Vec::new(),
         };
         // Decided before anything is applied: afterwards, the apps of a wrong directory would belong to this sync.
         if !prunable.is_empty() {
-            check_not_pruning_all(&specs, &listed.apps, &prunable, name.as_deref())?;
+            check_not_pruning_all(specs, &listed.apps, &prunable, name.as_deref())?;
         }
+        let changes = apply::changes_of(&files, None)?;
         if *dry_run {
-            if specs.is_empty() {
-                return Ok(Exit::Done);
-            }
-            let reply =
-                plan::fetch(client, apply::app_changes(&specs, None)?, &modules, Sender::Sync).await?;
-            self.report_held(&specs, reply.apps.iter().map(|plan| plan.app.as_str()), &mut prunable);
+            let plan = plan::fetch(client, changes, &files, Sender::Sync).await?;
+            self.report_held(specs, plan.reply.apps.iter().map(|app| app.app.as_str()), &mut prunable);
             if *prune {
-                prune::print_plan(self.globals, &reply, &prunable)?;
+                prune::print_plan(self.globals, &plan, &prunable)?;
             } else {
-                plan::print(self.globals, &reply)?;
+                plan.print(self.globals)?;
             }
             return Ok(Exit::Done);
         }
         let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
         let synced = listed.apps.iter().filter(|app| names.contains(app.name.as_str()));
         failed_apply::warn_of_failed_applies(&self.globals.output, synced);
-        if let Some(acme) = &acme {
-            cert::set_issuer(self.globals, client, acme).await?;
-            if specs.is_empty() {
-                return Ok(Exit::Done);
-            }
-        }
-        modules::upload(self.globals, client, &modules).await?;
-        let apps =
-            apply::send(self.globals, client, apply::app_changes(&specs, None)?, Sender::Sync).await?.apps;
-        let is_any_held = self.report_held(&specs, apps.iter().map(|app| app.app.as_str()), &mut prunable);
+        let Some(reply) = apply::submit(self.globals, client, &files, changes, Sender::Sync).await? else {
+            return Ok(Exit::Done);
+        };
+        let apps = reply.apps;
+        let is_any_held = self.report_held(specs, apps.iter().map(|app| app.app.as_str()), &mut prunable);
         if *once || !prunable.is_empty() {
             let exit = apply::wait_and_report(self.globals, client, &apps, Wait::Serving).await?;
             if is_any_held && exit == Exit::Done {

@@ -129,6 +129,13 @@ async fn sync_can_run_once_or_as_a_dry_run() {
         .await
         .assert_exit(5)
         .assert_contains("is owned by sync `shop`");
+    let acme = "[acme]\ndirectory = \"https://127.0.0.1:1/directory\"\nterms_agreed = true\n";
+    let clash = fleet.file("clash.toml", &format!("{acme}{}", app("clash", 9012, "clash")));
+    fleet.cli(["app", "apply", "-f", &clash]).await.assert_exit(1);
+    let acme = fleet.file("acme.toml", acme);
+    fleet.cli(["app", "plan", "-f", &acme, "--exit-code"]).await.assert_exit(10).assert_contains("[acme]");
+    fleet.cli(["app", "apply", "-f", &acme]).await.assert_exit(0);
+    fleet.cli(["app", "plan", "-f", &acme, "--exit-code"]).await.assert_exit(0);
     let once = ["sync", at, "--once", "--name", "shop"];
     fs::write(folder.join("web.toml"), app("web", 9011, "bad")).unwrap();
     fleet.cli(once).await.assert_exit(0);

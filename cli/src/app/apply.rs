@@ -107,26 +107,18 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 /// Creates or updates the apps in the given specs on one cluster.
 async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &Specs) -> Result<Exit, Failure> {
     let mut client = globals.client();
-    if let Some(acme) = specs.acme.as_ref().filter(|_| !args.dry_run) {
-        cert::set_issuer(globals, &client, acme).await?;
-        if specs.apps.is_empty() {
-            globals
-                .output
-                .note(format!("ACME settings stored; they apply to the next orders from {}", acme.directory));
-            return Ok(Exit::Done);
-        }
-    }
-    let changes = app_changes(&specs.apps, args.if_version)?;
-    if args.prune {
+    let changes = changes_of(specs, args.if_version)?;
+    if args.prune && !changes.is_empty() {
         return apply_and_prune(args, globals, &mut client, specs, changes).await;
     }
     if args.dry_run {
-        plan::show(&client, globals, &args.file, changes, &specs.modules).await?;
+        plan::show(&client, globals, &args.file, changes, specs).await?;
         return Ok(Exit::Done);
     }
 
-    modules::upload(globals, &client, &specs.modules).await?;
-    let reply = send(globals, &client, changes, Sender::User).await?;
+    let Some(reply) = submit(globals, &client, specs, changes, Sender::User).await? else {
+        return Ok(Exit::Done);
+    };
     wait_and_report(globals, &mut client, &reply.apps, if args.no_wait { Wait::Committed } else { args.wait })
         .await
 }
@@ -148,8 +140,7 @@ async fn apply_and_prune(
         return Ok(Exit::Done);
     }
     pruning.confirm(globals, args.yes)?;
-    modules::upload(globals, client, &specs.modules).await?;
-    let reply = send(globals, client, changes, Sender::User).await?;
+    let reply = submit(globals, client, specs, changes, Sender::User).await?.unwrap_or_default();
     let (exit, rollouts) = wait(globals, client, &reply.apps, WaitUntil::Finished).await?;
     let mut apps = reply.apps;
     if exit == Exit::Done {
@@ -183,6 +174,30 @@ pub(crate) async fn apply(globals: &GlobalArgs, client: &mut Client, specs: &Spe
     modules::upload(globals, client, &specs.modules).await?;
     let reply = send(globals, client, app_changes(&specs.apps, None)?, Sender::User).await?;
     wait_and_report(globals, client, &reply.apps, Wait::Serving).await
+}
+
+/// Sends the modules, `[acme]` and the apps of spec files. Returns `None` if they have only `[acme]`.
+pub(crate) async fn submit(
+    globals: &GlobalArgs,
+    client: &Client,
+    specs: &Specs,
+    changes: Vec<AppChange>,
+    sender: Sender,
+) -> Result<Option<ApplyAppsReply>, Failure> {
+    modules::upload(globals, client, &specs.modules).await?;
+    if let Some(acme) = &specs.acme {
+        if changes.is_empty() {
+            cert::set_issuer(globals, client, acme).await?;
+            globals
+                .output
+                .note(format!("ACME settings stored; they apply to the next orders from {}", acme.directory));
+            return Ok(None);
+        }
+        // The apps need the settings first, which must not change if the apps are rejected.
+        plan::fetch(client, changes.clone(), specs, sender).await?;
+        cert::set_issuer(globals, client, acme).await?;
+    }
+    send(globals, client, changes, sender).await.map(Some)
 }
 
 pub(crate) async fn send(
@@ -224,6 +239,15 @@ pub(crate) async fn wait(
         .collect();
     let result = follow(globals, client, followed, until).await?;
     Ok((result.exit, result.rollouts))
+}
+
+/// Like [`app_changes`], but accepts files that have only `[acme]`.
+pub(crate) fn changes_of(specs: &Specs, if_version: Option<u64>) -> Result<Vec<AppChange>, Failure> {
+    if specs.apps.is_empty() && specs.acme.is_some() {
+        Ok(Vec::new())
+    } else {
+        app_changes(&specs.apps, if_version)
+    }
 }
 
 /// Converts specs to the `AppChange` messages of the API.

@@ -3,8 +3,9 @@
 use flotilla_api::v1::{
     AppChange, AppPlan, FieldChange, PlanAppsReply, PlanAppsRequest, app_changed::Outcome,
 };
-use flotilla_spec::Modules;
-use serde_json::json;
+use flotilla_spec::Specs;
+use serde_json::{Value, json};
+use tonic::metadata::MetadataValue;
 
 use super::{
     apply::{self, Sender},
@@ -33,22 +34,54 @@ pub(crate) struct Args {
     exit_code: bool,
 }
 
+/// What an apply would change.
+pub(crate) struct Plan {
+    pub(crate) reply: PlanAppsReply,
+    /// The ACME directory, if `[acme]` differs from the stored settings.
+    new_acme: Option<String>,
+}
+
+impl Plan {
+    fn is_pending(&self) -> bool {
+        self.new_acme.is_some() || self.reply.apps.iter().any(has_changes)
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        json!({
+            "cluster": self.reply.cluster,
+            "index": self.reply.index,
+            "apps": json::list(&self.reply.apps, json::plan),
+            "appsUnchanged": self.reply.apps_unchanged,
+            "acmeChanged": self.new_acme.is_some(),
+        })
+    }
+
+    pub(super) fn render(&self, style: Style) -> String {
+        let acme = |directory| format!("{} [acme]   new settings for {directory}\n", style.yellow("~"));
+        self.new_acme.as_ref().map(acme).unwrap_or_default() + render(&self.reply, style).as_str()
+    }
+
+    pub(crate) fn print(&self, globals: &GlobalArgs) -> Result<(), Failure> {
+        globals.output.emit("Plan", || self.to_json(), |style| self.render(style))
+    }
+}
+
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let specs = spec_file::read_all(&args.file, &globals.output)?;
     spec_file::warn(&specs, &globals.output);
-    let changes = apply::app_changes(&specs.apps, None)?;
+    let changes = apply::changes_of(&specs, None)?;
     if !globals.has_regions() {
-        let pending = show(&globals.client(), globals, &args.file, changes, &specs.modules).await?;
+        let pending = show(&globals.client(), globals, &args.file, changes, &specs).await?;
         return Ok(if args.exit_code && pending { Exit::Pending } else { Exit::Done });
     }
     // A plan changes nothing, so a region that fails does not stop the others.
     let (mut failed, mut pending) = (None, Vec::new());
     for region in globals.regions() {
         globals.output.note(format!("region {}", region.name));
-        match fetch(&region.globals.client(), changes.clone(), &specs.modules, Sender::User).await {
-            Ok(reply) => {
-                print(globals, &reply)?;
-                pending.extend(reply.apps.iter().any(has_changes).then_some(region.name));
+        match fetch(&region.globals.client(), changes.clone(), &specs, Sender::User).await {
+            Ok(plan) => {
+                plan.print(globals)?;
+                pending.extend(plan.is_pending().then_some(region.name));
             }
             Err(failure) => {
                 globals.output.error(&failure);
@@ -71,43 +104,40 @@ pub(crate) async fn show(
     globals: &GlobalArgs,
     files: &[String],
     apps: Vec<AppChange>,
-    modules: &Modules,
+    specs: &Specs,
 ) -> Result<bool, Failure> {
-    let reply = fetch(client, apps, modules, Sender::User).await?;
-    print(globals, &reply)?;
-    let pending = reply.apps.iter().filter(|plan| has_changes(plan)).count();
+    let plan = fetch(client, apps, specs, Sender::User).await?;
+    plan.print(globals)?;
+    let pending = plan.reply.apps.iter().filter(|plan| has_changes(plan)).count();
     if pending > 0 {
-        globals.output.note(apply_hint(&reply, files, pending));
+        globals.output.note(apply_hint(&plan.reply, files, pending));
     }
-    Ok(pending > 0)
-}
-
-pub(crate) fn print(globals: &GlobalArgs, reply: &PlanAppsReply) -> Result<(), Failure> {
-    globals.output.emit(
-        "Plan",
-        || {
-            json!({
-                "cluster": reply.cluster,
-                "index": reply.index,
-                "apps": json::list(&reply.apps, json::plan),
-                "appsUnchanged": reply.apps_unchanged,
-            })
-        },
-        |style| render(reply, style),
-    )
+    Ok(plan.is_pending())
 }
 
 pub(crate) async fn fetch(
     client: &Client,
     apps: Vec<AppChange>,
-    modules: &Modules,
+    specs: &Specs,
     sender: Sender,
-) -> Result<PlanAppsReply, Failure> {
-    let request = PlanAppsRequest { apps, modules: modules::pending(modules) };
-    client.read(async |channel| fleet(channel).plan_apps(sender.request(request.clone())).await).await
+) -> Result<Plan, Failure> {
+    let request = PlanAppsRequest { apps, modules: modules::pending(&specs.modules) };
+    let acme = specs.acme.as_ref().and_then(|acme| serde_json::to_vec(acme).ok());
+    let call = async |channel| {
+        let mut request = sender.request(request.clone());
+        if let Some(acme) = &acme {
+            request.metadata_mut().insert_bin(flotilla_api::ACME_KEY, MetadataValue::from_bytes(acme));
+        }
+        fleet(channel).plan_apps(request).await.map(|response| {
+            let is_new = response.metadata().get_bin(flotilla_api::ACME_KEY).is_some();
+            let new_acme = specs.acme.as_ref().filter(|_| is_new).map(|acme| acme.directory.clone());
+            response.map(|reply| Plan { reply, new_acme })
+        })
+    };
+    client.read(call).await
 }
 
-pub(super) fn render(reply: &PlanAppsReply, style: Style) -> String {
+fn render(reply: &PlanAppsReply, style: Style) -> String {
     let mut lines = Vec::new();
     for plan in &reply.apps {
         lines.push(render_heading(plan, reply, style));

@@ -7,11 +7,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest, PlanAppsReply};
+use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest};
 use flotilla_spec::Specs;
 use serde_json::json;
 
-use super::{apply::Sender, plan};
+use super::{
+    apply::Sender,
+    plan::{self, Plan},
+};
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},
@@ -92,7 +95,7 @@ pub(super) async fn plan(
     let should_delete =
         |app: &App| !app.is_out_of_scope && app.state != "deleting" && !desired.contains(app.name.as_str());
     let to_delete: Vec<App> = listed.apps.into_iter().filter(should_delete).collect();
-    let reply = plan::fetch(client, changes, &specs.modules, Sender::User).await.map_err(|failure| {
+    let reply = plan::fetch(client, changes, specs, Sender::User).await.map_err(|failure| {
         match to_delete.as_slice() {
         // The port or host name of a pruned app is released only after its last connection has drained.
         [first, ..] if failure.code.as_deref() == Some("E0201") => failure.help(format!(
@@ -111,28 +114,21 @@ pub(super) async fn plan(
 
 /// Prints the result of a dry run of applying app specs with `--prune`: the changes to apps, and the apps that would be
 /// deleted.
-pub(crate) fn print_plan(
-    globals: &GlobalArgs,
-    reply: &PlanAppsReply,
-    to_delete: &[App],
-) -> Result<(), Failure> {
+pub(crate) fn print_plan(globals: &GlobalArgs, plan: &Plan, to_delete: &[App]) -> Result<(), Failure> {
     globals.output.emit(
         "Plan",
         || {
-            json!({
-                "cluster": reply.cluster,
-                "index": reply.index,
-                "apps": json::list(&reply.apps, json::plan),
-                "appsUnchanged": reply.apps_unchanged,
-                "appsDeleted": json::list(to_delete, |app| json!({ "app": app.name, "version": app.version })),
-            })
+            let mut object = plan.to_json();
+            object["appsDeleted"] =
+                json::list(to_delete, |app| json!({ "app": app.name, "version": app.version }));
+            object
         },
-        |style| render_plan(reply, to_delete, style),
+        |style| render_plan(plan, to_delete, style),
     )
 }
 
-fn render_plan(reply: &PlanAppsReply, to_delete: &[App], style: Style) -> String {
-    format!("{}\n{}", plan::render(reply, style), render_deletions(to_delete))
+fn render_plan(plan: &Plan, to_delete: &[App], style: Style) -> String {
+    format!("{}\n{}", plan.render(style), render_deletions(to_delete))
 }
 
 fn render_deletions(to_delete: &[App]) -> String {

@@ -70,6 +70,10 @@ pub const WARNING_KEY: &str = "flotilla-warning";
 /// that are rolled back. Their apps are missing from the reply. Leaders before version 0.5 ignore it.
 pub const SYNC_KEY: &str = "flotilla-sync";
 
+/// Request metadata of `PlanApps`: the `[acme]` table as JSON. The response has the key too if that differs from the stored
+/// one. Leaders before version 0.5 ignore it.
+pub const ACME_KEY: &str = "flotilla-acme-bin";
+
 /// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
 pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
 /// The request metadata key with which a caller of `SteerRollout` aborts although a route of the stable version is down.

@@ -7,8 +7,8 @@ use flotilla_api::v1;
 use flotilla_raft_store::{
     ApplyApp, Change, Command, Fleet, FormatLevel, NodeId, Outcome, Rejection, Reply, ScaledBy,
 };
-use flotilla_spec::{AppName, AppSpec};
-use tonic::Status;
+use flotilla_spec::{Acme, AppName, AppSpec};
+use tonic::{Status, metadata::MetadataValue};
 
 pub(super) use self::sync_hold::Sender;
 use super::{caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
@@ -89,11 +89,19 @@ pub(super) fn plan(
     caller: &CallerContext,
     request: v1::PlanAppsRequest,
     sender: Sender,
-) -> Result<v1::PlanAppsReply, Status> {
+    acme: Option<&[u8]>,
+) -> Result<tonic::Response<v1::PlanAppsReply>, Status> {
     let changes = parse_changes(request.apps)?;
     let fleet = caller.fleet();
     let scope = Scope::of(&fleet, caller.principal.as_ref())?;
     scope.check_apply(&fleet, &changes.iter().map(|(spec, _)| spec).collect::<Vec<_>>())?;
+    let stored = fleet.issuer.as_ref().map(|issuer| &issuer.settings);
+    let new_acme = acme.filter(|json| serde_json::from_slice::<Acme>(json).ok().as_ref() != stored);
+    if let Some(settings) = new_acme {
+        // The settings are stored before the apps, so nothing may reject those afterwards.
+        certificates::set_issuer(&caller.credentials, &fleet, settings)?;
+        changes.iter().try_for_each(|(spec, _)| secrets::check_secrets(&fleet, spec))?;
+    }
     let apps = place_all(&caller.control, &fleet, changes, sender)?;
     // Dry run: apply the change to a copy of the fleet state.
     let mut after = (*fleet).clone();
@@ -106,12 +114,14 @@ pub(super) fn plan(
     match after.apply(fleet.index + 1, &command) {
         Ok(Reply::Apps { apps }) => {
             let names: Vec<_> = apps.iter().map(|changed| &changed.app).collect();
-            Ok(convert::plan_to_pb(
-                &fleet,
-                &after,
-                &apps,
-                change_warnings(&caller.control, &fleet, &after, &names),
-            ))
+            let warnings = change_warnings(&caller.control, &fleet, &after, &names);
+            let mut response = tonic::Response::new(convert::plan_to_pb(&fleet, &after, &apps, warnings));
+            if new_acme.is_some() {
+                response
+                    .metadata_mut()
+                    .insert_bin(flotilla_api::ACME_KEY, MetadataValue::from_bytes(b"changes"));
+            }
+            Ok(response)
         }
         Ok(Reply::Done | Reply::Member { .. }) => {
             Err(Status::internal("unexpected state machine reply when planning apps"))

@@ -100,8 +100,9 @@ impl fleet_server::Fleet for Service {
     async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
         apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
         let sender = apply::sender(&request);
+        let acme = request.metadata().get_bin(flotilla_api::ACME_KEY).and_then(|json| json.to_bytes().ok());
         let (caller, request) = on_leader!(self, request, client, plan_apps);
-        spawn_blocking(move || apply::plan(&caller, request, sender)).await.map(Response::new)
+        spawn_blocking(move || apply::plan(&caller, request, sender, acme.as_deref())).await
     }
 
     async fn put_module(&self, request: Request<v1::PutModuleRequest>) -> RpcResult<v1::PutModuleReply> {
