@@ -696,9 +696,20 @@ impl Proxy {
         self.0.shared.overload.set_siblings(ids, &self.0.caches);
     }
 
-    /// Whether a new process fits into the memory budget beside this one and its siblings, or those hold too little to wait for.
-    pub fn has_room_for_successor(&self) -> bool {
-        self.0.shared.overload.has_room_for_successor()
+    /// Returns the bytes that this process has outside its requests and cache, and those of its siblings.
+    pub fn memory_footprint(&self) -> (u64, u64) {
+        self.0.shared.overload.footprint()
+    }
+
+    /// Whether this proxy fits into its memory budget beside the [`Proxy::memory_footprint`] of the one that it replaces,
+    /// or the siblings of that hold too little to wait for.
+    pub fn has_room_beside(&self, footprint: (u64, u64)) -> bool {
+        self.0.shared.overload.has_room_beside(footprint)
+    }
+
+    /// Whether the memory budget leaves anything for requests beside what this process uses now.
+    pub fn has_room_for_requests(&self) -> bool {
+        self.0.shared.overload.has_room_for_requests()
     }
 
     /// Brings this process's claim on the memory budget, and its view of the others', up to date.

@@ -260,10 +260,6 @@ impl Node {
         &self,
         binary: Option<&Path>,
     ) -> Result<impl FnOnce() -> Result<NewProcess, String> + Send + 'static, String> {
-        if !self.shared.proxy.has_room_for_successor() {
-            return Err("the processes of earlier reloads still drain their sessions, and leave too little memory for \
-                another; wait for them, restart the node, or raise `[limits] memory_budget_bytes`".to_owned());
-        }
         let program = binary.unwrap_or(&self.upgrades.program).to_owned();
         let disk_fails =
             self.replica.borrow().as_ref().is_some_and(|replica| !replica.disk().problem.is_empty());
@@ -300,6 +296,7 @@ impl Node {
             node,
             disk_fails,
             healthy_endpoints,
+            memory_footprint: self.shared.proxy.memory_footprint(),
             certificate_files: Some(self.shared.proxy.certificate_files()),
             ..self.upgrades.hello(&running, self.shared.proxy.workers())
         };

@@ -111,6 +111,17 @@ async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
 }
 
 /// Receives the next `sd_notify` message that the node under test sends to systemd.
+#[tokio::test]
+async fn a_reload_refuses_a_memory_budget_that_leaves_nothing_for_requests() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    let extra_config = "[limits]\nmemory_budget_bytes = \"2GiB\"".to_owned();
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let file = fleet.directory().join(fleet.node(0).name()).join("node.toml");
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace("2GiB", "2MiB")).unwrap();
+    upgrade(&fleet, 0, None).await.assert_exit(1).assert_contains("leaves nothing for requests");
+}
+
 async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];
     let count = timeout(SOON, systemd.recv(&mut text)).await.unwrap().unwrap();

@@ -120,9 +120,18 @@ impl Overload {
         if siblings.is_empty() { sample_interval(used, budget) } else { SAMPLE_INTERVAL_MIN }
     }
 
-    pub(crate) fn has_room_for_successor(&self) -> bool {
-        let siblings = self.siblings.load().iter().filter_map(|id| memory_used(id, 0)).sum();
-        self.budget.is_none_or(|budget| successor_fits(self.unreserved.load(Relaxed), siblings, budget))
+    pub(crate) fn footprint(&self) -> (u64, u64) {
+        (self.unreserved.load(Relaxed), self.siblings.load().iter().filter_map(|id| memory_used(id, 0)).sum())
+    }
+
+    pub(crate) fn has_room_beside(&self, (predecessor, siblings): (u64, u64)) -> bool {
+        self.budget.is_none_or(|budget| successor_fits(predecessor, siblings, budget))
+    }
+
+    pub(crate) fn has_room_for_requests(&self) -> bool {
+        self.budget
+            .zip(memory_used("self", 0))
+            .is_none_or(|(budget, used)| used < budget / 100 * TRAFFIC_PERCENT)
     }
 
     pub(crate) fn set_siblings(&self, ids: Vec<u32>, caches: &Caches) {

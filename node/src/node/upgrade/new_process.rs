@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{Desired, Fleet, Identity, LastKnownGood, NodeId, codec::decode_fleet};
 use flotilla_spec::AppName;
@@ -120,9 +120,23 @@ impl OldProcess {
                 .name("filter-data".to_owned())
                 .spawn(move || while import().is_ok() {})?;
         }
+        let check_budget = || match proxy.has_room_for_requests() {
+            true => Ok(()),
+            false => Err(anyhow!(
+                "the memory budget leaves nothing for requests; raise `[limits] memory_budget_bytes`"
+            )),
+        };
+        check_budget()?;
+        if !proxy.has_room_beside(self.hello.memory_footprint) {
+            bail!(
+                "the processes of earlier reloads still drain their sessions, and leave too little memory for \
+                 another; wait for them, restart the node, or raise `[limits] memory_budget_bytes`"
+            );
+        }
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
             warm_up(&self.hello, fleet, context).await?;
+            check_budget()?;
             proxy
                 .check_certificate_files(self.hello.certificate_files.as_ref())
                 .map_err(anyhow::Error::msg)?;

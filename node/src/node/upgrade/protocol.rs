@@ -51,6 +51,8 @@ pub(super) struct Hello {
     pub(super) certificate_files: Option<BTreeSet<String>>,
     /// See [`flotilla_proxy::Proxy::healthy_endpoints`]. Absent before version 0.5.
     pub(super) healthy_endpoints: Vec<u64>,
+    /// See [`flotilla_proxy::Proxy::memory_footprint`]. Absent before version 0.5.
+    pub(super) memory_footprint: (u64, u64),
     /// Process id of the node's supervisor process, which stays running across binary upgrades and forwards signals to
     /// the node; 0 if there is none.
     pub(super) keeper: i32,
