@@ -50,6 +50,16 @@ fn the_node_configs_form_one_region_of_three_nodes_in_three_zones() {
 }
 
 #[test]
+fn a_reload_by_systemd_starts_the_same_binary_as_a_restart() {
+    let unit = fs::read_to_string(deploy_path("flotilla.service")).unwrap();
+    let words = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap().split(' ');
+    assert_eq!(
+        words("ExecReload=").skip_while(|word| *word != "--binary").nth(1),
+        words("ExecStart=").next()
+    );
+}
+
+#[test]
 fn the_systemd_stop_timeout_exceeds_the_drain_timeout() {
     let unit = fs::read_to_string(deploy_path("flotilla.service")).unwrap();
     let seconds =

@@ -22,7 +22,7 @@ use crate::{
   flotilla node upgrade --binary /opt/flotilla-0.3/flotilla
   systemctl reload flotilla                    # the same, through systemd")]
 pub(crate) struct Args {
-    /// Path of the new binary [default: the path that the node was started from]
+    /// Path of the new binary [default: the path that the serving process was started from]
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
     /// Node config file (TOML), used to find the data directory

@@ -46,7 +46,7 @@
 
     # Unlike `systemctl reload`, the command prints why it failed.
     - name: Hot-restart the node
-      ansible.builtin.command: /usr/bin/flotilla node upgrade -f /etc/flotilla/node.toml
+      ansible.builtin.command: /usr/bin/flotilla node upgrade -f /etc/flotilla/node.toml --binary /usr/bin/flotilla
       register: flotilla_reload
       changed_when: true
       when: >-
