@@ -61,6 +61,7 @@ pub mod wasm_modules;
 
 pub use crash_journal::CrashJournal;
 pub(crate) use probe::ProbeSettings;
+pub use probe::recheck;
 pub use report::report;
 
 /// Delay before a rejected config generation is retried; a port that was in use may be free by then.

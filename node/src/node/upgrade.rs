@@ -12,6 +12,7 @@
 //! the store, and only one is a member. Upgrade requests arrive through `control_socket`.
 
 use std::{
+    collections::BTreeSet,
     convert::Infallible,
     ffi::OsString,
     io,
@@ -25,6 +26,7 @@ use std::{
 use anyhow::Context as _;
 use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{Fleet, LastKnownGood, codec::encode_fleet};
+use futures_util::future::join_all;
 use nix::unistd::Pid;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -41,7 +43,8 @@ use self::{
 };
 use super::Node;
 use crate::{
-    agent::replaced::SessionDeadlines,
+    agent::{recheck, replaced::SessionDeadlines},
+    api::context::NodeContext,
     balancer::check_history::SavedChecks,
     cluster::{
         observed::{Readiness, RunningState},
@@ -73,6 +76,8 @@ const IDLE_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long the old process waits for its own checks of an app that the new process finds unready.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps.
 /// The extra time lets the new process report why it timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
@@ -173,6 +178,7 @@ impl UpgradeState {
             workers,
             well: healthy.collect(),
             serving: serving.map(|((app, generation), _)| format!("{app}/{generation}")).collect(),
+            rechecks: true,
             keeper: self.supervisor.as_raw(),
             ..Hello::default()
         }
@@ -311,15 +317,17 @@ impl Node {
             filter_data,
             served: None,
         };
-        let data_dir = self.shared.config.data_dir.clone();
+        let (shared, runtime) = (self.shared.clone(), tokio::runtime::Handle::current());
         Ok(move || {
             // Neither process could use the store, and this one would not get it back.
-            if data_dir::hangs(&data_dir) {
+            if data_dir::hangs(&shared.config.data_dir) {
                 return Err(new_process.abort("the disk hangs, so the store cannot be handed over"));
             }
-            let fleet = served.map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
+            let fleet = served.as_ref().map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
             let hello = Hello { fleet_bytes: fleet.len(), has_filter_data: input.is_some(), ..hello };
-            new_process.prepare(&hello, &fleet, input.as_slice())
+            new_process.prepare(&hello, &fleet, input.as_slice(), |unready| {
+                runtime.block_on(failing_here(&shared, served.as_ref(), unready))
+            })
         })
     }
 
@@ -525,7 +533,13 @@ impl NewProcess {
 
     /// Sends the cluster state to the new process of a binary upgrade, and waits until that process has prepared its
     /// apps.
-    fn prepare(mut self, hello: &Hello, fleet: &[u8], filter_data: &[OwnedFd]) -> Result<Self, String> {
+    fn prepare(
+        mut self,
+        hello: &Hello,
+        fleet: &[u8],
+        filter_data: &[OwnedFd],
+        failing: impl Fn(&BTreeSet<String>) -> Vec<String>,
+    ) -> Result<Self, String> {
         let handshake = self
             .channel
             .set_timeout(HANDSHAKE_TIMEOUT)
@@ -538,11 +552,14 @@ impl NewProcess {
         };
         (self.version, self.reload_drain, self.reads_auth_state) = (version, reload_drain, reads_auth_state);
         self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
-        let prepared = self
+        let mut prepared = self
             .channel
             .set_timeout(PREPARE_TIMEOUT + PREPARE_GRACE)
             .and_then(|()| self.channel.send_sockets(if reads_auth_state { filter_data } else { &[] }))
             .and_then(|()| self.channel.receive::<ChildMessage>());
+        while let Ok(ChildMessage::Unready { generations }) = &prepared {
+            prepared = self.channel.send(&failing(generations)).and_then(|()| self.channel.receive());
+        }
         match prepared {
             Ok(ChildMessage::Ready) => Ok(self),
             reply => Err(self.reject(reply, "was ready")),
@@ -636,6 +653,24 @@ impl NewProcess {
         }
         reason.to_owned()
     }
+}
+
+/// Returns those of the generations in `unready` that fail in this process too, which may not have noticed yet.
+async fn failing_here(
+    shared: &NodeContext,
+    served: Option<&LastKnownGood>,
+    unready: &BTreeSet<String>,
+) -> Vec<String> {
+    let generations = served.into_iter().flat_map(|served| served.fleet.generations.iter());
+    let checks = generations.filter_map(|(key, generation)| {
+        let name = unready.get(&format!("{}/{}", key.0, key.1))?;
+        Some(async move {
+            let passes =
+                timeout(RECHECK_TIMEOUT, recheck(&shared.proxy, &shared.config, key, &generation.spec));
+            (passes.await != Ok(true)).then(|| name.clone())
+        })
+    });
+    join_all(checks).await.into_iter().flatten().collect()
 }
 
 #[allow(clippy::disallowed_methods, reason = "on a thread that waits for a process")]

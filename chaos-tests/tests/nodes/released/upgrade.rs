@@ -122,6 +122,20 @@ async fn a_reload_refuses_a_memory_budget_that_leaves_nothing_for_requests() {
     upgrade(&fleet, 0, None).await.assert_exit(1).assert_contains("leaves nothing for requests");
 }
 
+#[tokio::test]
+async fn a_reload_does_not_wait_for_a_probe_that_fails_in_the_old_process_too() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let backend = |status: u16| {
+        let route = format!("route = [{{ respond = {{ status = {status}, body = \"text\" }} }}]");
+        spec::app("backend", "\"http:9011\"", &[""; 0], &route)
+    };
+    fleet.apply(&backend(200)).await.assert_exit(0);
+    let probe = "probe = [{ name = \"home\", interval = \"10m\" }]";
+    fleet.apply(&spec::app("web", "\"http:9012\"", &fleet.port(9011), probe)).await.assert_exit(0);
+    fleet.apply(&backend(500)).await.assert_exit(0);
+    upgrade(&fleet, 0, None).await.assert_exit(0);
+}
+
 async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];
     let count = timeout(SOON, systemd.recv(&mut text)).await.unwrap().unwrap();

@@ -14,7 +14,7 @@ use std::{
 };
 
 use flotilla_proxy::{ProbeListener, Proxy, config::Protocol};
-use flotilla_raft_store::Teams;
+use flotilla_raft_store::{Teams, targets_of};
 use flotilla_spec::{self as spec, AppName};
 use tokio::{
     sync::{Semaphore, watch},
@@ -28,6 +28,7 @@ use super::{
 };
 use crate::{
     cluster::observed::{ProbeKind, ProbeReport, ProbeState},
+    config::Config,
     security::teams::TeamPermits,
     telemetry::metrics,
 };
@@ -196,6 +197,25 @@ pub(super) fn pending(probes: &[spec::Probe], reports: &[ProbeReport]) -> Option
     waits.then(|| if reports.iter().any(is_unready) { Pending::Target } else { Pending::Check })
 }
 
+/// Repeats the health checks and readiness probes of a generation now, and returns whether the probes pass. It does not
+/// return before every endpoint has a result, and one of each pool has passed.
+pub async fn recheck(proxy: &Proxy, config: &Config, key: &GenerationKey, spec: &spec::AppSpec) -> bool {
+    let (app, since) = (key.0.as_str(), tokio::time::Instant::now());
+    let targets = targets_of(spec).map(|(_, target)| target.address.clone()).collect();
+    // A pool can do without some of its targets.
+    drop(proxy.check_targets(app, &targets).await);
+    while !proxy.recheck_pools(app, key.1.0, since).is_empty() {
+        tokio::time::sleep(FIRST_RUN_POLL).await;
+    }
+    let settings = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };
+    for probe in spec.probe.iter().filter(|probe| probe.kind == spec::ProbeKind::Readiness) {
+        if run_once(proxy, &settings, key, probe, &mut None).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
 async fn probe_loop(
     proxy: &Proxy,
     settings: &ProbeSettings,
@@ -220,10 +240,7 @@ async fn probe_loop(
     loop {
         let result = {
             let _permit = permits.acquire().await;
-            match ensure_listener(proxy, key, probe, &mut listener) {
-                Ok(listener) => run::run_probe(probe, listener.address(), key, settings).await,
-                Err(reason) => Err(reason),
-            }
+            run_once(proxy, settings, key, probe, &mut listener).await
         };
         metrics::record_probe(key.0.as_str(), &probe.name, result.is_ok());
         history.record(result);
@@ -232,18 +249,20 @@ async fn probe_loop(
     }
 }
 
-fn ensure_listener<'a>(
+async fn run_once(
     proxy: &Proxy,
+    settings: &ProbeSettings,
     key: &GenerationKey,
     probe: &spec::Probe,
-    listener: &'a mut Option<ProbeListener>,
-) -> Result<&'a ProbeListener, String> {
+    listener: &mut Option<ProbeListener>,
+) -> Result<(), String> {
     if listener.is_none() {
         let protocol = (probe.ask == spec::ProbeType::Http).then_some(Protocol::Http);
         let opened = proxy.open_probe_listener(key.0.as_str(), key.1.0, probe.port, protocol);
         *listener = Some(opened.map_err(|err| err.to_string())?);
     }
-    listener.as_ref().ok_or_else(|| "the probe listener is not open".to_owned())
+    let address = listener.as_ref().ok_or("the probe listener is not open")?.address();
+    run::run_probe(probe, address, key, settings).await
 }
 
 fn report(probe: &spec::Probe, history: &ProbeHistory) -> ProbeReport {

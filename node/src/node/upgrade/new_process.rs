@@ -43,6 +43,8 @@ use crate::{
 const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the new process waits for the first lookups and health checks of apps that have a problem in the old one.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(10);
+/// How often the old process has to repeat the checks of apps that do not become ready in the new one.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A connection to the old process of a binary upgrade, which keeps serving until this process takes over.
 pub(crate) struct OldProcess {
@@ -135,7 +137,7 @@ impl OldProcess {
         }
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
-            warm_up(&self.hello, fleet, context).await?;
+            warm_up(&mut self.hello, &mut self.channel, fleet, context).await?;
             check_budget()?;
             proxy
                 .check_certificate_files(self.hello.certificate_files.as_ref())
@@ -201,11 +203,12 @@ impl OldProcess {
 /// Compiles and health-checks the app configurations that the old process of a binary upgrade serves, so that the new
 /// process is ready before it takes over the traffic.
 async fn warm_up(
-    hello: &Hello,
+    hello: &mut Hello,
+    channel: &mut IpcChannel,
     fleet: &Fleet,
     Components { config, proxy, secrets, .. }: &Components,
 ) -> anyhow::Result<()> {
-    let (me, healthy) = (NodeId(hello.node), hello.well.iter().map(String::as_str).collect());
+    let me = NodeId(hello.node);
     let fleet = prepare_only(fleet, me);
     let assigned = fleet.assignments.get(&me).cloned().unwrap_or_default();
     let is_checked = |running: &RunningState| {
@@ -221,7 +224,9 @@ async fn warm_up(
         Agent::new(desired, proxy.clone(), config, secrets.clone(), CrashJournal::default());
     let deadline = Instant::now() + PREPARE_TIMEOUT;
     let ready = async {
+        let mut recheck_at = Instant::now() + RECHECK_INTERVAL;
         loop {
+            let healthy = hello.well.iter().map(String::as_str).collect();
             let waiting = pending_generations(&running.borrow_and_update(), &healthy, &hello.serving)?;
             if waiting.is_empty() {
                 // The other apps may never get ready, but their working targets have clients too.
@@ -231,9 +236,20 @@ async fn warm_up(
                 );
                 return pending_generations(&running.borrow(), &healthy, &hello.serving).map(drop);
             }
-            if timeout_at(deadline, running.changed()).await.is_err() {
+            if Instant::now() >= deadline {
                 bail!("not ready after {} s: {}", PREPARE_TIMEOUT.as_secs(), waiting.join("; "));
             }
+            if Instant::now() < recheck_at {
+                drop(timeout_at(deadline.min(recheck_at), running.changed()).await);
+                continue;
+            }
+            let generations = unready_generations(&running.borrow(), &healthy);
+            if hello.rechecks && !generations.is_empty() {
+                channel.send(&ChildMessage::Unready { generations })?;
+                let failing: BTreeSet<String> = channel.receive()?;
+                hello.well.retain(|key| !failing.contains(key));
+            }
+            recheck_at = Instant::now() + RECHECK_INTERVAL;
         }
     };
     // Cancel-safe: the next agent starts from the proxy's actual state.
@@ -286,6 +302,15 @@ fn pending_generations(
         healthy.iter().filter(|key| !known.contains(**key)).map(|key| format!("{key} is not prepared")),
     );
     Ok(waiting)
+}
+
+/// Lists those of `healthy` that are loaded, and wait for their targets or probes.
+fn unready_generations(running: &RunningState, healthy: &BTreeSet<&str>) -> BTreeSet<String> {
+    let unready = running.generations.iter().filter(|(_, report)| {
+        report.readiness == Readiness::Preparing && !(report.targets.is_empty() && report.probes.is_empty())
+    });
+    let keys = unready.map(|((app, generation), _)| format!("{app}/{generation}"));
+    keys.filter(|key| healthy.contains(key.as_str())).collect()
 }
 
 /// Returns a copy of the cluster state in which this node is only assigned to load its app configurations, not to serve

@@ -61,6 +61,8 @@ pub(super) struct Hello {
     pub(super) disk_fails: bool,
     /// Whether [`ChildMessage::Understands`] is followed by a socket that carries the shared data of filters.
     pub(super) has_filter_data: bool,
+    /// Whether the old process responds to [`ChildMessage::Unready`]. Versions before 0.5 do not.
+    pub(super) rechecks: bool,
 }
 
 /// A message from the new process to the old one during a binary upgrade.
@@ -78,6 +80,8 @@ pub(super) enum ChildMessage {
         #[serde(default)]
         reads_auth_state: bool,
     },
+    /// These of [`Hello::well`] fail their checks or probes. The old process responds with those that fail there too.
+    Unready { generations: BTreeSet<String> },
     /// The new process of a binary upgrade has loaded all app configurations, and is ready to take over traffic from
     /// the old process.
     Ready,
