@@ -192,7 +192,9 @@ fn blockers(nodes: &[TargetActivityOnNode], goal: Goal) -> Vec<String> {
     let blocker = |node: &&TargetActivityOnNode| {
         let reason = match goal {
             _ if !node.error.is_empty() => node.error.clone(),
-            Goal::Idle if node.in_rotation => "still in rotation".to_owned(),
+            Goal::Idle if node.in_rotation => {
+                "still in rotation, perhaps under another name or its address".to_owned()
+            }
             Goal::Idle if node.in_flight > 0 => format!("{} in flight", node.in_flight),
             Goal::Healthy | Goal::InUse if !node.unhealthy.is_empty() => node.unhealthy.clone(),
             Goal::InUse if !node.in_rotation => "drained, or with weight 0".to_owned(),

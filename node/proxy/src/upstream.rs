@@ -111,7 +111,7 @@ pub struct Endpoint {
     /// The endpoint's load balancing weight: its share of the traffic relative to the other endpoints; 0 = no traffic.
     pub weight: u32,
     /// See [`NamedAddress::name`].
-    name: Option<Arc<str>>,
+    pub(crate) name: Option<Arc<str>>,
     /// Whether the pool has another name at this address.
     shares_address: bool,
     /// Whether the pool is one port of `HOST:*`, all of which must send a client to the same host.

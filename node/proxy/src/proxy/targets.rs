@@ -37,7 +37,7 @@ impl Proxy {
     /// Returns the usage of an app's targets, each named as in the config or by the address of an endpoint.
     pub async fn target_usage(&self, app: &str, targets: &BTreeSet<String>) -> TargetUsage {
         // This comes first: a request that was sent to a target before it left the rotation is then counted.
-        let served = self.served_endpoints(app, None, targets);
+        let served = self.served_endpoints(app, None, |one| is_named(targets, &one.target, &one.address));
         let any = |test: fn(&Endpoint) -> bool| served.iter().flatten().any(|one| test(&one.endpoint));
         let twins = served.iter().flatten().filter_map(|one| Some(one.endpoint.twin.as_ref()?.to_string()));
         let targets: BTreeSet<String> = twins.chain(targets.iter().cloned()).collect();
@@ -47,6 +47,20 @@ impl Proxy {
             is_sticky: any(|endpoint| endpoint.keeps_sessions),
             in_flight: self.count_in_flight(app, Some(&targets)).await,
         }
+    }
+
+    /// Returns the addresses at which other targets of the app reach the same servers as `targets`.
+    pub fn shared_addresses(&self, app: &str, targets: &BTreeSet<String>) -> BTreeSet<String> {
+        let all = self.served_endpoints(app, None, |_| true).unwrap_or_default();
+        let (own, others): (Vec<&Endpoint>, Vec<_>) =
+            all.iter().map(|one| &one.endpoint).partition(|one| is_named(targets, &one.target, &one.address));
+        // One address may lead to a different server for each name that is sent to it.
+        let is_same_server = |one: &Endpoint, other: &Endpoint| {
+            one.address == other.address
+                && one.name.as_ref().zip(other.name.as_ref()).is_none_or(|(a, b)| a == b)
+        };
+        let shared = others.iter().filter(|other| own.iter().any(|one| is_same_server(one, other)));
+        shared.map(|other| other.address.to_string()).collect()
     }
 
     /// Health-checks the endpoints of an app's targets now, and succeeds if each target has a healthy one. The regular checks
@@ -70,7 +84,8 @@ impl Proxy {
             }
         };
         let mut by_target = BTreeMap::<_, Vec<_>>::new();
-        for served in self.served_endpoints(app, pool, targets).into_iter().flatten() {
+        let served = self.served_endpoints(app, pool, |one| is_named(targets, &one.target, &one.address));
+        for served in served.into_iter().flatten() {
             by_target.entry(served.endpoint.target.clone()).or_default().push(check(served));
         }
         if by_target.is_empty() {
@@ -97,7 +112,7 @@ impl Proxy {
         &self,
         app: &str,
         only: Option<&str>,
-        targets: &BTreeSet<String>,
+        is_wanted: impl Fn(&Endpoint) -> bool,
     ) -> Option<Vec<ServedEndpoint>> {
         let serving = self.status_of([app]).into_iter().filter(|status| status.phase == Phase::Serving);
         let serving: Vec<_> = serving.map(|status| status.generation).collect();
@@ -108,7 +123,7 @@ impl Proxy {
         for pool in pools.filter(|pool| only.is_none_or(|only| *pool.name == *only)) {
             let checker = (pool.config.check.kind != CheckKind::None).then(|| Arc::clone(&pool.upstream));
             for endpoint in &pool.upstream.set().load().endpoints {
-                if is_named(targets, &endpoint.target, &endpoint.address) {
+                if is_wanted(endpoint) {
                     served.push(ServedEndpoint { endpoint: endpoint.clone(), checker: checker.clone() });
                 }
             }

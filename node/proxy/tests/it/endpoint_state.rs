@@ -137,6 +137,21 @@ async fn a_drain_of_either_address_applies_to_the_server() {
 }
 
 #[tokio::test]
+async fn a_server_is_found_under_its_address_in_another_pool() {
+    let scene = scene(Http, ADDRESSES[0], reset_after(""), |app| {
+        let mut pool = pool_of(app).clone();
+        let address = pool.targets[1].address.replace("web.test", ADDRESSES[0]);
+        pool.targets = vec![TargetConfig::new(address, 100)];
+        app.pools.insert("api".to_owned(), pool);
+    })
+    .await;
+    let (server, proxy) = (scene.named[0].address, &scene.proxy);
+    let name = [format!("web.test:{}", server.port())].into();
+    eventually("it is found", || proxy.shared_addresses("web", &name).contains(&server.to_string())).await;
+    assert!(proxy.shared_addresses("web", &[scene.other.address.to_string()].into()).is_empty());
+}
+
+#[tokio::test]
 async fn a_retry_goes_to_another_server() {
     for addresses in ADDRESSES {
         let scene = scene(Http, addresses, reset_after(""), |app| {

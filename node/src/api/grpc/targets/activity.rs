@@ -76,8 +76,13 @@ async fn local(
     shared: &NodeContext,
     GetTargetActivityRequest { app, check, .. }: &GetTargetActivityRequest,
     pool: Option<&str>,
-    targets: BTreeSet<String>,
+    mut targets: BTreeSet<String>,
 ) -> Option<TargetActivityOnNode> {
+    // Without a check, the caller waits for the server to be idle, under whatever name it gets traffic.
+    if !*check {
+        let addresses = shared.proxy.shared_addresses(app, &targets);
+        targets.extend(addresses);
+    }
     let usage = shared.proxy.target_usage(app, &targets).await;
     let health = if *check { shared.proxy.check_targets_in(app, pool, &targets).await } else { Ok(()) };
     let query = draining_activity::Query { app: app.clone(), abort: false, targets };
