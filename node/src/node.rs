@@ -292,6 +292,8 @@ impl Node {
                 _ = signals.recv() => break Ok(None),
                 () = self.shared.removed.cancelled() => {
                     warn!("this node has been removed from the cluster; to join as a new node it needs an empty data directory");
+                    // An exit before that counts as a failure, and systemd would restart the node for ever.
+                    systemd::report_ready();
                     break Ok(None);
                 }
                 Some(request) = self.requests.recv() => self.handle_request(request).await,

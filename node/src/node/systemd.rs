@@ -37,7 +37,7 @@ pub(super) async fn run(shared: NodeContext) -> anyhow::Result<()> {
     if let Ok(caught_up) = timeout(READY_TIMEOUT, shared.wait_until_caught_up()).await {
         caught_up?;
     }
-    notify("READY=1");
+    report_ready();
     let watchdog_usec = std::env::var("WATCHDOG_USEC").ok().and_then(|micros| micros.parse().ok());
     let Some(watchdog_timeout) = watchdog_usec.filter(|micros| *micros > 0).map(Duration::from_micros) else {
         return std::future::pending().await;
@@ -49,6 +49,10 @@ pub(super) async fn run(shared: NodeContext) -> anyhow::Result<()> {
             notify("WATCHDOG=1");
         }
     }
+}
+
+pub(super) fn report_ready() {
+    notify("READY=1");
 }
 
 /// Keeps systemd from killing a node whose settings let its stop take `limit`, whatever the unit's `TimeoutStopSec`.
