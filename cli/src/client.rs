@@ -659,7 +659,7 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
         Some((host, _)) => format!("use the port of [cluster] listen instead: --addr {host}:7400"),
         None if timed_out => "the node may be waiting for a quorum, overloaded or frozen: run `flotilla cluster status`, or raise --timeout".to_owned(),
         None if addresses == [DEFAULT_ADDRESS] && Contexts::load().all.iter().any(|(_, known)| known.addresses != addresses) => {
-            "choose a cluster with --context NAME or `flotilla context use NAME`; `flotilla context list` shows the names".to_owned()
+            "choose a cluster with --context NAME or `flotilla context use NAME`; `flotilla context list` shows the names. Or set a node's address with --addr".to_owned()
         }
         None => "is a node running there? Start a local cluster with `flotilla dev`, or set a node's address with \
                  --addr or FLOTILLA_ADDR"
