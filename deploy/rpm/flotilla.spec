@@ -41,7 +41,7 @@ if [ -d /run/systemd/system ]; then
     # Hot restart into the new binary. If that fails, the old process keeps running.
     systemctl reload flotilla.service ||
       echo "flotilla: upgrade failed, the previous version is still running; see journalctl -u flotilla" >&2
-  elif systemctl --quiet is-enabled flotilla.service; then
+  elif [ "$1" = 1 ]; then
     systemctl start flotilla.service || true
   fi
 fi
