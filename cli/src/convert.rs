@@ -114,43 +114,9 @@ fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
         notes.extend(rest.keys().map(|key| unsupported_key_note(key, &format!(" of app `{name}`"))));
         taken.insert(name.clone());
         apps.push(AppSpec {
-            name,
-            description: String::new(),
-            labels: BTreeMap::new(),
-            listen: ports.into_iter().map(|port| Listen { port, ..Listen::default() }).collect(),
-            hosts: Vec::new(),
-            tls: None,
-            redirect_https: Default::default(),
-            response_headers: Default::default(),
-            targets: targets.into_iter().map(|address| Target::new(address, 100)).collect(),
-            pool: BTreeMap::new(),
-            resolve: Default::default(),
-            balance: Default::default(),
-            check: Default::default(),
-            probe: Vec::new(),
-            outlier: Default::default(),
-            breaker: None,
-            retry: Default::default(),
-            timeouts: Default::default(),
-            limits: Default::default(),
-            upstream: Default::default(),
-            route: Vec::new(),
-            raw_paths: false,
-            cancel_on_half_close: false,
-            compression: None,
-            error_page: Vec::new(),
-            filter: Vec::new(),
-            log: None,
-            trace: None,
-            metrics: Default::default(),
-            layers: Vec::new(),
-            access: Default::default(),
-            placement: Default::default(),
-            rollout: Default::default(),
-
-            cors: None,
-            cache: None,
-            request_headers: Default::default(),
+            listen: ports.into_iter().map(Listen::with_defaults).collect(),
+            targets: targets.into_iter().map(Target::with_defaults).collect(),
+            ..AppSpec::with_defaults(name)
         });
     }
     let violations = apps

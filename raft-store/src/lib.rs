@@ -38,7 +38,7 @@ pub use fleet::*;
 pub use log::{LogEnd, LogStore};
 pub use null_store::{NullLogStore, NullStateMachine};
 pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask};
-pub use schema_version::{FIELD_LEVELS, FormatLevel, TooNew};
+pub use schema_version::{FormatLevel, TooNew, field_levels};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};
 
 mod compat;

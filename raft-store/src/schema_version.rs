@@ -5,7 +5,7 @@
 //! nodes of every version keep up to date.
 //!
 //! To add something to the log or to a spec:
-//! 1. Mark it with the schema version of the next release: a spec field with a line in [`FIELD_LEVELS`]; a command, a
+//! 1. Mark it with the schema version of the next release: a spec field with `since` in its declaration; a command, a
 //!    transition, or a new field or value of one in `required_by_change` or `required_by_transition`. Requests that use
 //!    it are then rejected until all members support it.
 //! 2. If the fleet uses it automatically, keep the old behaviour until `Cluster::schema_version` has reached it. The
@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use crate::{
     CERTIFICATES_MAX, CertificateChange, Change, Fleet, OrderChange, Transition, TrustChange,
-    fleet::targets_of,
+    compat::schema_version::FIELDS, fleet::targets_of,
 };
 
 /// A version of the format of Raft log entries and app specs. There is one for each release that extended the format.
@@ -42,6 +42,15 @@ impl FormatLevel {
     /// The release before this one, to which a fleet can return until it uses a newer schema version than that has.
     pub const PREVIOUS_RELEASE: &str = "0.4";
 
+    fn from_number(level: u32) -> Self {
+        match level {
+            0 | 1 => Self::V0_1,
+            2 => Self::V0_2,
+            3 => Self::V0_3,
+            4.. => Self::V0_5,
+        }
+    }
+
     /// Returns the Raft log schema version that the Flotilla release `version` supports. Returns [`Self::NEWEST`] for a
     /// release newer than this binary.
     pub fn of(version: &str) -> Self {
@@ -55,86 +64,14 @@ impl FormatLevel {
     }
 }
 
-/// The app spec fields that were added after Flotilla 0.1, as (path, value, schema version that added it). The path is
-/// dotted, such as `route.rewrite.regex`, and a list in the path stands for any of its elements. If a value is given,
-/// only that value is new, and the field itself is older. New lines go at the end.
-pub const FIELD_LEVELS: &[(&str, Option<&str>, FormatLevel)] = &[
-    ("timeouts.stream_idle", None, FormatLevel::V0_2),
-    ("log", None, FormatLevel::V0_2),
-    ("trace", None, FormatLevel::V0_2),
-    ("metrics", None, FormatLevel::V0_2),
-    ("limits.rate.per", None, FormatLevel::V0_2),
-    ("route.rewrite.regex", None, FormatLevel::V0_2),
-    ("route.rewrite.replace", None, FormatLevel::V0_2),
-    ("hosts", None, FormatLevel::V0_2),
-    ("tls", None, FormatLevel::V0_2),
-    ("redirect_https", None, FormatLevel::V0_2),
-    ("response_headers", None, FormatLevel::V0_2),
-    ("listen.answers", None, FormatLevel::V0_2),
-    ("timeouts.udp_idle", None, FormatLevel::V0_2),
-    ("check.send", None, FormatLevel::V0_2),
-    ("check.body", None, FormatLevel::V0_2),
-    ("listen.tls.acme", None, FormatLevel::V0_2),
-    ("listen.tls.internal", None, FormatLevel::V0_2),
-    ("listen.tls.http3", None, FormatLevel::V0_2),
-    ("upstream.tls.internal", None, FormatLevel::V0_2),
-    ("upstream.tls.insecure_accept_any_certificate", None, FormatLevel::V0_2),
-    ("access.forward.tls.insecure_accept_any_certificate", None, FormatLevel::V0_2),
-    ("access.ext_authz.tls.insecure_accept_any_certificate", None, FormatLevel::V0_2),
-    ("check.close_sessions", None, FormatLevel::V0_2),
-    ("compression.codings", None, FormatLevel::V0_2),
-    ("error_page", None, FormatLevel::V0_2),
-    ("filter", None, FormatLevel::V0_2),
-    ("raw_paths", None, FormatLevel::V0_3),
-    ("filter.root_id", None, FormatLevel::V0_3),
-    ("filter.vm_config", None, FormatLevel::V0_3),
-    ("listen.tls.client_auth", None, FormatLevel::V0_3),
-    ("listen.tls.client_crl", None, FormatLevel::V0_3),
-    ("request_headers", None, FormatLevel::V0_3),
-    ("cors", None, FormatLevel::V0_3),
-    ("cache", None, FormatLevel::V0_3),
-    ("response_headers.hsts_subdomains", None, FormatLevel::V0_3),
-    ("response_headers.hsts_preload", None, FormatLevel::V0_3),
-    ("upstream.host", None, FormatLevel::V0_3),
-    ("check.headers", None, FormatLevel::V0_3),
-    ("access.api_key", None, FormatLevel::V0_3),
-    ("access.oidc", None, FormatLevel::V0_3),
-    ("access.inherit", None, FormatLevel::V0_3),
-    ("access.jwt.cookie", None, FormatLevel::V0_3),
-    ("access.jwt.require", None, FormatLevel::V0_3),
-    ("route.access", None, FormatLevel::V0_3),
-    ("route.limits", None, FormatLevel::V0_3),
-    ("route.timeouts", None, FormatLevel::V0_3),
-    ("route.retry", None, FormatLevel::V0_3),
-    ("route.cors", None, FormatLevel::V0_3),
-    ("route.cache", None, FormatLevel::V0_3),
-    ("route.compression", None, FormatLevel::V0_3),
-    ("route.log", None, FormatLevel::V0_3),
-    ("route.filter", None, FormatLevel::V0_3),
-    ("filter.enabled", None, FormatLevel::V0_3),
-    // `*` stands for any pool.
-    ("pool.*.limits", None, FormatLevel::V0_3),
-    ("listen.pool", None, FormatLevel::V0_3),
-    ("balance.sticky_cookie", None, FormatLevel::V0_3),
-    ("limits.scope", None, FormatLevel::V0_3),
-    ("limits.rate.scope", None, FormatLevel::V0_3),
-    ("limits.rate.headers", None, FormatLevel::V0_3),
-    ("limits.rate.dry_run", None, FormatLevel::V0_3),
-    ("limits.rate.ban_for", None, FormatLevel::V0_3),
-    ("limits.buffer_requests", None, FormatLevel::V0_3),
-    ("route.rewrite.reverse", None, FormatLevel::V0_3),
-    ("log.fields", Some("version"), FormatLevel::V0_3),
-    // In version 0.1 an absent field means 30 s, so its members cannot distinguish the two.
-    ("timeouts.response_header", Some("30s"), FormatLevel::V0_2),
-    ("cancel_on_half_close", None, FormatLevel::V0_5),
-    ("balance.per_datagram", None, FormatLevel::V0_5),
-    ("pool.*.balance.per_datagram", None, FormatLevel::V0_5),
-    ("route.share_cache", None, FormatLevel::V0_5),
-    ("access.forward.host", None, FormatLevel::V0_5),
-    ("access.forward.request_headers", None, FormatLevel::V0_5),
-    ("route.access.forward.host", None, FormatLevel::V0_5),
-    ("route.access.forward.request_headers", None, FormatLevel::V0_5),
-];
+/// Returns the app spec fields that were added after Flotilla 0.1, in the form of the released list.
+#[doc(hidden)]
+pub fn field_levels() -> impl Iterator<Item = (&'static str, Option<&'static str>, FormatLevel)> {
+    let released =
+        FIELDS.iter().map(|&(path, value, version)| (path, value, FormatLevel::from_number(version.into())));
+    let later = flotilla_spec::field_levels().iter();
+    released.chain(later.map(|(path, level)| (path.as_str(), None, FormatLevel::from_number(*level))))
+}
 
 /// The default of the spec field `balance.panic_threshold` before version 0.3. Older versions omit this value from a
 /// spec's canonical form.
@@ -488,12 +425,12 @@ fn required_by_fields(spec: &AppSpec) -> Option<RequiredVersion> {
         let name = path.rsplit('.').next().unwrap_or(path);
         text.contains(&format!("\"{name}\":"))
     };
-    let mut candidates = FIELD_LEVELS.iter().filter(|(path, _, _)| is_named(path)).peekable();
+    let mut candidates = field_levels().filter(|(path, _, _)| is_named(path)).peekable();
     candidates.peek()?;
     let spec: Value = serde_json::from_slice(&json).ok()?;
     let found = candidates.filter(|(path, value, _)| is_set(&spec, path, *value));
     found.max_by_key(|(_, _, since)| *since).map(|(path, value, since)| RequiredVersion {
-        since: *since,
+        since,
         feature: value.map_or_else(|| format!("`{path}`"), |value| format!("`{path} = \"{value}\"`")),
     })
 }

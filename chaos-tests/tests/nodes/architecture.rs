@@ -8,12 +8,13 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 16] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
     ("flotilla-test-tls", &[]),
-    ("flotilla-spec", &[]),
+    ("flotilla-spec-macros", &[]),
+    ("flotilla-spec", &["flotilla-spec-macros"]),
     ("flotilla-api", &[]),
     ("flotilla-filter", &[]),
     ("flotilla-http", &[]),

@@ -3,7 +3,10 @@
 
 use serde_json::Value;
 
-use crate::AppSpec;
+use crate::{
+    AppSpec, Pool, Route,
+    table::{Field, Inheritance, Table as _},
+};
 
 /// One setting of an app spec that is in effect for a request, with its value and the level (app, route or pool) that
 /// sets it.
@@ -24,53 +27,10 @@ pub enum Level {
     Pool,
 }
 
-/// How a setting of a route or an upstream pool combines with the same setting of its app: by adding to it, replacing
-/// it, or overriding individual fields.
-#[derive(Clone, Copy)]
-enum Inheritance {
-    /// A setting of a route or an upstream pool applies in addition to the same setting of its app, instead of
-    /// replacing it.
-    Adds,
-    Replaces,
-    /// A route or pool inherits a group of settings from its app field by field: each field that it sets overrides the
-    /// app's, and the others keep the app's values.
-    ReplacesFields,
-}
-
-const ROUTE_FIELDS: [(&str, Inheritance); 20] = [
-    ("tls.client_ca", Inheritance::Adds),
-    ("access", Inheritance::Adds),
-    ("limits.rate", Inheritance::Adds),
-    ("limits.max_body_size", Inheritance::Replaces),
-    ("limits.buffer_requests", Inheritance::Replaces),
-    ("limits.max_in_flight", Inheritance::Replaces),
-    ("cors", Inheritance::Replaces),
-    ("filter", Inheritance::Replaces),
-    ("request_headers", Inheritance::Adds),
-    ("rewrite", Inheritance::Replaces),
-    ("cache", Inheritance::Replaces),
-    ("share_cache", Inheritance::Replaces),
-    ("mirror", Inheritance::Replaces),
-    ("timeout", Inheritance::Replaces),
-    ("timeouts", Inheritance::ReplacesFields),
-    ("cancel_on_half_close", Inheritance::Replaces),
-    ("retry", Inheritance::Replaces),
-    ("response_headers", Inheritance::Adds),
-    ("compression", Inheritance::Replaces),
-    ("log", Inheritance::Replaces),
-];
-
-const POOL_FIELDS: [(&str, Inheritance); 9] = [
-    ("targets", Inheritance::Replaces),
-    ("balance", Inheritance::Replaces),
-    ("check", Inheritance::Replaces),
-    ("outlier", Inheritance::Replaces),
-    ("breaker", Inheritance::Replaces),
-    ("upstream", Inheritance::ReplacesFields),
-    ("limits.scope", Inheritance::Replaces),
-    ("limits.target_soft", Inheritance::Replaces),
-    ("limits.target_hard", Inheritance::Replaces),
-];
+/// The settings of a request in the order of the pipeline. Any others that a route can override follow.
+const REQUEST_ORDER: &str = "tls.client_ca access limits.rate limits.max_body_size limits.buffer_requests \
+    limits.max_in_flight cors filter request_headers rewrite cache share_cache mirror timeout timeouts \
+    cancel_on_half_close retry response_headers compression log";
 
 impl AppSpec {
     /// Returns the effective settings for requests that match the route at the given index, or that match no route if
@@ -85,13 +45,19 @@ impl AppSpec {
         app["filter"] = Some(filters.collect::<Vec<_>>()).filter(|names| !names.is_empty()).into();
         let client_ca = self.listen.iter().find_map(|listen| listen.tls.as_ref()?.client_ca.as_deref());
         app["tls"] = serde_json::json!({ "client_ca": client_ca });
-        merge(&app, &own, Level::Route, &ROUTE_FIELDS)
+        let mut others = overridable(Route::FIELDS);
+        let mut fields = Vec::from_iter(REQUEST_ORDER.split_whitespace().map(|path| {
+            let declared = others.iter().position(|(other, _)| other == path);
+            declared.map_or_else(|| (path.to_owned(), Inheritance::Replaces), |index| others.remove(index))
+        }));
+        fields.append(&mut others);
+        merge(&app, &own, Level::Route, &fields)
     }
 
     /// Returns the effective settings of the named upstream pool. Settings at their default are omitted.
     pub fn pool_settings(&self, pool: &str) -> Vec<EffectiveSetting> {
         let app = self.to_value();
-        merge(&app, &app["pool"][pool], Level::Pool, &POOL_FIELDS)
+        merge(&app, &app["pool"][pool], Level::Pool, &overridable(Pool::FIELDS))
     }
 
     fn to_value(&self) -> Value {
@@ -99,9 +65,20 @@ impl AppSpec {
     }
 }
 
-fn merge(app: &Value, own: &Value, level: Level, fields: &[(&str, Inheritance)]) -> Vec<EffectiveSetting> {
+/// Returns the paths of the outermost fields that declare how they combine with the app's.
+fn overridable(fields: &[Field]) -> Vec<(String, Inheritance)> {
+    let of_field = |field: &Field| match field.inheritance {
+        Some(inheritance) => vec![(field.key.to_owned(), inheritance)],
+        None => Vec::from_iter(
+            overridable(field.fields).into_iter().map(|(path, it)| (format!("{}.{path}", field.key), it)),
+        ),
+    };
+    fields.iter().flat_map(of_field).collect()
+}
+
+fn merge(app: &Value, own: &Value, level: Level, fields: &[(String, Inheritance)]) -> Vec<EffectiveSetting> {
     let mut settings = Vec::new();
-    for &(field, inheritance) in fields {
+    for (field, inheritance) in fields {
         let (mut inherited, own) = (flatten(app, field, Level::App), flatten(own, field, level));
         inherited.retain(|setting| match inheritance {
             Inheritance::Adds => true,

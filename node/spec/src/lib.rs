@@ -11,6 +11,7 @@ mod discovery;
 mod name;
 mod resource;
 mod spec;
+mod table;
 mod units;
 mod wasm;
 
@@ -65,6 +66,7 @@ pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use resource::{Reference, Resource, Usage, certificate_names, resources};
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
+pub use table::field_levels;
 pub use units::{parse_duration, parse_size};
 pub use validate::{Violation, unknown_placeholders, validate};
 pub use warnings::{exempt_routes, warnings};

@@ -1,64 +1,11 @@
-//! The protocols that each field of a spec applies to, and the fields that no port of an app uses. Performs no I/O.
+//! Finds the fields that no port of an app uses. Listeners and routes are checked elsewhere, each against its own port.
 
 use serde_json::Value;
 
 use crate::{
-    AppSpec,
-    Protocol::{self, Http, Tcp, Udp},
+    AppSpec, Pool, Protocol,
+    table::{Field, Protocols, Table as _},
 };
-
-/// Fields with the same protocols. A table stands for all its fields, and the fields of `[app]` for those of a pool.
-struct Group {
-    protocols: &'static [Protocol],
-    /// Whether setting one on other protocols is an error rather than a warning, as it is for every guard.
-    is_error: bool,
-    /// What to do instead; empty = change the port, or remove the field.
-    help: &'static str,
-    fields: &'static str,
-}
-
-/// Listeners and routes are checked one by one, each against its own port.
-const GROUPS: [Group; 9] = [
-    Group::warning(
-        &[Http, Tcp, Udp],
-        "name description labels listen hosts tls redirect_https targets route resolve check probe outlier breaker access \
-         metrics placement rollout balance.policy balance.slow_start balance.zone_aware balance.panic_threshold \
-         limits.scope limits.max_connections limits.max_connections_per_ip limits.target_soft limits.target_hard \
-         limits.rate.key limits.rate.per_second limits.rate.per limits.rate.burst limits.rate.max_keys limits.rate.scope \
-         limits.rate.dry_run limits.rate.ban_for upstream.send_proxy upstream.tls log.format log.output log.fields \
-         log.sample filter",
-    ),
-    Group::warning(
-        &[Http],
-        "cancel_on_half_close response_headers compression retry balance.hash_on \
-         timeouts.request_header timeouts.request_body \
-         timeouts.response_header timeouts.request timeouts.idle timeouts.stream_idle timeouts.tunnel \
-         limits.max_header_size limits.max_request_line limits.max_header_fields limits.max_requests_per_connection \
-         limits.rate.headers upstream.max_idle upstream.idle_timeout upstream.protocol log.headers log.query",
-    ),
-    Group::warning(
-        &[Http, Tcp],
-        "timeouts.connect timeouts.tls_handshake limits.max_pending limits.pending_timeout upstream.tcp_keepalive",
-    ),
-    Group::warning(&[Tcp], "timeouts.tcp_idle"),
-    Group::warning(&[Udp], "timeouts.udp_idle balance.per_datagram"),
-    Group::error(
-        "",
-        "raw_paths layers request_headers cors cache error_page trace limits.buffer_requests upstream.host upstream.warm",
-    ),
-    Group::error(
-        "a TCP or UDP port cannot enforce it: listen on \"http:PORT\", or remove it",
-        "limits.max_body_size",
-    ),
-    Group::error(
-        "write `limits.max_connections` to limit the sessions of a TCP or UDP port",
-        "limits.max_in_flight",
-    ),
-    Group::error(
-        "write `balance = \"maglev\"` to keep a client address on one target",
-        "balance.sticky_cookie",
-    ),
-];
 
 /// A field that is set, but applies to no port of its app.
 pub(crate) struct UnusedSetting {
@@ -68,33 +15,16 @@ pub(crate) struct UnusedSetting {
     pub(crate) help: &'static str,
 }
 
-impl Group {
-    const fn warning(protocols: &'static [Protocol], fields: &'static str) -> Self {
-        Self { protocols, is_error: false, help: "", fields }
-    }
-
-    const fn error(help: &'static str, fields: &'static str) -> Self {
-        Self { protocols: &[Http], is_error: true, help, fields }
-    }
-
-    fn of(field: &str) -> Option<&'static Self> {
-        GROUPS.iter().find(|group| group.fields.split_whitespace().any(|known| known == field))
-    }
-
-    fn unused(&self, path: String) -> UnusedSetting {
-        let (protocols, help) = match self.protocols {
-            [Http] => ("HTTP", "listen on \"http:PORT\" if the clients speak HTTP, or remove it"),
-            [Tcp] => ("TCP", "remove it"),
-            [Udp] => ("UDP", "remove it"),
-            _ => ("HTTP or TCP", "remove it"),
+impl UnusedSetting {
+    fn new(path: String, field: &Field, protocols: Protocols) -> Self {
+        let (protocols, help) = match protocols {
+            Protocols::Http => ("HTTP", "listen on \"http:PORT\" if the clients speak HTTP, or remove it"),
+            Protocols::Tcp => ("TCP", "remove it"),
+            Protocols::Udp => ("UDP", "remove it"),
+            Protocols::HttpOrTcp | Protocols::All => ("HTTP or TCP", "remove it"),
         };
         let message = format!("`{path}` applies only to {protocols}, but this app has no {protocols} port");
-        UnusedSetting {
-            path,
-            is_error: self.is_error,
-            message,
-            help: if self.help.is_empty() { help } else { self.help },
-        }
+        Self { path, is_error: field.is_enforced, message, help: field.instead.unwrap_or(help) }
     }
 }
 
@@ -107,22 +37,22 @@ pub(crate) fn unused_settings(spec: &AppSpec) -> Vec<UnusedSetting> {
     // The canonical form has only the fields that differ from their defaults.
     let canonical = serde_json::to_value(spec).unwrap_or_default();
     let mut unused = Vec::new();
-    collect(spec, "", "", &canonical, &mut unused);
+    collect(spec, "", AppSpec::FIELDS, &canonical, &mut unused);
     for (name, pool) in canonical["pool"].as_object().into_iter().flatten() {
-        collect(spec, &format!("pool.{name}."), "", pool, &mut unused);
+        collect(spec, &format!("pool.{name}."), Pool::FIELDS, pool, &mut unused);
     }
     unused
 }
 
-/// `table` is the path of `value` within the app or pool, with a final dot.
-fn collect(spec: &AppSpec, pool: &str, table: &str, value: &Value, unused: &mut Vec<UnusedSetting>) {
-    value.as_array().into_iter().flatten().for_each(|item| collect(spec, pool, table, item, unused));
-    for (key, value) in value.as_object().into_iter().flatten().filter(|(key, _)| *key != "pool") {
-        let field = format!("{table}{key}");
-        match Group::of(&field) {
-            Some(group) if has(spec, group.protocols) => {}
-            Some(group) => unused.push(group.unused(format!("{pool}{field}"))),
-            None => collect(spec, pool, &format!("{field}."), value, unused),
+/// `table` is the path of `value`, with a final dot.
+fn collect(spec: &AppSpec, table: &str, fields: &[Field], value: &Value, unused: &mut Vec<UnusedSetting>) {
+    value.as_array().into_iter().flatten().for_each(|item| collect(spec, table, fields, item, unused));
+    for (key, value) in value.as_object().into_iter().flatten() {
+        let Some(field) = fields.iter().find(|field| field.key == key && key != "pool") else { continue };
+        match field.protocols {
+            Some(protocols) if has(spec, protocols.list()) => {}
+            Some(protocols) => unused.push(UnusedSetting::new(format!("{table}{key}"), field, protocols)),
+            None => collect(spec, &format!("{table}{key}."), field.fields, value, unused),
         }
     }
 }
@@ -130,20 +60,17 @@ fn collect(spec: &AppSpec, pool: &str, table: &str, value: &Value, unused: &mut 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Format, REFERENCE, parse, warnings};
+    use crate::{Format, parse, warnings};
 
     #[test]
     fn every_field_declares_its_protocols() {
-        let mut table = String::new();
-        for line in REFERENCE.lines().map(|line| line.strip_prefix('#').unwrap_or(line)) {
-            if line.starts_with('[') {
-                table = line.trim_start_matches('[').split(']').next().unwrap().replace(".pool.canary", "");
-            } else if line.starts_with(char::is_lowercase) && table.starts_with("app") {
-                let path = format!("{table}.{}.", line.split(' ').next().unwrap());
-                let path = &path["app.".len()..];
-                assert!(path.match_indices('.').any(|(end, _)| Group::of(&path[..end]).is_some()), "{path}");
+        fn check(fields: &[Field]) {
+            for field in fields.iter().filter(|field| field.protocols.is_none()) {
+                assert!(!field.fields.is_empty(), "`{}` needs `on` or `only_on`", field.key);
+                check(field.fields);
             }
         }
+        check(AppSpec::FIELDS);
     }
 
     #[test]

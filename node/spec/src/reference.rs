@@ -1,7 +1,11 @@
 //! The spec reference for users: all fields with their defaults.
 
 /// The reference app spec in TOML, which lists every field. Optional fields are commented out.
+// `UPDATE=1 cargo test` writes it from the declarations.
 pub const REFERENCE: &str = include_str!("reference.toml");
+
+#[cfg(test)]
+mod render;
 
 #[cfg(test)]
 mod tests {
@@ -12,7 +16,7 @@ mod tests {
     use super::*;
     use crate::{
         Acme, AppSpec, Format,
-        decode::{DecodeError, DecodeErrorKind, decode},
+        decode::{DecodeError, decode},
         diagnostic::{MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
         document::Node,
         parse, validate,
@@ -43,12 +47,6 @@ mod tests {
             app.balance.panic_threshold = app.balance.effective_panic_threshold();
         }
         Ok(file)
-    }
-
-    /// Returns the table name in a TOML header line: `app.check` for `[app.check]`.
-    fn header(line: &str) -> Option<&str> {
-        let table = line.strip_prefix('[')?;
-        Some(table.trim_start_matches('[').split(']').next().unwrap())
     }
 
     fn key(line: &str) -> Option<&str> {
@@ -183,34 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_documented() {
-        let lines = uncommented_lines();
-        let headers: Vec<(usize, &str)> =
-            lines.iter().enumerate().filter_map(|(index, line)| Some((index, header(line)?))).collect();
-        let mut user_defined_tables = Vec::new();
-        for &(at, table) in headers.iter().filter(|(at, _)| !lines[*at].contains("# as ")) {
-            let mut with = lines.clone();
-            with.insert(at + 1, "zzz = []");
-            let errors = read(&with).unwrap_err();
-            let expected = errors.iter().find_map(|error| match &error.kind {
-                DecodeErrorKind::UnknownField { field, expected, .. } if field == "zzz" => Some(*expected),
-                _ => None,
-            });
-            let Some(expected) = expected else {
-                user_defined_tables.push(table);
-                continue;
-            };
-            let fields = lines[at + 1..].iter().take_while(|line| header(line).is_none());
-            let mut shown: Vec<&str> = fields.filter_map(|line| key(line)).collect();
-            let children =
-                headers.iter().filter_map(|(_, other)| other.strip_prefix(table)?.strip_prefix('.'));
-            shown.extend(children.map(|child| child.split('.').next().unwrap()));
-            // Capitalised fields are aliases for fproxy's format, and `answers` is shown as `responses`.
-            let is_alias = |field: &str| field.starts_with(char::is_uppercase) || field == "answers";
-            for field in expected.iter().filter(|field| !is_alias(field)) {
-                assert!(shown.contains(field), "[{table}] has `{field}`, which reference.toml does not show");
-            }
+    fn the_reference_matches_the_declarations() {
+        let text = render::reference();
+        if std::env::var_os("UPDATE").is_some() {
+            return std::fs::write(concat!(env!("CARGO_MANIFEST_DIR"), "/src/reference.toml"), &text)
+                .unwrap();
         }
-        assert_eq!(user_defined_tables, ["app.labels", "app.placement.require"]);
+        assert!(text == REFERENCE, "reference.toml is outdated: run this test with UPDATE=1");
     }
 }

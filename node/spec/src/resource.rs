@@ -1,18 +1,15 @@
 //! Lists all external resources that a spec refers to, so that access to them can be authorized. Performs no I/O.
 //!
-//! Every spec type is destructured without `..` or a `_` arm, so a new field or variant does not compile until it is
-//! classified here.
+//! A test fails for a new field that can hold a name, until it has been classified here.
 
 use std::{collections::BTreeMap, fmt};
 
 use crate::{
     ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ConsulService, ErrorPage,
     ExtAuthz, Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Oidc,
-    Placement, Pool, PoolLimits, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls,
-    UpstreamOptions, UpstreamTls, ValueMatch, Wasm, claims,
+    Placement, Pool, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions,
+    UpstreamTls, ValueMatch, Wasm, claims,
 };
-
-mod settings;
 
 pub(crate) const SECRET_PREFIX: &str = "secret:";
 
@@ -97,44 +94,24 @@ impl Usage {
 /// Returns all resources, such as ports, certificates and secrets, that an app spec refers to. A resource that several
 /// fields name is listed once per field.
 pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
+    // Parsing has moved `hosts` and `tls` into `listen`, and nodes read them only there.
     let AppSpec {
-        name: _,
-        description: _,
-        labels: _,
         listen,
-        // Parsing moves these three into `listen`, and nodes read them only there.
-        hosts: _,
-        tls: _,
-        redirect_https: _,
         targets,
         pool,
-        resolve,
-        balance,
         check,
         probe,
-        outlier,
-        breaker,
-        retry,
-        timeouts,
-        limits,
         upstream,
         route,
-        raw_paths: _,
-        cancel_on_half_close: _,
         request_headers,
         response_headers,
         access,
-        cors,
-        cache,
-        compression,
         error_page,
         filter,
         log,
-        trace,
-        metrics,
         layers,
         placement,
-        rollout,
+        ..
     } = spec;
     let mut list = Collector::default();
     listen.iter().for_each(|listen| list.listen(spec, listen));
@@ -149,18 +126,10 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     log.iter().for_each(|log| list.log(log));
     layers.iter().for_each(|layer| list.add("layers", Resource::Extension(layer)));
     list.placement(placement);
-    let ResponseHeaders { hsts: _, hsts_subdomains: _, hsts_preload: _, security: _, set, add, remove: _ } =
-        response_headers;
+    let ResponseHeaders { set, add, .. } = response_headers;
     list.header_values("response_headers", set.values().chain(add.values()));
     list.header_edits("request_headers", request_headers);
     list.check("check.headers", check);
-    cors.iter().for_each(settings::cors);
-    cache.iter().for_each(settings::cache);
-    settings::balance(balance);
-    settings::resilience(resolve, outlier, breaker.as_ref(), retry);
-    settings::limits(timeouts, limits);
-    settings::reporting(compression.as_ref(), trace.as_ref(), metrics);
-    settings::rollout(rollout);
     list.0
 }
 
@@ -173,22 +142,7 @@ impl<'a> Collector<'a> {
     }
 
     fn listen(&mut self, spec: &'a AppSpec, listen: &'a Listen) {
-        let Listen {
-            port,
-            address: _,
-            protocol: _,
-            tls,
-            proxy_protocol: _,
-            trusted_proxies: _,
-            // `claims` reads them, and the hosts of the routes.
-            hosts: _,
-            max_connections: _,
-            redirect_https: _,
-            answers: _,
-            pool: _,
-            socket,
-        } = listen;
-        settings::socket(socket);
+        let Listen { port, tls, .. } = listen;
         let mut hosts = claims(spec, listen);
         let is_default_host = hosts.remove(ANY_HOST);
         if *port != 0 {
@@ -201,17 +155,7 @@ impl<'a> Collector<'a> {
 
         let Some(tls) = tls else { return };
         // `acme` and `internal` get certificates for the hosts that are listed above.
-        let Tls {
-            certificate,
-            min_version: _,
-            alpn: _,
-            client_ca,
-            client_auth: _,
-            client_crl,
-            http3: _,
-            acme,
-            internal,
-        } = tls;
+        let Tls { certificate, client_ca, client_crl, acme, internal, .. } = tls;
         let usage = if is_default_host { Usage::ServeAnyHost } else { Usage::ServeHosts };
         certificate.iter().for_each(|one| self.certificate("listen.tls.certificate", one, usage));
         if certificate.is_empty() && !acme && !internal {
@@ -229,7 +173,7 @@ impl<'a> Collector<'a> {
 
     fn targets(&mut self, field: &'static str, targets: &'a [Target]) {
         for target in targets {
-            let Target { address, weight: _, zone: _, backup: _ } = target;
+            let Target { address, .. } = target;
             let resource = match (target.source(), address.split_once(':')) {
                 (Some(_), Some(("docker", selector))) => {
                     Resource::Containers(without_port(selector).split(',').map(str::trim).collect())
@@ -257,101 +201,48 @@ impl<'a> Collector<'a> {
 
     fn pool(&mut self, pool: &'a Pool) {
         // `resolve`, `balance`, `outlier` and `breaker` have the app's types, which refer to no resource.
-        let Pool {
-            targets,
-            resolve: _,
-            balance: _,
-            check,
-            outlier: _,
-            breaker: _,
-            upstream,
-            limits: PoolLimits { scope: _, target_soft: _, target_hard: _ },
-        } = pool;
+        let Pool { targets, check, upstream, .. } = pool;
         self.targets("pool.targets", targets);
         check.iter().for_each(|check| self.check("pool.check.headers", check));
-        let PoolUpstream {
-            max_idle: _,
-            warm: _,
-            idle_timeout: _,
-            tcp_keepalive: _,
-            send_proxy: _,
-            protocol: _,
-            tls,
-            host: _,
-        } = upstream;
+        let PoolUpstream { tls, .. } = upstream;
         self.upstream_tls("pool.upstream.tls", tls.as_ref());
     }
 
     fn check(&mut self, field: &'static str, check: &'a Check) {
         // Checks connect to the addresses of the targets.
-        let Check {
-            kind: _,
-            path: _,
-            host: _,
-            port: _,
-            interval: _,
-            timeout: _,
-            rise: _,
-            fall: _,
-            expect: _,
-            service: _,
-            close_sessions: _,
-            send: _,
-            body: _,
-            headers,
-        } = check;
+        let Check { headers, .. } = check;
         self.header_values(field, headers.values());
     }
 
     fn upstream(&mut self, upstream: &'a UpstreamOptions) {
-        let UpstreamOptions {
-            max_idle: _,
-            warm: _,
-            idle_timeout: _,
-            tcp_keepalive,
-            send_proxy: _,
-            protocol: _,
-            tls,
-            host: _,
-        } = upstream;
-        settings::keepalive(tcp_keepalive);
+        let UpstreamOptions { tls, .. } = upstream;
         self.upstream_tls("upstream.tls", tls.as_ref());
     }
 
     fn upstream_tls(&mut self, field: &'static str, tls: Option<&'a UpstreamTls>) {
         let Some(tls) = tls else { return };
         // `internal` presents the app's own name.
-        let UpstreamTls {
-            enabled: _,
-            server_name: _,
-            ca,
-            certificate,
-            internal: _,
-            insecure_accept_any_certificate: _,
-        } = tls;
+        let UpstreamTls { ca, certificate, .. } = tls;
         self.trust_anchor(field, ca.as_deref());
         certificate.iter().for_each(|one| self.certificate(field, one, Usage::ClientIdentity));
     }
 
     fn access(&mut self, access: &'a Access) {
-        let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit: _ } =
-            access;
-        if let Some(ApiKey { keys, header: _ }) = api_key {
+        let Access { basic, jwt, forward, ext_authz, signer, api_key, oidc, .. } = access;
+        if let Some(ApiKey { keys, .. }) = api_key {
             self.file("access.api_key.keys", keys, Usage::Credentials);
         }
-        if let Some(Basic { realm: _, users: _, file, timeout: _ }) = basic {
+        if let Some(Basic { file, .. }) = basic {
             file.iter().for_each(|file| self.file("access.basic.file", file, Usage::Credentials));
         }
         jwt.iter().for_each(|jwt| self.jwt(jwt));
         oidc.iter().filter(|oidc| !oidc.issuer.is_empty()).for_each(|oidc| self.oidc(oidc));
-        if let Some(ForwardAuth { targets, path: _, copy: _, timeout: _, tls, host: _, request_headers }) =
-            forward
-        {
+        if let Some(ForwardAuth { targets, tls, request_headers, .. }) = forward {
             self.header_edits("access.forward.request_headers", request_headers);
             self.targets("access.forward.targets", targets);
             self.upstream_tls("access.forward.tls", tls.as_ref());
         }
-        if let Some(ExtAuthz { targets, timeout: _, tls }) = ext_authz {
+        if let Some(ExtAuthz { targets, tls, .. }) = ext_authz {
             self.targets("access.ext_authz.targets", targets);
             self.upstream_tls("access.ext_authz.tls", tls.as_ref());
         }
@@ -359,21 +250,7 @@ impl<'a> Collector<'a> {
     }
 
     fn jwt(&mut self, jwt: &'a Jwt) {
-        let Jwt {
-            jwks,
-            ca,
-            issuer: _,
-            audience: _,
-            algorithms: _,
-            other_algorithms: _,
-            header: _,
-            leeway: _,
-            refresh: _,
-            refresh_floor: _,
-            cookie: _,
-            require: _,
-            timeout: _,
-        } = jwt;
+        let Jwt { jwks, ca, .. } = jwt;
         match host_of_url(jwks) {
             Some(host) => self.add("access.jwt.jwks", Resource::Address(host)),
             None => self.file("access.jwt.jwks", jwks, Usage::Credentials),
@@ -382,20 +259,7 @@ impl<'a> Collector<'a> {
     }
 
     fn oidc(&mut self, oidc: &'a Oidc) {
-        let Oidc {
-            issuer,
-            client_id: _,
-            client_secret,
-            ca,
-            scopes: _,
-            params: _,
-            path: _,
-            session_lifetime: _,
-            logout_redirect: _,
-            userinfo: _,
-            require: _,
-            headers: _,
-        } = oidc;
+        let Oidc { issuer, client_secret, ca, .. } = oidc;
         self.add("access.oidc.issuer", Resource::Address(host_of_url(issuer).unwrap_or(issuer)));
         // The secret is sent to a server that the app's owner chooses, who can therefore read it.
         self.file("access.oidc.client_secret", client_secret, Usage::Content);
@@ -404,47 +268,10 @@ impl<'a> Collector<'a> {
 
     fn route(&mut self, route: &'a Route) {
         // Splits, mirrors and tunnels lead to the app's own pools.
-        let Route {
-            name: _,
-            matches,
-            pool: _,
-            split: _,
-            sticky: _,
-            respond,
-            redirect,
-            timeout: _,
-            rewrite,
-            request_headers,
-            response_headers,
-            mirror,
-            connect: _,
-            access,
-            limits,
-            timeouts,
-            // These have the app's types, which refer to no resource.
-            retry: _,
-            cors: _,
-            cache: _,
-            share_cache: _,
-            compression: _,
-            log: _,
-            filter: _,
-        } = route;
+        let Route { matches, respond, request_headers, response_headers, access, .. } = route;
         self.access(access);
-        settings::route_limits(timeouts, limits);
-        settings::route(redirect.as_ref(), rewrite, mirror.as_ref());
         // A route sees only the requests for the hosts that its listener claims.
-        let Match {
-            host: _,
-            path: _,
-            path_prefix: _,
-            other_path_prefixes: _,
-            path_regex: _,
-            methods: _,
-            headers,
-            query,
-            expr: _,
-        } = matches;
+        let Match { headers, query, .. } = matches;
         let exact = headers.values().chain(query.values()).filter_map(|condition| match condition {
             ValueMatch::Exact(value) => Some(value),
             ValueMatch::Present(_) | ValueMatch::Regex(_) => None,
@@ -452,51 +279,25 @@ impl<'a> Collector<'a> {
         self.header_values("route.match", exact);
         self.header_edits("route.request_headers", request_headers);
         self.header_edits("route.response_headers", response_headers);
-        if let Some(Respond { status: _, headers, body: _ }) = respond {
+        if let Some(Respond { headers, .. }) = respond {
             self.header_values("route.respond.headers", headers.values());
         }
     }
 
     fn probe(&mut self, probe: &'a Probe) {
         // Probes other than commands connect to the app's own ports.
-        let Probe {
-            name: _,
-            kind: _,
-            ask: _,
-            port: _,
-            path: _,
-            host: _,
-            expect: _,
-            send: _,
-            body: _,
-            service: _,
-            command,
-            interval: _,
-            timeout: _,
-            rise: _,
-            fall: _,
-        } = probe;
+        let Probe { command, .. } = probe;
         command.first().into_iter().for_each(|program| self.add("probe.command", Resource::Command(program)));
     }
 
     fn error_page(&mut self, page: &'a ErrorPage) {
-        let ErrorPage { status: _, media_type: _, body: _, file, targets: _ } = page;
+        let ErrorPage { file, .. } = page;
         file.iter().for_each(|file| self.add("error_page.file", Resource::File(file, Usage::Content)));
     }
 
     fn filter(&mut self, filter: &'a Filter) {
         // A filter calls only the app's own pools.
-        let Filter {
-            name: _,
-            wasm,
-            config: _,
-            root_id: _,
-            vm_config: _,
-            fail: _,
-            timeout: _,
-            max_memory: _,
-            enabled: _,
-        } = filter;
+        let Filter { wasm, .. } = filter;
         let resource = match wasm {
             Wasm::Module(digest) => Resource::Module(*digest),
             Wasm::File(path) => Resource::File(path, Usage::Content),
@@ -505,7 +306,7 @@ impl<'a> Collector<'a> {
     }
 
     fn log(&mut self, log: &'a Log) {
-        let Log { format: _, output, fields: _, headers: _, sample: _, query: _ } = log;
+        let Log { output, .. } = log;
         let output = match output {
             LogOutput::Stdout | LogOutput::Journal | LogOutput::Nowhere => return,
             LogOutput::File(name) => format!("file:{name}"),
@@ -517,13 +318,12 @@ impl<'a> Collector<'a> {
     }
 
     fn placement(&mut self, placement: &'a Placement) {
-        let Placement { replicas: _, regions: _, spread: _, require, autoscale } = placement;
-        autoscale.iter().for_each(settings::autoscale);
+        let Placement { require, .. } = placement;
         self.add("placement.require", Resource::Nodes(require));
     }
 
     fn header_edits(&mut self, field: &'static str, edits: &'a HeaderEdits) {
-        let HeaderEdits { set, add, remove: _ } = edits;
+        let HeaderEdits { set, add, .. } = edits;
         self.header_values(field, set.values().chain(add.values()));
     }
 
@@ -618,7 +418,10 @@ impl fmt::Display for Resource<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Format, parse};
+    use crate::{
+        Format, parse,
+        table::{Table as _, paths},
+    };
 
     #[track_caller]
     fn check(rest: &str, expected: &[&str]) {
@@ -626,6 +429,32 @@ mod tests {
         let spec = parse(&text, Format::Toml).unwrap_or_else(|error| panic!("{error:?}")).remove(0);
         let found = resources(&spec).into_iter().filter(|one| !matches!(one.resource, Resource::Nodes(_)));
         assert_eq!(found.map(|one| one.resource.to_string()).collect::<Vec<_>>(), expected, "{rest}");
+    }
+
+    #[test]
+    fn every_field_that_can_hold_a_name_is_classified() {
+        const INERT_TYPES: &str = "bool u8 u16 u32 u64 f64 Duration IpAddr IpNet AppName CheckKind ChallengeKind ClientAuth \
+            ContentCoding Family FilterFailure HashOn JwtAlgorithm LimitScope LogField LogFormat MetricsDetail Policy ProbeKind \
+            ProbeType Protocol ProxyMode RateKey RedirectHttps Replicas ResolveMode RetryMethods RetryOn RolloutStrategy \
+            SameSite Scheme SendProxy Spread TlsVersion UpstreamHost UpstreamProtocol Option Vec";
+        let is_inert = |ty: &str| {
+            let mut words = ty.split(|c: char| !c.is_alphanumeric());
+            words.all(|word| word.is_empty() || INERT_TYPES.split(' ').any(|inert| inert == word))
+        };
+        let mut keys = BTreeMap::<_, Vec<_>>::new();
+        for (path, field) in paths(AppSpec::FIELDS) {
+            if field.fields.is_empty() && !is_inert(field.ty) {
+                let (table, _) = path.rsplit_once('.').unwrap_or_default();
+                keys.entry(table.to_owned()).or_default().push(field.key);
+            }
+        }
+        let lines =
+            String::from_iter(keys.iter().map(|(table, keys)| format!("[{table}] {}\n", keys.join(" "))));
+        // Not written by `UPDATE=1`, because a missed name lets a team use what it has no grant for.
+        let classified = include_str!("resource/classified.txt");
+        let help =
+            "collect the resource that a new field names, if any, and add it to resource/classified.txt";
+        assert!(lines == classified, "{help}:\n{lines}");
     }
 
     #[test]

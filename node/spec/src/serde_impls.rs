@@ -1,5 +1,4 @@
-//! Serde implementations for the spec types: tables that omit fields with default values, and short forms such as
-//! `9000`, `"http:8080"`, `"/healthz"` and `"all"`.
+//! Serde implementations for short forms such as `9000`, `"http:8080"`, `"/healthz"` and `"all"`.
 //!
 //! Deserialization is strict: unknown keys are rejected. It never uses `untagged`, which would lose the location and
 //! the cause of an error inside a table.
@@ -9,63 +8,18 @@ use std::fmt;
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
     de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
-    ser::SerializeMap as _,
 };
 
-use crate::{
-    decode::STRING_NEWTYPE,
-    spec::*,
-    units::{DurationText, SizeText, StatusesText},
-    wasm,
-};
+use crate::{decode::STRING_NEWTYPE, spec::*, wasm};
 
-/// Implements serialization of the struct `$type` as a map. In the macro's field list, the fields before the `;` are
-/// always written, and those after it only if they differ from the default. Omitting a field from the list is a compile
-/// error.
-macro_rules! table {
-    ($type:ident { $($always:ident),* ; $($field:ident $([$key:literal])? $(: $wrap:ident)?),* $(,)? } $this:ident => $default:expr) => {
-        impl $type {
-            fn serialize_table<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                let $this = self;
-                let default: Self = $default;
-                let Self { $($always,)* $($field,)* } = self;
-                let mut map = serializer.serialize_map(None)?;
-                $(map.serialize_entry(stringify!($always), $always)?;)*
-                $(if *$field != default.$field {
-                    map.serialize_entry(table!(@key $field $($key)?), table!(@value $field $($wrap)?))?;
-                })*
-                map.end()
-            }
-        }
-    };
-    (@key $field:ident) => { stringify!($field) };
-    (@key $field:ident $key:literal) => { $key };
-    (@value $field:ident) => { $field };
-    (@value $field:ident StatusesText) => { &StatusesText($field) };
-    (@value $field:ident OneOrMany) => { &OneOrMany($field) };
-    (@value $field:ident MaxParallel) => { &MaxParallel::from(*$field) };
-    (@value $field:ident $wrap:ident) => { &$wrap(*$field) };
-}
-
-macro_rules! always_a_table {
-    ($($type:ident),*) => { $(
-        impl Serialize for $type {
-            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                self.serialize_table(serializer)
-            }
-        }
-    )* };
-}
-
-mod jwt;
-mod limits;
+pub(crate) mod jwt;
 mod listen;
 mod log;
 mod overrides;
 mod rollout;
 mod route;
 
-pub(crate) use self::{jwt::JwtTable, limits::LimitsTable, overrides::one_or_more, route::MatchTable};
+pub(crate) use self::overrides::one_or_more;
 
 /// Deserializes a type whose string values may be written as bare numbers in an app spec, as in `certificate: 2027`.
 /// Only this crate's own deserializer converts such numbers to strings.
@@ -85,172 +39,6 @@ fn deserialize_numbers_as_strings<'de, D: Deserializer<'de>, V: Visitor<'de>>(
     }
     deserializer.deserialize_newtype_struct(STRING_NEWTYPE, Inner(visitor))
 }
-
-always_a_table!(
-    Access,
-    ApiKey,
-    Oidc,
-    Cache,
-    Cors,
-    Compression,
-    ErrorPage,
-    Filter,
-    Log,
-    Metrics,
-    Trace,
-    Basic,
-    ForwardAuth,
-    ExtAuthz,
-    AppSpec,
-    Outlier,
-    Breaker,
-    Retry,
-    Hedge,
-    Backoff,
-    Pool,
-    Probe,
-    Resolve,
-    Timeouts,
-    Tls,
-    Rate,
-    UpstreamOptions,
-    UpstreamTls,
-    TcpKeepalive,
-    SocketOptions,
-    Placement,
-    Autoscale,
-    Rollout,
-    AbortOn
-);
-
-table!(AppSpec {
-    name;
-    description, labels, listen, hosts, tls, redirect_https, request_headers, response_headers, targets, pool, resolve, balance, check, probe,
-    outlier, breaker, retry, timeouts, limits, upstream, route, raw_paths, cancel_on_half_close,
-    access, cors, cache, compression, error_page, filter, log, trace, metrics, layers, placement, rollout,
-} this => Self {
-    name: this.name.clone(),
-    description: String::new(),
-    labels: Default::default(),
-    listen: Vec::new(),
-    hosts: Vec::new(),
-    tls: None,
-    redirect_https: Default::default(),
-    request_headers: Default::default(),
-    response_headers: Default::default(),
-    targets: Vec::new(),
-    pool: Default::default(),
-    resolve: Default::default(),
-    balance: Default::default(),
-    check: Default::default(),
-    probe: Vec::new(),
-    outlier: Default::default(),
-    breaker: None,
-    retry: Default::default(),
-    timeouts: Default::default(),
-    limits: Default::default(),
-    upstream: Default::default(),
-    route: Vec::new(),
-    access: Default::default(),
-    cors: None,
-    cache: None,
-    compression: None,
-    error_page: Vec::new(),
-    filter: Vec::new(),
-    log: None,
-    trace: None,
-    metrics: Default::default(),
-    raw_paths: false,
-    cancel_on_half_close: false,
-    layers: Vec::new(),
-    placement: Default::default(),
-    rollout: Default::default(),
-});
-table!(Listen {
-    port; address, protocol, tls, proxy_protocol, trusted_proxies, hosts, max_connections, answers, socket, redirect_https, pool
-} _this => Self::default());
-table!(SocketOptions {
-    ; backlog, nodelay, keepalive, user_timeout: DurationText, receive_buffer: SizeText, send_buffer: SizeText
-} _this => Self::default());
-table!(Tls { ; certificate: OneOrMany, min_version, alpn, client_ca, client_auth, client_crl, http3, acme, internal } _this => Self::default());
-table!(Compression { ; level, codings, min_size: SizeText, types } _this => Self::default());
-table!(ErrorPage {
-    ; status: StatusesText, media_type ["type"], body, file, targets
-} _this => Self::default());
-table!(Filter {
-    name, wasm; config, root_id, vm_config, fail, timeout: DurationText, max_memory: SizeText, enabled
-} _this => Self::default());
-table!(Log { ; format, output, fields, headers, sample, query } _this => Self::default());
-table!(Trace { ; sample } _this => Self::default());
-table!(Metrics { ; detail } _this => Self::default());
-table!(Access { ; allow, deny, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit } _this => Self::default());
-table!(Oidc {
-    ; issuer, client_id, client_secret, ca, scopes, params, path, session_lifetime: DurationText, logout_redirect, userinfo,
-    require, headers
-} _this => Self::default());
-table!(ApiKey { keys; header } _this => Self::default());
-table!(Cache {
-    ; max_object_size: SizeText, default_ttl: DurationText, heuristic_max: DurationText, stale_if_unreachable: DurationText,
-    lock_timeout: DurationText
-} _this => Self::default());
-table!(Cors { origins; methods, headers, expose, credentials, max_age: DurationText } _this => Self::default());
-table!(Basic { ; realm, users, file, timeout: DurationText } _this => Self::default());
-table!(ForwardAuth { targets; path, copy, timeout: DurationText, tls, host, request_headers } _this => Self::default());
-table!(ExtAuthz { targets; timeout: DurationText, tls } _this => Self::default());
-table!(Target { address; weight, zone, backup } _this => Self::new("", Self::default_weight()));
-table!(Balance {
-    ; policy, hash_on, slow_start: DurationText, zone_aware, panic_threshold, sticky_cookie, per_datagram
-} _this => Self::default());
-table!(StickyCookie { name; max_age: DurationText, same_site } _this => Self::new(""));
-table!(Pool { ; targets, resolve, balance, check, outlier, breaker, upstream, limits } _this => Self::default());
-table!(Resolve {
-    ; mode, family, min_ttl: DurationText, max_ttl: DurationText, stale: DurationText
-} _this => Self::default());
-table!(Check {
-    ; kind ["type"], path, host, port, interval: DurationText, timeout: DurationText, rise, fall,
-    expect: StatusesText, service, close_sessions, send, body, headers
-} _this => Self::default());
-table!(Probe {
-    name;
-    kind, ask ["type"], port, path, host, expect: StatusesText, send, body, service, command,
-    interval: DurationText, timeout: DurationText, rise, fall
-} _this => Self::default());
-table!(Outlier { ; consecutive_failures, ejection: DurationText, max_ejected } _this => Self::default());
-table!(Breaker {
-    ; error_percent, window: DurationText, min_requests, open_for: DurationText
-} _this => Self::default());
-table!(Retry {
-    ; attempts, on, per_try_timeout: DurationText, backoff, budget, methods, hedge
-} _this => Self::default());
-table!(Hedge { ; after: DurationText, max } _this => Self::default());
-table!(Backoff { ; base: DurationText, max: DurationText } _this => Self::default());
-table!(Timeouts {
-    ; connect: DurationText, tls_handshake: DurationText, request_header: DurationText, request_body: DurationText, response_header: DurationText,
-    request: DurationText, idle: DurationText, stream_idle: DurationText, tcp_idle: DurationText, udp_idle: DurationText, tunnel: DurationText
-} _this => Self::default());
-table!(Rate { per_second; per: DurationText, key, burst, max_keys, scope, headers, dry_run, ban_for: DurationText } _this => Self::default());
-table!(UpstreamOptions { ; max_idle, warm, idle_timeout: DurationText, tcp_keepalive, send_proxy, protocol, tls, host } _this => Self::default());
-table!(UpstreamTls {
-    ; enabled, server_name, ca, certificate, internal, insecure_accept_any_certificate
-} _this => Self::default());
-table!(TcpKeepalive { ; idle: DurationText, interval: DurationText, count } _this => Self::default());
-table!(Placement { ; replicas, regions, spread, require, autoscale } _this => Self::default());
-table!(Autoscale {
-    max; min, target_connections, target_requests_per_second, target_cpu_percent, cooldown: DurationText
-} this => Self {
-    min: Self::default_min(),
-    max: this.max,
-    target_connections: None,
-    target_requests_per_second: None,
-    target_cpu_percent: None,
-    cooldown: Self::default_cooldown(),
-});
-table!(Rollout {
-    ; strategy, max_parallel: MaxParallel, canary, steps, min_healthy: DurationText, min_healthy_targets,
-    healthy_deadline: DurationText, progress_deadline: DurationText, drain: DurationText, auto_promote,
-    auto_rollback, abort_on
-} _this => Self::default());
-table!(AbortOn { ; error_percent, p99: DurationText, min_requests } _this => Self::default());
 
 impl Serialize for Listen {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -297,16 +85,31 @@ impl<'de> Deserialize<'de> for Listen {
     }
 }
 
-/// A wrapper that serializes a list of one item as that item alone, and any other list as a list.
-pub(crate) struct OneOrMany<'a, T>(&'a [T]);
+/// A list of one item is written as that item alone.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum OneOrList<'a, T> {
+    One(&'a T),
+    List(Vec<&'a T>),
+}
 
-impl<T: Serialize> Serialize for OneOrMany<'_, T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self.0 {
-            [one] => one.serialize(serializer),
-            many => many.serialize(serializer),
-        }
+pub(crate) fn one_or_list<'a, T>(items: impl IntoIterator<Item = &'a T>) -> OneOrList<'a, T> {
+    match Vec::from_iter(items) {
+        items if items.len() == 1 => OneOrList::One(items[0]),
+        items => OneOrList::List(items),
     }
+}
+
+/// Reads a key whose released field holds only one value.
+pub(crate) fn first_and_rest<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<(Option<T>, Vec<T>), D::Error> {
+    let mut items = one_or_more(deserializer)?.into_iter();
+    Ok((items.next(), items.collect()))
+}
+
+pub(crate) fn as_one_list<'a, T>(first: &'a Option<T>, rest: &'a [T]) -> OneOrList<'a, T> {
+    one_or_list(first.iter().chain(rest))
 }
 
 pub(crate) fn one_or_many<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Certificate>, D::Error> {

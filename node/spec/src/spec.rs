@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AppName, units};
+use crate::{
+    AppName,
+    table::{Table, texts},
+};
 
 mod access;
 mod acme;
@@ -51,137 +54,147 @@ pub use upstream::*;
 
 /// The spec of one app. The capitalised field aliases accept the JSON config keys of fproxy, a TCP proxy whose
 /// configuration can be imported.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Table)]
 pub struct AppSpec {
-    /// Name of the app: a DNS label, unique in the fleet.
-    #[serde(alias = "Name")]
+    /// 1 to 63 characters: a-z, 0-9 and `-`.
+    #[setting(alias = "Name", no_default, on = All, example = r#""web""#)]
     pub name: AppName,
-    /// Free-form description of the app.
-    #[serde(default)]
+    /// Free text, shown with the app.
+    #[setting(on = All)]
     pub description: String,
-    /// Free-form labels for the user; they have no effect on traffic.
-    #[serde(default)]
+    /// For your own use; flotilla ignores them.
+    #[setting(on = All, example = r#"team = "shop""#)]
     pub labels: BTreeMap<String, String>,
     /// Ports that the app listens on; at least one.
-    #[serde(default, alias = "Ports")]
+    #[setting(alias = "Ports", table, on = All, required)]
+    #[setting(
+        note = r#"Shorter: listen = [9000, "http:8080", "https:443", "http:127.0.0.1:8081", "udp:53"]"#
+    )]
     pub listen: Vec<Listen>,
-    /// Default host names for all HTTP and TLS listeners that do not set their own, or for the TCP listeners of an app
-    /// that has neither. Only in spec files: parsing moves
-    /// them into `listen`.
-    #[serde(default)]
+    /// Default for all listeners that set no hosts; by SNI on a TCP port.
+    ///
+    /// Only in spec files: parsing moves it into `listen`.
+    #[setting(on = All, example = r#"["shop.example.com"]"#)]
     pub hosts: Vec<String>,
-    /// Default TLS settings for all of the app's TLS listeners that do not set their own. Only in spec files: parsing
-    /// moves them into the listeners.
-    #[serde(default)]
+    /// Default for all TLS listeners without settings of their own.
+    ///
+    /// Only in spec files: parsing moves it into `listen`.
+    #[setting(table, on = All, same_as = "app.listen.tls")]
     pub tls: Option<Tls>,
+    /// Default for all plain HTTP listeners.
+    ///
+    /// Only in spec files: parsing moves it into `listen`.
+    #[setting(on = All, or = "true, 443")]
+    pub redirect_https: RedirectHttps,
+    /// For all requests to targets, before a route's own changes.
+    #[setting(table, only_on = Http, same_as = "route.request_headers")]
+    pub request_headers: HeaderEdits,
+    /// Headers of all responses from targets; set and add also apply to respond routes.
+    #[setting(table, on = Http)]
+    pub response_headers: ResponseHeaders,
     /// Targets of the default pool; at least one unless every route names a pool.
-    #[serde(default, alias = "Targets")]
+    #[setting(alias = "Targets", table, on = All, required)]
+    #[setting(
+        note = r#"Shorter: targets = ["10.0.0.11:3000", "srv:_http._tcp.shop.internal", "docker:app=web"]"#
+    )]
     pub targets: Vec<Target>,
-    /// Additional named pools of targets, which routes can refer to.
-    #[serde(default)]
+    /// Additional named pools of targets, for routes.
+    #[setting(table)]
     pub pool: BTreeMap<String, Pool>,
     /// How the host names of targets are resolved.
-    #[serde(default)]
+    #[setting(table, on = All)]
     pub resolve: Resolve,
     /// How requests and sessions are load-balanced across the targets of a pool.
-    #[serde(default)]
+    #[setting(table, note = r#"Shorter: balance = "p2c""#)]
     pub balance: Balance,
     /// Health check of each target.
-    #[serde(default)]
+    #[setting(table, on = All, note = r#"Shorter: check = "/healthz", or "tcp", "udp", "grpc", "none""#)]
     pub check: Check,
-    /// User-defined readiness and liveness probes, which are sent through the app itself.
-    #[serde(default)]
+    /// End-to-end requests through the app on each node, as a client would send them.
+    #[setting(table, on = All)]
     pub probe: Vec<Probe>,
-    /// Outlier detection: when targets are ejected because of failed requests and sessions.
-    #[serde(default)]
+    /// Outlier detection: eject targets that fail requests and sessions, also with check = "none".
+    #[setting(table, on = All)]
     pub outlier: Outlier,
-    /// Circuit breaker for targets; `None` = off.
-    #[serde(default)]
+    /// Circuit breaker; off without this table.
+    #[setting(table, on = All)]
     pub breaker: Option<Breaker>,
-    /// Retry policy for HTTP requests.
-    #[serde(default)]
+    /// Retries of HTTP requests; never after part of the response was sent to the client.
+    #[setting(table, on = Http)]
     pub retry: Retry,
-    #[serde(default)]
+    /// 0s = off.
+    #[setting(table)]
     pub timeouts: Timeouts,
-    #[serde(default)]
+    /// 0 = no limit.
+    #[setting(table)]
     pub limits: Limits,
-    /// Settings for upstream connections to the app's targets.
-    #[serde(default)]
+    /// Connections to targets.
+    #[setting(table)]
     pub upstream: UpstreamOptions,
-    /// The app's routes, which match HTTP requests or, if all its ports are TCP, TLS server names (SNI). The first
-    /// match wins.
-    #[serde(default)]
+    /// The first matching route handles the request.
+    ///
+    /// If all ports are TCP, routes match TLS server names.
+    #[setting(table, on = All)]
     pub route: Vec<Route>,
-    /// Whether paths are matched, rewritten and forwarded exactly as the client sent them, without normalisation.
-    #[serde(default)]
+    /// `true`: paths are matched and forwarded as sent, without normalisation.
+    #[setting(only_on = Http)]
     pub raw_paths: bool,
-    /// Whether an HTTP/1 client cancels its request by closing its sending side. A full close looks the same.
-    #[serde(default)]
+    /// `true`: an HTTP/1 client that closes its sending side cancels its request.
+    #[setting(on = Http, since = 4)]
     pub cancel_on_half_close: bool,
-    /// Default HTTPS redirect for all of the app's plain HTTP listeners that do not set their own. Only in spec files:
-    /// parsing moves it into the listeners.
-    #[serde(default)]
-    pub redirect_https: RedirectHttps,
-    /// Header changes that apply to all requests to targets. A route's own changes are applied after these.
-    #[serde(default)]
-    pub request_headers: HeaderEdits,
-    /// Header changes that apply to all responses.
-    #[serde(default)]
-    pub response_headers: ResponseHeaders,
-    /// Access control for the app, by client address and request credentials.
-    #[serde(default)]
+    /// Also applies to respond and redirect; deny takes precedence; empty allow = all clients.
+    #[setting(table, on = All)]
     pub access: Access,
-    /// CORS policy; `None` = off, and the targets' own CORS headers pass unchanged.
-    #[serde(default)]
+    /// Cross-origin requests; the proxy responds to preflight requests; off without this table.
+    #[setting(table, only_on = Http)]
     pub cors: Option<Cors>,
-    /// The HTTP cache; `None` = off.
-    #[serde(default)]
+    /// HTTP cache in each node's memory; off without this table.
+    #[setting(table, only_on = Http)]
     pub cache: Option<Cache>,
-    /// Compression of responses; `None` = off.
-    #[serde(default)]
+    /// Response compression; off without this table.
+    #[setting(table, on = Http)]
     pub compression: Option<Compression>,
-    /// Custom error pages that replace the proxy's default error bodies for this app.
-    #[serde(default)]
+    /// Replaces the proxy's built-in error responses; never for gRPC.
+    #[setting(table, only_on = Http)]
     pub error_page: Vec<ErrorPage>,
-    /// WebAssembly filters that requests and responses pass through, in order, before the app's middleware layers.
-    #[serde(default)]
+    /// WebAssembly filters that process requests, in this order.
+    #[setting(table, on = All)]
     pub filter: Vec<Filter>,
-    /// The app's access log settings; `None` = off.
-    #[serde(default)]
+    /// Access log; off without this table.
+    #[setting(table)]
     pub log: Option<Log>,
-    /// Request tracing; `None` = off.
-    #[serde(default)]
+    /// Export request spans to the OTLP collector in each node's settings; off without this table.
+    #[setting(table, only_on = Http)]
     pub trace: Option<Trace>,
-    #[serde(default)]
+    /// Per-app metrics.
+    #[setting(table, on = All)]
     pub metrics: Metrics,
-    /// Names of middleware layers that requests and responses pass through, outermost first. The program that embeds
-    /// the proxy registers them.
-    #[serde(default)]
+    /// Middleware layers of the embedding program, outermost first.
+    #[setting(only_on = Http, example = r#"["audit"]"#)]
     pub layers: Vec<String>,
     /// Which nodes run the app.
-    #[serde(default)]
+    #[setting(table, on = All)]
     pub placement: Placement,
     /// How a new generation of the app is rolled out.
-    #[serde(default)]
+    #[setting(table, on = All)]
     pub rollout: Rollout,
 }
 
 /// Compression of responses, for clients that accept it. Only complete responses of the listed types that
 /// have no other content coding are compressed.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Compression {
-    /// gzip compression level, from 1 (fastest) to 9 (smallest output). Other content codings use the level that takes
-    /// about the same time.
+    /// gzip's level, from 1 = fast to 9 = small; other codings use one that takes as long.
+    #[setting(default = 1, range = 1..=9)]
     pub level: u32,
-    /// Content codings, in order of preference. The order breaks ties between codings that a client accepts with equal
-    /// weight.
+    /// Content codings; the first one wins among those that a client prefers equally.
+    #[setting(default = vec![ContentCoding::Zstd, ContentCoding::Gzip, ContentCoding::Brotli])]
     pub codings: Vec<ContentCoding>,
-    /// Smallest response to compress, in bytes.
-    #[serde(deserialize_with = "units::size")]
+    /// Smaller responses are not compressed.
+    #[setting(default = 1 << 10)]
     pub min_size: u64,
-    /// Media types to compress, such as `text/html`, or `text/*` for a whole family.
+    /// Media types to compress; `text/*` is a whole family.
+    #[setting(default = texts(["text/*", "application/json", "application/javascript", "application/xml", "image/svg+xml"]))]
     pub types: Vec<String>,
 }
 
@@ -193,19 +206,6 @@ pub enum ContentCoding {
     #[serde(rename = "br")]
     Brotli,
     Gzip,
-}
-
-impl Default for Compression {
-    fn default() -> Self {
-        let types =
-            ["text/*", "application/json", "application/javascript", "application/xml", "image/svg+xml"];
-        Self {
-            level: 1,
-            codings: vec![ContentCoding::Zstd, ContentCoding::Gzip, ContentCoding::Brotli],
-            min_size: 1 << 10,
-            types: types.map(str::to_owned).to_vec(),
-        }
-    }
 }
 
 impl ContentCoding {

@@ -134,21 +134,23 @@ fn parse_statuses(text: &str) -> Result<(u16, u16), String> {
     }
 }
 
-pub(crate) struct DurationText(pub Duration);
-pub(crate) struct SizeText(pub u64);
+pub(crate) fn duration_text(duration: &Duration) -> String {
+    format_duration(*duration)
+}
+
+pub(crate) fn some_duration_text(duration: &Option<Duration>) -> Option<String> {
+    duration.map(format_duration)
+}
+
+pub(crate) fn size_text(bytes: &u64) -> String {
+    format_size(*bytes)
+}
+
+pub(crate) fn some_size_text(bytes: &Option<u64>) -> Option<String> {
+    bytes.map(format_size)
+}
+
 pub(crate) struct StatusesText<'a>(pub &'a [(u16, u16)]);
-
-impl Serialize for DurationText {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&format_duration(self.0))
-    }
-}
-
-impl Serialize for SizeText {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&format_size(self.0))
-    }
-}
 
 impl Serialize for StatusesText<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

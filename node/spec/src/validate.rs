@@ -24,14 +24,19 @@ mod upstream;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use self::findings::Findings;
 pub use self::placeholder::unknown_placeholders;
-pub(crate) use self::{address::is_host, listen::missing_client_ca, route::compile_pattern};
+pub(crate) use self::{
+    address::is_host,
+    findings::{Bounded, Findings},
+    listen::missing_client_ca,
+    route::compile_pattern,
+};
 use crate::{
     AppName, AppSpec, Autoscale, Compression, Limits, Listen, Placement, PoolLimits, PoolSettings, Protocol,
-    RateKey, RedirectHttps, Replicas, Resolve, Target, TcpKeepalive, Timeouts, UpstreamOptions,
-    diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
+    RateKey, RedirectHttps, Replicas, Resolve, Target, Timeouts, UpstreamOptions,
+    diagnostic::{CONTRADICTION, DUPLICATE, MISSING, TOO_LARGE, WRONG_VALUE},
     protocols, secret,
+    table::Table as _,
     units::{format_duration, format_size},
 };
 
@@ -50,9 +55,6 @@ const MAX_LAYERS: usize = 20;
 /// Maximum number of media types that an app may list for response compression. The type of every response is compared
 /// with each of them.
 const MAX_TYPES: usize = 50;
-/// Largest number of connections to open in advance, per target and worker. Targets must keep them open even while they
-/// are idle.
-const MAX_WARM: u32 = 1_000;
 /// Maximum number of replicas of an app. The limit exceeds the number of nodes in a region.
 const MAX_REPLICAS: u32 = 10_000;
 /// Largest spec, in bytes. Raft log entries and snapshots are designed for this size.
@@ -61,24 +63,10 @@ const MAX_TARGETS: usize = 10_000;
 /// Maximum for any duration in an app spec. It exceeds any practical value, but is small enough that adding two such
 /// durations to a timestamp cannot overflow.
 const MAX_DURATION: Duration = Duration::from_secs(30 * 24 * 3600);
-const MIN_DURATION: Duration = Duration::from_millis(1);
-/// Longest connect timeout. Without a limit, a connection attempt could hold its session forever.
-const MAX_CONNECT: Duration = Duration::from_secs(300);
 /// Maximum load balancing weight. Weights are compared and summed, and larger values add no useful precision.
 const MAX_WEIGHT: u32 = 65_535;
-/// Smallest and largest configurable size limit for a request head, in bytes. The HTTP/1 parser needs space for a
-/// request line and some headers.
-const HEADER_BYTES: (u64, u64) = (8 << 10, 1 << 20);
-/// Smallest and largest configurable limit for an HTTP request line, in bytes. The HTTP parser does not support longer
-/// lines.
-const REQUEST_LINE_BYTES: (u64, u64) = (1 << 10, 16 << 10);
 /// Largest request body that may be buffered, in bytes. Buffers are in memory.
 const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 20;
-const MAX_HEADER_FIELDS: u32 = 100;
-/// Maximum TCP keepalive idle time and probe interval. Linux accepts up to 32,767 seconds for these, and up to 127
-/// probes (tcp(7)).
-const MAX_KEEPALIVE: Duration = Duration::from_secs(9 * 3600);
-const MAX_KEEPALIVE_PROBES: u32 = 127;
 
 /// Returns all validation errors of a spec; empty if it is valid.
 pub fn validate(spec: &AppSpec) -> Vec<Violation> {
@@ -89,47 +77,19 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     }
     let mut findings = Findings::default();
     let AppSpec {
-        // `AppName` is validated when it is parsed.
-        name: _,
-        // Free text, limited only by the size of the whole spec.
-        description: _,
-        labels: _,
         listen,
-        hosts: _,
         tls,
-        redirect_https: _,
-        request_headers: _,
-        response_headers: _,
         cors,
-        cache: _,
-        // `validate_pools` checks both.
-        targets: _,
-        pool: _,
-        // `validate_pool_settings` checks these six.
-        resolve: _,
-        balance: _,
-        check: _,
-        outlier: _,
-        breaker: _,
-        upstream: _,
-        probe: _,
         retry,
         timeouts,
         limits,
-        route: _,
-        raw_paths: _,
-        cancel_on_half_close: _,
-        access: _,
         compression,
-        error_page: _,
-        filter: _,
         log,
         trace,
-        // Every value is valid.
-        metrics: _,
         layers,
         placement,
         rollout,
+        ..
     } = spec;
     listen::validate(listen, &mut findings);
     if tls.is_some() {
@@ -253,12 +213,12 @@ fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mu
     if pool.limits != PoolLimits::default() {
         let soft = pool.limits.target_soft.unwrap_or(0);
         let hard = pool.limits.target_hard.unwrap_or(spec.limits.target_hard);
-        resilience::concurrency_limits(Duration::ZERO, soft, hard, findings);
+        resilience::concurrency_limits(soft, hard, findings);
     }
     validate_resolve(pool.resolve, findings);
     check::validate(spec, pool, findings);
-    resilience::outlier(pool.outlier, findings);
-    resilience::breaker(pool.breaker, findings);
+    pool.outlier.check_ranges("outlier", findings);
+    pool.breaker.inspect(|breaker| breaker.check_ranges("breaker", findings));
     validate_upstream_options(&pool.upstream, findings);
     upstream::validate(&spec.listen, pool, findings);
     if pool.has_host_per_target() && spec.access_tables().any(|(_, access)| access.signer.is_some()) {
@@ -287,9 +247,9 @@ fn validate_layers(layers: &[String], findings: &mut Findings) {
 }
 
 fn validate_targets(path: &str, targets: &[Target], findings: &mut Findings) {
-    for (index, Target { address, weight, zone, backup: _ }) in targets.iter().enumerate() {
+    for (index, target @ Target { address, zone, .. }) in targets.iter().enumerate() {
         address::validate(&format!("{path}[{index}].address"), address, findings);
-        findings.check_range(&format!("{path}[{index}].weight"), *weight, 0..=MAX_WEIGHT);
+        target.check_ranges(&format!("{path}[{index}]"), findings);
         if zone.as_deref() == Some("") {
             findings.add(&format!("{path}[{index}].zone"), WRONG_VALUE, "a zone name must not be empty");
         }
@@ -305,10 +265,8 @@ fn validate_targets(path: &str, targets: &[Target], findings: &mut Findings) {
 }
 
 fn validate_resolve(resolve: &Resolve, findings: &mut Findings) {
-    let Resolve { mode: _, family: _, min_ttl, max_ttl, stale } = resolve;
-    findings.check_duration("resolve.min_ttl", *min_ttl, MIN_DURATION..=MAX_DURATION);
-    findings.check_duration("resolve.max_ttl", *max_ttl, MIN_DURATION..=MAX_DURATION);
-    findings.check_duration_or_off("resolve.stale", *stale, MAX_DURATION);
+    let Resolve { min_ttl, max_ttl, .. } = resolve;
+    resolve.check_ranges("resolve", findings);
     if min_ttl > max_ttl {
         let message = format!(
             "`min_ttl` ({}) is longer than `max_ttl` ({})",
@@ -321,34 +279,8 @@ fn validate_resolve(resolve: &Resolve, findings: &mut Findings) {
 }
 
 fn validate_timeouts(timeouts: &Timeouts, findings: &mut Findings) {
-    let Timeouts {
-        connect,
-        tls_handshake,
-        request_header,
-        request_body,
-        response_header,
-        request,
-        idle,
-        stream_idle,
-        tcp_idle,
-        udp_idle,
-        tunnel,
-    } = timeouts;
-    findings.check_duration("timeouts.connect", *connect, MIN_DURATION..=MAX_CONNECT);
-    findings.check_duration("timeouts.tls_handshake", *tls_handshake, MIN_DURATION..=MAX_CONNECT);
-    for (name, value) in [
-        ("request_header", request_header),
-        ("request_body", request_body),
-        ("response_header", response_header),
-        ("request", request),
-        ("idle", idle),
-        ("stream_idle", stream_idle),
-        ("tcp_idle", tcp_idle),
-        ("udp_idle", udp_idle),
-        ("tunnel", tunnel),
-    ] {
-        findings.check_duration_or_off(&format!("timeouts.{name}"), *value, MAX_DURATION);
-    }
+    let Timeouts { response_header, request, .. } = timeouts;
+    timeouts.check_ranges("timeouts", findings);
     // Only an explicit value can conflict: with the default, a shorter `request` timeout simply expires first.
     let is_explicit = *response_header != Timeouts::default().response_header;
     if is_explicit && !request.is_zero() && response_header > request {
@@ -364,50 +296,12 @@ fn validate_timeouts(timeouts: &Timeouts, findings: &mut Findings) {
 }
 
 fn validate_limits(limits: &Limits, findings: &mut Findings) {
-    let Limits {
-        scope: _,
-        max_connections: _,
-        max_connections_per_ip: _,
-        max_header_size,
-        max_request_line,
-        max_header_fields,
-        max_requests_per_connection: _,
-        max_body_size,
-        buffer_requests,
-        max_in_flight: _,
-        max_pending: _,
-        pending_timeout,
-        target_soft,
-        target_hard,
-        rate: _,
-        other_rates: _,
-    } = limits;
-    if *buffer_requests {
-        validate_buffer_size(*max_body_size, findings);
+    if limits.buffer_requests {
+        validate_buffer_size(limits.max_body_size, findings);
     }
-    findings.check_range("limits.max_header_fields", *max_header_fields, 1..=MAX_HEADER_FIELDS);
-    let (min_line, max_line) = REQUEST_LINE_BYTES;
-    if !(min_line..=max_line).contains(max_request_line) {
-        let message = format!(
-            "`limits.max_request_line` must be from {} to {}, not {}",
-            format_size(min_line),
-            format_size(max_line),
-            format_size(*max_request_line)
-        );
-        findings.add("limits.max_request_line", OUT_OF_RANGE, message);
-    }
-    resilience::concurrency_limits(*pending_timeout, *target_soft, *target_hard, findings);
+    limits.check_ranges("limits", findings);
+    resilience::concurrency_limits(limits.target_soft, limits.target_hard, findings);
     resilience::rate_limits(&limits.rates().collect::<Vec<_>>(), findings);
-    let (min, max) = HEADER_BYTES;
-    if !(min..=max).contains(max_header_size) {
-        let message = format!(
-            "`limits.max_header_size` must be from {} to {}, not {}",
-            format_size(min),
-            format_size(max),
-            format_size(*max_header_size)
-        );
-        findings.add("limits.max_header_size", OUT_OF_RANGE, message);
-    }
 }
 
 /// Checks that an app or route that buffers request bodies has a body size limit, and that the limit is small enough
@@ -422,41 +316,22 @@ fn validate_buffer_size(max_body_size: u64, findings: &mut Findings) {
 }
 
 fn validate_upstream_options(upstream: &UpstreamOptions, findings: &mut Findings) {
-    let UpstreamOptions {
-        max_idle,
-        warm,
-        idle_timeout,
-        tcp_keepalive,
-        send_proxy: _,
-        protocol: _,
-        tls: _,
-        host: _,
-    } = upstream;
-    findings.check_range("upstream.max_idle", *max_idle, 0..=65_535);
-    findings.check_range("upstream.warm", *warm, 0..=MAX_WARM);
+    let UpstreamOptions { max_idle, warm, tcp_keepalive, .. } = upstream;
+    upstream.check_ranges("upstream", findings);
     if warm > max_idle {
         let message = format!(
             "`warm` ({warm}) must not be more than `max_idle` ({max_idle}): the excess would be closed"
         );
         findings.add("upstream.warm", CONTRADICTION, message);
     }
-    findings.check_duration_or_off("upstream.idle_timeout", *idle_timeout, MAX_DURATION);
     if !tcp_keepalive.idle.is_zero() {
-        validate_keepalive("upstream.tcp_keepalive", tcp_keepalive, findings);
+        tcp_keepalive.check_ranges("upstream.tcp_keepalive", findings);
     }
 }
 
-fn validate_keepalive(path: &str, keepalive: &TcpKeepalive, findings: &mut Findings) {
-    let TcpKeepalive { idle, interval, count } = keepalive;
-    let second = Duration::from_secs(1);
-    findings.check_duration(&format!("{path}.idle"), *idle, second..=MAX_KEEPALIVE);
-    findings.check_duration(&format!("{path}.interval"), *interval, second..=MAX_KEEPALIVE);
-    findings.check_range(&format!("{path}.count"), *count, 1..=MAX_KEEPALIVE_PROBES);
-}
-
 fn validate_compression(compression: &Compression, findings: &mut Findings) {
-    let Compression { level, codings, min_size: _, types } = compression;
-    findings.check_range("compression.level", *level, 1..=9);
+    let Compression { codings, types, .. } = compression;
+    compression.check_ranges("compression", findings);
     if codings.is_empty() {
         findings
             .add("compression.codings", MISSING, "at least one content coding is required")
@@ -485,7 +360,7 @@ fn validate_compression(compression: &Compression, findings: &mut Findings) {
 }
 
 fn validate_placement(placement: &Placement, findings: &mut Findings) {
-    let Placement { replicas, regions, spread: _, require: _, autoscale } = placement;
+    let Placement { replicas, regions, autoscale, .. } = placement;
     match replicas {
         Replicas::All => {}
         Replicas::Count(nodes) => findings.check_range("placement.replicas", *nodes, 1..=MAX_REPLICAS),
@@ -505,30 +380,18 @@ fn validate_placement(placement: &Placement, findings: &mut Findings) {
 }
 
 fn validate_autoscale(autoscale: &Autoscale, replicas: Replicas, findings: &mut Findings) {
-    let Autoscale { min, max, target_connections, target_requests_per_second, target_cpu_percent, cooldown } =
+    let Autoscale { min, max, target_connections, target_requests_per_second, target_cpu_percent, .. } =
         autoscale;
-    findings.check_range("placement.autoscale.min", *min, 1..=MAX_REPLICAS);
-    findings.check_range("placement.autoscale.max", *max, 1..=MAX_REPLICAS);
+    autoscale.check_ranges("placement.autoscale", findings);
     if min > max {
         let message = format!("`min` ({min}) must not be more than `max` ({max})");
         findings.add("placement.autoscale.min", CONTRADICTION, message);
     }
-    let targets = [
-        ("target_connections", target_connections, 1_000_000_000),
-        ("target_requests_per_second", target_requests_per_second, 1_000_000_000),
-        ("target_cpu_percent", target_cpu_percent, 100),
-    ];
-    for (name, target, limit) in targets {
-        if let Some(target) = target {
-            findings.check_range(&format!("placement.autoscale.{name}"), *target, 1..=limit);
-        }
-    }
-    if targets.iter().all(|(_, target, _)| target.is_none()) {
+    if target_connections.or(*target_requests_per_second).or(*target_cpu_percent).is_none() {
         let message =
             "one of `target_connections`, `target_requests_per_second` and `target_cpu_percent` is needed";
         findings.add("placement.autoscale", MISSING, message);
     }
-    findings.check_duration_or_off("placement.autoscale.cooldown", *cooldown, MAX_DURATION);
     if replicas != Replicas::All {
         let message = "`replicas` is a fixed number: remove it, or remove `autoscale`";
         findings.add("placement.replicas", CONTRADICTION, message);

@@ -10,7 +10,7 @@ use std::{
 };
 
 use flotilla_chaos_tests::process::TestFleet;
-use flotilla_raft_store::FIELD_LEVELS;
+use flotilla_raft_store::field_levels;
 use regex::Regex;
 use serde_json::Value;
 
@@ -207,16 +207,12 @@ fn every_spec_field_added_since_0_1_is_marked_with_its_version() {
             .trim_start_matches("spec app.")
             .replace("listen.responses", "listen.answers")
             .replace("pool.canary.", "pool.*.");
-        FIELD_LEVELS.iter().any(|(marked, _, _)| path == *marked || path.starts_with(&format!("{marked}.")))
+        field_levels().any(|(marked, _, _)| path == marked || path.starts_with(&format!("{marked}.")))
     };
     let unmarked: Vec<String> = spec_fields()
         .into_iter()
         .filter(|field| field.starts_with("spec app."))
         .filter(|field| !released.contains(field.as_str()) && !is_marked(field))
         .collect();
-    assert!(
-        unmarked.is_empty(),
-        "add a line to FIELD_LEVELS of raft-store/src/schema_version.rs for each:\n{}",
-        unmarked.join("\n")
-    );
+    assert!(unmarked.is_empty(), "add `since` to the declaration of each:\n{}", unmarked.join("\n"));
 }

@@ -1,13 +1,8 @@
-//! Serde implementations for `access.jwt`, whose one list of algorithms is two lists in [`Jwt`].
+//! Serde implementations for `access.jwt`, whose one list of algorithms is two lists in [`crate::Jwt`].
 
-use std::{collections::BTreeMap, time::Duration};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser::SerializeMap as _};
-
-use crate::{
-    Jwt, JwtAlgorithm, OtherJwtAlgorithm,
-    units::{self, DurationText},
-};
+use crate::{JwtAlgorithm, OtherJwtAlgorithm};
 
 const NAMES: [&str; 10] =
     ["rs256", "es256", "eddsa", "hs256", "rs384", "rs512", "ps256", "ps384", "ps512", "es384"];
@@ -25,111 +20,28 @@ const ALGORITHMS: [Algorithm; NAMES.len()] = [
     Algorithm::Other(OtherJwtAlgorithm::Es384),
 ];
 
-#[derive(Deserialize)]
-#[serde(rename = "Jwt", default, deny_unknown_fields)]
-pub(crate) struct JwtTable {
-    jwks: String,
-    ca: Option<String>,
-    issuer: Option<String>,
-    audience: Vec<String>,
-    algorithms: Vec<Algorithm>,
-    header: String,
-    #[serde(deserialize_with = "units::duration")]
-    leeway: Duration,
-    #[serde(deserialize_with = "units::duration")]
-    refresh: Duration,
-    #[serde(deserialize_with = "units::duration")]
-    refresh_floor: Duration,
-    #[serde(deserialize_with = "units::duration")]
-    timeout: Duration,
-    cookie: Option<String>,
-    require: BTreeMap<String, Vec<String>>,
-}
-
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, Copy)]
 enum Algorithm {
     Released(JwtAlgorithm),
     Other(OtherJwtAlgorithm),
 }
 
-table!(JwtTable {
-    jwks; ca, issuer, audience, algorithms, header, leeway: DurationText, refresh: DurationText,
-    refresh_floor: DurationText, timeout: DurationText, cookie, require
-} _this => Self::default());
-
-impl Default for JwtTable {
-    fn default() -> Self {
-        Jwt::default().into()
-    }
-}
-
-impl From<Jwt> for JwtTable {
-    fn from(jwt: Jwt) -> Self {
-        let Jwt {
-            jwks,
-            ca,
-            issuer,
-            audience,
-            algorithms,
-            header,
-            leeway,
-            refresh,
-            refresh_floor,
-            timeout,
-            cookie,
-            require,
-            other_algorithms,
-        } = jwt;
-        let others = other_algorithms.into_iter().map(Algorithm::Other);
-        let algorithms = algorithms.into_iter().map(Algorithm::Released).chain(others).collect();
-        Self {
-            jwks,
-            ca,
-            issuer,
-            audience,
-            algorithms,
-            header,
-            leeway,
-            refresh,
-            refresh_floor,
-            timeout,
-            cookie,
-            require,
+pub(crate) fn read_algorithms<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<(Vec<JwtAlgorithm>, Vec<OtherJwtAlgorithm>), D::Error> {
+    let (mut released, mut others) = (Vec::new(), Vec::new());
+    for algorithm in Vec::deserialize(deserializer)? {
+        match algorithm {
+            Algorithm::Released(algorithm) => released.push(algorithm),
+            Algorithm::Other(algorithm) => others.push(algorithm),
         }
     }
+    Ok((released, others))
 }
 
-impl From<JwtTable> for Jwt {
-    fn from(table: JwtTable) -> Self {
-        let (mut algorithms, mut other_algorithms) = (Vec::new(), Vec::new());
-        for algorithm in table.algorithms {
-            match algorithm {
-                Algorithm::Released(algorithm) => algorithms.push(algorithm),
-                Algorithm::Other(algorithm) => other_algorithms.push(algorithm),
-            }
-        }
-        Self {
-            jwks: table.jwks,
-            ca: table.ca,
-            issuer: table.issuer,
-            audience: table.audience,
-            algorithms,
-            header: table.header,
-            leeway: table.leeway,
-            refresh: table.refresh,
-            refresh_floor: table.refresh_floor,
-            timeout: table.timeout,
-            cookie: table.cookie,
-            require: table.require,
-            other_algorithms,
-        }
-    }
-}
-
-impl Serialize for Jwt {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        JwtTable::from(self.clone()).serialize_table(serializer)
-    }
+pub(crate) fn write_algorithms(released: &[JwtAlgorithm], others: &[OtherJwtAlgorithm]) -> impl Serialize {
+    let others = others.iter().copied().map(Algorithm::Other);
+    Vec::from_iter(released.iter().copied().map(Algorithm::Released).chain(others))
 }
 
 impl Serialize for Algorithm {

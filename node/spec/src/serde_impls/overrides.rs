@@ -1,6 +1,6 @@
 //! Serde implementations for the app settings that a route or an upstream pool can override.
 
-use std::{fmt, marker::PhantomData, time::Duration};
+use std::{fmt, marker::PhantomData};
 
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
@@ -8,44 +8,9 @@ use serde::{
         self, MapAccess, SeqAccess, Visitor,
         value::{MapAccessDeserializer, SeqAccessDeserializer, StrDeserializer},
     },
-    ser::SerializeMap as _,
 };
 
-use super::OneOrMany;
-use crate::{
-    spec::*,
-    units::{SizeText, format_duration},
-};
-
-always_a_table!(RouteTimeouts, RouteLimits, PoolLimits, PoolUpstream);
-
-table!(RouteTimeouts {
-    ; connect: MaybeDuration, request_body: MaybeDuration, response_header: MaybeDuration, request: MaybeDuration,
-    stream_idle: MaybeDuration, tunnel: MaybeDuration
-} _this => Self::default());
-table!(RouteLimits { ; max_body_size: MaybeSize, buffer_requests, rate: OneOrMany } _this => Self::default());
-table!(PoolLimits { ; scope, target_soft, target_hard } _this => Self::default());
-table!(PoolUpstream {
-    ; max_idle, warm, idle_timeout: MaybeDuration, tcp_keepalive, send_proxy, protocol, tls, host
-} _this => Self::default());
-
-/// Serializes an optional duration as a string.
-pub(super) struct MaybeDuration(pub(super) Option<Duration>);
-
-impl Serialize for MaybeDuration {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.map(format_duration).serialize(serializer)
-    }
-}
-
-/// Serializes an optional number of bytes as a string.
-struct MaybeSize(Option<u64>);
-
-impl Serialize for MaybeSize {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.map(SizeText).serialize(serializer)
-    }
-}
+use crate::Override;
 
 impl<T: Serialize> Serialize for Override<T> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {

@@ -1,6 +1,6 @@
 //! Serde implementations for routes.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
@@ -8,25 +8,8 @@ use serde::{
     ser::SerializeMap as _,
 };
 
-use super::{OneOrMany, deserialize_numbers_as_strings, overrides::MaybeDuration};
-use crate::{
-    spec::*,
-    units::{DurationText, SizeText},
-};
-
-always_a_table!(Route, Respond, Redirect, Rewrite, HeaderEdits, ResponseHeaders);
-
-table!(Route {
-    ; name, matches ["match"], pool, split, sticky, respond, redirect, timeout: MaybeDuration, rewrite, request_headers, response_headers,
-    mirror, connect, access, limits, timeouts, retry, cors, cache, share_cache, compression, log, filter
-} _this => Self::default());
-table!(MatchTable { ; host, path, path_prefix: OneOrMany, path_regex, methods, headers, query, expr } _this => Self::default());
-table!(Mirror { pool; percent, max_body_size: SizeText } _this => Self::new(""));
-table!(Respond { status; headers, body } _this => Self::default());
-table!(Redirect { ; status, scheme, host, port, path } _this => Self::default());
-table!(Rewrite { ; strip_prefix, add_prefix, regex, replace, reverse } _this => Self::default());
-table!(ResponseHeaders { ; hsts: DurationText, hsts_subdomains, hsts_preload, security, set, add, remove } _this => Self::default());
-table!(HeaderEdits { ; set, add, remove } _this => Self::default());
+use super::deserialize_numbers_as_strings;
+use crate::spec::*;
 
 impl Serialize for Mirror {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -53,40 +36,6 @@ impl<'de> Deserialize<'de> for Mirror {
             }
         }
         deserialize_numbers_as_strings(deserializer, MirrorVisitor)
-    }
-}
-
-/// A route's [`Match`] conditions as they are written in a spec file, where `path_prefix` is one prefix or a list.
-#[derive(Default, Deserialize)]
-#[serde(rename = "Match", default, deny_unknown_fields)]
-pub(crate) struct MatchTable {
-    host: Vec<String>,
-    path: Option<String>,
-    #[serde(deserialize_with = "super::one_or_more")]
-    path_prefix: Vec<String>,
-    path_regex: Option<String>,
-    methods: Vec<String>,
-    headers: BTreeMap<String, ValueMatch>,
-    query: BTreeMap<String, ValueMatch>,
-    expr: Option<String>,
-}
-
-impl From<MatchTable> for Match {
-    fn from(table: MatchTable) -> Match {
-        let MatchTable { host, path, path_prefix, path_regex, methods, headers, query, expr } = table;
-        let mut prefixes = path_prefix.into_iter();
-        let (path_prefix, other_path_prefixes) = (prefixes.next(), prefixes.collect());
-        Match { host, path, path_prefix, other_path_prefixes, path_regex, methods, headers, query, expr }
-    }
-}
-
-impl Serialize for Match {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Match { host, path, path_prefix, other_path_prefixes, path_regex, methods, headers, query, expr } =
-            self.clone();
-        let path_prefix = path_prefix.into_iter().chain(other_path_prefixes).collect();
-        MatchTable { host, path, path_prefix, path_regex, methods, headers, query, expr }
-            .serialize_table(serializer)
     }
 }
 

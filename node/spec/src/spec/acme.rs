@@ -2,34 +2,43 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::table::Table;
+
 /// Directory URL of Let's Encrypt. No request is sent there until the user has agreed to its terms of service.
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
 /// `[acme]`: the ACME CA that certificates are ordered from (RFC 8555). Applies to the whole region.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Acme {
     /// URL of the ACME directory.
+    #[setting(default = LETS_ENCRYPT.into(), always_written)]
     pub directory: String,
-    /// Contact email addresses for the ACME account.
+    /// Email addresses for the account.
+    #[setting(always_written, example = r#"["ops@shop.example"]"#)]
     pub contact: Vec<String>,
-    /// Whether the user agrees to the ACME CA's terms of service. No certificate is ordered otherwise.
+    /// You agree to the terms of the CA.
+    #[setting(always_written, required, example = "true")]
     pub terms_agreed: bool,
-    /// Key type of the certificates that are ordered through ACME.
+    /// `"p384"`: key type of the certificates.
+    #[setting(always_written)]
     pub key: KeyKind,
-    /// The ACME certificate profile to request, as named by the CA; empty = the CA's default.
+    /// Certificate profile; default: that of the CA.
+    #[setting(always_written, example = r#""shortlived""#)]
     pub profile: String,
-    /// ACME external account binding (EAB) to an existing account with the CA; `None` = the cluster creates an ACME
-    /// account without one.
+    /// External account binding (EAB), for CAs that require it.
+    #[setting(always_written, example = r#"{ id = "kid-1", key = "secret:eab" }"#)]
     pub external_account: Option<ExternalAccount>,
-    /// CA bundle that verifies the ACME server's own TLS certificate: `secret:NAME`, or a file on every node. Empty:
-    /// the system's trust store.
+    /// CA of the ACME server's own certificate, a secret or a file on each node; default: the system's.
+    #[setting(always_written, example = r#""secret:acme-ca""#)]
     pub ca: String,
-    /// ACME challenge types to use, in order of preference.
+    /// Allowed challenge types, the preferred one first.
+    #[setting(default = vec![ChallengeKind::Http, ChallengeKind::Tls, ChallengeKind::Dns], always_written)]
     pub challenges: Vec<ChallengeKind>,
-    /// Port on the nodes that receives the CA's `http-01` requests to port 80.
+    /// Port of the nodes to which a load balancer forwards port 80.
+    #[setting(default = 80, always_written)]
     pub http_port: u16,
-    /// Port on the nodes that receives the CA's `tls-alpn-01` connections to port 443.
+    /// Port of the nodes to which a load balancer forwards port 443.
+    #[setting(default = 443, always_written)]
     pub tls_port: u16,
 }
 
@@ -65,23 +74,6 @@ pub enum ChallengeKind {
     /// (RFC 8555 §8.4).
     #[serde(rename = "dns-01")]
     Dns,
-}
-
-impl Default for Acme {
-    fn default() -> Self {
-        Self {
-            directory: LETS_ENCRYPT.to_owned(),
-            contact: Vec::new(),
-            terms_agreed: false,
-            key: KeyKind::P256,
-            profile: String::new(),
-            external_account: None,
-            ca: String::new(),
-            challenges: vec![ChallengeKind::Http, ChallengeKind::Tls, ChallengeKind::Dns],
-            http_port: 80,
-            tls_port: 443,
-        }
-    }
 }
 
 impl Acme {

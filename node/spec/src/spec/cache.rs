@@ -2,42 +2,23 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-
-use crate::units;
+use crate::table::{Table, secs};
 
 /// The cache settings of an app or a route. A response's own cache headers take precedence over the durations.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Cache {
-    /// Maximum size of a response body that the HTTP cache stores, in bytes.
-    #[serde(deserialize_with = "units::size")]
+    /// Larger responses are forwarded without being stored.
+    #[setting(default = 8 << 20)]
     pub max_object_size: u64,
-    /// Cache lifetime of a response that does not specify one; zero = the lifetime is estimated from `Last-Modified`.
-    #[serde(deserialize_with = "units::duration")]
+    /// Lifetime of a response that states none; 0s = a tenth of the time since its Last-Modified.
     pub default_ttl: Duration,
-    /// Maximum heuristic freshness lifetime, which the cache estimates from `Last-Modified`; zero = responses that rely
-    /// on this estimate are not stored.
-    #[serde(deserialize_with = "units::duration")]
+    /// Longest lifetime that is derived from Last-Modified; 0s = such responses are not stored.
+    #[setting(default = secs(600))]
     pub heuristic_max: Duration,
-    /// How long a stale cached response is served while no target responds, unless the response's headers forbid
-    /// serving it stale.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long a stale response is served while no target responds, unless it forbids that.
+    #[setting(default = secs(60))]
     pub stale_if_unreachable: Duration,
-    /// How long a request that misses the cache waits for the response to a concurrent request for the same URL, before
-    /// it is sent to a target itself.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long a request waits for a concurrent one with the same URL, before it goes to a target itself.
+    #[setting(default = secs(5))]
     pub lock_timeout: Duration,
-}
-
-impl Default for Cache {
-    fn default() -> Self {
-        Self {
-            max_object_size: 8 << 20,
-            default_ttl: Duration::ZERO,
-            heuristic_max: Duration::from_secs(600),
-            stale_if_unreachable: Duration::from_secs(60),
-            lock_timeout: Duration::from_secs(5),
-        }
-    }
 }

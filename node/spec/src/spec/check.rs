@@ -5,44 +5,51 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::units;
+use crate::table::{Table, millis, secs};
 
 /// Health check of a target, written as `"/path"`, `"tcp"`, `"udp"`, `"grpc"`, `"none"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(remote = "Self", default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[table(short_form)]
 pub struct Check {
-    #[serde(rename = "type")]
+    /// Kind of check; auto is http if a path is set, udp if every port is UDP, else tcp.
+    #[setting(key = "type", or = r#""tcp", "udp", "http", "grpc", "none""#)]
     pub kind: CheckKind,
-    /// Request path of an `http` health check.
+    /// Path to request, for http.
+    #[setting(default = "/".into())]
     pub path: String,
-    /// `Host` header of an `http` health check; `None` = the target's host as written in the spec.
+    /// `Host` header, for http; default: the host of the target.
+    #[setting(example = r#""shop.internal""#)]
     pub host: Option<String>,
-    /// Port that health checks connect to; `None` = the target's own port.
+    /// Port to check; default: the port of the target.
+    #[setting(range = 1..=65_535, example = "3001")]
     pub port: Option<u16>,
-    /// Interval between health checks.
-    #[serde(deserialize_with = "units::duration")]
+    /// Time between two checks.
+    #[setting(default = secs(5), range = millis(10)..=secs(3600))]
     pub interval: Duration,
-    /// Timeout for one health check.
-    #[serde(deserialize_with = "units::duration")]
+    /// Timeout of one check.
+    #[setting(default = secs(2), range = millis(1)..=secs(3600))]
     pub timeout: Duration,
-    /// Number of consecutive checks that must pass before a target is marked healthy again.
+    /// Consecutive successes that mark a target healthy.
+    #[setting(default = 2, range = 1..=100)]
     pub rise: u32,
-    /// Number of consecutive checks that must fail before a target is marked unhealthy.
+    /// Consecutive failures that mark a target unhealthy.
+    #[setting(default = 3, range = 1..=100)]
     pub fall: u32,
-    /// HTTP status codes that pass the health check, as inclusive ranges, written as `"200-399"` or `204`.
-    #[serde(deserialize_with = "units::statuses")]
+    /// Status codes that pass, for http.
+    #[setting(default = vec![(200, 399)])]
     pub expect: Vec<(u16, u16)>,
-    /// Service name for gRPC health checks; empty = the server as a whole.
+    /// Service name for grpc.health.v1; empty = the whole server.
     pub service: String,
-    /// Whether TCP sessions are closed when their target is marked unhealthy, so that clients reconnect to another target.
+    /// `true`: close TCP sessions when the check marks their target unhealthy.
     pub close_sessions: bool,
-    /// Payload of the datagram that a `udp` health check sends.
+    /// Payload of the datagram, for udp.
     pub send: String,
-    /// Text that the health check response must contain: in the reply datagram for a `udp` check, or in the first 64
-    /// KiB of the body for an `http` check. If it is empty, a `udp` check also passes without a response, unless the
-    /// port is reported unreachable.
+    /// Text that the response must contain, for http and udp; without it, a udp check passes unless the port is closed.
+    ///
+    /// An HTTP check searches the first 64 KiB.
     pub body: String,
-    /// Additional request headers of an `http` health check. A value `secret:NAME` expands to that secret of the fleet.
+    /// Additional request headers, for http; a value may be "secret:NAME".
+    #[setting(example = r#"{ x-probe = "1" }"#)]
     pub headers: BTreeMap<String, String>,
 }
 
@@ -65,41 +72,48 @@ pub enum CheckKind {
 /// An end-to-end readiness or liveness probe of a config generation: each node connects to a port of the app and sends
 /// a test request through the app's routes to its targets. Unlike a health check (`check`), which tests a single
 /// target, it tests what a client would get.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Probe {
+    /// Name in events and metrics.
+    #[setting(always_written, required, example = r#""cart""#)]
     pub name: String,
+    /// Must pass before the app serves; or "liveness": checked while it serves.
     pub kind: ProbeKind,
-    #[serde(rename = "type")]
+    /// Kind of request.
+    #[setting(key = "type", or = r#""tcp", "grpc", "command""#)]
     pub ask: ProbeType,
-    /// Port of the app that a readiness or liveness probe connects to; `None` = the first port with a suitable
-    /// protocol.
+    /// Port of the app; default: the first with a matching protocol.
+    #[setting(example = "8080")]
     pub port: Option<u16>,
-    /// Request path of an app's HTTP readiness or liveness probe.
+    /// Path to request, for http.
+    #[setting(default = "/".into())]
     pub path: String,
-    /// `Host` header of an app's HTTP readiness or liveness probe.
+    /// `Host` header, for http.
+    #[setting(example = r#""shop.example.com""#)]
     pub host: Option<String>,
-    /// HTTP status codes that pass the probe, as inclusive ranges, written as `"200-399"` or `204`.
-    #[serde(deserialize_with = "units::statuses")]
+    /// Status codes that pass, for http.
+    #[setting(default = vec![(200, 399)])]
     pub expect: Vec<(u16, u16)>,
-    /// Text that a `tcp` probe sends after it connects.
+    /// Text to send first, for tcp.
     pub send: String,
-    /// Text that the response to a probe must contain. Empty: any response passes.
+    /// Text that the response must contain.
     pub body: String,
-    /// Service name that a gRPC probe checks with `grpc.health.v1`. Empty: the server as a whole.
+    /// Service name to check, for grpc; empty = the whole server.
     pub service: String,
-    /// The command that a readiness or liveness probe runs: a program in the directory set by `[probes] commands` in
-    /// the node's config file, followed by its arguments.
+    /// A program in the node's `[probes]` commands directory, with arguments.
+    #[setting(example = r#"["smoke", "--fast"]"#)]
     pub command: Vec<String>,
-    /// Interval between two runs of a readiness or liveness probe.
-    #[serde(deserialize_with = "units::duration")]
+    /// Time between two probes.
+    #[setting(default = secs(5), range = millis(10)..=secs(3600))]
     pub interval: Duration,
-    /// Timeout for one run of a readiness or liveness probe.
-    #[serde(deserialize_with = "units::duration")]
+    /// Timeout of one probe.
+    #[setting(default = secs(2), range = millis(1)..=secs(3600))]
     pub timeout: Duration,
-    /// Number of consecutive successes after which the probe counts as passing.
+    /// Consecutive successes after which the probe passes.
+    #[setting(default = 1, range = 1..=100)]
     pub rise: u32,
-    /// Number of consecutive failures after which an app's readiness or liveness probe counts as failing.
+    /// Consecutive failures after which the probe fails.
+    #[setting(default = 3, range = 1..=100)]
     pub fall: u32,
 }
 
@@ -125,49 +139,6 @@ pub enum ProbeType {
     Tcp,
     Grpc,
     Command,
-}
-
-impl Default for Check {
-    fn default() -> Self {
-        Self {
-            kind: CheckKind::Auto,
-            path: "/".to_owned(),
-            host: None,
-            port: None,
-            interval: Duration::from_secs(5),
-            timeout: Duration::from_secs(2),
-            rise: 2,
-            fall: 3,
-            expect: vec![(200, 399)],
-            service: String::new(),
-            close_sessions: false,
-            send: String::new(),
-            headers: BTreeMap::new(),
-            body: String::new(),
-        }
-    }
-}
-
-impl Default for Probe {
-    fn default() -> Self {
-        Self {
-            name: String::new(),
-            kind: ProbeKind::Readiness,
-            ask: ProbeType::Http,
-            port: None,
-            path: "/".to_owned(),
-            host: None,
-            expect: vec![(200, 399)],
-            send: String::new(),
-            body: String::new(),
-            service: String::new(),
-            command: Vec::new(),
-            interval: Duration::from_secs(5),
-            timeout: Duration::from_secs(2),
-            rise: 1,
-            fall: 3,
-        }
-    }
 }
 
 impl Check {

@@ -2,38 +2,26 @@
 
 use std::time::Duration;
 
-use serde::Deserialize;
-
-use crate::units;
+use crate::table::{OFF, Table, days, secs, texts};
 
 /// The CORS policy of an app or a route. The proxy responds to preflight requests itself.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Cors {
-    /// Allowed origins: `https://app.example`, `https://*.example` for every name below a domain, or `*` for all.
+    /// Allowed origins; "*" = all, but not with credentials.
+    #[setting(always_written, required, example = r#"["https://*.shop.example"]"#)]
     pub origins: Vec<String>,
-    /// HTTP methods that the CORS policy allows in preflight requests.
+    /// Allowed methods.
+    #[setting(default = texts(["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]))]
     pub methods: Vec<String>,
-    /// Request headers that the CORS policy allows in preflight requests; empty = any.
+    /// Allowed request headers; default: any.
+    #[setting(example = r#"["authorization"]"#)]
     pub headers: Vec<String>,
-    /// Response headers that the CORS policy lets browser scripts read, besides the CORS-safelisted ones.
+    /// Response headers that scripts may read.
+    #[setting(example = r#"["etag"]"#)]
     pub expose: Vec<String>,
-    /// Whether the CORS policy lets browser scripts read the responses to requests with cookies or other credentials.
+    /// `true`: allow requests with cookies or other credentials.
     pub credentials: bool,
-    /// How long a browser may cache the response to a preflight request.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long browsers may cache the response to a preflight request.
+    #[setting(default = secs(600), range = OFF..=days(1))]
     pub max_age: Duration,
-}
-
-impl Default for Cors {
-    fn default() -> Self {
-        Self {
-            origins: Vec::new(),
-            methods: ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"].map(str::to_owned).to_vec(),
-            headers: Vec::new(),
-            expose: Vec::new(),
-            credentials: false,
-            max_age: Duration::from_secs(600),
-        }
-    }
 }

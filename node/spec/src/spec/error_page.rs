@@ -1,36 +1,24 @@
 //! Custom error pages.
 
-use serde::Deserialize;
-
-use crate::units;
+use crate::table::Table;
 
 /// A custom error page, which replaces the proxy's default error body. It is never sent to gRPC clients.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct ErrorPage {
-    /// HTTP status codes that the custom error page applies to, as inclusive ranges, written as `"500-599"` or `404`.
-    /// If several pages match a code, the first one is used.
-    #[serde(deserialize_with = "units::statuses")]
+    /// Status codes; the first matching page is used.
+    #[setting(default = vec![(400, 599)])]
     pub status: Vec<(u16, u16)>,
-    /// Media type of the custom error page.
-    #[serde(rename = "type")]
+    /// Content type of the page.
+    #[setting(key = "type", default = "text/html; charset=utf-8".into())]
     pub media_type: String,
+    /// Content of the page.
+    #[setting(example = r#""<h1>Back soon</h1>""#)]
     pub body: String,
-    /// File with the body of the error page, relative to the spec file. Only in spec files: parsing loads its contents
-    /// into `body`.
+    /// Instead of body, a file in the spec's directory or below it; read when the spec is applied.
+    ///
+    /// Only in spec files: parsing loads it into `body`.
+    #[setting(example = r#""sorry.html""#)]
     pub file: Option<String>,
-    /// Whether the error page also replaces the body of responses from targets that have a matching status code.
+    /// `true`: also replace responses from targets that have such a status.
     pub targets: bool,
-}
-
-impl Default for ErrorPage {
-    fn default() -> Self {
-        Self {
-            status: vec![(400, 599)],
-            media_type: "text/html; charset=utf-8".to_owned(),
-            body: String::new(),
-            file: None,
-            targets: false,
-        }
-    }
 }

@@ -4,29 +4,40 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ModuleDigest, units};
+use crate::{
+    ModuleDigest,
+    table::{Table, millis, secs},
+};
 
 /// A WebAssembly filter that uses the proxy-wasm ABI, like Envoy's Wasm filters.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Filter {
-    /// Name of the WebAssembly filter in logs and metrics, unique within the app.
+    /// Name in logs and metrics.
+    #[setting(always_written, required, example = r#""guard""#)]
     pub name: String,
+    /// A file in the spec's directory or below it, or `sha256:…` for an uploaded module.
+    #[setting(default = Wasm::File(String::new()), always_written, required, example = r#""guard.wasm""#)]
     pub wasm: Wasm,
-    /// The proxy-wasm plugin configuration that is passed to the WebAssembly module, which defines its format.
+    /// Plugin configuration passed to the filter.
     pub config: String,
-    /// The proxy-wasm root ID, which selects one of the plugins in the WebAssembly module, like Envoy's `root_id`.
+    /// Root id under which a C++ or AssemblyScript plugin is registered.
     pub root_id: String,
-    /// The proxy-wasm VM configuration that is passed to the WebAssembly module.
+    /// VM configuration passed to the filter.
     pub vm_config: String,
+    /// `"open"`: requests bypass the filter when it fails; closed: they get a 500.
     pub fail: FilterFailure,
-    /// Timeout for one call into the WebAssembly module.
-    #[serde(deserialize_with = "units::duration")]
+    /// Timeout of one call into the filter.
+    ///
+    /// The call blocks its worker thread.
+    #[setting(default = millis(100), range = millis(1)..=secs(2))]
     pub timeout: Duration,
-    /// Maximum memory of the WebAssembly module per worker, in bytes.
-    #[serde(deserialize_with = "units::size")]
+    /// Memory limit per worker.
+    ///
+    /// The range is from one WebAssembly page to the whole address space.
+    #[setting(default = 64 << 20, range = 64 << 10..=4 << 30)]
     pub max_memory: u64,
-    /// Whether the WebAssembly filter applies to the whole app. Otherwise it applies only to the routes that list it.
+    /// `false`: only for the routes that list it in their filter.
+    #[setting(default = true)]
     pub enabled: bool,
 }
 
@@ -49,22 +60,6 @@ pub enum FilterFailure {
     Closed,
     /// Fail open: if the WebAssembly filter fails, the request continues without it.
     Open,
-}
-
-impl Default for Filter {
-    fn default() -> Self {
-        Self {
-            name: String::new(),
-            wasm: Wasm::File(String::new()),
-            config: String::new(),
-            root_id: String::new(),
-            vm_config: String::new(),
-            fail: FilterFailure::Closed,
-            timeout: Duration::from_millis(100),
-            max_memory: 64 << 20,
-            enabled: true,
-        }
-    }
 }
 
 impl Filter {

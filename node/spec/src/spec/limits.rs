@@ -4,46 +4,54 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{AppSpec, serde_impls::LimitsTable, units};
+use crate::{
+    AppSpec,
+    serde_impls::{as_one_list, first_and_rest},
+    table::{OFF, Table, days, millis, secs},
+};
 
 /// Timeouts of an app; zero = off.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[table(route = RouteTimeouts)]
 pub struct Timeouts {
-    /// Timeout for connecting to an upstream target, in total over all attempts of one session or request.
-    #[serde(deserialize_with = "units::duration")]
+    /// Connecting to a target, across all attempts.
+    ///
+    /// It cannot be off, because an attempt could then hold its session forever.
+    #[setting(default = secs(2), range = millis(1)..=secs(300), on = HttpOrTcp, route)]
     pub connect: Duration,
-    /// How long a TLS handshake with a client may take.
-    #[serde(deserialize_with = "units::duration")]
+    /// TLS handshake with a client.
+    #[setting(default = secs(5), range = millis(1)..=secs(300), on = HttpOrTcp)]
     pub tls_handshake: Duration,
-    /// How long a client may take to send a request head, from its first byte to its last.
-    #[serde(deserialize_with = "units::duration")]
+    /// From the first byte of a request to the end of its headers.
+    #[setting(default = secs(10), range = OFF..=days(30), on = Http)]
     pub request_header: Duration,
-    /// How long a client may pause while it sends a request body.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum pause within a request body.
+    #[setting(default = secs(30), range = OFF..=days(30), on = Http, route)]
     pub request_body: Duration,
-    /// How long a target may take to send its response head after it got the request. The default is long, so that no
-    /// long poll ends with an unexpected 504.
-    #[serde(deserialize_with = "units::duration")]
+    /// Wait for the response headers; the default allows long polling, so lower it if the app always responds quickly.
+    ///
+    /// The default is 1 ms above `1h`, so that a written `1h` is stored. In version 0.1 a missing value meant 30 s, so
+    /// a change to `1h` made a new generation there, and must do so on every node that replays the log.
+    #[setting(default = millis(3_600_001), range = OFF..=days(30), on = Http, route)]
+    #[setting(shown_default = r#""1h""#)]
     pub response_header: Duration,
-    /// How long a whole request may take, from its head to the last byte of its response.
-    #[serde(deserialize_with = "units::duration")]
+    /// From the request headers to the end of the response.
+    #[setting(range = OFF..=days(30), on = Http, route)]
     pub request: Duration,
-    /// How long a keep-alive connection may wait for its next request.
-    #[serde(deserialize_with = "units::duration")]
+    /// Idle time of an HTTP connection between requests.
+    #[setting(default = secs(60), range = OFF..=days(30), on = Http)]
     pub idle: Duration,
-    /// How long a response may pause once it has begun: server-sent events, gRPC streams, long downloads.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum pause within a response: server-sent events, gRPC streams, downloads.
+    #[setting(default = secs(3600), range = OFF..=days(30), on = Http, route)]
     pub stream_idle: Duration,
-    /// How long a TCP session may stay open while no data moves in either direction.
-    #[serde(deserialize_with = "units::duration")]
+    /// Idle time of a TCP session.
+    #[setting(default = secs(600), range = OFF..=days(30), on = Tcp)]
     pub tcp_idle: Duration,
-    /// How long a UDP session may stay open without a datagram in either direction. It is also the response timeout for
-    /// targets if the listener expects a fixed number of responses per datagram (`answers`).
-    #[serde(deserialize_with = "units::duration")]
+    /// Idle time of a UDP session, and wait for an expected response from a target.
+    #[setting(default = secs(60), range = OFF..=days(30), on = Udp)]
     pub udp_idle: Duration,
-    /// How long an upgraded connection (WebSocket) may stay open while no data moves in either direction.
-    #[serde(deserialize_with = "units::duration")]
+    /// Idle time of a WebSocket or other upgraded connection.
+    #[setting(default = secs(3600), range = OFF..=days(30), on = Http, route)]
     pub tunnel: Duration,
 }
 
@@ -57,45 +65,63 @@ pub enum LimitScope {
 }
 
 /// Size, concurrency and rate limits of an app; 0 = no limit.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(from = "LimitsTable")]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[table(route = RouteLimits, pool = PoolLimits)]
 pub struct Limits {
-    /// Whether the app's limits on in-flight requests (`max_in_flight`), concurrency per target address (`target_hard`)
-    /// and connections per client address (`max_connections_per_ip`) apply per node or to the whole fleet.
+    /// `"fleet"`: max_in_flight, target_hard and max_connections_per_ip apply to all nodes together; the others are
+    /// always per node.
+    #[setting(on = All, pool)]
     pub scope: LimitScope,
-    /// Maximum number of open client connections to the app.
+    /// Open client connections of the app.
+    #[setting(on = All)]
     pub max_connections: u32,
-    /// Largest number of open connections of the app from one client address.
+    /// Open connections from one client address.
+    #[setting(on = All)]
     pub max_connections_per_ip: u32,
-    /// Largest size of a request head, in bytes: request line and headers together.
+    /// Request line and headers together; HTTP/2 and 3 also have the node's h2_header_list_bytes.
+    ///
+    /// The HTTP/1 parser needs space for a request line and some headers.
+    #[setting(default = 64 * 1024, range = 8 << 10..=1 << 20, on = Http)]
     pub max_header_size: u64,
-    /// Largest size of a request line, in bytes; 16 KiB at most.
+    /// Method, URL and version; 16KiB at most.
+    ///
+    /// The HTTP parser does not support longer lines.
+    #[setting(default = 16 * 1024, range = 1 << 10..=16 << 10, on = Http)]
     pub max_request_line: u64,
-    /// Largest number of headers in a request; 100 at most.
+    /// Number of request headers; 100 at most.
+    #[setting(default = 100, range = 1..=100, on = Http)]
     pub max_header_fields: u32,
-    /// Number of requests after which a client connection is closed gracefully. The default, 10,000, applies to HTTP/1
-    /// only, and any other value to all versions.
+    /// On one client connection; the default applies to HTTP/1 only, other values to HTTP/2 and HTTP/3 too.
+    #[setting(default = 10_000, on = Http)]
     pub max_requests_per_connection: u32,
-    /// Largest size of a request body, in bytes.
+    /// Maximum size of a request body; a larger one gets a 413.
+    #[setting(only_on = Http)]
+    #[setting(instead = "a TCP or UDP port cannot enforce it: listen on \"http:PORT\", or remove it", route)]
     pub max_body_size: u64,
-    /// Whether request bodies are received completely before a target is picked. Requires `max_body_size`.
+    /// `true`: receive the whole body before a target is picked; needs a max_body_size up to 64MiB.
+    #[setting(only_on = Http, route)]
     pub buffer_requests: bool,
-    /// Maximum number of HTTP requests in flight, summed over all targets. Further requests wait.
+    /// Concurrent HTTP requests; further ones are queued.
+    #[setting(only_on = Http)]
+    #[setting(instead = "write `limits.max_connections` to limit the sessions of a TCP or UDP port")]
     pub max_in_flight: u32,
-    /// Maximum number of requests and sessions that may be queued because a concurrency limit is reached; further ones
-    /// are rejected.
+    /// Maximum number of queued requests and sessions.
+    #[setting(default = 1000, on = HttpOrTcp)]
     pub max_pending: u32,
-    /// How long a request or session may stay queued because a concurrency limit is reached; zero = it is not queued.
+    /// Maximum time in the queue; 0 = no queue.
+    #[setting(default = secs(2), range = OFF..=secs(300), on = HttpOrTcp)]
     pub pending_timeout: Duration,
-    /// Soft limit on the requests and sessions in flight per target address. Once it is reached, other addresses are
-    /// preferred.
+    /// Concurrent requests and sessions per target address at which other addresses are preferred.
+    #[setting(on = All, pool)]
     pub target_soft: u32,
-    /// Hard limit on the requests and sessions in flight per target address. When every address has reached it, further
-    /// ones are queued.
+    /// Maximum concurrent requests and sessions per target address; further ones are queued.
+    #[setting(on = All, pool)]
     pub target_hard: u32,
-    /// Rate limit per client; `None` = off.
+    /// Rate limit: one table or a list; excess requests get a 429; off without this table.
+    #[setting(table, route, read = first_and_rest, write = as_one_list)]
     pub rate: Option<Rate>,
     /// The second and further rate limits, if the app spec's `rate` field lists several. All of them apply.
+    #[setting(rest)]
     pub other_rates: Vec<Rate>,
 }
 
@@ -121,30 +147,34 @@ impl AppSpec {
 }
 
 /// A request rate limit per client. Requests above the limit get a 429 response.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Rate {
-    /// The key that identifies a client for rate limiting.
-    pub key: RateKey,
-    /// Number of requests that the rate limit allows each client per second, or per period if `per` configures a
-    /// different one.
+    /// Requests allowed per client in each period.
+    #[setting(default = 100, always_written, range = 1..=1_000_000, on = All)]
     pub per_second: u32,
-    /// The period over which the rate limit allows its configured number of requests (`per_second`).
-    #[serde(deserialize_with = "units::duration")]
+    /// Length of the period.
+    #[setting(default = secs(1), range = secs(1)..=secs(3600), on = All)]
     pub per: Duration,
-    /// Burst size of the rate limit: the number of requests that a client may send at once after a pause; 0 = the same
-    /// as the sustained rate, `per_second`.
+    /// What identifies a client.
+    #[setting(on = All, or = r#""route", "header:NAME""#)]
+    pub key: RateKey,
+    /// Requests allowed in a burst; 0 = same as per_second.
+    #[setting(range = 0..=1_000_000, on = All)]
     pub burst: u32,
-    /// Maximum number of keys that the rate limiter tracks, so that untrusted clients cannot exhaust memory.
+    /// Maximum number of clients that are tracked.
+    #[setting(default = 65_536, range = 1..=10_000_000, on = All)]
     pub max_keys: u32,
-    /// Whether the rate limit applies per node or to the whole fleet.
+    /// `"fleet"`: the limit applies to all nodes together.
+    #[setting(on = All)]
     pub scope: LimitScope,
-    /// Whether responses carry the `RateLimit` and `RateLimit-Policy` headers.
+    /// `true`: responses carry RateLimit and RateLimit-Policy headers.
+    #[setting(on = Http)]
     pub headers: bool,
-    /// Whether requests above the rate limit are only counted and logged, instead of rejected.
+    /// `true`: excess requests are counted and logged, but not rejected.
+    #[setting(on = All)]
     pub dry_run: bool,
-    /// How long a client address that exceeds the rate limit is banned from the app; zero = it is not banned.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long a client address that exceeds the limit is banned from the app; 0s = not at all.
+    #[setting(range = OFF..=days(30), on = All)]
     pub ban_for: Duration,
 }
 
@@ -157,64 +187,4 @@ pub enum RateKey {
     Route,
     /// The rate limit key is the value of a request header, written as `"header:NAME"`.
     Header(String),
-}
-
-impl Default for Timeouts {
-    fn default() -> Self {
-        Self {
-            connect: Duration::from_secs(2),
-            tls_handshake: Duration::from_secs(5),
-            request_header: Duration::from_secs(10),
-            request_body: Duration::from_secs(30),
-            // One millisecond more than `1h`, so that a written `1h` differs from the default and stays in the log. In
-            // version 0.1 a missing value meant 30 s, so there a change to `1h` made a new generation. A node for which
-            // `1h` is the same as a missing value would see no change in the log where older nodes made a generation.
-            response_header: Duration::from_millis(3_600_001),
-            request: Duration::ZERO,
-            idle: Duration::from_secs(60),
-            stream_idle: Duration::from_secs(3600),
-            tcp_idle: Duration::from_secs(600),
-            udp_idle: Duration::from_secs(60),
-            tunnel: Duration::from_secs(3600),
-        }
-    }
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Self {
-            scope: LimitScope::Node,
-            max_connections: 0,
-            max_connections_per_ip: 0,
-            max_header_size: 64 * 1024,
-            max_request_line: 16 * 1024,
-            max_header_fields: 100,
-            max_requests_per_connection: 10_000,
-            max_body_size: 0,
-            buffer_requests: false,
-            max_in_flight: 0,
-            max_pending: 1000,
-            pending_timeout: Duration::from_secs(2),
-            target_soft: 0,
-            target_hard: 0,
-            rate: None,
-            other_rates: Vec::new(),
-        }
-    }
-}
-
-impl Default for Rate {
-    fn default() -> Self {
-        Self {
-            key: RateKey::ClientIp,
-            per_second: 100,
-            per: Duration::from_secs(1),
-            burst: 0,
-            max_keys: 65_536,
-            scope: LimitScope::Node,
-            headers: false,
-            dry_run: false,
-            ban_for: Duration::ZERO,
-        }
-    }
 }

@@ -8,107 +8,109 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::{RedirectHttps, TcpKeepalive, serde_impls, units};
+use crate::{
+    RedirectHttps, TcpKeepalive,
+    serde_impls::{one_or_list, one_or_many},
+    table::{OFF, Table, days, texts},
+};
 
 /// A port that the app listens on, written as `9000` (tcp), `"http:8080"`, `"udp:53"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(remote = "Self", deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[table(short_form)]
 pub struct Listen {
-    /// Port number to listen on. `0`: the cluster assigns one from the node's port pool.
+    /// 0 = the cluster picks a port from the node's pool.
+    #[setting(no_default, example = "8080")]
     pub port: u16,
-    /// Address to listen on; `::` accepts both IPv4 and IPv6.
-    #[serde(default = "any_address", deserialize_with = "units::address")]
+    /// All addresses of the node, IPv4 and IPv6.
+    #[setting(default = Ipv6Addr::UNSPECIFIED.into())]
     pub address: IpAddr,
-    /// Protocol that clients use on the port.
-    #[serde(default)]
+    /// Protocol that clients use.
+    #[setting(or = r#""http", "udp""#)]
     pub protocol: Protocol,
-    /// TLS termination settings of the listener, written as `"https:443"` or a table. `None`: connections are not
-    /// decrypted.
-    #[serde(default)]
+    /// The node terminates TLS.
+    #[setting(table)]
     pub tls: Option<Tls>,
-    /// Whether client connections on this port begin with a PROXY protocol header.
-    #[serde(default)]
+    /// PROXY headers from trusted_proxies.
+    #[setting(or = r#""accept", "require""#)]
     pub proxy_protocol: ProxyMode,
-    /// Load balancers that are trusted to report the client address in a PROXY header, `X-Forwarded-…` or `Forwarded`.
-    #[serde(default, deserialize_with = "units::networks")]
+    /// Load balancers whose PROXY headers and X-Forwarded-… are trusted.
+    #[setting(example = r#"["10.0.0.0/8"]"#)]
     pub trusted_proxies: Vec<IpNet>,
-    /// Host names that the app serves on the port. Other apps may share the port with other names. If the list is
-    /// empty, the app serves the hosts of its routes or all other hosts; see [`crate::claims`]. On HTTP ports a name
-    /// may have a path prefix, as in `shop.example/api`.
-    #[serde(default)]
-    pub hosts: Vec<String>,
-    /// Largest number of open connections on the port, per node; 0 = no limit.
-    #[serde(default)]
-    pub max_connections: u32,
-    /// Whether requests are redirected to the same URL over HTTPS instead of being served.
-    #[serde(default)]
-    pub redirect_https: RedirectHttps,
-    /// Number of response datagrams that a UDP listener expects from the target for each client datagram. Each datagram
-    /// is then a separate request. 0 = unknown: all datagrams of a client belong to one session.
+    /// Host names of this app; other apps can share the port with other names, or a name by path:
+    /// "shop.example.com/api".
     ///
-    /// In spec files this setting is named `responses`. Its name in earlier releases, `answers`, is accepted too, and
-    /// is used when a spec is serialised.
-    #[serde(default, alias = "responses")]
+    /// Without any, the app serves the hosts of its routes or all other hosts; see [`crate::claims`].
+    #[setting(example = r#"["shop.example.com"]"#)]
+    pub hosts: Vec<String>,
+    /// Open connections per node; 0 = no limit.
+    pub max_connections: u32,
+    /// Responses expected per client datagram, for udp; 0 = one session per client.
+    #[setting(alias = "responses")]
+    #[setting(note = "answers = N is the former name of `responses`, and the one that `app get` prints.")]
     pub answers: u32,
-    /// The upstream pool for the sessions of a TCP or UDP port; `None` = the default pool, formed by the app's
-    /// `targets`.
-    #[serde(default)]
-    pub pool: Option<String>,
-    /// Socket options for the port's listening sockets.
-    #[serde(default)]
+    /// Changes apply to new connections, without closing the port.
+    #[setting(table)]
     pub socket: SocketOptions,
+    /// Redirect requests to HTTPS on that port, before authentication.
+    #[setting(or = "true, 443")]
+    pub redirect_https: RedirectHttps,
+    /// Pool for the sessions of a tcp or udp port; default: the app's targets.
+    #[setting(example = r#""canary""#)]
+    pub pool: Option<String>,
 }
 
 /// Options of a port's listening sockets, which accepted connections inherit. Changes are applied without reopening the
 /// sockets, and affect connections accepted from then on.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct SocketOptions {
-    /// Length of the queue of connections waiting to be accepted, per worker; the kernel caps it at
-    /// `net.core.somaxconn`.
+    /// Connections waiting to be accepted, per worker.
+    ///
+    /// The kernel caps it at `net.core.somaxconn`.
+    #[setting(default = 4096, range = 1..=1 << 20)]
     pub backlog: u32,
-    /// Whether small writes are sent at once (`TCP_NODELAY`).
+    /// Send small writes immediately (TCP_NODELAY).
+    #[setting(default = true)]
     pub nodelay: bool,
-    /// TCP keepalive probes; `None` = off.
+    /// Off without this table.
+    #[setting(table)]
     pub keepalive: Option<TcpKeepalive>,
-    /// How long sent data may stay unacknowledged before the connection is closed; zero = the kernel's default.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long sent data may stay unacknowledged; 0 = kernel default, also for the buffer sizes.
+    #[setting(range = OFF..=days(1))]
     pub user_timeout: Duration,
-    /// Size of the socket's receive buffer, in bytes; 0 = the kernel's default.
-    #[serde(deserialize_with = "units::size")]
+    /// Size of the kernel's receive buffer; for udp, 0 = up to 4 MiB.
     pub receive_buffer: u64,
-    /// Size of the socket's send buffer, in bytes; 0 = the kernel's default.
-    #[serde(deserialize_with = "units::size")]
+    /// Size of the kernel's send buffer.
     pub send_buffer: u64,
 }
 
 /// TLS termination settings of a listener.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Tls {
-    /// Certificates to select from by SNI. The first one is the default for clients whose SNI matches none. Empty: all
-    /// certificates in the node's certificate directory.
-    #[serde(deserialize_with = "serde_impls::one_or_many")]
+    /// Name in the node's directory, { cert, key } or a list; default: all.
+    ///
+    /// They are selected by SNI, and the first one is the default.
+    #[setting(read = one_or_many, write = one_or_list, example = r#""shop""#)]
     pub certificate: Vec<Certificate>,
-    /// Oldest version of TLS that clients may use.
+    /// `"1.3"`: clients must use TLS 1.3.
     pub min_version: TlsVersion,
-    /// Application protocols (ALPN) offered to clients, in order of preference. The default list applies only to HTTP
-    /// listeners; a TCP listener offers none unless the spec sets some.
+    /// ALPN protocols to offer, the preferred one first; a TCP port offers none unless this is set.
+    #[setting(default = texts(["h2", "http/1.1"]))]
     pub alpn: Vec<String>,
-    /// CA bundle that client certificates must chain to (mTLS): a file on the node, or a name in its certificate
-    /// directory. `None`: clients need no certificate.
+    /// CA that must have issued client certificates (mTLS).
+    ///
+    /// It is a file on the node, a name in its certificate directory, or a secret.
+    #[setting(example = r#""staff""#)]
     pub client_ca: Option<String>,
-    /// Whether a client certificate is required or optional when `client_ca` is set.
+    /// `"optional"`: clients may also connect without a certificate.
     pub client_auth: ClientAuth,
-    /// Certificate revocation lists for mTLS client certificates: a file on the node, a name in the node's certificate
-    /// directory, or a secret.
+    /// Certificate revocation lists; clients with a revoked certificate are rejected.
+    #[setting(example = r#""secret:staff-crl""#)]
     pub client_crl: Option<String>,
-    /// Whether the port also serves HTTP/3 over UDP, and advertises it to TCP clients with `Alt-Svc`.
+    /// `true`: also serve HTTP/3, over UDP on the same port; load balancers must forward it.
     pub http3: bool,
-    /// Whether the fleet obtains and renews a certificate for each of the port's `hosts` through ACME.
+    /// `true`: order a certificate for each host through ACME, see `[acme]`.
     pub acme: bool,
-    /// Whether the fleet's internal CA issues a certificate for each of the port's `hosts`. Clients must trust that CA,
-    /// whose certificate `flotilla cert ca` prints.
+    /// `true`: issue certificates from the fleet's internal CA, which `flotilla cert ca` prints.
     pub internal: bool,
 }
 
@@ -173,27 +175,9 @@ pub enum Protocol {
     Udp,
 }
 
-/// Returns the default listen address `::`, which also accepts IPv4 clients.
-fn any_address() -> IpAddr {
-    IpAddr::V6(Ipv6Addr::UNSPECIFIED)
-}
-
 impl Default for Listen {
     fn default() -> Self {
-        Self {
-            port: 0,
-            address: any_address(),
-            protocol: Protocol::Tcp,
-            tls: None,
-            proxy_protocol: ProxyMode::Off,
-            trusted_proxies: Vec::new(),
-            hosts: Vec::new(),
-            answers: 0,
-            pool: None,
-            socket: SocketOptions::default(),
-            max_connections: 0,
-            redirect_https: RedirectHttps::Off,
-        }
+        Self::with_defaults(0)
     }
 }
 
@@ -201,34 +185,5 @@ impl Listen {
     /// Whether HTTP/3 is enabled, so that the listener binds both the TCP and the UDP port.
     pub fn has_http3(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.http3)
-    }
-}
-
-impl Default for Tls {
-    fn default() -> Self {
-        Self {
-            certificate: Vec::new(),
-            min_version: TlsVersion::V12,
-            alpn: vec!["h2".to_owned(), "http/1.1".to_owned()],
-            client_ca: None,
-            client_auth: ClientAuth::Require,
-            client_crl: None,
-            http3: false,
-            acme: false,
-            internal: false,
-        }
-    }
-}
-
-impl Default for SocketOptions {
-    fn default() -> Self {
-        Self {
-            backlog: 4096,
-            nodelay: true,
-            keepalive: None,
-            user_timeout: Duration::ZERO,
-            receive_buffer: 0,
-            send_buffer: 0,
-        }
     }
 }

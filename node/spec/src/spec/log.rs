@@ -2,20 +2,31 @@
 
 use serde::Deserialize;
 
+use crate::table::Table;
+
 /// Access log: a line for each HTTP request, and one at the end of each TCP session.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Table)]
 pub struct Log {
+    /// Format of the lines.
+    #[setting(on = All, or = r#""logfmt", "common", "combined""#)]
     pub format: LogFormat,
-    /// Destination of the access log.
+    /// Destination.
+    #[setting(on = All)]
+    #[setting(
+        or = r#""journal", "none", "file:NAME", "syslog:udp:HOST:514", "syslog:tcp:HOST:601", "syslog:unix:/dev/log""#
+    )]
     pub output: LogOutput,
-    /// Fields to include in JSON and logfmt access log lines, in this order. Empty: all fields that have a value.
+    /// Fields of JSON and logfmt lines, in this order; default: all that have a value.
+    #[setting(on = All, example = r#"["time", "path", "status"]"#)]
     pub fields: Vec<LogField>,
-    /// Request headers to include in JSON and logfmt access log lines.
+    /// Request headers to log.
+    #[setting(on = Http, example = r#"["user-agent"]"#)]
     pub headers: Vec<String>,
-    /// Fraction of requests and sessions to log, from 0 to 1. Failed ones are always logged.
+    /// Fraction of requests and sessions to log; failed ones are always logged.
+    #[setting(default = 1.0, on = All)]
     pub sample: f64,
-    /// Whether request paths in the access log include the query string.
+    /// `false`: strip the query string from logged paths.
+    #[setting(default = true, on = Http)]
     pub query: bool,
 }
 
@@ -55,19 +66,6 @@ pub enum LogOutput {
 /// The name of a field in a JSON or logfmt access log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct LogField(&'static str);
-
-impl Default for Log {
-    fn default() -> Self {
-        Self {
-            format: LogFormat::Json,
-            output: LogOutput::Stdout,
-            fields: Vec::new(),
-            headers: Vec::new(),
-            sample: 1.0,
-            query: true,
-        }
-    }
-}
 
 impl LogField {
     /// The names of all access log fields.

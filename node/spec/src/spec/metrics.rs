@@ -2,10 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::table::Table;
+
 /// Settings of an app's metrics.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Metrics {
+    /// Also record request counts and durations per route or per target.
+    #[setting(or = r#""route", "target""#)]
     pub detail: MetricsDetail,
 }
 

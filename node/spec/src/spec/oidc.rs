@@ -2,39 +2,50 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde::Deserialize;
-
-use crate::{AppSpec, claim_name, find_placeholders, units};
+use crate::{
+    AppSpec, claim_name, find_placeholders,
+    table::{Table, secs, texts},
+};
 
 /// Single sign-on with OpenID Connect, for an app or a route. A route's table without `issuer` uses the app's client,
 /// and sets only `require` and `headers`.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Oidc {
-    /// The OpenID provider's issuer URL, below which its discovery document is found.
+    /// Issuer URL of the provider, exactly as in its discovery document.
+    #[setting(required, example = r#""https://id.example""#)]
     pub issuer: String,
+    /// Id of the client at the provider.
+    #[setting(required, example = r#""wiki""#)]
     pub client_id: String,
-    /// Where the OAuth client secret is stored: `secret:NAME`, or a file on each node.
+    /// A secret or a file on each node; changing it ends all sessions.
+    #[setting(required, example = r#""secret:wiki-oidc""#)]
     pub client_secret: String,
-    /// CA bundle to trust for HTTPS connections to the OpenID provider; `None` = the system's trust store.
+    /// Trusted CA for the provider; default: the system's CAs.
+    #[setting(example = r#""internal""#)]
     pub ca: Option<String>,
-    /// The OAuth scopes to request. `openid` is always requested.
+    /// Scopes to request; `openid` always is.
+    #[setting(default = texts(["openid", "profile", "email"]))]
     pub scopes: Vec<String>,
-    /// Additional query parameters of the authorization request, such as `prompt`.
+    /// More parameters of the authorization request.
+    #[setting(example = r#"{ prompt = "consent" }"#)]
     pub params: BTreeMap<String, String>,
-    /// The URL path below which the proxy serves the login, callback and logout endpoints.
+    /// The proxy serves login, callback, logout and backchannel-logout below this path.
+    #[setting(default = "/oauth2".into())]
     pub path: String,
-    /// The longest time from a login to the end of its session, however often the tokens are refreshed.
-    #[serde(deserialize_with = "units::duration")]
+    /// Time from a login to the end of its session.
+    #[setting(default = secs(12 * 3_600))]
     pub session_lifetime: Duration,
-    /// The URL path to which the browser returns after a logout; `None` leaves it on the provider's page.
+    /// Path to return to after a logout; default: the provider's page.
+    #[setting(example = r#""/""#)]
     pub logout_redirect: Option<String>,
-    /// Whether claims from the provider's UserInfo endpoint are added to those of the ID token.
+    /// `false`: read claims only from the ID token, not from UserInfo.
+    #[setting(default = true)]
     pub userinfo: bool,
-    /// Claims that a signed-in user must have, each mapped to its accepted values, of which one must match.
+    /// Each claim must have one of its values, or the request gets a 403.
+    #[setting(example = r#"{ groups = ["staff"] }"#)]
     pub require: BTreeMap<String, Vec<String>>,
-    /// Request headers that pass the signed-in user's identity to the upstream target, as a map from header name to
-    /// value template.
+    /// Request headers for the target; also {access_token} and {id_token}.
+    #[setting(example = r#"{ x-user = "{claim.email}" }"#)]
     pub headers: BTreeMap<String, String>,
 }
 
@@ -47,25 +58,6 @@ pub enum OidcHeaderPart {
     Claim(String),
     AccessToken,
     IdToken,
-}
-
-impl Default for Oidc {
-    fn default() -> Self {
-        Self {
-            issuer: String::new(),
-            client_id: String::new(),
-            client_secret: String::new(),
-            ca: None,
-            scopes: ["openid", "profile", "email"].map(str::to_owned).into(),
-            params: BTreeMap::new(),
-            path: "/oauth2".to_owned(),
-            session_lifetime: Duration::from_secs(12 * 3_600),
-            logout_redirect: None,
-            userinfo: true,
-            require: BTreeMap::new(),
-            headers: BTreeMap::new(),
-        }
-    }
 }
 
 impl Oidc {

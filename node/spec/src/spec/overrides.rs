@@ -2,14 +2,9 @@
 //!
 //! `timeouts`, `limits` and `upstream` are overridden field by field. Any other table replaces the app's table.
 
-use std::time::Duration;
-
-use serde::Deserialize;
-
 use crate::{
-    AppSpec, Balance, Breaker, Check, LimitScope, Outlier, Pool, Rate, Resolve, SendProxy, Target,
-    TcpKeepalive, Timeouts, UpstreamHost, UpstreamOptions, UpstreamProtocol, UpstreamTls,
-    port_sharing::DEFAULT_POOL, serde_impls, units,
+    AppSpec, Balance, Breaker, Check, Outlier, Pool, PoolLimits, Resolve, Target, UpstreamHost,
+    UpstreamOptions, port_sharing::DEFAULT_POOL,
 };
 
 /// A route's or pool's override of an optional app-level settings table. It is written as a table, or as `false` to
@@ -39,97 +34,6 @@ impl<T> Override<T> {
             Self::Inherit => Override::Inherit,
             Self::Off => Override::Off,
             Self::Set(own) => Override::Set(convert(own)),
-        }
-    }
-}
-
-/// The [`Timeouts`] that a route can override. The app's other timeouts start before a route is matched, or do not
-/// apply to requests.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RouteTimeouts {
-    #[serde(deserialize_with = "units::some_duration")]
-    pub connect: Option<Duration>,
-    #[serde(deserialize_with = "units::some_duration")]
-    pub request_body: Option<Duration>,
-    #[serde(deserialize_with = "units::some_duration")]
-    pub response_header: Option<Duration>,
-    #[serde(deserialize_with = "units::some_duration")]
-    pub request: Option<Duration>,
-    #[serde(deserialize_with = "units::some_duration")]
-    pub stream_idle: Option<Duration>,
-    #[serde(deserialize_with = "units::some_duration")]
-    pub tunnel: Option<Duration>,
-}
-
-impl RouteTimeouts {
-    /// Returns the timeouts in effect on the route, given those of the app.
-    pub fn resolve(&self, app: &Timeouts) -> Timeouts {
-        let Self { connect, request_body, response_header, request, stream_idle, tunnel } = *self;
-        Timeouts {
-            connect: connect.unwrap_or(app.connect),
-            request_body: request_body.unwrap_or(app.request_body),
-            response_header: response_header.unwrap_or(app.response_header),
-            request: request.unwrap_or(app.request),
-            stream_idle: stream_idle.unwrap_or(app.stream_idle),
-            tunnel: tunnel.unwrap_or(app.tunnel),
-            ..app.clone()
-        }
-    }
-}
-
-/// The request body size limit and the rate limits of one route, enforced per node.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct RouteLimits {
-    /// Largest size of a request body, in bytes; 0 = no limit. `None`: the app's limit applies.
-    #[serde(deserialize_with = "units::some_size")]
-    pub max_body_size: Option<u64>,
-    /// Whether the route's request bodies are received completely before a target is picked; `None` = the app's setting
-    /// applies.
-    pub buffer_requests: Option<bool>,
-    /// Rate limits of the route, which apply in addition to the app's, written as one table or a list.
-    #[serde(deserialize_with = "serde_impls::one_or_more")]
-    pub rate: Vec<Rate>,
-}
-
-/// A pool's overrides of the concurrency limits per target address; 0 = no limit, `None` = the app's limit.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct PoolLimits {
-    /// Whether the pool's hard concurrency limit per endpoint (`target_hard`) applies per node or to the whole fleet.
-    pub scope: Option<LimitScope>,
-    pub target_soft: Option<u32>,
-    pub target_hard: Option<u32>,
-}
-
-/// A pool's overrides of the app's upstream connection settings, [`UpstreamOptions`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct PoolUpstream {
-    pub max_idle: Option<u32>,
-    pub warm: Option<u32>,
-    #[serde(deserialize_with = "units::some_duration")]
-    pub idle_timeout: Option<Duration>,
-    pub tcp_keepalive: Option<TcpKeepalive>,
-    pub send_proxy: Option<SendProxy>,
-    pub protocol: Option<UpstreamProtocol>,
-    pub tls: Option<UpstreamTls>,
-    pub host: Option<UpstreamHost>,
-}
-
-impl PoolUpstream {
-    fn resolve(&self, app: &UpstreamOptions) -> UpstreamOptions {
-        let Self { max_idle, warm, idle_timeout, tcp_keepalive, send_proxy, protocol, tls, host } = self;
-        UpstreamOptions {
-            max_idle: max_idle.unwrap_or(app.max_idle),
-            warm: warm.unwrap_or(app.warm),
-            idle_timeout: idle_timeout.unwrap_or(app.idle_timeout),
-            tcp_keepalive: tcp_keepalive.as_ref().unwrap_or(&app.tcp_keepalive).clone(),
-            send_proxy: send_proxy.unwrap_or(app.send_proxy),
-            protocol: protocol.unwrap_or(app.protocol),
-            tls: tls.as_ref().or(app.tls.as_ref()).cloned(),
-            host: host.as_ref().unwrap_or(&app.host).clone(),
         }
     }
 }

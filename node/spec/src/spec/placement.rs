@@ -4,44 +4,48 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::units;
+use crate::table::{OFF, Table, days, secs};
 
 /// Placement rules of an app, which select the cluster nodes that run it.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Placement {
+    /// `3`: number of nodes.
     pub replicas: Replicas,
-    /// Regions whose nodes may run the app. Empty: any.
+    /// Regions whose nodes may run the app; default: any.
+    #[setting(example = r#"["fra"]"#)]
     pub regions: Vec<String>,
-    /// The failure domain that replicas are spread across.
+    /// `"node"`: replicas are spread over nodes instead of zones.
     pub spread: Spread,
-    /// Labels that a node must have to run the app.
+    /// Labels that a node must have.
+    #[setting(example = r#"disk = "ssd""#)]
     pub require: BTreeMap<String, String>,
-    /// Scales the number of replicas with the load, instead of using a fixed number; `None` = off.
+    /// Instead of replicas; set at least one of the target_… fields.
+    #[setting(table)]
     pub autoscale: Option<Autoscale>,
 }
 
 /// Autoscaling settings. If several target values are set, the one that requires the most replicas wins.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Autoscale {
-    /// Minimum number of replicas that autoscaling keeps for the app.
-    #[serde(default = "Autoscale::default_min")]
-    pub min: u32,
-    /// Maximum number of replicas that autoscaling may run for the app.
+    /// Maximum number of replicas.
+    #[setting(no_default, range = 1..=10_000, example = "10")]
     pub max: u32,
-    /// Autoscaling target: the number of open connections per replica of the app.
-    #[serde(default)]
+    /// Minimum number of replicas.
+    #[setting(default = 1, range = 1..=10_000)]
+    pub min: u32,
+    /// Open connections, per replica.
+    #[setting(range = 1..=1_000_000_000, example = "5000")]
     pub target_connections: Option<u32>,
-    /// Target rate of HTTP requests or new TCP connections per second, per replica.
-    #[serde(default)]
+    /// HTTP requests or new TCP connections, per replica.
+    #[setting(range = 1..=1_000_000_000, example = "2000")]
     pub target_requests_per_second: Option<u32>,
-    /// Target CPU utilization of the node's process in percent, averaged over the app's nodes.
-    #[serde(default)]
+    /// CPU usage of the node's process, averaged over the nodes of the app.
+    #[setting(range = 1..=100, example = "60")]
     pub target_cpu_percent: Option<u32>,
-    /// Minimum time between two autoscaling changes. Replicas are removed only after the load has been low for this
-    /// long.
-    #[serde(default = "Autoscale::default_cooldown", deserialize_with = "units::duration")]
+    /// Minimum time between two changes.
+    ///
+    /// Replicas are removed only after the load has been low for this long.
+    #[setting(default = secs(60), range = OFF..=days(30))]
     pub cooldown: Duration,
 }
 
@@ -60,14 +64,4 @@ pub enum Spread {
     #[default]
     Zone,
     Node,
-}
-
-impl Autoscale {
-    pub(crate) fn default_min() -> u32 {
-        1
-    }
-
-    pub(crate) fn default_cooldown() -> Duration {
-        Duration::from_secs(60)
-    }
 }

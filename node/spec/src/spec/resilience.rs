@@ -4,72 +4,79 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::units;
+use crate::table::{OFF, Table, days, millis, secs};
 
 /// Outlier detection: ejects targets that fail real sessions and requests. A failure is a connect error, a response
 /// timeout, a reset, or a 502, 503 or 504 response. Does not apply to targets with `check = "none"`.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Outlier {
-    /// Number of consecutive failures on one node after which a target is ejected; 0 = off.
+    /// Consecutive failures that eject a target; 0 = off.
+    #[setting(default = 5)]
     pub consecutive_failures: u32,
-    /// How long outlier detection ejects a target the first time. Each further consecutive ejection lasts longer, up to
-    /// five minutes.
-    #[serde(deserialize_with = "units::duration")]
+    /// Base ejection time; grows with each further ejection, up to five minutes.
+    #[setting(default = secs(30), range = millis(1)..=days(30))]
     pub ejection: Duration,
-    /// Largest percentage of a pool's endpoints that may be ejected at the same time. At least one always remains.
+    /// Percentage of a pool's targets that may be ejected at the same time.
+    #[setting(default = 50, range = 0..=100)]
     pub max_ejected: u32,
 }
 
 /// Circuit breaker settings: a target gets no traffic for a while after too many errors. Errors are every 5xx response
 /// and the failures that outlier detection ([`Outlier`]) counts.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Breaker {
-    /// Error percentage at which the circuit breaker opens, so that the upstream target gets no more traffic.
+    /// Error percentage that opens the breaker and stops traffic to a target.
+    #[setting(default = 50, range = 1..=100)]
     pub error_percent: u32,
-    /// Time window over which the circuit breaker counts errors.
-    #[serde(deserialize_with = "units::duration")]
+    /// Time over which errors are counted.
+    #[setting(default = secs(10), range = millis(100)..=secs(3600))]
     pub window: Duration,
-    /// Minimum number of requests in the circuit breaker's sliding window before the breaker can open.
+    /// Minimum number of requests in the window before the breaker can open.
+    #[setting(default = 20)]
     pub min_requests: u32,
-    /// How long the circuit breaker stays open before it lets a few trial requests through (half-open).
-    #[serde(deserialize_with = "units::duration")]
+    /// How long the breaker stays open before it allows a few trial requests.
+    #[setting(default = secs(5), range = millis(1)..=secs(3600))]
     pub open_for: Duration,
 }
 
 /// Retry policy for HTTP requests. A request is never retried once any part of a response was sent to the client, or
 /// once part of the request body was sent upstream.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Retry {
-    /// Maximum number of attempts per request, including the first; 1 = no retry.
+    /// Including the first; 1 = no retry.
+    #[setting(default = 1, range = 1..=10)]
     pub attempts: u32,
-    /// The kinds of upstream failure after which a request is retried.
+    /// Failures that are retried.
+    #[setting(default = vec![RetryOn::Connect, RetryOn::RefusedStream])]
+    #[setting(or = r#""reset", "timeout", "gateway_error", "server_error", 503"#)]
     pub on: Vec<RetryOn>,
-    /// How long each attempt may wait for a response head; zero = `timeouts.response_header`.
-    #[serde(deserialize_with = "units::duration")]
+    /// Timeout for the response headers of each attempt; 0s = timeouts.response_header.
+    #[setting(range = OFF..=days(30))]
     pub per_try_timeout: Duration,
-    /// The exponential backoff before each retry of a request.
+    /// Random delay before a retry.
+    #[setting(table)]
     pub backoff: Backoff,
-    /// The retry budget: the maximum percentage of the requests of the last ten seconds that may be retries. A few
-    /// retries are always allowed.
+    /// Retry budget, in percent of the requests of the last ten seconds.
+    ///
+    /// A few retries are always allowed.
+    #[setting(default = 20, range = 0..=100)]
     pub budget: u32,
-    /// HTTP methods whose requests may be retried even if an upstream target may already have processed them.
+    /// `"all"`: other methods too, if the request has no body.
     pub methods: RetryMethods,
-    /// Request hedging, which also sends a slow request to another target; `None` = off.
+    /// Request hedging: also send a slow request to another target; off without this table.
+    #[setting(table)]
     pub hedge: Option<Hedge>,
 }
 
 /// Hedging: a slow request is also sent to another target, within the retry budget, and the first response wins.
 /// Applies only to idempotent requests without a body.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Hedge {
-    /// How long to wait for a response head before sending each hedged request.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long to wait for response headers before hedging.
+    #[setting(default = millis(100), range = millis(1)..=days(30))]
     pub after: Duration,
-    /// Maximum number of hedged copies of a request, in addition to the original.
+    /// Maximum number of additional targets.
+    #[setting(default = 1, range = 1..=3)]
     pub max: u32,
 }
 
@@ -93,14 +100,13 @@ pub enum RetryOn {
 }
 
 /// Exponential backoff with jitter: a random delay up to a limit, which doubles with each retry.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Backoff {
-    /// Upper bound of the random backoff delay before the first retry of a request.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum delay before the first retry; doubles with each retry.
+    #[setting(default = millis(25), range = OFF..=secs(10))]
     pub base: Duration,
-    /// Upper bound of the delay before any retry.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum delay before any retry.
+    #[setting(default = millis(250), range = OFF..=secs(10))]
     pub max: Duration,
 }
 
@@ -113,49 +119,6 @@ pub enum RetryMethods {
     #[default]
     Idempotent,
     All,
-}
-
-impl Default for Outlier {
-    fn default() -> Self {
-        Self { consecutive_failures: 5, ejection: Duration::from_secs(30), max_ejected: 50 }
-    }
-}
-
-impl Default for Breaker {
-    fn default() -> Self {
-        Self {
-            error_percent: 50,
-            window: Duration::from_secs(10),
-            min_requests: 20,
-            open_for: Duration::from_secs(5),
-        }
-    }
-}
-
-impl Default for Retry {
-    fn default() -> Self {
-        Self {
-            attempts: 1,
-            on: vec![RetryOn::Connect, RetryOn::RefusedStream],
-            per_try_timeout: Duration::ZERO,
-            backoff: Backoff::default(),
-            budget: 20,
-            methods: RetryMethods::Idempotent,
-            hedge: None,
-        }
-    }
-}
-
-impl Default for Hedge {
-    fn default() -> Self {
-        Self { after: Duration::from_millis(100), max: 1 }
-    }
-}
-
-impl Default for Backoff {
-    fn default() -> Self {
-        Self { base: Duration::from_millis(25), max: Duration::from_millis(250) }
-    }
 }
 
 impl RetryOn {

@@ -4,46 +4,54 @@ use std::time::Duration;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::units;
+use crate::table::{OFF, Table, days, millis, secs};
 
 /// How a new generation of an app is rolled out.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Rollout {
+    /// Order in which nodes shift.
+    #[setting(or = r#""canary", "blue_green", "all_at_once""#)]
     pub strategy: RolloutStrategy,
-    /// How many nodes a rollout switches to the new config generation at the same time. Holds a plain node count, or
-    /// any other [`MaxParallel`] setting encoded as an integer with `into()`; [`Rollout::parallelism`] decodes it.
-    #[serde(deserialize_with = "max_parallel")]
+    /// Nodes that are updated at a time; auto = one, then 25%.
+    ///
+    /// It holds a [`MaxParallel`], which `into()` encodes and [`Rollout::parallelism`] decodes.
+    #[setting(read = read_max_parallel, write = write_max_parallel, or = r#"3, "10%""#)]
     pub max_parallel: u32,
-    /// Number of canary nodes; 0 = the default of the rollout strategy. Canaries shift traffic to the new config
-    /// generation before all other nodes do, in the configured percentage steps.
+    /// Nodes that go through the steps first; 0 = the default of the strategy.
+    #[setting(range = 0..=10_000)]
     pub canary: u32,
-    /// The successive shares of a node's traffic that the new generation receives, as percentages that increase to 100.
-    /// They apply to the canary nodes, or to every node if there are none.
+    /// Percentages of a node's clients, or of connections behind one address.
+    ///
+    /// They increase to 100, and apply to the canary nodes, or to every node if there are none.
+    #[setting(default = vec![100])]
     pub steps: Vec<u8>,
-    /// How long a node must stay ready with the new config generation before the rollout continues. This is also the
-    /// window over which the rollout's error and latency thresholds (`abort_on`) are evaluated, so zero disables them.
-    /// There is no such wait if no generation served before.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long a node must stay ready before the next step.
+    ///
+    /// It is also the window of `abort_on`, which zero therefore turns off. A first version does not wait.
+    #[setting(default = secs(10), range = OFF..=days(30))]
     pub min_healthy: Duration,
-    /// Number of targets that must have passed their health checks on a node before a rollout counts the new generation
-    /// as ready there.
+    /// Targets that must pass their checks on a node.
+    #[setting(default = 1)]
     pub min_healthy_targets: u32,
-    /// How long a node may take to become ready; after that the rollout fails.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum time for a node to become ready.
+    #[setting(default = secs(300), range = millis(1)..=days(30))]
     pub healthy_deadline: Duration,
-    /// How long a rollout may make no progress; after that it fails.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum time without progress.
+    #[setting(default = secs(600), range = millis(1)..=days(30))]
     pub progress_deadline: Duration,
-    /// How long sessions may drain after their app or port is removed.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long sessions may outlive an app or port that is removed.
+    #[setting(default = secs(30), range = OFF..=days(30))]
     pub drain: Duration,
-    /// Whether the rollout continues automatically. If not, it waits for a user to run `rollout promote` once the
-    /// canary nodes are updated and, if traffic is shifted in several increments, before the last one.
+    /// `false`: waits for `flotilla rollout promote`.
+    ///
+    /// The wait is after the canary nodes and, with several steps, before the last one.
+    #[setting(default = true)]
     pub auto_promote: bool,
-    /// Whether a failed rollout is rolled back automatically.
+    /// `false`: a failed rollout is not rolled back automatically.
+    #[setting(default = true)]
     pub auto_rollback: bool,
-    /// Error and latency thresholds that abort the rollout.
+    /// Abort if the new generation performs worse than the old one over the same period.
+    #[setting(table)]
     pub abort_on: AbortOn,
 }
 
@@ -87,7 +95,11 @@ impl From<MaxParallel> for u32 {
     }
 }
 
-fn max_parallel<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+fn write_max_parallel(encoded: &u32) -> MaxParallel {
+    MaxParallel::from(*encoded)
+}
+
+fn read_max_parallel<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
     MaxParallel::deserialize(deserializer).map(u32::from)
 }
 
@@ -109,45 +121,23 @@ pub enum RolloutStrategy {
 
 /// Thresholds that abort a rollout: how much worse the new config generation may perform than the old one over the same
 /// period. Problems that affect both generations do not count.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct AbortOn {
-    /// The rollout is aborted if the new config generation's rate of 5xx responses, connections that found no target,
-    /// or reset sessions exceeds the old generation's by more than this many percentage points; 0 = off.
+    /// Additional errors, in percent; 0 = off.
+    ///
+    /// Errors are 5xx responses, connections that found no target, and reset sessions.
+    #[setting(default = 5, range = 0..=100)]
     pub error_percent: u32,
-    /// Maximum p99 response time of the new generation during a rollout, enforced only if the old generation is faster;
-    /// zero = off.
-    #[serde(deserialize_with = "units::duration")]
+    /// Limit for the 99th percentile of the response time; 0s = off.
+    ///
+    /// It applies only if the old generation is faster.
+    #[setting(range = OFF..=days(30))]
     pub p99: Duration,
-    /// Minimum number of requests or TCP sessions needed to judge a new config generation at one traffic percentage of
-    /// a rollout. With fewer, the observation period (`min_healthy`) is extended to at most three times its length,
-    /// unless there is no traffic at all.
+    /// Minimum number of requests before the thresholds apply.
+    ///
+    /// With fewer, but not with none, `min_healthy` is extended to at most three times its length.
+    #[setting(default = 100, range = 1..=1_000_000)]
     pub min_requests: u32,
-}
-
-impl Default for Rollout {
-    fn default() -> Self {
-        Self {
-            strategy: RolloutStrategy::Rolling,
-            max_parallel: MaxParallel::Auto.into(),
-            canary: 0,
-            steps: vec![100],
-            min_healthy: Duration::from_secs(10),
-            min_healthy_targets: 1,
-            healthy_deadline: Duration::from_secs(300),
-            progress_deadline: Duration::from_secs(600),
-            drain: Duration::from_secs(30),
-            auto_promote: true,
-            auto_rollback: true,
-            abort_on: AbortOn::default(),
-        }
-    }
-}
-
-impl Default for AbortOn {
-    fn default() -> Self {
-        Self { error_percent: 5, p99: Duration::ZERO, min_requests: 100 }
-    }
 }
 
 impl Rollout {

@@ -6,80 +6,85 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Access, Cache, Compression, Cors, HashOn, Override, Retry, RouteLimits, RouteTimeouts, TextPart,
-    serde_impls::MatchTable, split_at_groups, units,
+    serde_impls::{as_one_list, first_and_rest},
+    split_at_groups,
+    table::Table,
 };
 
 /// An HTTP route in an app spec. Its action is one of `pool` (forward to an upstream pool), `split` (weighted traffic
 /// split), `respond` and `redirect`; without any of them, requests go to the pool named `default`.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Route {
-    /// Name of the route, for metrics and logs; empty = unnamed, see [`Route::label`].
-    #[serde(default)]
+    /// Name in metrics and logs; default: route-1, route-2 and so on.
+    ///
+    /// See [`Route::label`].
+    #[setting(example = r#""api""#)]
     pub name: String,
-    /// Conditions that a request must meet to match the route; written as `match`.
-    #[serde(default, rename = "match")]
+    /// Every condition that is set must be true; `*` is a wildcard only in hosts.
+    #[setting(key = "match", table)]
     pub matches: Match,
-    /// Name of the upstream pool that receives the route's requests; `default` = the app's top-level targets.
-    #[serde(default)]
+    /// Pool for the requests; set only one of pool, split, respond, redirect; default: app.targets.
+    #[setting(example = r#""canary""#)]
     pub pool: Option<String>,
-    /// A weighted traffic split: the pools that share the route's requests, each with its weight.
-    #[serde(default)]
+    /// Pools with their weights.
+    #[setting(example = "{ default = 95, canary = 5 }")]
     pub split: BTreeMap<String, u32>,
-    /// The hash key that makes a weighted traffic split sticky: requests with the same key always go to the same
-    /// upstream pool.
-    #[serde(default)]
+    /// A session stays in its pool of a split.
+    #[setting(example = r#""cookie:session""#)]
     pub sticky: Option<HashOn>,
-    /// A direct response, which the proxy sends itself.
-    #[serde(default)]
+    /// Direct response, without contacting a target.
+    #[setting(table)]
     pub respond: Option<Respond>,
-    /// A redirect that the route sends to the client instead of forwarding the request.
-    #[serde(default)]
+    /// Parts that are not set are taken from the request.
+    #[setting(table)]
     pub redirect: Option<Redirect>,
-    /// How long a whole request on this route may take; zero = no limit. `None`: the app's `timeouts.request` applies.
-    #[serde(default, deserialize_with = "units::some_duration")]
+    /// Time for a whole request; default: timeouts.request.
+    #[setting(inherit = Replaces, example = r#""5s""#)]
     pub timeout: Option<Duration>,
-    /// How a route rewrites the request path before the request is forwarded upstream.
-    #[serde(default)]
+    /// Changes the path before the request goes to a target.
+    #[setting(table, inherit = Replaces)]
     pub rewrite: Rewrite,
-    /// Changes that the route makes to request headers before it forwards a request upstream.
-    #[serde(default)]
+    /// Headers of requests to targets; values may have {client_ip}, {host}, {method}, {path}, {scheme}, {request_id},
+    /// {tls_version}, {client_cert_subject}, {claim.NAME}, $1.
+    #[setting(table, inherit = Adds)]
     pub request_headers: HeaderEdits,
-    /// Changes to the headers of responses from targets.
-    #[serde(default)]
+    /// Headers of responses from targets.
+    #[setting(table, inherit = Adds)]
     pub response_headers: HeaderEdits,
-    /// Request mirroring to another pool; `None` = off.
-    #[serde(default)]
+    /// Send copies of requests to another pool and discard its responses.
+    #[setting(table, inherit = Replaces)]
     pub mirror: Option<Mirror>,
-    /// Whether the route also accepts CONNECT requests (HTTP/1.1), which open a tunnel to the selected target.
-    #[serde(default)]
+    /// `true`: CONNECT requests open a tunnel to the target (HTTP/1.1 only).
     pub connect: bool,
-    /// Access control for the route. It applies in addition to the app's, unless it sets `inherit = false`.
-    #[serde(default)]
+    /// Applies in addition to the app's.
+    #[setting(table, inherit = Adds, same_as = "access")]
     pub access: Access,
-    #[serde(default)]
+    /// Per node.
+    #[setting(table)]
     pub limits: RouteLimits,
-    #[serde(default)]
+    /// Timeouts that are not set here are the app's; 0s = off.
+    #[setting(table, inherit = ReplacesFields)]
     pub timeouts: RouteTimeouts,
-    /// Retry policy for the route's requests; `None` = the app's policy applies.
-    #[serde(default)]
+    /// Replaces the app's table.
+    #[setting(table, inherit = Replaces, same_as = "retry")]
     pub retry: Option<Retry>,
-    #[serde(default)]
+    /// Replaces the app's table; false = off.
+    #[setting(table, inherit = Replaces, same_as = "cors")]
     pub cors: Override<Cors>,
-    #[serde(default)]
+    /// Replaces the app's table; false = off.
+    #[setting(table, inherit = Replaces, same_as = "cache")]
     pub cache: Override<Cache>,
-    /// Declares that the route's responses are the same for every user, so that the cache may share them.
-    #[serde(default)]
+    /// `true`: responses are the same for every user, so the cache may share them.
+    #[setting(inherit = Replaces, since = 4)]
     pub share_cache: bool,
-    #[serde(default)]
+    /// Replaces the app's table; false = off.
+    #[setting(table, inherit = Replaces, same_as = "compression")]
     pub compression: Override<Compression>,
-    /// Whether the route's requests are logged and traced. With `Some(false)`, they are neither written to the access
-    /// log nor traced.
-    #[serde(default)]
+    /// False = requests are neither written to the access log nor traced.
+    #[setting(inherit = Replaces, example = "false")]
     pub log: Option<bool>,
-    /// The names of the app's WebAssembly filters that the route's requests pass through; `None` = all filters that are
-    /// enabled for the whole app.
-    #[serde(default)]
+    /// The filters of the app that apply; default: all that are enabled.
+    #[setting(inherit = Replaces, example = r#"["guard"]"#)]
     pub filter: Option<Vec<String>>,
 }
 
@@ -111,30 +116,41 @@ impl Route {
 }
 
 /// Match conditions of a route. A request must meet all that are set; an empty match accepts every request.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "MatchTable")]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Match {
-    /// Host names that the route matches; `*.example.com` matches every subdomain of `example.com`.
+    /// Host names; `*.example.com` matches every name below example.com.
+    #[setting(example = r#"["*.shop.example.com"]"#)]
     pub host: Vec<String>,
-    /// The exact request path that the route matches.
+    /// The whole path.
+    #[setting(example = r#""/cart""#)]
     pub path: Option<String>,
-    /// Request path prefix that the route matches, on segment boundaries. If the spec has a list of prefixes, this is
-    /// the first.
+    /// Start of the path, in whole segments; one prefix or a list.
+    #[setting(read = first_and_rest, write = as_one_list, example = r#""/v1""#)]
     pub path_prefix: Option<String>,
     /// The route's remaining path prefixes, after the first, if the spec gives a list in `path_prefix`. A request may
     /// match any prefix of that list.
+    #[setting(rest)]
     pub other_path_prefixes: Vec<String>,
-    /// Regular expression that must match anywhere in the path, unless it is anchored. It has the syntax of the `regex`
-    /// crate and works on bytes.
+    /// Matches anywhere in the path unless it is anchored.
+    ///
+    /// It has the syntax of the `regex` crate, and works on bytes.
+    #[setting(example = r#""^/item/[0-9]+$""#)]
     pub path_regex: Option<String>,
-    /// HTTP methods that the route matches.
+    /// Request methods.
+    #[setting(example = r#"["GET"]"#)]
     pub methods: Vec<String>,
-    /// Conditions on request headers that must hold for the route to match. Header names are case-insensitive.
+    /// Conditions on request headers: a value, { present }, { regex }.
+    #[setting(example = r#"{ x-beta = "1", x-user = { present = true } }"#)]
     pub headers: BTreeMap<String, ValueMatch>,
-    /// Conditions on query parameters, compared both raw and decoded: `a b` also matches `a%20b` and `a+b`.
+    /// Query parameters, in the same forms as headers.
+    ///
+    /// They are compared both raw and decoded: `a b` also matches `a%20b` and `a+b`.
+    #[setting(example = r#"{ page = { regex = "[0-9]+" } }"#)]
     pub query: BTreeMap<String, ValueMatch>,
-    /// Condition as a CEL expression over `request.method`, `request.path`, `request.host`, `request.headers`,
-    /// `request.query` and `source.ip`. A request for which it cannot be evaluated does not match.
+    /// A CEL expression over request.* and source.ip.
+    ///
+    /// A request for which it cannot be evaluated does not match.
+    #[setting(example = r#"'source.ip.startsWith("10.")'"#)]
     pub expr: Option<String>,
 }
 
@@ -158,43 +174,51 @@ pub enum ValueMatch {
 }
 
 /// Request mirroring: sends copies of requests to another pool. Written as the name of the pool or a table.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(remote = "Self", deny_unknown_fields)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Table)]
+#[table(short_form)]
 pub struct Mirror {
-    /// Pool that receives the mirrored requests.
+    /// Pool that gets the copies.
+    #[setting(no_default, example = r#""shadow""#)]
     pub pool: String,
-    /// Percentage of requests to mirror.
-    #[serde(default = "Mirror::default_percent")]
+    /// Percentage of the requests to copy.
+    #[setting(default = 100)]
     pub percent: u32,
-    /// Maximum body size of a mirrored request, in bytes. A request with a larger body is not mirrored.
-    #[serde(default = "Mirror::default_body_size", deserialize_with = "units::size")]
+    /// Requests with longer bodies are not copied.
+    #[setting(default = 64 << 10)]
     pub max_body_size: u64,
 }
 
 /// A direct response, which the proxy sends without contacting a target.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Table)]
 pub struct Respond {
+    /// Status code.
+    #[setting(no_default, example = "503")]
     pub status: u16,
-    #[serde(default)]
+    /// Response headers.
+    #[setting(example = r#"{ retry-after = "60" }"#)]
     pub headers: BTreeMap<String, String>,
-    /// The body of a route's direct response. Its content type is `text/plain` unless the response's configured headers
-    /// set another one.
-    #[serde(default)]
+    /// Response body; text/plain unless headers has a content-type.
     pub body: String,
 }
 
 /// An HTTP redirect that a route responds with. URL components that are not set here are taken from the request,
 /// including the query.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Redirect {
+    /// Status code.
+    #[setting(default = 302)]
     pub status: u16,
+    /// Http or https.
+    #[setting(example = r#""https""#)]
     pub scheme: Option<Scheme>,
+    /// Host to redirect to.
+    #[setting(example = r#""www.example.com""#)]
     pub host: Option<String>,
+    /// Port to redirect to.
+    #[setting(example = "443")]
     pub port: Option<u16>,
-    /// Path of the redirect URL, which replaces the whole request path. `$1` expands to the first capture group of the
-    /// route's `match.path_regex`.
+    /// Replaces the whole path, and the query if it has one; $1 is the first group of match.path_regex.
+    #[setting(example = r#""/new""#)]
     pub path: Option<String>,
 }
 
@@ -207,29 +231,39 @@ pub enum Scheme {
 }
 
 /// A path rewrite: either strips a prefix of whole segments and then adds another prefix, or replaces a regex match.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Rewrite {
+    /// Whole segments to remove from the start.
+    #[setting(example = r#""/v1""#)]
     pub strip_prefix: Option<String>,
+    /// Prefix to add after that.
+    #[setting(example = r#""/internal""#)]
     pub add_prefix: Option<String>,
-    /// Regular expression for the part of the path to replace, with the syntax of `match.path_regex`. The query is kept.
+    /// The part of the path to replace.
+    ///
+    /// The query is kept.
+    #[setting(example = r#""^/old/([a-z]+)""#)]
     pub regex: Option<String>,
-    /// Replacement for the part of the request path that the rewrite's regex matches. `$1` expands to the first capture
-    /// group; empty: the match is removed.
+    /// Replacement for regex; $1 is its first group.
+    #[setting(example = r#""/new/$1""#)]
     pub replace: String,
-    /// Whether the `Location` and `Set-Cookie` headers of responses are rewritten to undo the route's path prefix
-    /// rewrite and the `upstream.host` override, like nginx's `proxy_redirect`.
+    /// `true`: map the prefixes and upstream.host back in Location and Set-Cookie.
     pub reverse: bool,
 }
 
 /// Header changes: `set` replaces headers of the same name, `add` keeps them. In request header values, `{client_ip}`,
 /// `{host}`, `{method}`, `{path}` and `{scheme}` expand to the values of the client's request. A value `secret:NAME`
 /// expands to that secret of the fleet.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct HeaderEdits {
+    /// Replaces headers of the same name.
+    #[setting(example = r#"{ x-tier = "web" }"#)]
     pub set: BTreeMap<String, String>,
+    /// Keeps headers of the same name.
+    #[setting(example = r#"{ via = "flotilla" }"#)]
     pub add: BTreeMap<String, String>,
+    /// Names of headers to remove; one `*` stands for any text.
+    #[setting(example = r#"["x-internal"]"#)]
     pub remove: Vec<String>,
 }
 
@@ -249,21 +283,24 @@ pub const CONNECTION_PLACEHOLDERS: [&str; 4] = ["{request_id}", "{tls_version}",
 pub const CLAIM_PLACEHOLDER_PREFIX: &str = "{claim.";
 
 /// Header changes for all responses of an app. A route's own changes are applied after these.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct ResponseHeaders {
-    /// The `max-age` of the `Strict-Transport-Security` header (RFC 6797); zero = the header is not sent.
-    #[serde(deserialize_with = "units::duration")]
+    /// Max-age of the Strict-Transport-Security header; 0 = off.
     pub hsts: Duration,
-    /// Whether `Strict-Transport-Security` has the directive `includeSubDomains`.
+    /// `true`: add includeSubDomains.
     pub hsts_subdomains: bool,
-    /// Whether `Strict-Transport-Security` has the directive `preload`, which consents to browsers' preload lists.
+    /// `true`: add preload, which consents to browsers' preload lists.
     pub hsts_preload: bool,
-    /// Whether to add security headers that disable MIME sniffing, forbid framing by other sites, and restrict the
-    /// referrer that other sites receive.
+    /// `true`: add security headers: nosniff, no cross-origin framing, a strict referrer policy.
     pub security: bool,
+    /// Replaces headers of the same name.
+    #[setting(example = r#"{ x-powered-by = "flotilla" }"#)]
     pub set: BTreeMap<String, String>,
+    /// Keeps headers of the same name.
+    #[setting(example = r#"{ vary = "origin" }"#)]
     pub add: BTreeMap<String, String>,
+    /// Names of headers to remove; one `*` stands for any text.
+    #[setting(example = r#"["server"]"#)]
     pub remove: Vec<String>,
 }
 
@@ -281,22 +318,7 @@ pub enum RedirectHttps {
 impl Mirror {
     /// Creates settings that mirror all of a route's requests to the named pool, with the default body size limit.
     pub fn new(pool: impl Into<String>) -> Self {
-        let (percent, max_body_size) = (Self::default_percent(), Self::default_body_size());
-        Self { pool: pool.into(), percent, max_body_size }
-    }
-
-    fn default_percent() -> u32 {
-        100
-    }
-
-    fn default_body_size() -> u64 {
-        64 << 10
-    }
-}
-
-impl Default for Redirect {
-    fn default() -> Self {
-        Self { status: 302, scheme: None, host: None, port: None, path: None }
+        Self::with_defaults(pool.into())
     }
 }
 

@@ -5,26 +5,26 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream, discovery::split_registry_target, units,
+    Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream,
+    discovery::split_registry_target,
+    table::{OFF, Table, days, millis, secs},
 };
 
 /// A target of a pool, written as `"host:port"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(remote = "Self", deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[table(short_form)]
 pub struct Target {
-    /// Address: `host:port`, `host:*` (the port that the client connected to), `srv:_service._proto.name`, `unix:/path`, `docker:LABEL=VALUE`,
-    /// `k8s:NAMESPACE/SERVICE:PORT`, `consul:SERVICE` or `custom:SOURCE:QUERY`.
+    /// "HOST:PORT", "HOST:*" (the port that the client connected to), "srv:NAME", "unix:/PATH", "docker:LABEL=VALUE",
+    /// "k8s:NAMESPACE/SERVICE:PORT", "consul:SERVICE" or "custom:NAME:QUERY".
+    #[setting(no_default, example = r#""10.0.0.11:3000""#)]
     pub address: String,
-    /// The target's load balancing weight, 0 to 65535: its share of the pool's traffic relative to the other targets; 0
-    /// = no traffic.
-    #[serde(default = "Target::default_weight")]
+    /// Share of each of its addresses in the pool's traffic, 0 to 65535.
+    #[setting(default = Target::default_weight(), range = 0..=65_535)]
     pub weight: u32,
-    /// Zone of the target, for zone-aware load balancing (`balance.zone_aware`).
-    #[serde(default)]
+    /// Zone of the target, for balance.zone_aware.
+    #[setting(example = r#""fra-1""#)]
     pub zone: Option<String>,
-    /// Whether this is a backup target, which receives traffic only while too few of the pool's other targets are
-    /// available.
-    #[serde(default)]
+    /// Use it only while no primary target is available, or fewer than panic_threshold.
     pub backup: bool,
 }
 
@@ -54,16 +54,31 @@ impl Target {
 }
 
 /// A named pool of upstream targets that routes can refer to. Settings that it omits are inherited from the app.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct Pool {
+    /// Same forms as app.targets.
+    #[setting(table, on = All, inherit = Replaces, required, example = r#"["10.0.0.21:3000"]"#)]
     pub targets: Vec<Target>,
+    /// Replaces the app's table.
+    #[setting(table, on = All, inherit = Replaces, same_as = "resolve")]
     pub resolve: Option<Resolve>,
+    /// Replaces the app's table.
+    #[setting(table, inherit = Replaces, same_as = "balance")]
     pub balance: Option<Balance>,
+    /// Replaces the app's table.
+    #[setting(table, on = All, inherit = Replaces, same_as = "check")]
     pub check: Option<Check>,
+    /// Replaces the app's table.
+    #[setting(table, on = All, inherit = Replaces, same_as = "outlier")]
     pub outlier: Option<Outlier>,
+    /// Replaces the app's table; false = off.
+    #[setting(table, on = All, inherit = Replaces, same_as = "breaker")]
     pub breaker: Override<Breaker>,
+    /// Fields that are not set here are the app's.
+    #[setting(table, inherit = ReplacesFields, same_as = "upstream")]
     pub upstream: PoolUpstream,
+    /// Limits that are not set here are the app's; 0 = no limit.
+    #[setting(table)]
     pub limits: PoolLimits,
 }
 
@@ -75,19 +90,21 @@ impl Pool {
 }
 
 /// How the host names of targets are resolved.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Resolve {
+    /// `"first"`: one address of each family instead of all.
     pub mode: ResolveMode,
+    /// Address families to use.
+    #[setting(or = r#""v4", "v6""#)]
     pub family: Family,
-    /// Minimum time for which a DNS response is cached, even if its TTL is shorter.
-    #[serde(deserialize_with = "units::duration")]
+    /// Minimum time to cache a DNS response.
+    #[setting(default = secs(1), range = millis(1)..=days(30))]
     pub min_ttl: Duration,
-    /// Maximum time for which a DNS response is cached, even if its TTL is longer.
-    #[serde(deserialize_with = "units::duration")]
+    /// Maximum time to cache a DNS response.
+    #[setting(default = secs(60), range = millis(1)..=days(30))]
     pub max_ttl: Duration,
-    /// How long the last successful DNS response stays in use while the name fails to resolve.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long the last DNS response is used while the name cannot be resolved.
+    #[setting(default = secs(600), range = OFF..=days(30))]
     pub stale: Duration,
 }
 
@@ -113,40 +130,50 @@ pub enum Family {
 }
 
 /// Load balancing across the targets of a pool, written as `"p2c"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(remote = "Self", default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[table(short_form)]
 pub struct Balance {
+    /// Load balancing algorithm.
+    #[setting(on = All)]
+    #[setting(
+        or = r#""peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous", "custom:NAME""#
+    )]
     pub policy: Policy,
-    /// The request attribute that the hash-based load balancing strategies `maglev`, `ring_hash` and `rendezvous` use
-    /// as their key.
+    /// Hash key for maglev, ring_hash, rendezvous.
+    #[setting(on = Http, or = r#""path", "header:NAME", "cookie:NAME""#)]
     pub hash_on: HashOn,
-    /// Slow start period: how long a new target, or one that is available again, takes to reach its full share of
-    /// traffic; zero = immediately.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long a new or recovered target takes to reach its full share.
+    #[setting(range = OFF..=days(30), on = All)]
     pub slow_start: Duration,
-    /// Whether targets in the node's zone are preferred as long as they can handle the traffic.
+    /// Prefer targets in the zone of the node.
+    #[setting(on = All)]
     pub zone_aware: bool,
-    /// Load balancer panic threshold: the percentage of targets that must be available; 0 = off. If fewer are, and
-    /// there are no backups, all targets are used, available or not.  [`Balance::PANIC_THRESHOLD_UNSET`] if the spec
-    /// has no value; [`Balance::effective_panic_threshold`] resolves that.
-    #[serde(deserialize_with = "panic_threshold")]
+    /// Use all targets if fewer than this percentage are available; 0 = never.
+    ///
+    /// [`Balance::PANIC_THRESHOLD_UNSET`] if the spec has none; see [`Balance::effective_panic_threshold`].
+    #[setting(default = Balance::PANIC_THRESHOLD_UNSET, on = All, read = panic_threshold)]
+    #[setting(shown_default = "0")]
     pub panic_threshold: u32,
-    /// Sticky sessions by a cookie that the proxy issues; `None` = off.
+    /// Sticky sessions by a cookie that the proxy issues; its name or a table; off without this table.
+    #[setting(table, only_on = Http)]
+    #[setting(instead = "write `balance = \"maglev\"` to keep a client address on one target")]
     pub sticky_cookie: Option<StickyCookie>,
-    /// Whether each UDP datagram is balanced separately, even if no response is expected.
+    /// `true`: each UDP datagram is balanced separately, for one-way traffic.
+    #[setting(on = Udp, since = 4)]
     pub per_datagram: bool,
 }
 
 /// The sticky session cookie that keeps a client on one target, written as the cookie's name or as a table.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Deserialize)]
-#[serde(remote = "Self", deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[table(short_form)]
 pub struct StickyCookie {
+    /// Name of the cookie.
+    #[setting(no_default, example = r#""srv""#)]
     pub name: String,
-    /// The sticky session cookie's `Max-Age`; zero = the cookie expires with the browser session.
-    #[serde(default, deserialize_with = "units::duration")]
+    /// Lifetime of the cookie; 0s = until the browser is closed.
     pub max_age: Duration,
-    /// The cookie's `SameSite` attribute; `None` = the browser's default.
-    #[serde(default)]
+    /// Also "strict" or "none"; default: the browser's.
+    #[setting(example = r#""lax""#)]
     pub same_site: Option<SameSite>,
 }
 
@@ -162,7 +189,7 @@ pub enum SameSite {
 impl StickyCookie {
     /// Creates the default settings for a sticky session cookie with this name, which expires with the browser session.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), max_age: Duration::ZERO, same_site: None }
+        Self::with_defaults(name.into())
     }
 }
 
@@ -199,7 +226,7 @@ pub enum HashOn {
 impl Target {
     /// Makes a target with this address and weight, and defaults for everything else.
     pub fn new(address: impl Into<String>, weight: u32) -> Self {
-        Self { address: address.into(), weight, zone: None, backup: false }
+        Self { weight, ..Self::with_defaults(address.into()) }
     }
 
     /// The weight of a target that does not state one.
@@ -229,20 +256,6 @@ fn panic_threshold<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<
             Err(serde::de::Error::custom("expected a percentage from 0 to 100"))
         }
         percent => Ok(percent),
-    }
-}
-
-impl Default for Balance {
-    fn default() -> Self {
-        Self {
-            policy: Policy::P2c,
-            hash_on: HashOn::ClientIp,
-            slow_start: Duration::ZERO,
-            zone_aware: false,
-            panic_threshold: Self::PANIC_THRESHOLD_UNSET,
-            sticky_cookie: None,
-            per_datagram: false,
-        }
     }
 }
 
@@ -285,18 +298,6 @@ impl Policy {
         match self {
             Self::Maglev | Self::RingHash | Self::Rendezvous | Self::Custom(_) => true,
             Self::P2c | Self::PeakEwma | Self::LeastConn | Self::Random | Self::RoundRobin => false,
-        }
-    }
-}
-
-impl Default for Resolve {
-    fn default() -> Self {
-        Self {
-            mode: ResolveMode::All,
-            family: Family::Any,
-            min_ttl: Duration::from_secs(1),
-            max_ttl: Duration::from_secs(60),
-            stale: Duration::from_secs(600),
         }
     }
 }

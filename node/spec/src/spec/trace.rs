@@ -1,20 +1,13 @@
 //! Tracing settings of an app.
 
-use serde::Deserialize;
+use crate::table::Table;
 
 /// Request tracing. Each node exports spans to the OTLP collector in its own configuration.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Table)]
 pub struct Trace {
-    /// Sampling rate, from 0 to 1, for requests that arrive without a trace context. Other requests follow the sampling
-    /// decision of their sender.
+    /// Fraction of requests without trace context to sample; others follow the caller's sampling decision.
+    #[setting(default = 0.01)]
     pub sample: f64,
-}
-
-impl Default for Trace {
-    fn default() -> Self {
-        Self { sample: 0.01 }
-    }
 }
 
 impl std::hash::Hash for Trace {

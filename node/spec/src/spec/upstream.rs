@@ -4,26 +4,38 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Certificate, units};
+use crate::{
+    Certificate,
+    table::{OFF, Table, days, secs},
+};
 
 /// Settings for upstream connections to an app's targets.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[table(pool = PoolUpstream)]
 pub struct UpstreamOptions {
-    /// Maximum number of idle upstream connections to keep open, per worker and target address.
+    /// Idle connections to keep, per address and worker.
+    #[setting(default = 64, range = 0..=65_535, on = Http, pool)]
     pub max_idle: u32,
-    /// Number of idle upstream connections to open in advance for HTTP apps, per worker and target address; 0 = none.
+    /// Connections to open in advance, per address and worker.
+    #[setting(range = 0..=1_000, only_on = Http, pool)]
     pub warm: u32,
-    /// How long an upstream connection may be idle before it is closed.
-    #[serde(deserialize_with = "units::duration")]
+    /// How long an idle connection is kept.
+    #[setting(default = secs(30), range = OFF..=days(30), on = Http, pool)]
     pub idle_timeout: Duration,
+    /// TCP keepalive probes.
+    #[setting(table, on = HttpOrTcp, pool)]
     pub tcp_keepalive: TcpKeepalive,
-    /// Version of the PROXY protocol header that is sent at the start of each upstream connection.
+    /// Start connections with a PROXY protocol header.
+    #[setting(on = All, pool, or = r#""v1", "v2""#)]
     pub send_proxy: SendProxy,
-    /// Version of HTTP for requests to targets.
+    /// HTTP version; auto is negotiated by ALPN with TLS, and otherwise HTTP/2 only for gRPC.
+    #[setting(on = Http, pool, or = r#""http1", "http2""#)]
     pub protocol: UpstreamProtocol,
-    /// TLS for connections to targets; `None` = unencrypted.
+    /// TLS to targets; off without this table.
+    #[setting(table, on = All, pool)]
     pub tls: Option<UpstreamTls>,
+    /// `Host` header of requests; target = the address of the target.
+    #[setting(only_on = Http, pool, or = r#""target", "shop.internal:8080""#)]
     pub host: UpstreamHost,
 }
 
@@ -73,19 +85,23 @@ pub enum UpstreamProtocol {
 }
 
 /// TLS for connections to targets.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
 pub struct UpstreamTls {
+    /// `false`: turns TLS off and keeps the table.
+    #[setting(default = true)]
     pub enabled: bool,
-    /// Server name to send in SNI and to verify in the target's certificate; `None` = the host of the target.
+    /// Name to send in SNI and to verify; default: the host of the target.
+    #[setting(example = r#""shop.internal""#)]
     pub server_name: Option<String>,
-    /// CA bundle to trust: a file on the node, or a name in its certificate directory.
+    /// Trusted CA: a file on the node, or a name in its certificate directory; default: the system's CAs.
+    #[setting(example = r#""internal""#)]
     pub ca: Option<String>,
-    /// Client certificate to present to targets that request one.
+    /// Client certificate for targets that request one (mTLS).
+    #[setting(example = r#""gateway""#)]
     pub certificate: Option<Certificate>,
-    /// Whether to present a client certificate that the fleet's internal CA has issued for the app.
+    /// `true`: present a client certificate that the internal CA issues for the app.
     pub internal: bool,
-    /// Whether to skip verification of target certificates, which lets an on-path attacker impersonate a target.
+    /// `true`: skip certificate verification, which allows man-in-the-middle attacks.
     pub insecure_accept_any_certificate: bool,
 }
 
@@ -100,49 +116,17 @@ pub enum SendProxy {
 }
 
 /// Settings for TCP keepalive probes.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize, PartialOrd, Ord, Hash)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Table)]
 pub struct TcpKeepalive {
-    /// How long a connection must be idle before the first TCP keepalive probe.
-    #[serde(deserialize_with = "units::duration")]
+    /// Idle time before the first TCP keepalive probe.
+    ///
+    /// Linux accepts up to 32,767 seconds, and up to 127 probes (tcp(7)).
+    #[setting(default = secs(10), range = secs(1)..=secs(9 * 3600))]
     pub idle: Duration,
-    /// Interval between TCP keepalive probes.
-    #[serde(deserialize_with = "units::duration")]
+    /// Time between two probes.
+    #[setting(default = secs(75), range = secs(1)..=secs(9 * 3600), shown_default = r#""75s""#)]
     pub interval: Duration,
-    /// Number of unanswered TCP keepalive probes after which the connection is closed.
+    /// Unanswered probes after which the connection is closed.
+    #[setting(default = 9, range = 1..=127)]
     pub count: u32,
-}
-
-impl Default for UpstreamTls {
-    fn default() -> Self {
-        Self {
-            enabled: true,
-            server_name: None,
-            ca: None,
-            certificate: None,
-            internal: false,
-            insecure_accept_any_certificate: false,
-        }
-    }
-}
-
-impl Default for UpstreamOptions {
-    fn default() -> Self {
-        Self {
-            max_idle: 64,
-            warm: 0,
-            idle_timeout: Duration::from_secs(30),
-            tcp_keepalive: TcpKeepalive::default(),
-            send_proxy: SendProxy::Off,
-            protocol: UpstreamProtocol::Auto,
-            tls: None,
-            host: UpstreamHost::Client,
-        }
-    }
-}
-
-impl Default for TcpKeepalive {
-    fn default() -> Self {
-        Self { idle: Duration::from_secs(10), interval: Duration::from_secs(75), count: 9 }
-    }
 }

@@ -1,10 +1,8 @@
 //! Validates the access control settings in an app spec. IP networks are not checked here, because parsing has already
 //! validated them.
 
-use std::time::Duration;
-
 use super::{
-    Findings, MAX_DURATION, MIN_DURATION,
+    Findings,
     balance::{invalid_header_name, is_header_name, is_token},
     route::validate_header_edits,
     upstream::{validate_host, validate_verification},
@@ -15,10 +13,8 @@ use crate::{
     diagnostic::{CONTRADICTION, MISSING, WRONG_VALUE},
     resource::SECRET_PREFIX,
     secret::NOT_BCRYPT_MESSAGE,
+    table::Table as _,
 };
-
-/// Longest timeout for an authentication step. Clients would give up before a longer one expires.
-const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let has_tcp = spec.listen.iter().any(|listen| listen.protocol != Protocol::Http);
@@ -40,8 +36,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 }
 
 fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
-    let Access { allow: _, deny: _, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit: _ } =
-        access;
+    let Access { basic, jwt, forward, ext_authz, signer, api_key, oidc, .. } = access;
     let has_tcp = spec.listen.iter().any(|listen| listen.protocol != Protocol::Http);
     for (name, is_set) in [
         ("basic", basic.is_some()),
@@ -81,11 +76,12 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
             findings.add("access.api_key.header", WRONG_VALUE, invalid_header_name(header));
         }
     }
-    if let Some(ForwardAuth { targets, path, copy, timeout, tls, host, request_headers }) = forward {
+    if let Some(service @ ForwardAuth { targets, path, copy, tls, host, request_headers, .. }) = forward {
         validate_host("access.forward.host", host, targets, findings);
         validate_header_edits("access.forward.request_headers", request_headers, findings);
         validate_verification("access.forward.tls", tls.as_ref(), findings);
-        validate_auth_service("access.forward", targets, *timeout, findings);
+        service.check_ranges("access.forward", findings);
+        validate_auth_service("access.forward", targets, findings);
         if !path.starts_with('/') || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
             findings.add(
                 "access.forward.path",
@@ -98,15 +94,16 @@ fn validate_table(access: &Access, spec: &AppSpec, findings: &mut Findings) {
             findings.add(&format!("access.forward.copy[{index}]"), WRONG_VALUE, message);
         }
     }
-    if let Some(ExtAuthz { targets, timeout, tls }) = ext_authz {
+    if let Some(service @ ExtAuthz { targets, tls, .. }) = ext_authz {
         validate_verification("access.ext_authz.tls", tls.as_ref(), findings);
-        validate_auth_service("access.ext_authz", targets, *timeout, findings);
+        service.check_ranges("access.ext_authz", findings);
+        validate_auth_service("access.ext_authz", targets, findings);
     }
 }
 
 fn basic(basic: &Basic, findings: &mut Findings) {
-    let Basic { realm, users, file, timeout } = basic;
-    findings.check_duration("access.basic.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
+    let Basic { realm, users, file, .. } = basic;
+    basic.check_ranges("access.basic", findings);
     if users.is_empty() && file.is_none() {
         findings
             .add("access.basic", MISSING, "no users are configured, so every request would be rejected")
@@ -131,21 +128,7 @@ fn basic(basic: &Basic, findings: &mut Findings) {
 }
 
 fn jwt(jwt: &Jwt, findings: &mut Findings) {
-    let Jwt {
-        jwks,
-        ca: _,
-        issuer: _,
-        audience: _,
-        algorithms,
-        other_algorithms,
-        header,
-        leeway,
-        refresh,
-        refresh_floor,
-        timeout,
-        cookie,
-        require,
-    } = jwt;
+    let Jwt { jwks, algorithms, other_algorithms, header, refresh, refresh_floor, cookie, require, .. } = jwt;
     if let Some(name) = cookie.as_ref().filter(|name| !is_token(name)) {
         findings.add("access.jwt.cookie", WRONG_VALUE, format!("`{name}` is not a valid cookie name"));
     }
@@ -153,11 +136,7 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
         let message = format!("no value of `{claim}` is accepted, so every token would be rejected");
         findings.add(&format!("access.jwt.require.{claim}"), MISSING, message);
     }
-    let second = Duration::from_secs(1);
-    findings.check_duration("access.jwt.timeout", *timeout, MIN_DURATION..=MAX_TIMEOUT);
-    findings.check_duration("access.jwt.refresh", *refresh, second..=MAX_DURATION);
-    findings.check_duration("access.jwt.refresh_floor", *refresh_floor, second..=MAX_DURATION);
-    findings.check_duration_or_off("access.jwt.leeway", *leeway, Duration::from_secs(3600));
+    jwt.check_ranges("access.jwt", findings);
     if refresh_floor > refresh {
         let message = "`refresh_floor` is longer than `refresh`";
         findings.add("access.jwt.refresh_floor", CONTRADICTION, message);
@@ -183,8 +162,7 @@ fn jwt(jwt: &Jwt, findings: &mut Findings) {
     }
 }
 
-fn validate_auth_service(path: &str, targets: &[Target], timeout: Duration, findings: &mut Findings) {
-    findings.check_duration(&format!("{path}.timeout"), timeout, MIN_DURATION..=MAX_TIMEOUT);
+fn validate_auth_service(path: &str, targets: &[Target], findings: &mut Findings) {
     if targets.is_empty() {
         findings.add(path, MISSING, "the auth service has no targets").help("add `targets`");
     }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Findings, MAX_DURATION};
+use super::Findings;
 use crate::{
     Balance, HashOn, Policy, StickyCookie,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, WRONG_VALUE},
+    table::Table as _,
 };
 
 const MAX_COOKIE_NAME_BYTES: usize = 128;
@@ -14,15 +15,7 @@ const MAX_COOKIE_NAME_BYTES: usize = 128;
 const MAX_COOKIE_AGE: Duration = Duration::from_secs(400 * 24 * 3600);
 
 pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
-    let Balance {
-        policy,
-        hash_on,
-        slow_start,
-        zone_aware: _,
-        panic_threshold: _,
-        sticky_cookie: _,
-        per_datagram,
-    } = balance;
+    let Balance { policy, hash_on, per_datagram, .. } = balance;
     if let Policy::Custom(name) = policy
         && !is_identifier(name)
     {
@@ -43,13 +36,13 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
             .add("balance.per_datagram", CONTRADICTION, message)
             .help("write `policy = \"round_robin\"` or `\"random\"`");
     }
-    findings.check_duration_or_off("balance.slow_start", *slow_start, MAX_DURATION);
+    balance.check_ranges("balance", findings);
     findings.check_range("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
 }
 
 pub(super) fn validate_sticky_cookie(cookie: Option<&StickyCookie>, findings: &mut Findings) {
     const PATH: &str = "balance.sticky_cookie";
-    let Some(StickyCookie { name, max_age, same_site: _ }) = cookie else { return };
+    let Some(StickyCookie { name, max_age, .. }) = cookie else { return };
     if !is_token(name) || name.len() > MAX_COOKIE_NAME_BYTES {
         findings.add(PATH, WRONG_VALUE, format!("`{name}` is not a valid cookie name"));
     }

@@ -24,8 +24,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 }
 
 pub(super) fn validate_table(cache: &Cache, findings: &mut Findings) {
-    let Cache { max_object_size, default_ttl: _, heuristic_max: _, stale_if_unreachable: _, lock_timeout } =
-        cache;
+    let Cache { max_object_size, lock_timeout, .. } = cache;
     if lock_timeout.is_zero() {
         findings.add("cache.lock_timeout", OUT_OF_RANGE, "must be greater than 0s");
     }

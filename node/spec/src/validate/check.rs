@@ -1,47 +1,20 @@
 //! Validates health check settings.
 
-use std::time::Duration;
-
 use super::{Findings, route::path_error};
 use crate::{
     AppSpec, Check, CheckKind, PoolSettings,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
+    table::Table as _,
 };
 
-/// Minimum interval between health checks: short enough for tests, but long enough that the checks do not dominate the
-/// load.
-pub(super) const MIN_INTERVAL: Duration = Duration::from_millis(10);
-pub(super) const MAX_INTERVAL: Duration = Duration::from_secs(3600);
-pub(super) const MAX_THRESHOLD: u32 = 100;
 /// Maximum payload of a UDP health check or its expected response, in bytes. This size is not fragmented on any
 /// network.
 const MAX_TEXT_BYTES: usize = 1_200;
 
 pub(super) fn validate(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
     let check = pool.check;
-    let Check {
-        kind,
-        path,
-        host,
-        port,
-        interval,
-        timeout,
-        rise,
-        fall,
-        expect,
-        service,
-        close_sessions,
-        send,
-        body,
-        headers,
-    } = check;
-    findings.check_duration("check.interval", *interval, MIN_INTERVAL..=MAX_INTERVAL);
-    findings.check_duration("check.timeout", *timeout, Duration::from_millis(1)..=MAX_INTERVAL);
-    findings.check_range("check.rise", *rise, 1..=MAX_THRESHOLD);
-    findings.check_range("check.fall", *fall, 1..=MAX_THRESHOLD);
-    if *port == Some(0) {
-        findings.add("check.port", OUT_OF_RANGE, "`check.port` must be from 1 to 65535, not 0");
-    }
+    let Check { kind, path, host, expect, service, close_sessions, send, body, headers, .. } = check;
+    check.check_ranges("check", findings);
     if *kind != CheckKind::Grpc && !service.is_empty() {
         findings
             .add("check.service", CONTRADICTION, "`check.service` applies only to gRPC checks")

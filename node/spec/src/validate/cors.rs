@@ -1,22 +1,19 @@
 //! Validates a CORS policy.
 
-use std::time::Duration;
-
 use super::{Findings, address::is_authority, balance::is_token};
 use crate::{
     Cors,
     diagnostic::{CONTRADICTION, MISSING, WRONG_VALUE},
+    table::Table as _,
 };
 
-/// Longest time for which any browser caches the response to a CORS preflight request.
-const MAX_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of entries in each list of a CORS policy, such as the allowed origins. Requests are compared with all
 /// entries.
 const MAX_ENTRIES: usize = 100;
 
 pub(super) fn validate(cors: &Cors, findings: &mut Findings) {
-    let Cors { origins, methods, headers, expose, credentials, max_age } = cors;
-    findings.check_duration_or_off("cors.max_age", *max_age, MAX_AGE);
+    let Cors { origins, methods, headers, expose, credentials, .. } = cors;
+    cors.check_ranges("cors", findings);
     if origins.is_empty() {
         findings
             .add("cors", MISSING, "`origins` is required")

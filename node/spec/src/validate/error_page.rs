@@ -18,7 +18,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         let message = format!("too many error pages: {}; the limit is {MAX_PAGES}", pages.len());
         findings.add("error_page", TOO_LARGE, message);
     }
-    for (index, ErrorPage { status, media_type, body, file, targets: _ }) in pages.iter().enumerate() {
+    for (index, ErrorPage { status, media_type, body, file, .. }) in pages.iter().enumerate() {
         let path = format!("error_page[{index}]");
         if file.is_some() {
             let message = "the file was not loaded: files are read by the client that applies the spec";

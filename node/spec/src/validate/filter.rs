@@ -1,22 +1,17 @@
 //! Validates WebAssembly filters.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use super::{Findings, route::is_route_name};
 use crate::{
     AppSpec, Filter, Protocol, Wasm,
-    diagnostic::{CONTRADICTION, DUPLICATE, MISSING, NOT_SUPPORTED, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
-    units::format_size,
+    diagnostic::{CONTRADICTION, DUPLICATE, MISSING, NOT_SUPPORTED, TOO_LARGE, WRONG_VALUE},
+    table::Table as _,
 };
 
 /// Maximum number of WebAssembly filters per app. Every request passes through all of them, and each has its own memory
 /// in every worker.
 const MAX_FILTERS: usize = 16;
-/// Maximum timeout for a call into a WebAssembly filter. The call blocks its worker thread.
-const MAX_CALL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Smallest and largest memory limit of a WebAssembly module, in bytes: one WebAssembly page, and the whole 32-bit
-/// address space.
-const MEMORY_BYTES: (u64, u64) = (64 << 10, 4 << 30);
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     let AppSpec { filter: filters, listen, .. } = spec;
@@ -29,11 +24,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         findings.add("filter", CONTRADICTION, message).help("listen only on \"http:80\" or \"https:443\"");
     }
     let mut names = BTreeSet::new();
-    for (
-        index,
-        Filter { name, wasm, config: _, root_id: _, vm_config: _, fail: _, timeout, max_memory, enabled: _ },
-    ) in filters.iter().enumerate()
-    {
+    for (index, filter @ Filter { name, wasm, .. }) in filters.iter().enumerate() {
         let at = format!("filter[{index}]");
         let field = |name: &str| format!("{at}.{name}");
         if name.is_empty() {
@@ -58,12 +49,6 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
                 );
             }
         }
-        findings.check_duration(&field("timeout"), *timeout, Duration::from_millis(1)..=MAX_CALL_TIMEOUT);
-        let (min, max) = MEMORY_BYTES;
-        if !(min..=max).contains(max_memory) {
-            let (min, max, size) = (format_size(min), format_size(max), format_size(*max_memory));
-            let message = format!("`{at}.max_memory` must be from {min} to {max}, not {size}");
-            findings.add(&field("max_memory"), OUT_OF_RANGE, message);
-        }
+        filter.check_ranges(&at, findings);
     }
 }

@@ -5,11 +5,11 @@ use std::{fmt::Display, ops::RangeInclusive, time::Duration};
 use super::Violation;
 use crate::{
     diagnostic::{OUT_OF_RANGE, WRONG_VALUE},
-    units::format_duration,
+    units::{format_duration, format_size},
 };
 
 #[derive(Default)]
-pub(super) struct Findings(Vec<Violation>);
+pub(crate) struct Findings(Vec<Violation>);
 
 /// A handle to the most recently added validation error, for attaching a help text.
 pub(super) struct ViolationBuilder<'a>(&'a mut Violation);
@@ -91,5 +91,48 @@ impl Findings {
 impl From<Findings> for Vec<Violation> {
     fn from(findings: Findings) -> Self {
         findings.0
+    }
+}
+
+/// The type of a setting that can declare a `range`.
+pub(crate) trait Bounded<Bound = Self> {
+    fn check(self, range: RangeInclusive<Bound>, path: &str, findings: &mut Findings);
+}
+
+impl Bounded for u16 {
+    fn check(self, range: RangeInclusive<u16>, path: &str, findings: &mut Findings) {
+        findings.check_range(path, self, range);
+    }
+}
+
+impl Bounded for u32 {
+    fn check(self, range: RangeInclusive<u32>, path: &str, findings: &mut Findings) {
+        findings.check_range(path, self, range);
+    }
+}
+
+impl Bounded for u64 {
+    fn check(self, range: RangeInclusive<u64>, path: &str, findings: &mut Findings) {
+        if !range.contains(&self) {
+            let [min, max, size] = [*range.start(), *range.end(), self].map(format_size);
+            findings.add(path, OUT_OF_RANGE, format!("`{path}` must be from {min} to {max}, not {size}"));
+        }
+    }
+}
+
+impl Bounded for Duration {
+    fn check(self, range: RangeInclusive<Duration>, path: &str, findings: &mut Findings) {
+        match range.start().is_zero() {
+            true => findings.check_duration_or_off(path, self, *range.end()),
+            false => findings.check_duration(path, self, range),
+        }
+    }
+}
+
+impl<T: Bounded> Bounded<T> for Option<T> {
+    fn check(self, range: RangeInclusive<T>, path: &str, findings: &mut Findings) {
+        if let Some(value) = self {
+            value.check(range, path, findings);
+        }
     }
 }

@@ -1,25 +1,22 @@
 //! Validates listeners: their ports, hosts, and PROXY protocol, socket and TLS settings.
 
-use std::{collections::HashSet, time::Duration};
+use std::collections::HashSet;
 
 use super::{
     Findings, Violation,
     address::{host_hint, is_host_pattern},
-    validate_keepalive,
 };
 use crate::{
     Certificate, ClientAuth, HTTP3_TAKES_UDP, Listen, Protocol, ProxyMode, RedirectHttps, SocketOptions, Tls,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     is_claim_prefix, split_claim,
+    table::Table as _,
     units::format_size,
 };
 
 const MAX_LISTENERS: usize = 1_000;
 /// Maximum number of host names that an app spec may list for one listening port.
 const MAX_HOSTS: usize = 25_000;
-/// Maximum listen backlog that a spec may set. It exceeds the cap of any kernel.
-const MAX_BACKLOG: u32 = 1 << 20;
-const MAX_USER_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const BUFFER_BYTES: (u64, u64) = (4 << 10, 64 << 20);
 const MAX_CERTIFICATES: usize = 1_000;
 /// Allowed length of an ALPN protocol name, in bytes (RFC 7301 §3.1).
@@ -44,13 +41,9 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
             proxy_protocol,
             trusted_proxies,
             hosts,
-            max_connections: _,
-            // UDP has rules of its own, see `udp`.
-            answers: _,
             socket,
             redirect_https,
-            // `validate_pools` checks it.
-            pool: _,
+            ..
         } = listener;
         let path = format!("listen[{index}]");
         for (index, host) in hosts.iter().enumerate() {
@@ -139,11 +132,10 @@ fn validate_claim(path: &str, claim: &str, protocol: Protocol, findings: &mut Fi
 }
 
 fn validate_socket(path: &str, socket: &SocketOptions, findings: &mut Findings) {
-    let SocketOptions { backlog, nodelay: _, keepalive, user_timeout, receive_buffer, send_buffer } = socket;
-    findings.check_range(&format!("{path}.backlog"), *backlog, 1..=MAX_BACKLOG);
-    findings.check_duration_or_off(&format!("{path}.user_timeout"), *user_timeout, MAX_USER_TIMEOUT);
+    let SocketOptions { keepalive, receive_buffer, send_buffer, .. } = socket;
+    socket.check_ranges(path, findings);
     if let Some(keepalive) = keepalive {
-        validate_keepalive(&format!("{path}.keepalive"), keepalive, findings);
+        keepalive.check_ranges(&format!("{path}.keepalive"), findings);
     }
     for (name, bytes) in [("receive_buffer", receive_buffer), ("send_buffer", send_buffer)] {
         let (min, max) = BUFFER_BYTES;
@@ -161,8 +153,7 @@ pub(crate) fn missing_client_ca(table: &str, field: &str) -> Violation {
 }
 
 fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findings) {
-    let Tls { certificate, min_version: _, alpn, client_ca, client_auth, client_crl, http3, acme, internal } =
-        tls;
+    let Tls { certificate, alpn, client_ca, client_auth, client_crl, http3, acme, internal, .. } = tls;
     if *http3 && protocol != Protocol::Http {
         findings
             .add(&format!("{path}.http3"), CONTRADICTION, "`http3` applies only to HTTP ports")

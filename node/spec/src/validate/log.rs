@@ -17,7 +17,7 @@ const MAX_HEADERS: usize = 20;
 const SENSITIVE_HEADERS: [&str; 4] = ["authorization", "proxy-authorization", "cookie", "set-cookie"];
 
 pub(super) fn validate(log: &Log, findings: &mut Findings) {
-    let Log { format, output, fields, headers, sample, query: _ } = log;
+    let Log { format, output, fields, headers, sample, .. } = log;
     validate_sample_rate("log.sample", *sample, findings);
     let is_fixed = matches!(format, LogFormat::Common | LogFormat::Combined);
     for (path, is_set) in [("log.fields", !fields.is_empty()), ("log.headers", !headers.is_empty())] {

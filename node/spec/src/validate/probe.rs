@@ -1,15 +1,12 @@
 //! Validates probes: their names, the fields that each type allows, and the port that they connect to.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
-use super::{
-    Findings,
-    check::{MAX_INTERVAL, MAX_THRESHOLD, MIN_INTERVAL, validate_http},
-    route::is_route_name,
-};
+use super::{Findings, check::validate_http, route::is_route_name};
 use crate::{
     AppSpec, Listen, Probe, ProbeType, Protocol,
     diagnostic::{CONTRADICTION, DUPLICATE, MISSING, TOO_LARGE, UNKNOWN_NAME, WRONG_VALUE},
+    table::Table as _,
 };
 
 /// Maximum number of readiness and liveness probes per app. Every node runs each of them for as long as it runs the
@@ -43,10 +40,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 
 fn validate_probe(at: &str, probe: &Probe, listen: &[Listen], findings: &mut Findings) {
     let field = |name: &str| format!("{at}.{name}");
-    findings.check_duration(&field("interval"), probe.interval, MIN_INTERVAL..=MAX_INTERVAL);
-    findings.check_duration(&field("timeout"), probe.timeout, Duration::from_millis(1)..=MAX_INTERVAL);
-    findings.check_range(&field("rise"), probe.rise, 1..=MAX_THRESHOLD);
-    findings.check_range(&field("fall"), probe.fall, 1..=MAX_THRESHOLD);
+    probe.check_ranges(at, findings);
     for (name, text) in [("send", &probe.send), ("body", &probe.body), ("service", &probe.service)] {
         if text.len() > MAX_TEXT_BYTES {
             let message =

@@ -1,43 +1,22 @@
 //! Validates an app's rollout settings: rejects those with which a rollout could never finish, and those that would
 //! have no effect.
 
-use super::{MAX_DURATION, MIN_DURATION, findings::Findings};
+use super::findings::Findings;
 use crate::{
-    AbortOn, MaxParallel, Rollout, RolloutStrategy,
+    MaxParallel, Rollout, RolloutStrategy,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE},
+    table::Table as _,
     units::format_duration,
 };
 
 /// Maximum number of traffic-shifting steps in a rollout. Each step adds an observation period.
 const MAX_STEPS: usize = 100;
-/// Upper bound for the setting `abort_on.min_requests`, the number of requests that a rollout needs before it evaluates
-/// the new config generation. Most apps would never reach a higher value.
-const MAX_REQUESTS: u32 = 1_000_000;
 
 pub(super) fn validate(rollout: &Rollout, target_count: usize, findings: &mut Findings) {
-    let Rollout {
-        strategy: _,
-        max_parallel: _,
-        canary,
-        steps: _,
-        min_healthy,
-        min_healthy_targets,
-        healthy_deadline,
-        progress_deadline,
-        drain,
-        auto_promote: _,
-        auto_rollback: _,
-        abort_on: AbortOn { error_percent, p99, min_requests },
-    } = rollout;
+    let Rollout { min_healthy, min_healthy_targets, progress_deadline, .. } = rollout;
     max_parallel(rollout.parallelism(), findings);
-    findings.check_range("rollout.canary", *canary, 0..=10_000);
-    findings.check_duration_or_off("rollout.min_healthy", *min_healthy, MAX_DURATION);
-    findings.check_duration("rollout.healthy_deadline", *healthy_deadline, MIN_DURATION..=MAX_DURATION);
-    findings.check_duration("rollout.progress_deadline", *progress_deadline, MIN_DURATION..=MAX_DURATION);
-    findings.check_duration_or_off("rollout.drain", *drain, MAX_DURATION);
-    findings.check_range("rollout.abort_on.error_percent", *error_percent, 0..=100);
-    findings.check_duration_or_off("rollout.abort_on.p99", *p99, MAX_DURATION);
-    findings.check_range("rollout.abort_on.min_requests", *min_requests, 1..=MAX_REQUESTS);
+    rollout.check_ranges("rollout", findings);
+    rollout.abort_on.check_ranges("rollout.abort_on", findings);
     if progress_deadline <= min_healthy {
         let message = format!(
             "`progress_deadline` ({}) must be longer than `min_healthy` ({}), or every rollout fails while it waits",

@@ -97,8 +97,7 @@ fn validate_listener(path: &str, listen: &Listen, findings: &mut Findings) {
     reject("trusted_proxies", !trusted_proxies.is_empty(), "datagrams carry no forwarded client address");
     reject("hosts", !hosts.is_empty(), "datagrams have no host name, so apps cannot share the port");
     let default = SocketOptions::default();
-    let SocketOptions { backlog, nodelay, keepalive, user_timeout, receive_buffer: _, send_buffer: _ } =
-        socket;
+    let SocketOptions { backlog, nodelay, keepalive, user_timeout, .. } = socket;
     reject("socket.backlog", *backlog != default.backlog, "there is no accept queue");
     reject("socket.nodelay", *nodelay != default.nodelay, "every datagram is sent at once");
     reject("socket.keepalive", keepalive.is_some(), "there is no connection to keep alive");

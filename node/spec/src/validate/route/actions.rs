@@ -84,7 +84,7 @@ pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
             }
         }
     }
-    let ResponseHeaders { hsts, hsts_subdomains, hsts_preload, security: _, set, add, remove } =
+    let ResponseHeaders { hsts, hsts_subdomains, hsts_preload, set, add, remove, .. } =
         &spec.response_headers;
     if *hsts_preload && (!hsts_subdomains || *hsts < MIN_HSTS_FOR_PRELOAD) {
         findings
