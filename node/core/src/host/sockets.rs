@@ -117,8 +117,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_made_during_the_handoff_is_accepted_on_the_inherited_socket() {
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = free.local_addr().unwrap();
+        // The port must be free on all addresses, for the wildcard.
+        let free = TcpListener::bind("0.0.0.0:0").await.unwrap();
+        let address = SocketAddr::from(([127, 0, 0, 1], free.local_addr().unwrap().port()));
         drop(free);
         let (listener, guard) = listen(address).await.unwrap();
         let passed: Vec<_> = duplicate_all().unwrap().into_iter().filter(|(at, _)| *at == address).collect();
