@@ -325,7 +325,14 @@ fn check_membership(view: &ClusterView) -> Option<Action> {
 /// (`cluster recover`).
 fn check_successor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Successor) else { return };
-    let has_quorum = view.me.leader.is_some() || view.leader().is_some();
+    // A restored cluster, which gives no id, may be a copy of one that is only electing a leader.
+    let can_elect = |log: &LogState| {
+        let present = view.peers.iter().map(|peer| peer.id).chain([view.me.id]);
+        present.filter(|node| log.voters.contains(node)).count() * 2 > log.voters.len()
+    };
+    let has_quorum = view.me.leader.is_some()
+        || view.leader().is_some()
+        || related.cluster.id.0.is_empty() && view.me.log.as_ref().is_some_and(can_elect);
     decision.keeps_history = related.lacks_our_write && (has_quorum || related.we_ran_after_recovery);
     let joins = match has_quorum {
         // Only the leader knows all writes. Its followers join afterwards, once they have no leader.

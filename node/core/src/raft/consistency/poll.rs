@@ -345,9 +345,17 @@ fn related_node(
     };
     let node = target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node));
     let Some(state) = reply.state else {
-        // A restored cluster, which does not give its id, admits no node of the old one.
+        // A restored cluster, which does not give its id, admits no node of the old one. It has replaced that one only
+        // if it is at a member's address: a seed may have been given to a copy.
         let has_removed_us = cluster.id.0.is_empty();
-        return Some(RelatedNode { relation, cluster, node, has_removed_us, ..RelatedNode::default() });
+        let is_replacement = relation == ClusterRelation::Successor && target.node.is_some();
+        return (!has_removed_us || is_replacement).then(|| RelatedNode {
+            relation,
+            cluster,
+            node,
+            has_removed_us,
+            ..RelatedNode::default()
+        });
     };
     let their_write = state.history.and_then(|history| history.last_write).map(event_id);
     let is_later = |event: EventId| state.recovered_at_ms.is_some_and(|recovered| event.time.0 > recovered);

@@ -76,7 +76,7 @@ fn related_node(words: &str) -> RelatedNode {
             (_, true) => ClusterRelation::Sibling,
             (false, false) => ClusterRelation::Successor,
         },
-        cluster: cluster(&words[..1]),
+        cluster: cluster(if has("restored") { "" } else { &words[..1] }),
         node: "n3".to_owned(),
         is_leader: has("leads"),
         is_read_only: has("read-only"),
@@ -195,6 +195,8 @@ fn a_cluster_that_has_shrunk_does_not_yield_to_its_former_voters() {
 fn a_removed_or_duplicated_node_stops() {
     check("starts", &["2 removed"], "removed");
     check("starts", &["c leads removed"], "removed");
+    check("starts", &["restored removed"], "removed");
+    check("", &["2", "restored removed"], "alarm");
     check("starts no-store", &["2 leads removed"], "removed");
     check("starts", &["2 leads remembers duplicate"], "duplicate");
     check("", &["2 leads replaced duplicate"], "duplicate");
