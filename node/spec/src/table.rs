@@ -17,7 +17,7 @@
 //! | `always_written` | The key is stored even with its default |
 //! | `range = MIN..=MAX` | For [`Table::check_ranges`] |
 //! | `table` | The field's type is a table, or an option, list or map of one |
-//! | `route`, `pool` | The key may also stand there. `route = LEVEL` if that came with a later format level |
+//! | `route`, `pool` | The key may also stand there |
 //! | `key`, `alias` | The name in a spec if it is not the field's, and another that is accepted |
 //! | `read`, `write` | Functions for serde, if the type does not determine the written form |
 //! | `rest` | The field continues the previous one, whose released type is too narrow |
@@ -27,7 +27,7 @@
 //! | In `#[table]` | Meaning |
 //! |---|---|
 //! | `short_form` | `serde_impls` has the serde traits, which fall back to `deserialize` and `serialize_table` |
-//! | `route = NAME`, `pool = NAME` | Declares the struct with the keys that may stand there, and its `resolve` |
+//! | `route = NAME`, `pool = NAME` | Declares the struct with the keys that may stand there and, unless the table has a `rest`, its `resolve` |
 
 use std::{sync::LazyLock, time::Duration};
 

@@ -29,8 +29,8 @@ pub(crate) struct Setting {
     pub range: Option<TokenStream>,
     /// The type of the nested table.
     pub table: Option<Ident>,
-    /// `route` or `pool`, with the format level from which the key may stand there.
-    pub levels: Vec<Entry>,
+    /// `route` or `pool`, if the key may also stand there.
+    pub levels: Vec<Ident>,
     pub options: Vec<Entry>,
 }
 
@@ -95,7 +95,7 @@ impl Setting {
                 ("write", Some(write)) => setting.write = write,
                 ("range", range) => setting.range = range,
                 ("table", None) => setting.table = innermost_type(&setting.ty),
-                ("route" | "pool", since) => setting.levels.push((option, since)),
+                ("route" | "pool", None) => setting.levels.push(option),
                 (_, value) => setting.options.push((option, value)),
             }
         }

@@ -140,22 +140,16 @@ fn fields(Table { name, settings, .. }: &Table) -> TokenStream {
 
 /// Declares the table with which a route or a pool overrides single keys, and how it is merged into the app's.
 fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> TokenStream {
-    let (mut fields, mut merges) = (Vec::new(), Vec::new());
-    for setting @ Setting { name, ty, .. } in &table.settings {
-        let Some((_, since)) = setting.levels.iter().find(|(of, _)| of == level) else { continue };
+    let settings = Vec::from_iter(table.settings.iter().filter(|setting| setting.levels.contains(level)));
+    let fields = settings.iter().map(|setting @ Setting { name, ty, .. }| {
         let (ty, doc, merge) = match &setting.rest {
-            Some((rest, list)) => {
-                merges.push(quote!(merged.#rest.extend(self.#name.iter().cloned());));
+            Some((_, list)) => {
                 let form =
                     quote!(read = crate::serde_impls::one_or_more, write = crate::serde_impls::one_or_list);
-                (
-                    quote!(#list),
-                    "One table or a list; all apply in addition to the app's.",
-                    quote!(inherit = Adds, #form),
-                )
+                let doc = "One table or a list; all apply in addition to the app's.";
+                (quote!(#list), doc, quote!(inherit = Adds, #form))
             }
             None => {
-                merges.push(quote!(merged.#name = self.#name.clone().map_or(merged.#name, Into::into);));
                 let ty = if setting.is_optional() { quote!(#ty) } else { quote!(Option<#ty>) };
                 (ty, "Replaces the app's setting.", quote!(inherit = Replaces))
             }
@@ -165,27 +159,30 @@ fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> Token
             .iter()
             .filter(|(option, _)| ["on", "only_on", "instead", "since"].iter().any(|kept| option == kept));
         let kept = kept.map(|(option, value)| quote!(#option = #value));
-        let (table, since) = (setting.table.iter().map(|_| quote!(table)), since.iter());
-        fields.push(quote! {
+        let table = setting.table.iter().map(|_| quote!(table));
+        quote! {
             #[doc = #doc]
-            #[setting(overrides, #merge #(, #table)* #(, #kept)* #(, since = #since)*)]
+            #[setting(overrides, #merge #(, #table)* #(, #kept)*)]
             pub #name: #ty
-        });
-    }
-    let app = &table.name;
+        }
+    });
+    let (app, keys) = (&table.name, settings.iter().map(|setting| &setting.name));
+    // A list adds to the app's, and each is enforced on its own, so a table that has one is never merged.
+    let resolve = table.settings.iter().all(|setting| setting.rest.is_none()).then(|| {
+        quote!(impl #name {
+            /// Returns the settings in effect, given those of the app.
+            pub fn resolve(&self, app: &#app) -> #app {
+                let mut merged = app.clone();
+                #(merged.#keys = self.#keys.clone().map_or(merged.#keys, Into::into);)*
+                merged
+            }
+        })
+    });
     let doc = format!("The settings of [`{app}`] that a {level} can override.");
     quote! {
         #[doc = #doc]
         #[derive(Clone, Debug, PartialEq, Eq, Table)]
         pub struct #name { #(#fields),* }
-
-        impl #name {
-            /// Returns the settings in effect, given those of the app.
-            pub fn resolve(&self, app: &#app) -> #app {
-                let mut merged = app.clone();
-                #(#merges)*
-                merged
-            }
-        }
+        #resolve
     }
 }
