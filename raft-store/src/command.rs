@@ -11,6 +11,8 @@ use crate::fleet::{
     WallClockOffset,
 };
 
+pub(crate) mod properties;
+
 /// The payload of one log entry: commands from several writers, applied in order, each with its own result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Batch(pub Vec<Command>);

@@ -1,7 +1,7 @@
-//! Hidden, deprecated aliases for items that released versions of this crate exported. Nothing in this workspace uses
-//! them.
+//! What exists only for released versions: deprecated aliases for renamed items, and the rules for members of versions
+//! 0.1 and 0.2.
 //!
-//! Each module here is re-exported by the public module of the same name, and the module `root` by the crate root.
+//! Each module of aliases is re-exported by the public module of the same name, and `root` by the crate root.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +16,8 @@ use crate::{
 };
 
 pub(crate) mod schema_version;
+pub(crate) mod spec_values;
+mod wording;
 
 pub(crate) mod codec {
     #[doc(hidden)]

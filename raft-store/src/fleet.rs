@@ -37,7 +37,6 @@ mod port;
 mod purge;
 mod recover;
 mod rejoin;
-mod released_wording;
 mod restore;
 mod rollout;
 mod scale;

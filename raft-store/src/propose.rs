@@ -8,12 +8,12 @@ use std::{
     time::Duration,
 };
 
-use flotilla_spec::AppName;
 use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     ApplyResult, Batch, Change, Command, NodeId, codec,
+    command::properties::ConflictKey,
     types::{ApplyResults, Raft},
 };
 
@@ -199,7 +199,9 @@ fn take_batch(waiting: &mut VecDeque<PendingCommand>) -> Vec<PendingCommand> {
     let mut seen: BTreeMap<ConflictKey, EntrySharing> = BTreeMap::new();
     let mut deferred = VecDeque::new();
     for next in waiting.drain(..) {
-        let (sharing, keys) = conflict_keys(&next.command.change);
+        let keys = next.command.change.properties().conflicts;
+        let is_decision = matches!(next.command.change.inner(), Change::Coordinate { .. });
+        let sharing = if is_decision { EntrySharing::Yes } else { EntrySharing::No };
         let fits = batch.is_empty() || (batch.len() < COMMANDS_MAX && bytes + next.bytes <= ENTRY_BYTES_MAX);
         let has_no_conflict = keys.iter().all(|key| match (seen.get(key), sharing) {
             (None, _) | (Some(EntrySharing::Yes), EntrySharing::Yes) => true,
@@ -220,63 +222,12 @@ fn take_batch(waiting: &mut VecDeque<PendingCommand>) -> Vec<PendingCommand> {
     batch
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum ConflictKey {
-    Members,
-    App(AppName),
-}
-
 /// Whether two proposed changes that affect the same app, or that both affect cluster members, may be batched into one
 /// Raft log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EntrySharing {
     Yes,
     No,
-}
-
-fn conflict_keys(change: &Change) -> (EntrySharing, Vec<ConflictKey>) {
-    let keys = match change {
-        Change::By { change, .. } | Change::InTeam { change, .. } => return conflict_keys(change),
-        Change::InitCluster { .. }
-        | Change::FoundCluster { .. }
-        | Change::AddMember { .. }
-        | Change::AdmitMember { .. }
-        | Change::ReplaceMember(_)
-        | Change::UpdateMember { .. }
-        | Change::SetAvailability { .. }
-        | Change::SetBallot { .. }
-        | Change::DrainNode { .. } => vec![ConflictKey::Members],
-        Change::ApplyApps { apps } => {
-            apps.iter().map(|app| ConflictKey::App(app.spec.name.clone())).collect()
-        }
-        Change::RestoreApps { apps } => {
-            apps.iter().map(|app| ConflictKey::App(app.apply.spec.name.clone())).collect()
-        }
-        Change::DeleteApp { app, .. }
-        | Change::Rollback { app, .. }
-        | Change::Steer { app, .. }
-        | Change::ScaleApp { app, .. }
-        | Change::SetTarget { app, .. }
-        | Change::SetServingTarget { app, .. } => {
-            vec![ConflictKey::App(app.clone())]
-        }
-        Change::PutBalancer { .. }
-        | Change::RemoveBalancer { .. }
-        | Change::Tell { .. }
-        | Change::PurgeCache(_)
-        | Change::ClearAlarms { .. }
-        | Change::Restore(_)
-        | Change::Trust(_)
-        | Change::Team(_)
-        | Change::Certificate(_)
-        | Change::Module { .. }
-        | Change::TakeControl { .. } => Vec::new(),
-        Change::Coordinate { transition, .. } => {
-            let key = transition.app().map_or(ConflictKey::Members, |app| ConflictKey::App(app.clone()));
-            return (EntrySharing::Yes, vec![key]);
-        }
-    };
-    (EntrySharing::No, keys)
 }
 
 fn with_encoded_len(command: Command) -> (Command, usize) {

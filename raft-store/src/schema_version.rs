@@ -6,8 +6,8 @@
 //!
 //! To add something to the log or to a spec:
 //! 1. Mark it with the schema version of the next release: a spec field with `since` in its declaration; a command, a
-//!    transition, or a new field or value of one in `required_by_change` or `required_by_transition`. Requests that use
-//!    it are then rejected until all members support it.
+//!    transition, or a new field or value of one with `since` in `command/properties.rs`. Requests that use it are then
+//!    rejected until all members support it.
 //! 2. If the fleet uses it automatically, keep the old behaviour until `Cluster::schema_version` has reached it. The
 //!    version rises when a user first needs it, not when the last node is upgraded, which keeps a downgrade possible.
 //! 3. Leave a new protobuf field unset (0, empty, `None`) if it carries no new information.
@@ -15,14 +15,13 @@
 
 use std::fmt;
 
-use flotilla_spec::{
-    AppSpec, Balance, CheckKind, HeaderEdits, MaxParallel, Pool, Protocol, Reference, Resource, Route,
-};
+use flotilla_spec::AppSpec;
 use serde_json::Value;
 
 use crate::{
-    CERTIFICATES_MAX, CertificateChange, Change, Fleet, OrderChange, Transition, TrustChange,
-    compat::schema_version::FIELDS, fleet::targets_of,
+    Change, Fleet,
+    command::properties::Properties,
+    compat::{schema_version::FIELDS, spec_values},
 };
 
 /// A version of the format of Raft log entries and app specs. There is one for each release that extended the format.
@@ -73,15 +72,17 @@ pub fn field_levels() -> impl Iterator<Item = (&'static str, Option<&'static str
     released.chain(later.map(|(path, level)| (path.as_str(), None, FormatLevel::from_number(*level))))
 }
 
-/// The default of the spec field `balance.panic_threshold` before version 0.3. Older versions omit this value from a
-/// spec's canonical form.
-const OLD_PANIC_THRESHOLD: u32 = 30;
-
 /// The minimum Raft log schema version that a command needs, and the name of the feature that requires this version.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct RequiredVersion {
-    since: FormatLevel,
+pub(crate) struct RequiredVersion {
+    pub(crate) since: FormatLevel,
     feature: String,
+}
+
+impl RequiredVersion {
+    pub(crate) fn new(since: FormatLevel, feature: impl Into<String>) -> Self {
+        Self { since, feature: feature.into() }
+    }
 }
 
 /// The reason why a command cannot be written to the Raft log yet: a node must first be upgraded to a software version
@@ -146,22 +147,6 @@ impl Fleet {
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
     }
 
-    /// While the cluster has members older than version 0.3, rewrites an app spec so that members of all versions store
-    /// it identically.
-    ///
-    /// Those members omit `max_parallel = 1` and `panic_threshold = 30` from a stored spec, because these are their
-    /// defaults. Both values are therefore replaced with "not set". For `max_parallel` this has no effect, because
-    /// rollouts default to one node at a time while older members remain. For `panic_threshold`, older members keep
-    /// using 30, and newer ones use 0 until the spec is applied again after the upgrade.
-    pub fn normalize_for_members(&self, spec: &mut AppSpec) {
-        if spec.rollout.parallelism() == MaxParallel::Nodes(1) && self.supported_level() < FormatLevel::V0_3 {
-            spec.rollout.max_parallel = MaxParallel::Auto.into();
-        }
-        if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD && self.supported_level() < FormatLevel::V0_3 {
-            spec.balance.panic_threshold = Balance::PANIC_THRESHOLD_UNSET;
-        }
-    }
-
     /// Raises the cluster state's schema version to the minimum that the Raft command `change` requires. From then on,
     /// only nodes whose binary supports that version can load the state.
     pub(crate) fn raise_schema_version(&mut self, change: &Change) {
@@ -185,113 +170,8 @@ impl From<FormatLevel> for u32 {
 /// The version of the Raft log schema that a change to the cluster state requires; `None` if every version supports the
 /// change.
 fn required_by_change(change: &Change) -> Option<RequiredVersion> {
-    match change {
-        Change::ApplyApps { apps } => {
-            apps.iter().filter_map(|app| required_by_spec(&app.spec)).max_by_key(|required| required.since)
-        }
-        Change::SetBallot { .. } => Some(RequiredVersion {
-            since: FormatLevel::V0_2,
-            feature: "promoting or demoting voters".to_owned(),
-        }),
-        Change::RestoreApps { apps } => {
-            let past = apps.iter().flat_map(|app| &app.past).map(|entry| entry.spec.as_ref());
-            let specs = apps.iter().map(|app| &app.apply.spec).chain(past);
-            let own = RequiredVersion {
-                since: FormatLevel::V0_2,
-                feature: "restoring app history from a backup".to_owned(),
-            };
-            specs.filter_map(required_by_spec).chain([own]).max_by_key(|required| required.since)
-        }
-        Change::Restore(_) => Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "port reservations and deferred balancers".to_owned(),
-        }),
-        Change::Trust(TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. }) => {
-            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "recovery keys".to_owned() })
-        }
-        Change::Trust(TrustChange::RetireAuthority) => Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "tokens that outlive a CA rotation".to_owned(),
-        }),
-        Change::Team(_) | Change::InTeam { .. } => {
-            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "teams".to_owned() })
-        }
-        Change::SetTarget { .. } => {
-            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "manual target overrides".to_owned() })
-        }
-        Change::SetServingTarget { .. } => Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "overriding a target that is not in the newest spec".to_owned(),
-        }),
-        Change::PurgeCache(_) => {
-            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "the HTTP cache".to_owned() })
-        }
-        Change::Tell { .. } => {
-            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "sync events".to_owned() })
-        }
-        Change::Coordinate { transition, .. } => required_by_transition(transition),
-        Change::By { change, .. } => {
-            let own = RequiredVersion { since: FormatLevel::V0_2, feature: "clusters with mTLS".to_owned() };
-            required_by_change(change).into_iter().chain([own]).max_by_key(|required| required.since)
-        }
-        Change::FoundCluster { .. } | Change::AdmitMember { .. } | Change::Trust(_) => {
-            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "clusters with mTLS".to_owned() })
-        }
-        Change::ReplaceMember(_) | Change::ClearAlarms { .. } => Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "nodes that rejoin in place".to_owned(),
-        }),
-        Change::Module { .. } => {
-            Some(RequiredVersion { since: FormatLevel::V0_2, feature: "filters".to_owned() })
-        }
-        Change::Certificate(CertificateChange::PutAll { .. }) => Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: format!("more than {CERTIFICATES_MAX} certificates"),
-        }),
-        Change::Certificate(CertificateChange::Order(
-            OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. },
-        )) => {
-            Some(RequiredVersion { since: FormatLevel::V0_3, feature: "independent ACME orders".to_owned() })
-        }
-        Change::Certificate(_) => Some(RequiredVersion {
-            since: FormatLevel::V0_2,
-            feature: "certificates stored in the fleet".to_owned(),
-        }),
-        Change::InitCluster { .. }
-        | Change::AddMember { .. }
-        | Change::UpdateMember { .. }
-        | Change::SetAvailability { .. }
-        | Change::DrainNode { .. }
-        | Change::DeleteApp { .. }
-        | Change::Rollback { .. }
-        | Change::Steer { .. }
-        | Change::ScaleApp { .. }
-        | Change::PutBalancer { .. }
-        | Change::RemoveBalancer { .. }
-        | Change::TakeControl { .. } => None,
-    }
-}
-
-fn required_by_transition(transition: &Transition) -> Option<RequiredVersion> {
-    match transition {
-        Transition::PlaceStable { .. } | Transition::JoinRollout { .. } => Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "nodes that join during a rollout".to_owned(),
-        }),
-        Transition::Advance { .. }
-        | Transition::Complete { .. }
-        | Transition::RollBack { .. }
-        | Transition::RolledBack { .. }
-        | Transition::Pause { .. }
-        | Transition::Assign { .. }
-        | Transition::Forget { .. }
-        | Transition::Place { .. }
-        | Transition::Note { .. }
-        | Transition::ChoosePorts { .. }
-        | Transition::AdvanceDrain { .. }
-        | Transition::TellPresence { .. }
-        | Transition::Scale { .. } => None,
-    }
+    let Properties { since, specs, .. } = change.properties();
+    specs.into_iter().filter_map(required_by_spec).chain(since).max_by_key(|required| required.since)
 }
 
 /// The minimum Raft log schema version that an app spec requires; `None` if every version supports the spec.
@@ -309,111 +189,7 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
         let feature = format!("the JWT algorithm {}", algorithm.name());
         return Some(RequiredVersion { since: FormatLevel::V0_5, feature });
     }
-    match spec.rollout.parallelism() {
-        MaxParallel::Percent(_) => {
-            return Some(RequiredVersion {
-                since: FormatLevel::V0_3,
-                feature: "a percentage in `rollout.max_parallel`".to_owned(),
-            });
-        }
-        // Older versions omit this value from the canonical form, so they would compute another digest.
-        MaxParallel::Nodes(1) => {
-            return Some(RequiredVersion {
-                since: FormatLevel::V0_3,
-                feature: "an explicit `rollout.max_parallel = 1`".to_owned(),
-            });
-        }
-        MaxParallel::Auto | MaxParallel::Nodes(_) => {}
-    }
-    if let Some(feature) = new_route_or_pool_value(spec) {
-        return Some(RequiredVersion { since: FormatLevel::V0_3, feature: feature.to_owned() });
-    }
-    if spec.balance.panic_threshold == OLD_PANIC_THRESHOLD {
-        return Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "an explicit `balance.panic_threshold = 30`".to_owned(),
-        });
-    }
-    if spec.listen.iter().any(|listen| listen.hosts.len() > 1_000) {
-        return Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "more than 1,000 hosts on a port of one app".to_owned(),
-        });
-    }
-    if flotilla_spec::header_secrets(spec).next().is_some() {
-        return Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "a secret as a header value".to_owned(),
-        });
-    }
-    let route_hosts = spec.route.iter().flat_map(|route| {
-        route.matches.host.iter().chain(route.redirect.iter().filter_map(|redirect| redirect.host.as_ref()))
-    });
-    if spec
-        .listen
-        .iter()
-        .flat_map(|listen| &listen.hosts)
-        .chain(route_hosts)
-        .any(|host| host.starts_with('['))
-    {
-        return Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: "IPv6 addresses as hosts".to_owned(),
-        });
-    }
-    let values =
-        |edits: &HeaderEdits| edits.set.values().chain(edits.add.values()).cloned().collect::<String>();
-    let used = |placeholders: &[&'static str]| {
-        let mut values = spec.route.iter().map(|route| values(&route.request_headers));
-        values
-            .find_map(|values| placeholders.iter().copied().find(|placeholder| values.contains(placeholder)))
-    };
-    if let Some(placeholder) = used(&flotilla_spec::CLIENT_CERT_PLACEHOLDERS)
-        .or_else(|| used(&flotilla_spec::CONNECTION_PLACEHOLDERS))
-    {
-        return Some(RequiredVersion {
-            since: FormatLevel::V0_3,
-            feature: format!("`{placeholder}` in a header"),
-        });
-    }
-    if spec.listen.iter().any(|listen| listen.protocol == Protocol::Udp) {
-        return Some(RequiredVersion { since: FormatLevel::V0_2, feature: "UDP ports".to_owned() });
-    }
-    if let Some(variable) = used(&flotilla_spec::REQUEST_PLACEHOLDERS) {
-        return Some(RequiredVersion {
-            since: FormatLevel::V0_2,
-            feature: format!("`{variable}` in a header"),
-        });
-    }
-    let source = targets_of(spec).find_map(|(_, target)| target.source())?;
-    Some(RequiredVersion { since: FormatLevel::V0_2, feature: format!("`{source}:` targets") })
-}
-
-/// Searches an app spec's routes, pools, listeners and health check for a value that needs Flotilla 0.3 or later.
-/// Returns a description of that value, if there is one.
-fn new_route_or_pool_value(spec: &AppSpec) -> Option<&'static str> {
-    let any_route = |has: fn(&Route) -> bool| spec.route.iter().any(has);
-    let uses_claim = |route: &Route| {
-        let HeaderEdits { set, add, remove: _ } = &route.request_headers;
-        set.values().chain(add.values()).any(|value| value.contains(flotilla_spec::CLAIM_PLACEHOLDER_PREFIX))
-    };
-    // This includes the targets of authorization services.
-    let is_in_registry = |reference: &Reference<'_>| {
-        matches!(reference.resource, Resource::KubernetesService(_) | Resource::ConsulService(_))
-    };
-    [
-        (spec.pool.values().any(Pool::has_overrides), "settings on a pool"),
-        (spec.check.kind == CheckKind::Http && !spec.check.body.is_empty(), "`body` in an HTTP check"),
-        (flotilla_spec::resources(spec).iter().any(is_in_registry), "`k8s:` and `consul:` targets"),
-        (spec.has_path_prefix(), "a path prefix in `hosts`"),
-        (!spec.limits.other_rates.is_empty(), "a list in `limits.rate`"),
-        (any_route(|route| route.name.is_empty()), "routes without a name"),
-        (any_route(|route| !route.matches.other_path_prefixes.is_empty()), "a list in `path_prefix`"),
-        (any_route(Route::uses_capture_groups), "capture groups of `path_regex`"),
-        (any_route(uses_claim), "a JWT claim in a header"),
-    ]
-    .into_iter()
-    .find_map(|(is_used, feature)| is_used.then_some(feature))
+    spec_values::required_up_to_0_3(spec)
 }
 
 /// Returns the minimum Raft log schema version that supports all fields used in an app spec. The spec's canonical JSON
@@ -457,7 +233,9 @@ mod tests {
     use flotilla_spec::{Format, parse};
 
     use super::*;
-    use crate::{ApplyApp, Availability, ClusterId, Command, NodeId, Timestamp, fleet::testing::member};
+    use crate::{
+        ApplyApp, Availability, ClusterId, Command, NodeId, Timestamp, TrustChange, fleet::testing::member,
+    };
 
     fn apply(timeouts: &str) -> Change {
         let text = format!(

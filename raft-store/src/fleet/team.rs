@@ -13,8 +13,8 @@ use flotilla_spec::{AppName, AppSpec, Resource};
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::{ApplyResult, CertificateChange, Fleet, Grant, LogPosition, Origin, TrustChange};
-use crate::{Change, Rejection, Reply};
+use super::{ApplyResult, Fleet, Grant, LogPosition, Origin, TrustChange};
+use crate::{Change, Rejection, Reply, command::properties::TeamEffect};
 
 const TEAMS_MAX: usize = 1_024;
 /// Maximum number of grants (permissions to use a resource) per team. Each resource that an app spec uses is compared
@@ -223,16 +223,18 @@ impl Fleet {
         self.teams.require(team)?;
         let mut after = self.clone();
         let Fence { last_apply, last_removal } = *after.teams.fence(team);
-        let (objects, conflicting) = match Effect::of(change)? {
-            Effect::Apply(objects) => {
+        let effect = change.properties().in_team;
+        let effect = effect.ok_or_else(|| team_rejection("this change cannot be made in a team"))?;
+        let (objects, conflicting) = match effect {
+            TeamEffect::Apply(objects) => {
                 after.teams.fence(team).last_apply = at.index;
                 (objects, last_removal)
             }
-            Effect::Remove(object) => {
+            TeamEffect::Remove(object) => {
                 after.teams.fence(team).last_removal = at.index;
                 (vec![object], last_apply)
             }
-            Effect::Put(objects) => (objects, 0),
+            TeamEffect::Put(objects) => (objects, 0),
         };
         if conflicting > authorized_at {
             return Err(Rejection::Stale {
@@ -370,40 +372,6 @@ impl Fleet {
             self.teams.owner(object).map(|owner| owner.since).or(oldest_generation).unwrap_or(at.index);
         self.teams.owners.insert(object.clone(), Owner { team: team.to_owned(), since });
         Ok(())
-    }
-}
-
-/// The resources (apps, secrets or certificates) that a team member's Raft command applies, stores or removes. It is
-/// used to track which team owns them.
-enum Effect {
-    Apply(Vec<Object>),
-    Put(Vec<Object>),
-    Remove(Object),
-}
-
-impl Effect {
-    fn of(change: &Change) -> Result<Self, Rejection> {
-        let app = |spec: &AppSpec| Object::App(spec.name.clone());
-        Ok(match change {
-            Change::ApplyApps { apps } => Self::Apply(apps.iter().map(|one| app(&one.spec)).collect()),
-            Change::RestoreApps { apps } => Self::Put(apps.iter().map(|one| app(&one.apply.spec)).collect()),
-            Change::Rollback { app, .. } => Self::Apply(vec![Object::App(app.clone())]),
-            Change::Trust(TrustChange::PutUser { .. }) => Self::Put(Vec::new()),
-            Change::Trust(TrustChange::PutSecret { name, .. }) => {
-                Self::Put(vec![Object::Secret(name.clone())])
-            }
-            Change::Trust(TrustChange::RemoveSecret { name }) => Self::Remove(Object::Secret(name.clone())),
-            Change::Certificate(CertificateChange::Put { name, .. }) => {
-                Self::Put(vec![Object::Certificate(name.clone())])
-            }
-            Change::Certificate(CertificateChange::PutAll { certificates }) => {
-                Self::Put(certificates.iter().map(|(name, _)| Object::Certificate(name.clone())).collect())
-            }
-            Change::Certificate(CertificateChange::Remove { name }) => {
-                Self::Remove(Object::Certificate(name.clone()))
-            }
-            _ => return Err(team_rejection("this change cannot be made in a team")),
-        })
     }
 }
 

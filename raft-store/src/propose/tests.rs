@@ -1,3 +1,5 @@
+use flotilla_spec::AppName;
+
 use super::*;
 use crate::{ApplyApp, Availability, Timestamp, Transition};
 

@@ -1,11 +1,13 @@
 //! Encoding of log entries and snapshots: it round-trips, and stays readable by later versions.
 
-use std::{fmt::Write as _, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, fmt::Write as _, path::PathBuf, time::Duration};
 
 use flotilla_raft_store::{codec::*, *};
-use proptest::{collection::vec, prelude::*};
+use proptest::{collection::vec, prelude::*, strategy::ValueTree as _, test_runner::TestRunner};
 
-use super::arbitrary::{arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec};
+use super::arbitrary::{
+    arbitrary_change, arbitrary_command, arbitrary_intent, build_fleet, history_of, member, name, spec,
+};
 
 /// Compares `bytes` with a golden file that records an on-disk encoding of the Raft store. Running the test with
 /// `UPDATE=1` writes the file. Never overwrite the file of a released version, because deployed stores contain that
@@ -301,6 +303,50 @@ fn a_spec_in_the_history_is_encoded_only_once() {
     let specs = text.windows(8).filter(|window| window == b"\"listen\"").count();
     assert_eq!(specs, fleet.generations.len());
     assert!(fleet.apps.values().map(|app| app.history.len()).sum::<usize>() >= specs);
+}
+
+/// prost takes the tags of a `oneof` as a list in each message that holds it, and skips a command that is not in it.
+#[test]
+fn every_command_is_generated_and_decodes_in_its_wrappers() {
+    let command = |change| Command { request: None, time: Timestamp(1), change };
+    let by = |change| Change::By { who: "ann".to_owned(), change: Box::new(change) };
+    let (id, shop, trust) = (ClusterId("c1".to_owned()), || "shop".to_owned(), Trust::default());
+    let (digest, (exchange, data_key, grant, revoke, quotas)) = (KeyDigest([1; 32]), Default::default());
+    let key = NodeKey { digest, exchange, data_key, data_key_number: 0 };
+    let team = Change::Team(TeamChange::Update { name: shop(), grant, revoke, quotas });
+    let mut fleet = Fleet { trust: Some(trust.clone().into()), ..Fleet::default() };
+    fleet.cluster.id = id.clone();
+    fleet.apply(1, &command(team.clone())).unwrap();
+
+    let not_generated = [
+        team,
+        Change::FoundCluster { id, name: shop(), member: member("n1"), trust },
+        Change::AdmitMember { member: member("n2"), key, invitation: None },
+        Change::ClearAlarms { ids: vec![1] },
+        Change::Trust(TrustChange::RemoveSecret { name: shop() }),
+        Change::Certificate(CertificateChange::Remove { name: shop() }),
+        Change::SetServingTarget { app: name(0), target: shop(), order: TargetOverride::Drain },
+    ];
+    let (strategy, mut runner) = (arbitrary_change(), TestRunner::deterministic());
+    let generated = (0..2_000).map(|_| strategy.new_tree(&mut runner).unwrap().current());
+    let mut names = BTreeSet::new();
+    for change in generated.chain(not_generated) {
+        let in_team = change.clone().in_team(Some("shop"), 1);
+        let forbidden = Rejection::Team { why: "this change cannot be made in a team".to_owned() };
+        let is_allowed = fleet.clone().apply(2, &command(in_team.clone())) != Err(forbidden);
+        for change in
+            is_allowed.then_some(in_team).into_iter().chain([change]).flat_map(|one| [by(one.clone()), one])
+        {
+            names.extend(format!("{change:?}").split([' ', '(']).next().map(str::to_owned));
+            let batch = Batch(vec![command(change)]);
+            assert_eq!(decode_batch(&encode_batch(&batch)), Ok(batch), "is its tag in the lists of wire.rs?");
+        }
+    }
+    let source = include_str!("../../../src/codec/command/wire.rs");
+    let variants = source.split_once("enum Change {").unwrap().1.lines().take_while(|line| *line != "}");
+    let variants =
+        variants.filter(|line| line.ends_with("),")).filter_map(|line| line.trim().split('(').next());
+    assert_eq!(names, variants.map(str::to_owned).collect(), "add the command to `arbitrary_change`");
 }
 
 proptest! {

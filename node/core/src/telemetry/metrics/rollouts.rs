@@ -106,40 +106,7 @@ impl RolloutOutcome {
     /// Returns the app rollouts that `change` would supersede. `change` is a user's command that modifies the cluster
     /// state, such as applying or deleting an app. The result does not account for commands that turn out to be no-ops.
     pub(crate) fn superseded(fleet: &Fleet, change: &Change, now: Timestamp) -> Vec<SupersededRollout> {
-        let apps: Vec<&AppName> = match change {
-            Change::ApplyApps { apps } => apps.iter().map(|app| &app.spec.name).collect(),
-            Change::RestoreApps { apps } => apps.iter().map(|app| &app.apply.spec.name).collect(),
-            Change::DeleteApp { app, .. } | Change::Rollback { app, .. } => vec![app],
-            Change::By { change, .. } | Change::InTeam { change, .. } => {
-                return Self::superseded(fleet, change, now);
-            }
-            Change::InitCluster { .. }
-            | Change::FoundCluster { .. }
-            | Change::AdmitMember { .. }
-            | Change::ReplaceMember(_)
-            | Change::ClearAlarms { .. }
-            | Change::Restore(_)
-            | Change::Trust(_)
-            | Change::Team(_)
-            | Change::Certificate(_)
-            | Change::Module { .. }
-            | Change::AddMember { .. }
-            | Change::UpdateMember { .. }
-            | Change::SetAvailability { .. }
-            | Change::SetBallot { .. }
-            | Change::DrainNode { .. }
-            | Change::Steer { .. }
-            | Change::ScaleApp { .. }
-            | Change::SetTarget { .. }
-            | Change::PurgeCache(_)
-            | Change::SetServingTarget { .. }
-            | Change::PutBalancer { .. }
-            | Change::RemoveBalancer { .. }
-            | Change::Tell { .. }
-            | Change::TakeControl { .. }
-            | Change::Coordinate { .. } => return Vec::new(),
-        };
-        let unfinished = apps.into_iter().filter_map(|app| {
+        let unfinished = change.superseded_apps().into_iter().filter_map(|app| {
             let (generation, rollout) = fleet.newest_rollout(app)?;
             let outcome =
                 Self { app: app.clone(), result: "superseded", duration: now.since(rollout.started) };

@@ -5,10 +5,9 @@
 //! mixed-version cluster, and makes a Raft log written by a released version replay to its original state. Only this
 //! module has the old wording.
 
-use super::Fleet;
-use crate::{FormatLevel, Rejection};
+use crate::{Fleet, FormatLevel, Rejection};
 
-const RULES: &str = include_str!("released_wording.txt");
+const RULES: &str = include_str!("wording.txt");
 /// Maximum recursion depth when an event or audit message, which may contain other messages, is translated to the
 /// wording of an older release. The translation makes all replicas of a mixed-version cluster store identical text. The
 /// limit bounds the work for user-supplied text.
@@ -17,14 +16,14 @@ const DEPTH_MAX: u8 = 6;
 impl Fleet {
     /// Rewrites the text of an event or audit entry in the wording of the oldest Flotilla version in the cluster, so
     /// that all Raft replicas store the same text.
-    pub(super) fn worded_for_members(&self, text: String) -> String {
+    pub(crate) fn worded_for_members(&self, text: String) -> String {
         if self.supported_level() >= FormatLevel::V0_3 { text } else { translate(&text, DEPTH_MAX) }
     }
 
     /// Rewrites the error message of a rejected Raft command to the wording used by the oldest Flotilla version in the
     /// cluster. The results of recent commands, including their error messages, are part of the replicated state, so
     /// nodes of all versions must store identical text.
-    pub(super) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
+    pub(crate) fn rejection_for_members(&self, mut rejection: Rejection) -> Rejection {
         if let Rejection::CannotShare { why, .. }
         | Rejection::NoPlacement { why, .. }
         | Rejection::CannotSteer { why, .. }
