@@ -6,6 +6,8 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use flotilla_spec::{AppSpec, ModuleDigest};
+use imbl::OrdMap;
+use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
     DecodeError, command,
@@ -14,9 +16,10 @@ use super::{
     write_json,
 };
 use crate::{
-    Absence, App, Assignment, Audit, Cause, Cluster, ClusterId, CompletedRequest, Controller, Event, Fleet,
-    Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, Promotion, Rollout,
-    RolloutState, Scale, ScaledBy, TargetSetting, Timestamp, VoterPreference, WallClockOffset,
+    Absence, App, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest, Controller,
+    Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, PortReservations,
+    Promotion, Rollout, RolloutState, Scale, ScaledBy, TargetSetting, Timestamp, VoterPreference,
+    WallClockOffset,
 };
 
 pub(super) mod wire {
@@ -59,14 +62,14 @@ pub(super) mod wire {
         #[prost(uint64, tag = "70")]
         pub(crate) time: u64,
         #[prost(message, repeated, tag = "130")]
-        pub(crate) certificates: Vec<Certificate>,
+        pub(crate) certificates: Vec<Record>,
         #[prost(message, repeated, tag = "180")]
         pub(crate) modules: Vec<Module>,
         /// The cluster's ACME issuer (the CA that certificates are ordered from), serialized as JSON.
         #[prost(bytes = "vec", optional, tag = "131")]
         pub(crate) issuer: Option<Vec<u8>>,
         #[prost(message, repeated, tag = "132")]
-        pub(crate) orders: Vec<Certificate>,
+        pub(crate) orders: Vec<Record>,
         /// The cluster's internal CA, encoded as JSON.
         #[prost(bytes = "vec", optional, tag = "133")]
         pub(crate) root: Option<Vec<u8>>,
@@ -93,12 +96,12 @@ pub(super) mod wire {
         pub(crate) since: u64,
     }
 
+    /// An entry of a map by name, such as a certificate or an ACME order.
     #[derive(Clone, PartialEq, Message)]
-    pub(crate) struct Certificate {
+    pub(crate) struct Record {
         #[prost(string, tag = "1")]
         pub(crate) name: String,
-        /// The JSON content of a certificate record in a Raft snapshot: either a certificate with its encrypted key, or
-        /// the state of an ACME order.
+        /// The value, as JSON.
         #[prost(bytes = "vec", tag = "2")]
         pub(crate) content: Vec<u8>,
     }
@@ -376,14 +379,6 @@ impl From<&Fleet> for wire::Fleet {
             what: entry.what.clone(),
             refusal: entry.refusal.clone(),
         });
-        let certificates = fleet.certificates.iter().map(|(name, certificate)| wire::Certificate {
-            name: name.clone(),
-            content: write_json(certificate.as_ref()),
-        });
-        let orders = fleet.orders.iter().map(|(host, order)| wire::Certificate {
-            name: host.clone(),
-            content: write_json(order.as_ref()),
-        });
         let balancers = fleet.balancers.iter();
         let balancers = balancers.map(|(name, balancer)| command::write_balancer(name, balancer));
         let reservations = fleet.port_reservations.iter();
@@ -421,10 +416,10 @@ impl From<&Fleet> for wire::Fleet {
             cache_purge_count: fleet.cache_purges.count,
             cache_purges: fleet.cache_purges.recent.iter().map(|purge| write_json(purge.as_ref())).collect(),
             audit: audit.collect(),
-            certificates: certificates.collect(),
+            certificates: write_records(&fleet.certificates),
             modules: fleet.modules.iter().map(|(digest, module)| write_module(*digest, module)).collect(),
             issuer: fleet.issuer.as_ref().map(|issuer| write_json(issuer.as_ref())),
-            orders: orders.collect(),
+            orders: write_records(&fleet.orders),
             root: fleet.root.as_ref().map(|root| write_json(root.as_ref())),
         }
     }
@@ -451,7 +446,43 @@ impl TryFrom<wire::Fleet> for Fleet {
                 day_offset: WallClockOffset(cluster.day_offset_ms),
                 formerly: cluster.formerly.into_iter().map(ClusterId).collect(),
             },
-            ..Self::default()
+            trust: read_optional(wire.trust)?.map(Arc::new),
+            teams: read_optional(wire.teams)?.unwrap_or_default(),
+            recovery: read_optional(wire.recovery)?.unwrap_or_default(),
+            certificates: read_records(wire.certificates)?,
+            root: read_optional(wire.root)?.map(Arc::new),
+            issuer: read_optional(wire.issuer)?.map(Arc::new),
+            orders: read_records(wire.orders)?,
+            cache_purges: CachePurges {
+                count: wire.cache_purge_count,
+                recent: read_all(wire.cache_purges, |purge| read_json(&purge).map(Arc::new))?,
+            },
+            deferred_balancers: read_all(wire.deferred_balancers, restore::read_deferred)?,
+            balancers: read_all(wire.balancers, |balancer| {
+                command::read_balancer(balancer).map(|(name, balancer)| (name, Arc::new(balancer)))
+            })?,
+            modules: read_all(wire.modules, read_module)?,
+            events: read_all(wire.events, |wire::Event { index, time, app, node, message }| {
+                let app = app.as_deref().map(read_app_name).transpose()?;
+                Ok(Arc::new(Event { index, time: Timestamp(time), app, node: node.map(NodeId), message }))
+            })?,
+            audit: read_all(wire.audit, |wire::Audit { index, time, who, what, refusal }| {
+                Ok(Arc::new(Audit { index, time: Timestamp(time), who, what, refusal }))
+            })?,
+            requests: read_all(wire.requests, |wire::Request { client, sequence, answer, index }| {
+                let answer = required(answer, "missing command result")?.into_result()?;
+                Ok((client, Arc::new(CompletedRequest { sequence, answer, index })))
+            })?,
+            // These are filled in below. There is no base value, so that a new field cannot be left out of snapshots.
+            members: OrdMap::new(),
+            absences: BTreeMap::new(),
+            ballots: BTreeMap::new(),
+            apps: OrdMap::new(),
+            generations: OrdMap::new(),
+            assignments: OrdMap::new(),
+            rollouts: OrdMap::new(),
+            ports: OrdMap::new(),
+            port_reservations: PortReservations::default(),
         };
         for member in wire.members {
             let decoded = required(member.member, "missing member")?.try_into()?;
@@ -467,53 +498,9 @@ impl TryFrom<wire::Fleet> for Fleet {
         for app in wire.apps {
             read_app(&mut fleet, app)?;
         }
-        for event in wire.events {
-            fleet.events.push_back(Arc::new(Event {
-                index: event.index,
-                time: Timestamp(event.time),
-                app: event.app.as_deref().map(read_app_name).transpose()?,
-                node: event.node.map(NodeId),
-                message: event.message,
-            }));
-        }
-        for balancer in wire.balancers {
-            let (name, balancer) = command::read_balancer(balancer)?;
-            fleet.balancers.insert(name, Arc::new(balancer));
-        }
         for reservation in wire.port_reservations {
             let (app, ports) = restore::read_reservation(reservation)?;
             fleet.port_reservations.insert(app, ports);
-        }
-        fleet.deferred_balancers =
-            wire.deferred_balancers.into_iter().map(restore::read_deferred).collect::<Result<_, _>>()?;
-        fleet.trust = wire.trust.map(|trust| read_json(&trust)).transpose()?.map(Arc::new);
-        fleet.teams = wire.teams.map(|teams| read_json(&teams)).transpose()?.unwrap_or_default();
-        fleet.recovery = wire.recovery.map(|recovery| read_json(&recovery)).transpose()?.unwrap_or_default();
-        for certificate in wire.certificates {
-            fleet.certificates.insert(certificate.name, Arc::new(read_json(&certificate.content)?));
-        }
-        for module in wire.modules {
-            let (digest, module) = read_module(module)?;
-            fleet.modules.insert(digest, Arc::new(module));
-        }
-        fleet.root = wire.root.map(|root| read_json(&root)).transpose()?.map(Arc::new);
-        fleet.issuer = wire.issuer.map(|issuer| read_json(&issuer)).transpose()?.map(Arc::new);
-        fleet.cache_purges.count = wire.cache_purge_count;
-        for purge in wire.cache_purges {
-            fleet.cache_purges.recent.push_back(Arc::new(read_json(&purge)?));
-        }
-        for order in wire.orders {
-            fleet.orders.insert(order.name, Arc::new(read_json(&order.content)?));
-        }
-        for wire::Audit { index, time, who, what, refusal } in wire.audit {
-            let entry = Audit { index, time: Timestamp(time), who, what, refusal };
-            fleet.audit.push_back(Arc::new(entry));
-        }
-        for request in wire.requests {
-            let result = required(request.answer, "missing command result")?.into_result()?;
-            let completed =
-                CompletedRequest { sequence: request.sequence, answer: result, index: request.index };
-            fleet.requests.insert(request.client, Arc::new(completed));
         }
         fleet.ports = fleet.held_ports().map_err(|reason| corrupt(&reason))?;
         if fleet.time == Timestamp(0) {
@@ -523,6 +510,29 @@ impl TryFrom<wire::Fleet> for Fleet {
         }
         Ok(fleet)
     }
+}
+
+fn write_records<T: Serialize>(map: &OrdMap<String, Arc<T>>) -> Vec<wire::Record> {
+    map.iter()
+        .map(|(name, value)| wire::Record { name: name.clone(), content: write_json(&**value) })
+        .collect()
+}
+
+fn read_records<T: DeserializeOwned>(
+    records: Vec<wire::Record>,
+) -> Result<OrdMap<String, Arc<T>>, DecodeError> {
+    read_all(records, |record| Ok((record.name, Arc::new(read_json::<T>(&record.content)?))))
+}
+
+fn read_optional<T: DeserializeOwned>(json: Option<Vec<u8>>) -> Result<Option<T>, DecodeError> {
+    json.map(|json| read_json(&json)).transpose()
+}
+
+fn read_all<W, T, C: FromIterator<T>>(
+    all: Vec<W>,
+    read: impl Fn(W) -> Result<T, DecodeError>,
+) -> Result<C, DecodeError> {
+    all.into_iter().map(read).collect()
 }
 
 fn write_module(digest: ModuleDigest, module: &Module) -> wire::Module {
@@ -536,7 +546,7 @@ fn write_module(digest: ModuleDigest, module: &Module) -> wire::Module {
     }
 }
 
-fn read_module(wire: wire::Module) -> Result<(ModuleDigest, Module), DecodeError> {
+fn read_module(wire: wire::Module) -> Result<(ModuleDigest, Arc<Module>), DecodeError> {
     let module = Module {
         size: wire.size,
         parts: wire.parts.into_iter().map(|part| Arc::new(command::read_part(part))).collect(),
@@ -544,7 +554,7 @@ fn read_module(wire: wire::Module) -> Result<(ModuleDigest, Module), DecodeError
         begun: wire.begun,
         since: Timestamp(wire.since),
     };
-    Ok((read_module_digest(&wire.digest)?, module))
+    Ok((read_module_digest(&wire.digest)?, Arc::new(module)))
 }
 
 pub(super) fn write_history(entry: &HistoryEntry) -> wire::HistoryEntry {

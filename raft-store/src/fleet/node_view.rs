@@ -46,7 +46,18 @@ impl Fleet {
                 .range((node, *PortId::all().start())..=(node, *PortId::all().end()))
                 .map(|(key, owners)| (*key, owners.clone()))
                 .collect(),
-            ..Self::default()
+            // These are filled in below.
+            apps: Default::default(),
+            generations: Default::default(),
+            assignments: Default::default(),
+            rollouts: Default::default(),
+            modules: Default::default(),
+            // A node serves without these. There is no base value, so that each new field needs a decision.
+            ballots: Default::default(),
+            cache_purges: Default::default(),
+            audit: Default::default(),
+            events: Default::default(),
+            requests: Default::default(),
         };
         for name in names {
             let Some(app) = self.apps.get(name) else { continue };

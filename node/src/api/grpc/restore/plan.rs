@@ -105,6 +105,18 @@ pub(super) fn plan(
     now: Clocks,
     place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
 ) -> Plan {
+    // A new field does not compile until it is listed here.
+    #[rustfmt::skip]
+    let Fleet {
+        // The steps below restore these.
+        teams: _, trust: _, certificates: _, root: _, issuer: _, apps: _, generations: _, port_reservations: _,
+        balancers: _, deferred_balancers: _,
+        // These are uploaded before the plan is made.
+        modules: _,
+        // These belong to the cluster that was backed up.
+        index: _, time: _, cluster: _, members: _, absences: _, ballots: _, recovery: _, ports: _, assignments: _,
+        rollouts: _, orders: _, cache_purges: _, audit: _, events: _, requests: _,
+    } = backup;
     let with_history = supports_history(fleet);
     let mut planner = RestorePlanner {
         fleet: fleet.clone(),
