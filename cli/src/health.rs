@@ -1,18 +1,19 @@
 //! Fetches and formats the health of the fleet, which the nodes compute.
 
 use flotilla_api::{
-    health::{Severity, from_older_leader},
+    health::Severity,
     is_unknown_method,
     v1::{
-        App, AppHealth, ClusterStatusRequest, HealthProblem, HealthReply, HealthRequest, ListAppsRequest,
-        ListBalancersRequest, ListTargetsRequest, Node, NodeHealth, fleet_health_client::FleetHealthClient,
+        App, AppHealth, HealthProblem, HealthReply, HealthRequest, Node, NodeHealth,
+        fleet_health_client::FleetHealthClient,
     },
 };
 use serde_json::{Value, json};
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, transport::Channel};
 
 use crate::{
-    client::{Client, fleet},
+    client::Client,
+    compat::query_older_node,
     exit::Failure,
     globals::GlobalArgs,
     humanize::{plural, printable, rfc3339},
@@ -32,34 +33,6 @@ pub(crate) async fn fetch(client: &Client) -> Result<HealthReply, Failure> {
         }
     };
     client.read(call).await
-}
-
-async fn query_older_node(channel: Channel) -> Result<HealthReply, Status> {
-    let mut node = fleet(channel);
-    let status = node.cluster_status(ClusterStatusRequest {}).await?.into_inner();
-    let apps = node.list_apps(ListAppsRequest {}).await?.into_inner().apps;
-    let balancers = node.list_balancers(ListBalancersRequest {}).await?.into_inner().balancers;
-    let targets = match node.list_targets(ListTargetsRequest::default()).await {
-        // Version 0.1 does not list targets.
-        Err(status) if is_unknown_method(&status) => Vec::new(),
-        result => result?.into_inner().targets,
-    };
-    Ok(from_older_leader(&status, &apps, &targets, &balancers))
-}
-
-/// A leader older than version 0.3 omits the health from each app's status; this fetches it separately and fills it in.
-/// If that fails, the apps are left unchanged. Returns the names of the nodes that are down, or an empty list if no
-/// health was missing.
-pub(crate) async fn add_if_missing(client: &Client, apps: &mut [App]) -> Vec<String> {
-    if apps.iter().all(|app| app.health.is_some() || app.unreported) {
-        return Vec::new();
-    }
-    let health = fetch(client).await.unwrap_or_default();
-    for app in apps {
-        let found = health.apps.binary_search_by(|other| other.name.cmp(&app.name));
-        app.health = found.ok().map(|index| health.apps[index].clone());
-    }
-    health.nodes.into_iter().filter(|node| node.state == "down").map(|node| node.name).collect()
 }
 
 /// Adds the current `--context` flag to the CLI commands suggested in each health problem's hint.

@@ -54,6 +54,9 @@ mod top;
 mod version;
 mod whoami;
 
+// For nodes of released versions.
+mod compat;
+
 // Output: rendering, errors and exit codes.
 mod codes;
 mod exit;

@@ -104,7 +104,7 @@ pub(super) fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescrip
         }
         return &description.spec;
     }
-    match failed_apply::serving_fallback(description) {
+    match crate::compat::serving_fallback(description) {
         Some((entry, note)) => {
             globals.output.note(note);
             &entry.spec

@@ -70,7 +70,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 
 async fn fetch(client: &Client) -> Result<ListAppsReply, Failure> {
     let mut reply = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-    health::add_if_missing(client, &mut reply.apps).await;
+    crate::compat::add_missing_health(client, &mut reply.apps).await;
     Ok(reply)
 }
 

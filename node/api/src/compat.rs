@@ -1,9 +1,10 @@
-//! Hidden, deprecated aliases that keep names from earlier releases of this crate available. Nothing in this workspace
-//! uses them.
+//! What exists only for released versions: deprecated aliases for renamed items, and the health of an older leader.
 //!
-//! Each module here is re-exported by the public module of the same name, and `root` by the crate root.
+//! Each module of aliases is re-exported by the public module of the same name, and `root` by the crate root.
 
 use crate::Method;
+
+pub(crate) mod older_leader;
 
 pub(crate) mod backup {
     #[doc(hidden)]

@@ -1,11 +1,8 @@
 //! The kinds of health problems, and how they determine the overall health state of a fleet. Both nodes and API clients
 //! use these definitions.
 
+pub use crate::compat::older_leader::from_older_leader;
 use crate::v1::{HealthProblem, HealthReply};
-
-mod older_leader;
-
-pub use older_leader::from_older_leader;
 
 /// The reason why a node is degraded that reports to the leader, but receives none of its messages.
 pub const UNREACHABLE_REASON: &str = "it does not respond to the leader, and so gets no changes; check its disk, and that its cluster port is open";

@@ -20,5 +20,7 @@ pub mod raft;
 
 pub mod cluster;
 
+mod compat;
+
 #[cfg(any(test, fuzzing, feature = "testing"))]
 pub mod testing;

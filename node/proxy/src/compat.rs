@@ -186,3 +186,5 @@ pub(crate) mod http {
     /// Has no public items.
     pub mod route {}
 }
+
+pub(crate) mod shared_limits;

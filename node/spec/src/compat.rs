@@ -1,10 +1,9 @@
-//! Hidden, deprecated aliases for public names that have been renamed since a release. Nothing in this workspace uses
-//! them.
+//! What exists only for released versions: deprecated aliases for renamed items, and a rule for older nodes.
 //!
 //! The crate root re-exports the contents of the module `root`. Each other module here is re-exported by the crate's
 //! public module of the same name.
 
-use crate::Acme;
+use crate::{Acme, Listen, Tls};
 
 pub(crate) mod root {
     #[doc(hidden)]
@@ -34,4 +33,18 @@ impl Acme {
     pub fn mistake(&self) -> Option<(&'static str, &'static str, &'static str)> {
         self.find_error()
     }
+}
+
+/// Checks whether two listeners can share a port on nodes older than version 0.3, which support only one TLS
+/// configuration per port. Returns the reason if they cannot.
+pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
+    let settings = |tls: &Tls| Tls {
+        certificate: Vec::new(),
+        http3: false,
+        acme: false,
+        internal: false,
+        ..tls.clone()
+    };
+    let is_same = one.tls.as_ref().map(settings) == other.tls.as_ref().map(settings);
+    (!is_same).then_some("their TLS settings differ in more than the certificates")
 }

@@ -59,7 +59,7 @@ pub use parse::{
 };
 pub use port_sharing::{
     ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, covers, handed_over, is_claim_prefix, port_claims,
-    settings_mismatch, split_claim, tls_mismatch,
+    settings_mismatch, split_claim,
 };
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
@@ -73,4 +73,4 @@ pub use warnings::{exempt_routes, warnings};
 pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};
 
 mod compat;
-pub use compat::root::*;
+pub use compat::{root::*, tls_mismatch};

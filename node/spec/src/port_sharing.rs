@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{AppSpec, Listen, Placement, Protocol, Tls};
+use crate::{AppSpec, Listen, Placement, Protocol};
 
 /// The wildcard host of a port's default app, which serves all host names that no other app on the port serves.
 pub const ANY_HOST: &str = "*";
@@ -114,20 +114,6 @@ pub fn conflict(one: &Listen, other: &Listen) -> Option<&'static str> {
         return Some("one uses HTTP and the other TCP");
     }
     (one.tls.is_some() != other.tls.is_some()).then_some("one terminates TLS and the other does not")
-}
-
-/// Checks whether two listeners can share a port on nodes older than version 0.3, which support only one TLS
-/// configuration per port. Returns the reason if they cannot.
-pub fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
-    let settings = |tls: &Tls| Tls {
-        certificate: Vec::new(),
-        http3: false,
-        acme: false,
-        internal: false,
-        ..tls.clone()
-    };
-    let is_same = one.tls.as_ref().map(settings) == other.tls.as_ref().map(settings);
-    (!is_same).then_some("their TLS settings differ in more than the certificates")
 }
 
 /// Returns the reason why the listener settings of two apps prevent them from sharing a port, regardless of their host

@@ -8,7 +8,7 @@
 use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient, set_node_request::Action};
+use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient};
 use flotilla_raft_store::{Availability, Fleet, FormatLevel, Identity, KeyDigest, NodeId, OpenError, Store};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use crate::{
         handle::{MembershipHandle, MembershipRequest},
         join,
     },
+    compat::remove_old_member,
     host::{blocking, data_dir},
     raft::{
         consistency,
@@ -30,7 +31,7 @@ use crate::{
 };
 
 const FILE: &str = "rejoin.json";
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for querying another member's status while rejoining the cluster. It is short, so that a member that is down
 /// does not delay the rejoin for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -249,31 +250,6 @@ async fn is_recovered_cluster(connector: &Connector, address: &str, rejoin: &Rej
     let request = v1::RecallRequest { envelope: Some(envelope), ..v1::RecallRequest::default() };
     let reply = tokio::time::timeout(CALL_TIMEOUT, PeerClient::new(channel).recall(request)).await;
     matches!(reply, Ok(Ok(reply)) if reply.get_ref().successor.is_some())
-}
-
-/// Requests the removal of a rejoining node's old member entry. This separate step is needed in a cluster with version
-/// 0.2 members, which cannot replace a node id in one step. Returns a status message: that the rejoin is waiting for
-/// the removal, or why the request failed.
-async fn remove_old_member(connector: &Connector, address: &str, old: v1::Node) -> String {
-    let waiting = format!("waiting for the removal of the old id {}", old.id);
-    if old.drain.is_some_and(|drain| drain.leaves) {
-        return waiting;
-    }
-    let Ok(channel) = connector.channel(address) else { return format!("{address}: expected host:port") };
-    // Identify the member by its unique name: a numeric id could be the name of another member.
-    let request = v1::SetNodeRequest {
-        node: old.name,
-        action: Action::Remove.into(),
-        deadline_ms: Some(0),
-        quiet_ms: Some(0),
-        force: true,
-        ..v1::SetNodeRequest::default()
-    };
-    match tokio::time::timeout(CALL_TIMEOUT, FleetClient::new(channel).set_node(request)).await {
-        Ok(Ok(_)) => waiting,
-        Ok(Err(status)) => format!("{address}: {}", status.message()),
-        Err(_) => format!("{address}: timed out"),
-    }
 }
 
 /// Whether any of `addresses` is a member of this node's cluster that reports a leader.

@@ -4,7 +4,6 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -21,6 +20,7 @@ use imbl::{OrdMap, ordmap::DiffItem};
 use tracing::info;
 
 use super::{Credentials, DataKey, app_certificates, data_key};
+pub use crate::compat::remove_stale_links;
 use crate::host::clock;
 
 /// The prefix with which app specs refer to a secret, as in `secret:NAME`. It is also the path of the node's in-memory
@@ -192,19 +192,6 @@ pub fn check_certificate(chain: &str, key: &[u8]) -> Result<(), String> {
     let file = staging.write("certificate", [chain.as_bytes(), key].concat());
     files::validate_certificate(&file)
         .map_err(|reason| reason.replace(&*file.to_string_lossy(), "the certificate"))
-}
-
-/// Removes the links to secret files that Flotilla 0.2 processes left under `secrets/PID` in the node's data directory.
-pub fn remove_stale_links(data_dir: &Path) {
-    let root = data_dir.join("secrets");
-    for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
-        // During a hot restart the old process still uses its links.
-        if pid.is_some_and(|pid| pid == std::process::id() || !Path::new(&format!("/proc/{pid}")).exists()) {
-            drop(fs::remove_dir_all(entry.path()));
-        }
-    }
-    drop(fs::remove_dir(root));
 }
 
 impl Directory {

@@ -26,12 +26,10 @@ pub(crate) mod lease;
 mod message;
 pub(crate) mod rate;
 
-pub use message::{
-    EscrowRequest, Grant, KeyReply, KeyReport, LeaseReport, RateReply, RateReport, Recall, Reply, Report,
-    Share,
-};
+pub use message::{Grant, KeyReply, KeyReport, LeaseReport, RateReply, RateReport, Reply, Report, Share};
 
 pub use super::buckets::{Arrival, Buckets, Jitter, Quota};
+pub use crate::compat::shared_limits::*;
 use lease::Leases;
 use rate::{ReportedRate, SharedBuckets};
 
@@ -56,10 +54,6 @@ const STALL_MAX: u64 = 10_000_000_000;
 const BACKLOG_TIME: u64 = 250_000_000;
 /// How long [`SharedLimits::is_exact`] remembers a disturbance, in nanoseconds.
 const INEXACT_TIME: u64 = 3_000_000_000;
-/// Unused: proxies hold no escrows.
-pub const ESCROW_LEASE: Duration = Duration::from_secs(2);
-/// Unused: proxies hold no escrows.
-pub const RECALLED_KEYS_MAX: usize = 1 << 16;
 
 /// One proxy's state for the rate and concurrency limits that it shares with other proxies, including the usage changes
 /// that it has yet to report.
@@ -203,11 +197,6 @@ impl SharedLimits {
             changed.iter().filter_map(|buckets| buckets.take_report(now, &mut budget)).unzip();
         let report = Report { rates: reports, leases: self.leases.take_reports(extent, now) };
         (report, PendingReport { shared: Arc::clone(self), rates, created_at: now })
-    }
-
-    /// Always returns `None`: proxies hold no escrows.
-    pub fn recall(&self, _id: u64, _recall: &Recall) -> Option<RateReport> {
-        None
     }
 
     /// Whether the limits were enforced within their normal bounds in the last few seconds.

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use super::Quota;
+use crate::compat::shared_limits::{EscrowRequest, Recall};
 
 /// The message that a proxy sends to the node that aggregates fleet-wide limits: its recent use of rate limits, and how
 /// many permits of concurrency limits it needs.
@@ -27,20 +28,6 @@ pub struct RateReport {
     pub escrow: Option<EscrowRequest>,
     /// Always false.
     pub was_lowered: bool,
-}
-
-/// Unused: proxies hold no escrows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct EscrowRequest {
-    pub id: u64,
-    pub is_held: bool,
-}
-
-/// Unused: proxies hold no escrows.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Recall {
-    pub keys: Vec<u64>,
-    pub duration: u64,
 }
 
 /// A proxy's report of the requests that it has allowed for one key of a fleet-wide rate limit since its previous

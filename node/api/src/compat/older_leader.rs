@@ -3,9 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{ProblemKind, Severity, list_names};
-use crate::v1::{
-    App, AppHealth, BalancerStatus, ClusterStatusReply, HealthProblem, HealthReply, Node, NodeHealth, Target,
+use crate::{
+    health::{ProblemKind, Severity, list_names},
+    v1::{
+        App, AppHealth, BalancerStatus, ClusterStatusReply, HealthProblem, HealthReply, Node, NodeHealth,
+        Target,
+    },
 };
 
 /// Builds the cluster health reply for a leader that runs an older version, from its replies to `ClusterStatus`,
