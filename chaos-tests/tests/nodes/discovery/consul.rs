@@ -205,28 +205,32 @@ async fn more_targets_than_the_agent_accepts_connections_follow_their_services()
     consul.register(instance(2, &tags)).await;
     let fleet = start_fleet().await;
     let apps = (8000..).zip(&tags).map(|(port, tag)| app(tag, port, &format!("consul:web?tag={tag}"), ""));
-    let apps = apps.collect::<String>().replace("deadline = \"10s\"", "deadline = \"60s\"");
+    let apps = apps.collect::<String>().replace("\"10s\"", "\"60s\"").replace("\"20s\"", "\"60s\"");
     fleet.apply(&apps).await.assert_exit(0);
-    // The time limit is below the interval at which targets query Consul without a change.
+    // The apps switch one after another, as fast as the machine allows. A missed change shows as a pause until the
+    // targets query Consul again after 30 s.
     let wait_for_all = async |expected: &str| {
-        eventually("all apps use the new instance", SOON / 2, async || {
-            for port in 8000..8000 + APPS {
-                let (_, body) = get(fleet.node(0).port(port), "/").await?;
-                if body.trim() != expected {
-                    return Err(format!("port {port}: {body}"));
+        let mut waiting = Vec::from_iter(8000..8000 + APPS);
+        while !waiting.is_empty() {
+            waiting = eventually("another app uses the new instance", SOON / 2, async || {
+                let mut left = Vec::new();
+                for port in &waiting {
+                    let (_, body) = get(fleet.node(0).port(*port), "/").await?;
+                    left.extend((body.trim() != expected).then_some(*port));
                 }
-            }
-            Ok(())
-        })
-        .await;
+                if left.len() < waiting.len() { Ok(left) } else { Err(format!("no change at {left:?}")) }
+            })
+            .await;
+        }
     };
+    // The instances are never healthy together, so one response shows that an app has both changes.
     let mut unchecked = instance(3, &tags);
     unchecked["Check"] = Value::Null;
-    consul.register(unchecked).await;
     consul.put("agent/check/fail/service:2", &json!({})).await;
+    consul.register(unchecked).await;
     wait_for_all("3").await;
-    consul.put("agent/check/pass/service:2", &json!({})).await;
     consul.deregister("3").await;
+    consul.put("agent/check/pass/service:2", &json!({})).await;
     wait_for_all("2").await;
     let log = fleet.node(0).log();
     assert!(!log.contains("discovery source is unavailable"), "{log}");
