@@ -7,6 +7,7 @@
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
@@ -14,8 +15,8 @@ use std::{
 use flotilla_api::v1::CanvassRequest;
 use flotilla_proxy::DiscoveredEndpoint;
 use flotilla_raft_store::{LastKnownGood, NodeId};
-use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use tokio::{sync::watch, time::timeout};
+use futures_util::{Stream, StreamExt as _, stream::FuturesUnordered};
+use tokio::{sync::watch, time::sleep};
 use tonic::{
     Request,
     metadata::{MetadataMap, MetadataValue},
@@ -77,12 +78,12 @@ impl SharedAnswer {
         };
     }
 
-    /// Returns the answer of the first other node that has one.
+    /// Returns the endpoints according to the other nodes.
     pub(super) async fn fetch(&self) -> Option<Vec<DiscoveredEndpoint>> {
         let (peers, nodes) = choose_peers()?;
         let queries: FuturesUnordered<_> =
             nodes.into_iter().map(|node| self.fetch_from(&peers, node)).collect();
-        timeout(TIMEOUT, queries.filter_map(std::future::ready).next()).await.ok()?
+        choose_answer(queries.take_until(sleep(TIMEOUT)).filter_map(std::future::ready)).await
     }
 
     async fn fetch_from(&self, peers: &Peers, node: NodeId) -> Option<Vec<DiscoveredEndpoint>> {
@@ -103,6 +104,21 @@ impl Drop for SharedAnswer {
     fn drop(&mut self) {
         self.set(None);
     }
+}
+
+/// Returns the first answer with endpoints. An empty one needs a second, because it may be due to its node's own token or
+/// DNS.
+async fn choose_answer(
+    answers: impl Stream<Item = Vec<DiscoveredEndpoint>>,
+) -> Option<Vec<DiscoveredEndpoint>> {
+    let (mut answers, mut empty) = (pin!(answers), 0);
+    while let Some(found) = answers.next().await {
+        if !found.is_empty() {
+            return Some(found);
+        }
+        empty += 1;
+    }
+    (empty > 1).then(Vec::new)
 }
 
 fn choose_peers() -> Option<(Arc<Peers>, Vec<NodeId>)> {
@@ -140,6 +156,17 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn one_peer_without_endpoints_does_not_remove_them() {
+        let one = DiscoveredEndpoint::new(([10, 0, 0, 1], 80).into());
+        for (counts, expected) in
+            [(&[][..], None), (&[0], None), (&[0, 0], Some(0)), (&[0, 0, 2, 1], Some(2))]
+        {
+            let answers = futures_util::stream::iter(counts.iter().map(|count| vec![one.clone(); *count]));
+            assert_eq!(choose_answer(answers).await.map(|found| found.len()), expected, "{counts:?}");
+        }
+    }
 
     #[test]
     fn a_peer_gets_only_a_confirmed_answer_even_if_it_is_empty_and_a_long_one_in_part() {
