@@ -31,7 +31,7 @@ use nix::unistd::Pid;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::{mpsc, oneshot},
-    time::{Instant, timeout},
+    time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
@@ -67,6 +67,8 @@ pub(crate) mod supervisor;
 pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
 pub(super) const NEEDS_RESTART: &str = "`[limits] workers` has changed, and takes effect only at a restart";
+const NO_ROOM: &str = "the processes of earlier reloads still drain their sessions, and leave too little memory for \
+                       another; wait for them, restart the node, or raise `[limits] memory_budget_bytes`";
 
 /// How often an old process fetches the cluster state while no app is paused.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,8 +78,6 @@ const IDLE_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the old process waits for its own checks of an app that the new process finds unready.
-const RECHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much longer the old process of a binary upgrade waits than the new process's own timeout for preparing the apps.
 /// The extra time lets the new process report why it timed out.
 const PREPARE_GRACE: Duration = Duration::from_secs(5);
@@ -121,7 +121,7 @@ pub(super) struct NewProcess {
     version: String,
     reload_drain: Option<Duration>,
     needs_restart: bool,
-    reads_auth_state: bool,
+    is_0_5_or_later: bool,
     /// Makes the thread that sends the shared data of filters do so at once. It then drops the message.
     filter_data: SyncSender<oneshot::Sender<()>>,
     /// What this process served when it handed over.
@@ -313,7 +313,7 @@ impl Node {
             version: String::new(),
             reload_drain: None,
             needs_restart: false,
-            reads_auth_state: false,
+            is_0_5_or_later: false,
             filter_data,
             served: None,
         };
@@ -325,8 +325,14 @@ impl Node {
             }
             let fleet = served.as_ref().map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
             let hello = Hello { fleet_bytes: fleet.len(), has_filter_data: input.is_some(), ..hello };
-            new_process.prepare(&hello, &fleet, input.as_slice(), |unready| {
-                runtime.block_on(failing_here(&shared, served.as_ref(), unready))
+            let new_process = new_process.handshake(&hello, &fleet)?;
+            // A newer process checks this against its own budget.
+            if !new_process.is_0_5_or_later && !shared.proxy.has_room_beside(hello.memory_footprint) {
+                return Err(new_process.abort(NO_ROOM));
+            }
+            let deadline = Instant::now() + PREPARE_TIMEOUT;
+            new_process.prepare(input.as_slice(), |unready| {
+                runtime.block_on(failing_here(&shared, served.as_ref(), unready, deadline))
             })
         })
     }
@@ -353,7 +359,7 @@ impl Node {
             Ok(apps) => {
                 let (served, ticket_keys) = (served.clone(), self.shared.ticket_keys.export());
                 let checks = self.shared.checks.save();
-                let auth = if new_process.reads_auth_state {
+                let auth = if new_process.is_0_5_or_later {
                     self.shared.proxy.export_auth_state()
                 } else {
                     Vec::new()
@@ -531,15 +537,8 @@ impl NewProcess {
         }
     }
 
-    /// Sends the cluster state to the new process of a binary upgrade, and waits until that process has prepared its
-    /// apps.
-    fn prepare(
-        mut self,
-        hello: &Hello,
-        fleet: &[u8],
-        filter_data: &[OwnedFd],
-        failing: impl Fn(&BTreeSet<String>) -> Vec<String>,
-    ) -> Result<Self, String> {
+    /// Sends the cluster state to the new process of a binary upgrade, and waits until that process has decoded it.
+    fn handshake(mut self, hello: &Hello, fleet: &[u8]) -> Result<Self, String> {
         let handshake = self
             .channel
             .set_timeout(HANDSHAKE_TIMEOUT)
@@ -550,12 +549,21 @@ impl NewProcess {
         else {
             return Err(self.reject(handshake, "responded"));
         };
-        (self.version, self.reload_drain, self.reads_auth_state) = (version, reload_drain, reads_auth_state);
+        (self.version, self.reload_drain, self.is_0_5_or_later) = (version, reload_drain, reads_auth_state);
         self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
+        Ok(self)
+    }
+
+    /// Waits until the new process of a binary upgrade has prepared its apps.
+    fn prepare(
+        mut self,
+        filter_data: &[OwnedFd],
+        failing: impl Fn(&BTreeSet<String>) -> Vec<String>,
+    ) -> Result<Self, String> {
         let mut prepared = self
             .channel
             .set_timeout(PREPARE_TIMEOUT + PREPARE_GRACE)
-            .and_then(|()| self.channel.send_sockets(if reads_auth_state { filter_data } else { &[] }))
+            .and_then(|()| self.channel.send_sockets(if self.is_0_5_or_later { filter_data } else { &[] }))
             .and_then(|()| self.channel.receive::<ChildMessage>());
         while let Ok(ChildMessage::Unready { generations }) = &prepared {
             prepared = self.channel.send(&failing(generations)).and_then(|()| self.channel.receive());
@@ -655,19 +663,20 @@ impl NewProcess {
     }
 }
 
-/// Returns those of the generations in `unready` that fail in this process too, which may not have noticed yet.
+/// Returns those of the generations in `unready` that fail in this process too, which may not have noticed yet. One
+/// without a result by `deadline` may well work here, so it does not count.
 async fn failing_here(
     shared: &NodeContext,
     served: Option<&LastKnownGood>,
     unready: &BTreeSet<String>,
+    deadline: Instant,
 ) -> Vec<String> {
     let generations = served.into_iter().flat_map(|served| served.fleet.generations.iter());
     let checks = generations.filter_map(|(key, generation)| {
         let name = unready.get(&format!("{}/{}", key.0, key.1))?;
         Some(async move {
-            let passes =
-                timeout(RECHECK_TIMEOUT, recheck(&shared.proxy, &shared.config, key, &generation.spec));
-            (passes.await != Ok(true)).then(|| name.clone())
+            let passes = timeout_at(deadline, recheck(&shared.proxy, &shared.config, key, &generation.spec));
+            (passes.await == Ok(false)).then(|| name.clone())
         })
     });
     join_all(checks).await.into_iter().flatten().collect()

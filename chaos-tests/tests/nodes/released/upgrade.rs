@@ -110,7 +110,6 @@ async fn a_new_process_that_fails_at_any_step_leaves_the_old_one_serving() {
         .assert_exit(0);
 }
 
-/// Receives the next `sd_notify` message that the node under test sends to systemd.
 #[tokio::test]
 async fn a_reload_refuses_a_memory_budget_that_leaves_nothing_for_requests() {
     let mut fleet = TestFleet::empty(PROGRAM);
@@ -123,7 +122,7 @@ async fn a_reload_refuses_a_memory_budget_that_leaves_nothing_for_requests() {
 }
 
 #[tokio::test]
-async fn a_reload_does_not_wait_for_a_probe_that_fails_in_the_old_process_too() {
+async fn a_reload_does_not_wait_for_a_probe_or_check_that_fails_in_the_old_process_too() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let backend = |status: u16| {
         let route = format!("route = [{{ respond = {{ status = {status}, body = \"text\" }} }}]");
@@ -132,10 +131,54 @@ async fn a_reload_does_not_wait_for_a_probe_that_fails_in_the_old_process_too() 
     fleet.apply(&backend(200)).await.assert_exit(0);
     let probe = "probe = [{ name = \"home\", interval = \"10m\" }]";
     fleet.apply(&spec::app("web", "\"http:9012\"", &fleet.port(9011), probe)).await.assert_exit(0);
+    let check = "check = { path = \"/\", interval = \"10m\", fall = 1 }";
+    fleet.apply(&spec::app("checked", "\"http:9013\"", &fleet.port(9011), check)).await.assert_exit(0);
     fleet.apply(&backend(500)).await.assert_exit(0);
     upgrade(&fleet, 0, None).await.assert_exit(0);
 }
 
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_reload_fails_if_a_probe_passes_only_in_the_old_process_however_slowly() {
+    let (mut fleet, web) = (TestFleet::empty(PROGRAM), Http::start("web"));
+    let script = fleet.file("probe", "#!/bin/sh\n");
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let extra_config = format!("[probes]\ncommands = {:?}", fleet.directory());
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let probe = "probe = [{ name = 'slow', type = 'command', command = ['probe'], interval = '10m', timeout = '40s' }]";
+    fleet.apply(&spec::app("web", "\"http:8080\"", &[web.address()], probe)).await.assert_exit(0);
+    fleet.file("probe", "#!/bin/sh\n! grep -qe --take-over /proc/$PPID/cmdline && sleep 11\n");
+    upgrade(&fleet, 0, None).await.assert_exit(1).assert_contains("not ready after 60 s");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_downgrade_is_refused_while_draining_processes_fill_the_memory_budget() {
+    let (mut fleet, echo) = (TestFleet::empty(PROGRAM), Echo::start("echo"));
+    let extra_config = "[limits]\nmemory_budget_bytes = \"128MiB\"".to_owned();
+    fleet.add(NodeSettings { extra_config, drain: "1h".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.assert_exit(0);
+    // Each session keeps its process running.
+    let mut sessions = Vec::new();
+    let refusal = loop {
+        let mut session = TcpStream::connect(fleet.node(0).port(9000)).await.unwrap();
+        assert_echo(&mut session, b"open").await;
+        sessions.push(session);
+        let output = upgrade(&fleet, 0, None).await;
+        if output.code != Some(0) || sessions.len() == 16 {
+            break output;
+        }
+    };
+    refusal.assert_contains("too little memory");
+    let handshake = r#"echo '{"understands":{"version":"0.4.0"}}' >&0; exec sleep 5"#;
+    let released = fleet.file("released", &format!("#!/bin/sh\n{handshake}\n"));
+    fs::set_permissions(&released, fs::Permissions::from_mode(0o755)).unwrap();
+    upgrade(&fleet, 0, Some(&released)).await.assert_exit(1).assert_contains("too little memory");
+}
+
+/// Receives the next `sd_notify` message that the node under test sends to systemd.
 async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];
     let count = timeout(SOON, systemd.recv(&mut text)).await.unwrap().unwrap();

@@ -14,7 +14,7 @@ use std::{
 };
 
 use flotilla_proxy::{ProbeListener, Proxy, config::Protocol};
-use flotilla_raft_store::{Teams, targets_of};
+use flotilla_raft_store::Teams;
 use flotilla_spec::{self as spec, AppName};
 use tokio::{
     sync::{Semaphore, watch},
@@ -197,14 +197,20 @@ pub(super) fn pending(probes: &[spec::Probe], reports: &[ProbeReport]) -> Option
     waits.then(|| if reports.iter().any(is_unready) { Pending::Target } else { Pending::Check })
 }
 
-/// Repeats the health checks and readiness probes of a generation now, and returns whether the probes pass. It does not
-/// return before every endpoint has a result, and one of each pool has passed.
+/// Repeats the health checks and readiness probes of a generation now. Returns whether an endpoint of each pool and all
+/// probes pass.
 pub async fn recheck(proxy: &Proxy, config: &Config, key: &GenerationKey, spec: &spec::AppSpec) -> bool {
-    let (app, since) = (key.0.as_str(), tokio::time::Instant::now());
-    let targets = targets_of(spec).map(|(_, target)| target.address.clone()).collect();
-    // A pool can do without some of its targets.
-    drop(proxy.check_targets(app, &targets).await);
-    while !proxy.recheck_pools(app, key.1.0, since).is_empty() {
+    let (app, generation, since) = (key.0.as_str(), key.1.0, tokio::time::Instant::now());
+    // An endpoint that fails a recheck is down at once.
+    let is_down = |pool: &String| {
+        let status = proxy.status_of([app]).into_iter().filter(|one| one.generation == generation);
+        let targets = status.flat_map(|one| one.targets).filter(|target| *target.pool == **pool);
+        targets.flat_map(|target| target.endpoints).all(|endpoint| endpoint.available == Some(false))
+    };
+    while let pools @ [_, ..] = &proxy.recheck_pools(app, generation, since)[..] {
+        if pools.iter().any(is_down) {
+            return false;
+        }
         tokio::time::sleep(FIRST_RUN_POLL).await;
     }
     let settings = ProbeSettings { commands: config.probe_commands.clone(), node: config.name.clone() };

@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
-    PREPARE_TIMEOUT,
+    NO_ROOM, PREPARE_TIMEOUT,
     protocol::{ChildMessage, Handoff, Hello, IpcChannel},
 };
 use crate::{
@@ -130,10 +130,7 @@ impl OldProcess {
         };
         check_budget()?;
         if !proxy.has_room_beside(self.hello.memory_footprint) {
-            bail!(
-                "the processes of earlier reloads still drain their sessions, and leave too little memory for \
-                 another; wait for them, restart the node, or raise `[limits] memory_budget_bytes`"
-            );
+            bail!(NO_ROOM);
         }
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
