@@ -31,9 +31,6 @@ use crate::{
     globals::GlobalArgs,
 };
 
-/// The app label whose value names the `flotilla sync` instance that manages the app.
-pub(crate) const OWNER_LABEL: &str = "synced-from";
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum AppCommand {
     Validate(validate::Args),

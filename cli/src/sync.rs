@@ -7,7 +7,10 @@
 
 use std::{collections::BTreeSet, future::pending, path::Path, time::Duration};
 
-use flotilla_api::v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome};
+use flotilla_api::{
+    sync::{OWNER_LABEL, Sender},
+    v1::{App, AppChanged, ListAppsRequest, TellEventRequest, app_changed::Outcome},
+};
 use flotilla_spec::AppSpec;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -16,8 +19,7 @@ use tokio::{
 
 use crate::{
     app::{
-        OWNER_LABEL,
-        apply::{self, Sender, Wait},
+        apply::{self, Wait},
         failed_apply, plan, prune,
     },
     client::{Client, fleet},

@@ -2,6 +2,7 @@
 
 use flotilla_api::{
     WARNING_KEY,
+    sync::Sender,
     v1::{
         AppChange, AppChanged, ApplyAppsReply, ApplyAppsRequest, Rollout, WatchRolloutRequest,
         app_changed::Outcome,
@@ -65,23 +66,6 @@ pub(crate) enum Wait {
     Serving,
     Ready,
     Committed,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Sender {
-    User,
-    /// The leader leaves out the apps that stay rolled back.
-    Sync,
-}
-
-impl Sender {
-    pub(super) fn request<T>(self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        if self == Self::Sync {
-            request.metadata_mut().insert(flotilla_api::SYNC_KEY, 1.into());
-        }
-        request
-    }
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {

@@ -3,11 +3,13 @@
 use std::{env, fs, path::Path, process::Command};
 
 use anyhow::Context as _;
-use flotilla_api::v1::ApplyAppsReply;
+use flotilla_api::{
+    sync::{OWNER_LABEL, Sender},
+    v1::ApplyAppsReply,
+};
 use flotilla_spec::{AppSpec, to_toml};
 
 use super::{
-    OWNER_LABEL,
     apply::{self, Wait},
     describe, get, modules,
 };
@@ -100,5 +102,5 @@ async fn submit(
     }
     spec_file::warn(&specs, &globals.output);
     modules::upload(globals, client, &specs.modules).await?;
-    apply::send(globals, client, apply::app_changes(&specs.apps, Some(version))?, apply::Sender::User).await
+    apply::send(globals, client, apply::app_changes(&specs.apps, Some(version))?, Sender::User).await
 }

@@ -1,16 +1,14 @@
 //! `flotilla app plan`: shows what an apply would change, and on which nodes and ports.
 
-use flotilla_api::v1::{
-    AppChange, AppPlan, FieldChange, PlanAppsReply, PlanAppsRequest, app_changed::Outcome,
+use flotilla_api::{
+    sync::Sender,
+    v1::{AppChange, AppPlan, FieldChange, PlanAppsReply, PlanAppsRequest, app_changed::Outcome},
 };
 use flotilla_spec::Specs;
 use serde_json::{Value, json};
 use tonic::metadata::MetadataValue;
 
-use super::{
-    apply::{self, Sender},
-    modules,
-};
+use super::{apply, modules};
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},

@@ -7,14 +7,14 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use flotilla_api::v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest};
+use flotilla_api::{
+    sync::Sender,
+    v1::{App, AppChange, AppChanged, DeleteAppRequest, ListAppsRequest},
+};
 use flotilla_spec::Specs;
 use serde_json::json;
 
-use super::{
-    apply::Sender,
-    plan::{self, Plan},
-};
+use super::plan::{self, Plan};
 use crate::{
     client::{Client, fleet},
     exit::{Exit, Failure},

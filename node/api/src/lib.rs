@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod health;
+pub mod sync;
 mod token;
 mod unary;
 
@@ -65,10 +66,6 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
 pub const CHANGED_KEY: &str = "flotilla-changed";
 /// Response metadata of `ApplyApps`, with one value for each warning about the change.
 pub const WARNING_KEY: &str = "flotilla-warning";
-
-/// The request metadata key with which `ApplyApps` and `PlanApps` leave out the specs that a sync has sent before, and
-/// that are rolled back. Their apps are missing from the reply. Leaders before version 0.5 ignore it.
-pub const SYNC_KEY: &str = "flotilla-sync";
 
 /// Request metadata of `PlanApps`: the `[acme]` table as JSON. The response has the key too if that differs from the stored
 /// one. Leaders before version 0.5 ignore it.

@@ -401,7 +401,8 @@ impl Fleet {
         }
     }
 
-    pub(super) fn live_app(&self, app: &AppName) -> Result<&Arc<App>, Rejection> {
+    /// Returns an app that exists and is not being deleted.
+    pub fn live_app(&self, app: &AppName) -> Result<&Arc<App>, Rejection> {
         let live = self.apps.get(app).filter(|record| !record.deleted);
         live.ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })
     }

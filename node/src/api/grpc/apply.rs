@@ -3,14 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_api::v1;
+use flotilla_api::{
+    sync::{OWNER_LABEL, Sender},
+    v1,
+};
 use flotilla_raft_store::{
-    ApplyApp, Change, Command, Fleet, FormatLevel, NodeId, Outcome, Rejection, Reply, ScaledBy,
+    ApplyApp, Change, Command, Fleet, FormatLevel, Member, NodeId, Outcome, Rejection, Reply, ScaledBy,
 };
 use flotilla_spec::{Acme, AppName, AppSpec};
 use tonic::{Status, metadata::MetadataValue};
 
-pub(super) use self::sync_hold::Sender;
 use super::{caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
 use crate::{
     agent::extensions,
@@ -26,7 +28,6 @@ use crate::{
         placement::{self, BalancedNodes, LivenessSets, PortLoads},
     },
     error::{ApiError, rejected},
-    raft::replica::Replica,
     security::teams::{Scope, lost_traffic, new_uses_of_teams},
 };
 
@@ -36,10 +37,6 @@ mod sync_hold;
 const BALANCER_WARNINGS_MAX: usize = 3;
 /// They must fit into the response headers. The rest is only counted.
 const TRAFFIC_WARNINGS_MAX: usize = 8;
-
-pub(super) fn sender<T>(request: &tonic::Request<T>) -> Sender {
-    if request.metadata().contains_key(flotilla_api::SYNC_KEY) { Sender::Sync } else { Sender::User }
-}
 
 /// Applies app specs for the caller, and returns once the change is committed.
 pub(super) async fn commit(
@@ -167,11 +164,7 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
         format!("a manual count overrides `replicas`; to remove it, run: flotilla app scale {app} --auto")
     }));
     let is_synced = |fleet: &Fleet, app: &AppName| {
-        fleet
-            .apps
-            .get(app)
-            .filter(|app| !app.deleted)
-            .map(|app| app.spec.labels.contains_key(sync_hold::OWNER_LABEL))
+        fleet.live_app(app).ok().map(|app| app.spec.labels.contains_key(OWNER_LABEL))
     };
     let released =
         apps.iter().filter(|app| is_synced(before, app).zip(is_synced(after, app)) == Some((true, false)));
@@ -187,21 +180,39 @@ fn balanced_nodes(control: &ControlPlane) -> BalancedNodes {
     control.balancers.observed_if_leader().as_ref().map(BalancedNodes::of).unwrap_or_default()
 }
 
-/// Rejects app specs that need a newer Flotilla version than the leader runs, before they are forwarded to the leader.
-/// An older leader cannot check this itself: it would report a new field merely as unknown, and would not notice a new
-/// kind of value in an existing field.
-pub(super) fn check_for_older_leader(replica: &Replica, apps: &[v1::AppChange]) -> Result<(), ApiError> {
-    let fleet = replica.fleet();
-    let leader = replica.leader().and_then(|leader| fleet.members.get(&leader));
-    if leader.is_none_or(|leader| FormatLevel::of(&leader.binary_version) == FormatLevel::NEWEST) {
+/// Does what an older leader cannot, before app specs are forwarded to it. It would report a new field merely as unknown,
+/// would not notice a new kind of value in an existing field, and would roll out again what sync should leave rolled back.
+pub(super) fn prepare_for_older_leader(
+    fleet: &Fleet,
+    leader: Option<NodeId>,
+    apps: &mut Vec<v1::AppChange>,
+    sender: Sender,
+) -> Result<(), ApiError> {
+    let is_older = |member: &Member| FormatLevel::of(&member.binary_version) != FormatLevel::NEWEST;
+    // During an election, the request goes to whichever member wins.
+    let mut candidates = fleet.current_members().filter(|(node, _)| leader.is_none_or(|it| it == *node));
+    if !candidates.any(|(_, member)| is_older(member)) {
         return Ok(());
     }
-    let apply = |mut spec| {
-        fleet.normalize_for_members(&mut spec);
-        ApplyApp { spec, if_version: None, placed: Vec::new() }
-    };
-    let apps = apps.iter().filter_map(|app| AppSpec::from_json(&app.spec).ok()).map(apply).collect();
-    Ok(fleet.check_supported(&Change::ApplyApps { apps })?)
+    let parse = |app: &v1::AppChange| Some((AppSpec::from_json(&app.spec).ok()?, app.if_version));
+    // The leader rejects an invalid spec.
+    let Some(mut changes) = apps.iter().map(parse).collect::<Option<Vec<_>>>() else { return Ok(()) };
+    prepare_specs(fleet, &mut changes, sender);
+    *apps = changes
+        .iter()
+        .map(|(spec, if_version)| v1::AppChange { spec: spec.to_json(), if_version: *if_version })
+        .collect();
+    let apply = |(spec, if_version)| ApplyApp { spec, if_version, placed: Vec::new() };
+    Ok(fleet.check_supported(&Change::ApplyApps { apps: changes.into_iter().map(apply).collect() })?)
+}
+
+/// Turns the specs of a request into those that are stored. A second call changes nothing.
+fn prepare_specs(fleet: &Fleet, changes: &mut Vec<(AppSpec, Option<u64>)>, sender: Sender) {
+    changes.iter_mut().for_each(|(spec, _)| fleet.normalize_for_members(spec));
+    if sender == Sender::Sync {
+        sync_hold::remove_held(fleet, changes);
+    }
+    changes.iter_mut().for_each(|(spec, _)| sync_hold::set_label(fleet, spec, sender));
 }
 
 fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>, Status> {
@@ -226,19 +237,13 @@ fn place_all(
     mut changes: Vec<(AppSpec, Option<u64>)>,
     sender: Sender,
 ) -> Result<Vec<ApplyApp>, Status> {
-    for (spec, _) in &mut changes {
-        fleet.normalize_for_members(spec);
-    }
-    if sender == Sender::Sync {
-        sync_hold::remove_held(fleet, &mut changes);
-    }
+    prepare_specs(fleet, &mut changes, sender);
     check_backend_names(control, fleet, changes.iter().map(|(spec, _)| (&spec.name, Some(spec))))?;
     hosts::check(fleet, changes.iter().map(|(spec, _)| spec)).map_err(|why| rejected(&why))?;
     let mut placer = Placer::new(control, fleet);
     changes
         .into_iter()
-        .map(|(mut spec, if_version)| {
-            sync_hold::set_label(fleet, &mut spec, sender);
+        .map(|(spec, if_version)| {
             let placed = placer.place(&spec)?;
             check_extensions(&control.reports, fleet, &spec, &placed)?;
             Ok(ApplyApp { spec, if_version, placed })

@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
-use flotilla_api::v1::{self, fleet_client::FleetClient, fleet_server};
+use flotilla_api::{
+    sync::Sender,
+    v1::{self, fleet_client::FleetClient, fleet_server},
+};
 use flotilla_raft_store::{
     Change, Fleet, FormatLevel, GenerationId, NodeId, Rejection, Reply, RolloutAction,
 };
@@ -87,9 +90,14 @@ pub(super) fn is_unreachable(status: &Status) -> bool {
 
 #[tonic::async_trait]
 impl fleet_server::Fleet for Service {
-    async fn apply_apps(&self, request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
-        apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
-        let sender = apply::sender(&request);
+    async fn apply_apps(&self, mut request: Request<v1::ApplyAppsRequest>) -> RpcResult<v1::ApplyAppsReply> {
+        let (replica, sender) = (self.shared.control_plane()?.replica.clone(), Sender::of(&request));
+        apply::prepare_for_older_leader(
+            &replica.fleet(),
+            replica.leader(),
+            &mut request.get_mut().apps,
+            sender,
+        )?;
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let before = caller.fleet();
         let apps = apply::commit(&self.shared, &caller, request, sender).await?;
@@ -97,9 +105,14 @@ impl fleet_server::Fleet for Service {
         Ok(apply::with_warnings(&caller, &before, &Vec::from_iter(&names), v1::ApplyAppsReply { apps }))
     }
 
-    async fn plan_apps(&self, request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
-        apply::check_for_older_leader(&self.shared.control_plane()?.replica, &request.get_ref().apps)?;
-        let sender = apply::sender(&request);
+    async fn plan_apps(&self, mut request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {
+        let (replica, sender) = (self.shared.control_plane()?.replica.clone(), Sender::of(&request));
+        apply::prepare_for_older_leader(
+            &replica.fleet(),
+            replica.leader(),
+            &mut request.get_mut().apps,
+            sender,
+        )?;
         let acme = request.metadata().get_bin(flotilla_api::ACME_KEY).and_then(|json| json.to_bytes().ok());
         let (caller, request) = on_leader!(self, request, client, plan_apps);
         spawn_blocking(move || apply::plan(&caller, request, sender, acme.as_deref())).await

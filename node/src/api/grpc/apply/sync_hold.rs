@@ -4,28 +4,22 @@
 //! an older label, which then differs from that of the last apply. An edit records that difference in its own label, so
 //! the hold outlasts the history. A label is readable at every format level.
 
+use flotilla_api::sync::{OWNER_LABEL, Sender};
 use flotilla_raft_store::{App, Cause, Fleet, RolloutState, spec_digest};
 use flotilla_spec::AppSpec;
 
-/// The name of the sync that manages the app.
-pub(super) const OWNER_LABEL: &str = "synced-from";
 /// `DIGEST-VERSION` in the spec that sync has sent, and `DIGEST-edited` or `DIGEST-held` in later edits.
 const LABEL: &str = "synced-spec";
 const HELD: &str = "held";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in super::super) enum Sender {
-    User,
-    Sync,
-}
 
 /// Removes from the specs of a sync those that stay rolled back. An app that exchanges hosts with one that is sent is
 /// sent too, because half of a move loses the host.
 pub(super) fn remove_held<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>) {
     let is_held_spec = |spec: &AppSpec| {
-        live_app(fleet, spec).is_some_and(|app| is_held(fleet, app) && last_sent(app) == digest(spec))
+        fleet.live_app(&spec.name).is_ok_and(|app| is_held(fleet, app) && last_sent(app) == digest(spec))
     };
-    let served = |spec: &AppSpec| live_app(fleet, spec).and_then(|app| fleet.serving_spec(app)).cloned();
+    let served =
+        |spec: &AppSpec| fleet.live_app(&spec.name).ok().and_then(|app| fleet.serving_spec(app)).cloned();
     let gives = |one: &AppSpec, other: &AppSpec| {
         served(one).is_some_and(|old| {
             !flotilla_spec::handed_over((old.as_ref(), one), (served(other).as_deref(), other)).is_empty()
@@ -43,12 +37,12 @@ pub(super) fn remove_held<T>(fleet: &Fleet, changes: &mut Vec<(AppSpec, T)>) {
 /// Sets the label of a spec that is about to be applied. It causes a new version only if sync's spec has changed.
 pub(super) fn set_label(fleet: &Fleet, spec: &mut AppSpec, sender: Sender) {
     spec.labels.remove(LABEL);
-    let label = match live_app(fleet, spec).filter(|app| sender == Sender::Sync || is_synced(app)) {
+    let label = match fleet.live_app(&spec.name).ok().filter(|app| sender == Sender::Sync || is_synced(app)) {
         None => (sender == Sender::Sync).then(|| format!("{}-1", digest(spec))),
         Some(app) => {
             let (new, sent) = (digest(spec), last_sent(app));
             let is_known = new == sent && !is_reverted(fleet, app);
-            if new == digest(&app.spec) && (sender == Sender::User || is_known) {
+            if (sender == Sender::User || is_known) && new == digest(&app.spec) {
                 app.spec.labels.get(LABEL).cloned()
             } else if sender == Sender::Sync || new == sent {
                 // The version makes the revert of a spec that is rolled back a change, although the same spec serves.
@@ -61,16 +55,16 @@ pub(super) fn set_label(fleet: &Fleet, spec: &mut AppSpec, sender: Sender) {
     spec.labels.extend(label.map(|label| (LABEL.to_owned(), label)));
 }
 
-fn live_app<'a>(fleet: &'a Fleet, spec: &AppSpec) -> Option<&'a App> {
-    fleet.apps.get(&spec.name).map(|app| &**app).filter(|app| !app.deleted)
-}
-
 /// Whether the spec that sync has sent last is rolled back.
 fn is_held(fleet: &Fleet, app: &App) -> bool {
     // A spec that has failed in the hands of a user gets an attempt by sync.
     let has_failed = is_synced(app) && is_reverted(fleet, app);
     let in_effect = fleet.serving_spec(app).filter(|_| has_failed).unwrap_or(&app.spec);
     let is_marked = in_effect.labels.get(LABEL).is_some_and(|label| label.ends_with(HELD));
+    // The usual case, which needs no digest.
+    if !is_marked && **in_effect == *last_applied(app) {
+        return false;
+    }
     let sent = last_sent(app);
     (is_marked || origin(in_effect) != sent) && digest(in_effect) != sent
 }
@@ -108,11 +102,15 @@ fn digest(spec: &AppSpec) -> String {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_raft_store::{ApplyApp, Change, NodeId, Step, Transition};
+    use flotilla_api::v1::AppChange;
+    use flotilla_raft_store::{ApplyApp, Change, Member, NodeId, Step, Transition};
     use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
     use super::*;
-    use crate::testing::{TestLog, app, spec};
+    use crate::{
+        api::grpc::apply::prepare_for_older_leader,
+        testing::{TestLog, app, member, spec},
+    };
 
     const NODE: NodeId = NodeId(1);
 
@@ -209,6 +207,31 @@ mod tests {
                 cluster.deploy(Sender::Sync, file);
                 assert_eq!(cluster.serving(), file, "{edits} {is_aborted}");
             }
+        }
+    }
+
+    #[test]
+    fn a_follower_holds_and_labels_specs_for_an_older_leader() {
+        let mut cluster = Cluster::new();
+        cluster.deploy(Sender::Sync, "good");
+        cluster.deploy(Sender::Sync, "bad");
+        cluster.roll_back(1);
+        let mut fleet = cluster.0.fleet.clone();
+        for (node, version) in [(1, "0.4.0"), (2, env!("CARGO_PKG_VERSION"))] {
+            let member = Member { binary_version: version.to_owned(), ..member(&format!("n{node}")) };
+            fleet.members.insert(NodeId(node), member.into());
+        }
+        for (leader, file, expected) in [
+            (Some(NodeId(1)), "bad", vec![]),
+            (None, "bad", vec![]),
+            (Some(NodeId(1)), "fixed", vec![true]),
+            (Some(NodeId(2)), "bad", vec![false]),
+        ] {
+            let mut apps = vec![AppChange { spec: web(file).to_json(), if_version: None }];
+            prepare_for_older_leader(&fleet, leader, &mut apps, Sender::Sync).unwrap();
+            let has_label =
+                |app: &AppChange| AppSpec::from_json(&app.spec).unwrap().labels.contains_key(LABEL);
+            assert_eq!(Vec::from_iter(apps.iter().map(has_label)), expected, "{leader:?} {file}");
         }
     }
 
