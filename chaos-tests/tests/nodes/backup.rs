@@ -293,21 +293,34 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
 
 #[tokio::test]
 async fn a_node_with_its_old_disk_stops_beside_the_restored_cluster() {
-    let mut fleet = TestFleet::start(PROGRAM, 2).await;
-    run(&fleet, "cluster recovery-key create fra.key").await;
-    run(&fleet, "cluster backup backup").await;
-    fleet.node_mut(1).kill();
-    fleet.node_mut(0).kill();
-    fleet.node_mut(0).wipe();
-    fleet.node_mut(0).start().await;
-    run(&fleet, "cluster init --name successor").await;
-    run(&fleet, "cluster restore backup --recovery-key fra.key --yes").await;
+    let mut fleet = restore_at_the_first_address(2).await;
     fleet.node_mut(1).start_and_fail().await;
     assert!(
         fleet.node(1).log().contains("has been removed from the cluster"),
         "{}",
         fleet.node(1).log_tail()
     );
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_node_that_starts_before_its_peers_keeps_running_beside_a_restored_copy() {
+    let mut fleet = restore_at_the_first_address(3).await;
+    fleet.node_mut(1).start().await;
+    fleet.node(1).wait_for_log("restored from a backup of this one has the address of node n1").await;
+}
+
+/// Kills all nodes of a new cluster, and restores its backup on the first one.
+async fn restore_at_the_first_address(nodes: usize) -> TestFleet {
+    let mut fleet = TestFleet::start(PROGRAM, nodes).await;
+    run(&fleet, "cluster recovery-key create fra.key").await;
+    run(&fleet, "cluster backup backup").await;
+    (0..nodes).rev().for_each(|node| fleet.node_mut(node).kill());
+    fleet.node_mut(0).wipe();
+    fleet.node_mut(0).start().await;
+    run(&fleet, "cluster init --name successor").await;
+    run(&fleet, "cluster restore backup --recovery-key fra.key --yes").await;
+    fleet
 }
 
 /// Converts a certificate from hex-encoded DER to PEM.

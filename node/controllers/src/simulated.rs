@@ -108,8 +108,9 @@ where
         &self,
         target: &poll::PollTarget,
         request: RecallRequest,
-    ) -> impl Future<Output = Option<RecallReply>> + Send {
-        (self.recall)(target.address.clone(), request)
+    ) -> impl Future<Output = Option<poll::RecallOutcome>> + Send {
+        let reply = (self.recall)(target.address.clone(), request);
+        async move { Some(poll::RecallOutcome::Reply(Box::new(reply.await?))) }
     }
 }
 

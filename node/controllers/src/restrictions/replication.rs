@@ -25,7 +25,7 @@ use tracing::debug;
 
 use super::{Restrictions, Transaction, map::VersionVector, upkeep::KnownApps};
 use crate::raft::{
-    consistency::poll,
+    consistency::poll::{self, RecallOutcome},
     peer::{
         ANY_NODE, Connector, Peers,
         channel::{PeerChannel, transfer_time},
@@ -251,9 +251,15 @@ async fn fetch_from(connector: &Connector, me: &Identity, address: &str) -> anyh
     };
     // Former members may make only this call.
     let request = tonic::Request::new(RecallRequest { envelope, ..RecallRequest::default() });
-    let reply = poll::recall(connector, PeerClient::new(channel), request).await.unwrap_or_default();
-    let has_leader = reply.state.is_some_and(|state| !state.leader_address.is_empty());
-    anyhow::ensure!(reply.dismissed || (reply.successor.is_some() && has_leader), error);
+    let has_ended = match poll::recall(connector, PeerClient::new(channel), request).await {
+        Some(RecallOutcome::Reply(reply)) => {
+            let has_leader = reply.state.as_ref().is_some_and(|state| !state.leader_address.is_empty());
+            reply.dismissed || (reply.successor.is_some() && has_leader)
+        }
+        Some(RecallOutcome::Restored) => true,
+        None => false,
+    };
+    anyhow::ensure!(has_ended, error);
     Ok(Fetched::MembershipEnded)
 }
 

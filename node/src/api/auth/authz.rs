@@ -12,7 +12,7 @@ use futures_util::{
     FutureExt as _,
     future::{Either, Map, Ready, ready},
 };
-use http::{HeaderValue, Request, Response};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::Limited;
 use tonic::{Code, Status, body::Body, metadata::AsciiMetadataValue};
 use tower::{Layer, Service};
@@ -27,6 +27,7 @@ use crate::{
     api::{changed::Changed, context::NodeContext},
     error::{ApiError, status},
     host::clock,
+    raft::consistency::poll::RESTORED_FROM_KEY,
     security::{
         Origin,
         caller::{AuthError, Caller, ClientCredentials, Clocks, ConnectionInfo, Principal, authenticate},
@@ -176,7 +177,15 @@ impl AuthzLayer {
             apply_preauth_limits(request, principal.from)?;
         }
         self.require_current_users(&principal, &access, Method::from_path(request.uri().path()))?;
-        self.authorize(&principal, request.uri().path(), permission)?;
+        if let Err(mut denial) = self.authorize(&principal, request.uri().path(), permission) {
+            if permission == Permission::MemberOrFormer
+                && let Some(fleet) = self.shared.fleet()
+            {
+                let predecessors = fleet.trust.iter().flat_map(|trust| &trust.predecessors);
+                confirm_restore(&mut denial, request.headers(), predecessors.map(|old| old.cluster.as_str()));
+            }
+            return Err(denial);
+        }
         // While it drains its sessions, a removed node would answer for the cluster from an outdated state.
         if self.shared.removed.is_cancelled() && matches!(permission, Permission::Role(_)) {
             let id =
@@ -292,15 +301,8 @@ impl AuthzLayer {
             self.warn_of_unknown_leader(principal);
         }
         let fleet = self.shared.fleet();
-        let cluster = fleet.as_ref().map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
-        let mut error = denial_status(&cluster, denied);
-        if permission == Ok(Permission::MemberOrFormer) {
-            let predecessors =
-                fleet.iter().flat_map(|fleet| &fleet.trust).flat_map(|trust| &trust.predecessors);
-            for id in predecessors.filter_map(|old| old.cluster.parse().ok()) {
-                error.metadata_mut().append(crate::raft::consistency::poll::RESTORED_FROM_KEY, id);
-            }
-        }
+        let cluster = fleet.map_or_else(String::new, |fleet| format!(" {}", fleet.cluster.name));
+        let error = denial_status(&cluster, denied);
         if let (DenyReason::Role { .. } | DenyReason::ConfinedToTeam, Some(change), Some(replica)) = (
             denied,
             Method::from_path(call).and_then(describe_change),
@@ -309,6 +311,19 @@ impl AuthzLayer {
             audit_denial(replica, principal, change, error.message().to_owned());
         }
         Err(Box::new(error))
+    }
+}
+
+/// Repeats the cluster id of a request in its denial if it is among `restored`. The caller is unauthenticated, and so
+/// gets no id that it does not have.
+fn confirm_restore<'a>(
+    denial: &mut Status,
+    request: &HeaderMap,
+    mut restored: impl Iterator<Item = &'a str>,
+) {
+    let named = request.get(RESTORED_FROM_KEY).and_then(|named| restored.find(|id| named == id));
+    if let Some(id) = named.and_then(|id| id.parse().ok()) {
+        denial.metadata_mut().insert(RESTORED_FROM_KEY, id);
     }
 }
 
@@ -480,5 +495,22 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
             "E0605",
             "to add it again, run `flotilla cluster join` from a machine that has a client certificate",
         ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_denial_reveals_no_id_of_a_restored_cluster() {
+        for (named, expected) in [(None, vec![]), (Some("other"), vec![]), (Some("second"), vec!["second"])] {
+            let (mut denial, mut request) = (Status::unauthenticated("unknown key"), HeaderMap::new());
+            if let Some(id) = named {
+                request.insert(RESTORED_FROM_KEY, HeaderValue::from_static(id));
+            }
+            confirm_restore(&mut denial, &request, ["first", "second"].into_iter());
+            assert_eq!(Vec::from_iter(denial.metadata().get_all(RESTORED_FROM_KEY)), expected);
+        }
     }
 }

@@ -5,13 +5,14 @@
 //! | the store is stale | rejoin | stay out of Raft until all voters are present, then elect the newest log |
 //! | the history differs | rejoin with an alarm | alarm; the two sides reject each other's Raft messages |
 //! | the cluster was recovered elsewhere | stay | join it, unless this side kept accepting writes |
+//! | a backup was restored at members' addresses | alarm | stop if the other voters are no majority, otherwise alarm |
 //!
 //! A store is set aside only if the destination cluster can admit the node immediately.
 //!
 //! A restored store also restores an earlier set of voters, whose quorum need not overlap with the current one. A leader
 //! with another history therefore counts only as far as [`ClusterView::accepts_quorum_of`] allows.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_raft_store::{ClusterId, Identity, NodeId, types::LogId};
 
@@ -25,6 +26,8 @@ pub struct ClusterView {
     /// The polled nodes that belong to another cluster, which was split from this node's cluster by disaster recovery
     /// (`cluster recover`).
     pub(crate) related_nodes: Vec<RelatedNode>,
+    /// The members, with their names, at whose addresses a cluster responded that was restored from a backup of this one.
+    pub(crate) displaced: BTreeMap<NodeId, String>,
     /// Every node address that was polled to compare this node's Raft state with that of other nodes.
     pub addresses: Vec<String>,
 }
@@ -228,6 +231,7 @@ pub(super) fn decide(view: &ClusterView) -> Decision {
     if let Some(action) = check_membership(view) {
         return Decision { action, ..decision };
     }
+    check_restored(view, &mut decision);
     check_successor(view, &mut decision);
     check_predecessor(view, &mut decision);
     check_sibling(view, &mut decision);
@@ -321,18 +325,29 @@ fn check_membership(view: &ClusterView) -> Option<Action> {
     view.trusted_peers().any(is_duplicate).then_some(Action::Duplicate)
 }
 
+/// Stops this node if a restored cluster has the addresses of so many voters that its own cannot get a quorum again. With
+/// fewer, that may be a copy on the machine of a dead member, and the other voters may only be starting.
+fn check_restored(view: &ClusterView, decision: &mut Decision) {
+    let Some(name) = view.displaced.values().next() else { return };
+    let remains = |voter: &&NodeId| {
+        !view.displaced.contains_key(voter) || view.peers.iter().any(|peer| peer.id == **voter)
+    };
+    let is_lost = |log: &LogState| log.voters.iter().filter(remains).count() * 2 <= log.voters.len();
+    if view.me.leader.is_none() && view.leader().is_none() && view.me.log.as_ref().is_some_and(is_lost) {
+        (decision.action, decision.is_read_only) = (Action::Removed, true);
+        return;
+    }
+    decision.alarms.push(format!(
+        "a cluster that was restored from a backup of this one has the address of node {name}; if it replaces this \
+         cluster, start the nodes with empty data directories, and otherwise remove node {name}"
+    ));
+}
+
 /// Decides how this node reacts if another member of its cluster has formed a new cluster through disaster recovery
 /// (`cluster recover`).
 fn check_successor(view: &ClusterView, decision: &mut Decision) {
     let Some(related) = view.related_node(ClusterRelation::Successor) else { return };
-    // A restored cluster, which gives no id, may be a copy of one that is only electing a leader.
-    let can_elect = |log: &LogState| {
-        let present = view.peers.iter().map(|peer| peer.id).chain([view.me.id]);
-        present.filter(|node| log.voters.contains(node)).count() * 2 > log.voters.len()
-    };
-    let has_quorum = view.me.leader.is_some()
-        || view.leader().is_some()
-        || related.cluster.id.0.is_empty() && view.me.log.as_ref().is_some_and(can_elect);
+    let has_quorum = view.me.leader.is_some() || view.leader().is_some();
     decision.keeps_history = related.lacks_our_write && (has_quorum || related.we_ran_after_recovery);
     let joins = match has_quorum {
         // Only the leader knows all writes. Its followers join afterwards, once they have no leader.

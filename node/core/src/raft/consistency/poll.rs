@@ -1,7 +1,10 @@
 //! Client and server side of the `Recall` RPC, with which a node checks that its Raft store has not lost entries or
 //! diverged. Each peer replies with its own Raft state, and with what it has recorded about the calling node.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
 use flotilla_raft_store::{
@@ -34,7 +37,8 @@ const PREDECESSORS_MAX: usize = 4;
 const UNKNOWN_CALLER_HEARTBEATS: u32 = 120;
 /// The metadata of a `Recall` request that holds the caller's cluster address.
 pub const CALLER_ADDRESS_KEY: &str = "flotilla-caller-address";
-/// The metadata of a denied `Recall` request that holds the ids of the clusters whose backups were restored into this one.
+/// The metadata of a `Recall` request that holds the caller's cluster id. A denial repeats it if a backup of that cluster
+/// was restored into this one.
 pub const RESTORED_FROM_KEY: &str = "flotilla-restored-from";
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -50,7 +54,14 @@ pub trait Transport: Sync {
         &self,
         target: &PollTarget,
         request: v1::RecallRequest,
-    ) -> impl Future<Output = Option<v1::RecallReply>> + Send;
+    ) -> impl Future<Output = Option<RecallOutcome>> + Send;
+}
+
+#[derive(Debug)]
+pub enum RecallOutcome {
+    Reply(Box<v1::RecallReply>),
+    /// The peer's cluster was restored from a backup of the caller's, and admits none of its nodes.
+    Restored,
 }
 
 pub struct GrpcTransport<'a> {
@@ -90,7 +101,7 @@ impl Transport for GrpcTransport<'_> {
         self.seeds
     }
 
-    async fn recall(&self, target: &PollTarget, request: v1::RecallRequest) -> Option<v1::RecallReply> {
+    async fn recall(&self, target: &PollTarget, request: v1::RecallRequest) -> Option<RecallOutcome> {
         let client = match target.node {
             Some(node) => self.replica.peers.client(node).ok()?,
             None => PeerClient::new(self.replica.peers.connector.channel(&target.address).ok()?),
@@ -105,34 +116,26 @@ impl Transport for GrpcTransport<'_> {
 
 /// Sends the `Recall` RPC over a channel of `connector`. Returns `None` if the call failed.
 ///
-/// A cluster that was restored from a backup of the caller's cluster rejects the caller's key. That counts as the reply
-/// of a successor that has removed the caller, but only over TLS: the peer has then proven that the caller's own CA has
-/// signed its CA.
+/// A cluster that was restored from a backup of the caller's cluster rejects the caller's key. That counts only over TLS:
+/// the peer has then proven that the caller's own CA has signed its CA.
 pub async fn recall(
     connector: &peer::Connector,
     mut client: PeerClient<tonic::transport::Channel>,
-    request: tonic::Request<v1::RecallRequest>,
-) -> Option<v1::RecallReply> {
+    mut request: tonic::Request<v1::RecallRequest>,
+) -> Option<RecallOutcome> {
     let cluster = request.get_ref().envelope.as_ref()?.cluster_id.clone();
+    if let Ok(id) = cluster.parse() {
+        request.metadata_mut().insert(RESTORED_FROM_KEY, id);
+    }
     let mode = connector.credentials.client_tls().mode();
     match client.recall(request).await {
-        Ok(reply) => Some(reply.into_inner()),
-        Err(status) => reply_of_restored_cluster(&status, &cluster, mode),
+        Ok(reply) => Some(RecallOutcome::Reply(Box::new(reply.into_inner()))),
+        Err(status) => is_restored_from(&status, &cluster, mode).then_some(RecallOutcome::Restored),
     }
 }
 
-fn reply_of_restored_cluster(
-    status: &tonic::Status,
-    cluster: &str,
-    mode: TlsMode,
-) -> Option<v1::RecallReply> {
-    let is_restored =
-        status.metadata().get_all(RESTORED_FROM_KEY).iter().any(|id| id.as_bytes() == cluster.as_bytes());
-    (is_restored && mode == TlsMode::Required).then(|| v1::RecallReply {
-        successor: Some(v1::Successor::default()),
-        dismissed: true,
-        ..v1::RecallReply::default()
-    })
+fn is_restored_from(denial: &tonic::Status, cluster: &str, mode: TlsMode) -> bool {
+    mode == TlsMode::Required && denial.metadata().get(RESTORED_FROM_KEY).is_some_and(|id| id == cluster)
 }
 
 /// Queries the other nodes concurrently for their Raft state, and returns it together with this node's, so that lost
@@ -162,7 +165,18 @@ pub async fn collect_view(
             addresses.push(target.address.clone());
         }
     }
-    let mut replies: Vec<_> = join_all(targets.into_iter().map(call)).await.into_iter().flatten().collect();
+    let mut displaced = BTreeMap::new();
+    let mut reply_of = |(target, outcome): (PollTarget, RecallOutcome)| match outcome {
+        RecallOutcome::Reply(reply) => Some((target, *reply)),
+        RecallOutcome::Restored => {
+            // A seed, or the address of a former member, may have been given to a copy.
+            let member = target.node.filter(|_| target.cluster == replica.identity.cluster);
+            displaced.extend(member.map(|node| (node, fleet.node_name(node))));
+            None
+        }
+    };
+    let outcomes = join_all(targets.into_iter().map(call)).await;
+    let mut replies: Vec<_> = outcomes.into_iter().flatten().filter_map(&mut reply_of).collect();
     // An outdated store may not know the current leader.
     let own = replies
         .iter()
@@ -177,12 +191,13 @@ pub async fn collect_view(
     });
     if let Some(leader) = unknown_leader {
         addresses.push(leader.address.clone());
-        replies.extend(call(leader).await);
+        replies.extend(call(leader).await.and_then(reply_of));
     }
     let mut view = ClusterView {
         me: local_node(replica, phase).await,
         peers: Vec::new(),
         related_nodes: Vec::new(),
+        displaced,
         addresses,
     };
     for (target, reply) in replies {
@@ -345,17 +360,7 @@ fn related_node(
     };
     let node = target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node));
     let Some(state) = reply.state else {
-        // A restored cluster, which does not give its id, admits no node of the old one. It has replaced that one only
-        // if it is at a member's address: a seed may have been given to a copy.
-        let has_removed_us = cluster.id.0.is_empty();
-        let is_replacement = relation == ClusterRelation::Successor && target.node.is_some();
-        return (!has_removed_us || is_replacement).then(|| RelatedNode {
-            relation,
-            cluster,
-            node,
-            has_removed_us,
-            ..RelatedNode::default()
-        });
+        return Some(RelatedNode { relation, cluster, node, ..RelatedNode::default() });
     };
     let their_write = state.history.and_then(|history| history.last_write).map(event_id);
     let is_later = |event: EventId| state.recovered_at_ms.is_some_and(|recovered| event.time.0 > recovered);
@@ -530,18 +535,17 @@ mod tests {
     #[test]
     fn only_an_authenticated_restore_of_this_cluster_ends_the_membership() {
         for (restored_from, mode, expected) in [
-            (&["older", "ours"][..], TlsMode::Required, true),
-            (&["ours"], TlsMode::Preferred, false),
-            (&["ours"], TlsMode::Plaintext, false),
-            (&["ours/trial", "ours/retired-7"], TlsMode::Required, false),
-            (&[], TlsMode::Required, false),
+            (Some("ours"), TlsMode::Required, true),
+            (Some("ours"), TlsMode::Preferred, false),
+            (Some("ours"), TlsMode::Plaintext, false),
+            (Some("ours/trial"), TlsMode::Required, false),
+            (None, TlsMode::Required, false),
         ] {
             let mut status = tonic::Status::unauthenticated("unknown key");
-            for id in restored_from {
-                status.metadata_mut().append(RESTORED_FROM_KEY, id.parse().unwrap());
+            if let Some(id) = restored_from {
+                status.metadata_mut().insert(RESTORED_FROM_KEY, id.parse().unwrap());
             }
-            let reply = reply_of_restored_cluster(&status, "ours", mode);
-            assert_eq!(reply.is_some_and(|reply| reply.dismissed), expected, "{restored_from:?} {mode:?}");
+            assert_eq!(is_restored_from(&status, "ours", mode), expected, "{restored_from:?} {mode:?}");
         }
     }
 }

@@ -76,7 +76,7 @@ fn related_node(words: &str) -> RelatedNode {
             (_, true) => ClusterRelation::Sibling,
             (false, false) => ClusterRelation::Successor,
         },
-        cluster: cluster(if has("restored") { "" } else { &words[..1] }),
+        cluster: cluster(&words[..1]),
         node: "n3".to_owned(),
         is_leader: has("leads"),
         is_read_only: has("read-only"),
@@ -91,15 +91,20 @@ fn related_node(words: &str) -> RelatedNode {
 
 /// Asserts the decision that a node takes after comparing its Raft state with that of other nodes. `local` describes
 /// the node itself, and each string in `others` describes another node: a peer in the same cluster if the string begins
-/// with a digit, otherwise a node of a cluster that was split off by disaster recovery.
+/// with a digit, otherwise a node of a cluster that was split off by disaster recovery. `restored=3` is a restored
+/// cluster at the address of node 3.
 #[track_caller]
 fn check(local: &str, others: &[&str], expected: &str) {
     let (peers, related): (Vec<&str>, Vec<&str>) =
         others.iter().partition(|words| words.starts_with(|first: char| first.is_ascii_digit()));
+    let (restored, related): (Vec<&str>, Vec<&str>) =
+        related.into_iter().partition(|words| words.starts_with("restored="));
+    let displaced = restored.into_iter().map(|words| peer(words.trim_start_matches("restored=")));
     let view = ClusterView {
         me: me(local),
         peers: peers.into_iter().map(peer).collect(),
         related_nodes: related.into_iter().map(related_node).collect(),
+        displaced: displaced.map(|member| (member.id, member.name)).collect(),
         addresses: Vec::new(),
     };
     let decision = decide(&view);
@@ -195,12 +200,22 @@ fn a_cluster_that_has_shrunk_does_not_yield_to_its_former_voters() {
 fn a_removed_or_duplicated_node_stops() {
     check("starts", &["2 removed"], "removed");
     check("starts", &["c leads removed"], "removed");
-    check("starts", &["restored removed"], "removed");
-    check("", &["2", "restored removed"], "alarm");
     check("starts no-store", &["2 leads removed"], "removed");
     check("starts", &["2 leads remembers duplicate"], "duplicate");
     check("", &["2 leads replaced duplicate"], "duplicate");
     check("follows", &["2 leads duplicate"], "");
+}
+
+#[test]
+fn a_node_stops_only_if_a_restored_cluster_leaves_no_quorum() {
+    check("starts", &["restored=3"], "alarm");
+    check("", &["2", "restored=3"], "alarm");
+    check("starts", &["restored=3", "restored=4"], "alarm");
+    check("starts", &["restored=2", "restored=3"], "removed");
+    check("starts voters=12", &["restored=2"], "removed");
+    // Node 2 has moved to another address.
+    check("starts", &["2", "restored=2", "restored=3"], "alarm");
+    check("follows", &["restored=2", "restored=3"], "alarm");
 }
 
 #[test]
