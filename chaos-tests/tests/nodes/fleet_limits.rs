@@ -139,6 +139,12 @@ async fn a_fleet_wide_rate_limit_is_exact_and_outlasts_rollouts_restarts_and_the
     fleet.node_mut(1).kill();
     wait_until_new_users_get(&fleet, 3).await;
     assert_eq!(allowed_of(&fleet, "ann", 9).await, 0, "without a quorum");
+    eventually("the status of a minority mentions the limits", SOON, async || {
+        let output = format!("{:?}", fleet.cli_at(2, ["status"]).await);
+        let is_complete = output.contains("has had no") && output.contains("not enforced exactly");
+        if is_complete { Ok(()) } else { Err(output) }
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -45,6 +45,8 @@ pub struct HealthInput<'a> {
     pub quorum_fault: Option<&'a str>,
     /// What is wrong with the disk or the store of this node; empty if nothing is.
     pub own_disk_problem: &'a str,
+    /// Whether this node does not enforce the fleet-wide limits exactly.
+    pub has_inexact_limits: bool,
     /// Whether the caller may see the nodes' files, and the certificates that they read from files and secrets.
     pub shows_files: bool,
     pub voters: &'a BTreeSet<NodeId>,
@@ -80,7 +82,7 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
         None => vec![no_leader(input)],
     };
     problems.extend(node::panic_problems(fleet, observed));
-    problems.extend(observed.and_then(|observed| node::inexact_limits(fleet, observed)));
+    problems.extend(node::inexact_limits(input));
     problems.extend(
         observed.filter(|_| input.shows_files).into_iter().flat_map(|all| node::fault_problems(fleet, all)),
     );

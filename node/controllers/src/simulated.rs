@@ -313,6 +313,7 @@ impl Member {
             without_leader_for: Duration::ZERO,
             quorum_fault: None,
             own_disk_problem: "",
+            has_inexact_limits: false,
             shows_files: true,
             voters: &voters,
             now: replica.now(),

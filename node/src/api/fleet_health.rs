@@ -68,6 +68,7 @@ pub(crate) fn compute(
         without_leader_for: if leader.leader.is_some() { Duration::ZERO } else { leader.since.elapsed() },
         quorum_fault: replica.quorum_fault().as_deref(),
         own_disk_problem: &replica.disk().problem,
+        has_inexact_limits: !node.proxy.shared_limits().is_exact(),
         shows_files: visibility.team().is_none(),
         voters: &voters,
         now: replica.now(),

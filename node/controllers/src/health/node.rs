@@ -158,9 +158,12 @@ pub(super) fn fault_problems(fleet: &Fleet, observed: &ObservedState) -> Vec<Hea
     nodes_by_message.into_iter().map(problem).collect()
 }
 
-pub(super) fn inexact_limits(fleet: &Fleet, observed: &ObservedState) -> Option<HealthProblem> {
-    let is_inexact = |node| observed.recent_report(node).is_some_and(|report| report.load.has_inexact_limits);
-    let members = fleet.current_members().filter(|(node, _)| is_inexact(*node));
+pub(super) fn inexact_limits(input: &HealthInput<'_>) -> Option<HealthProblem> {
+    let is_inexact = |node| match input.observed {
+        Some(observed) => observed.recent_report(node).is_some_and(|report| report.load.has_inexact_limits),
+        None => node == input.me && input.has_inexact_limits,
+    };
+    let members = input.fleet.current_members().filter(|(node, _)| is_inexact(*node));
     let nodes: Vec<String> = members.map(|(_, member)| member.name.clone()).collect();
     let message = format!(
         "fleet-wide limits are not enforced exactly on {}: their aggregator replies late, or some node does not reach it",

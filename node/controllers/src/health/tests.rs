@@ -133,6 +133,7 @@ impl Scenario {
             without_leader_for: std::time::Duration::from_millis(61_500),
             quorum_fault: Some(""),
             own_disk_problem: "",
+            has_inexact_limits: false,
             shows_files: true,
             voters: &NODES.into(),
             now: self.log.now,
