@@ -2,7 +2,8 @@
 //! Performs no I/O.
 //!
 //! The last writer wins, ordered by a hybrid logical clock (Kulkarni et al., 2014). A node's write therefore overrides
-//! every entry that the node has received for that key, regardless of wall clock skew.
+//! every entry that the node has received for that key, regardless of wall clock skew. The exception is an operator's
+//! ban, which is written again if a deployer or a rate limit has shortened it on a node that had not received it.
 //!
 //! A removal is stored as an already expired entry (a tombstone). Each entry is kept until all entries that it overrode
 //! would have expired. Otherwise a node that was offline could reintroduce them.
@@ -18,6 +19,9 @@ use flotilla_proxy::BanKey;
 
 /// The expiry time that marks a ban, app pause or maintenance entry as lasting until it is explicitly removed.
 pub const NEVER: u64 = u64::MAX;
+/// Suffixes of a ban's author that record its role at the time. Older nodes would not pass a separate field on.
+pub const AS_OPERATOR: &str = " as operator";
+pub const AS_DEPLOYER: &str = " as deployer";
 /// How long the record of a client ban, an app pause or an app's maintenance mode is kept after it expires, in
 /// milliseconds. This allows for other nodes, where replication delay makes the same record expire slightly later.
 const GRACE_MS: u64 = 60_000;
@@ -100,6 +104,16 @@ impl Key {
 impl Entry {
     pub fn is_active(&self, now: u64) -> bool {
         self.expires > now
+    }
+
+    /// Whether this is an operator's ban that `other` overrides without permission. An entry is retained beyond the end
+    /// of all that its writer had received, so a shorter retention shows that the writer could not check it.
+    fn is_bypassed_by(&self, other: &Self, now: u64) -> bool {
+        self.version < other.version
+            && self.is_active(now)
+            && other.retain_until < self.expires
+            && self.details.by.ends_with(AS_OPERATOR)
+            && (other.details.automatic || other.details.by.ends_with(AS_DEPLOYER))
     }
 }
 
@@ -187,7 +201,15 @@ impl Map {
                     details: Arc::clone(&details),
                 };
                 self.counter = self.counter.max(received.counter);
-                if self.insert(key.clone(), entry) {
+                let bypassed = self.entries.get(&key).and_then(|current| {
+                    let mut pairs = [(current, &entry), (&entry, current)].into_iter();
+                    pairs.find(|(ban, other)| ban.is_bypassed_by(other, now)).map(|(ban, _)| ban.clone())
+                });
+                if let Some(Entry { expires, details, .. }) = bypassed {
+                    // Without the wall clock, so that an operator's later change still wins.
+                    self.write(key.clone(), expires - now, details, Now { monotonic: now, wall: 0 });
+                    changed.push(key);
+                } else if self.insert(key.clone(), entry) {
                     changed.push(key);
                 }
             }

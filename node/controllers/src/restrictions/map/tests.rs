@@ -39,6 +39,40 @@ fn a_removal_is_kept_for_as_long_as_the_removed_entry_would_have_lasted() {
 }
 
 #[test]
+fn only_an_operator_shortens_the_ban_of_an_operator_across_a_partition() {
+    let by = |role: &str| {
+        let (by, automatic) = (format!("ann{role}"), role.is_empty());
+        Arc::new(RestrictionDetails { by, automatic, ..RestrictionDetails::default() })
+    };
+    let later = Now { wall: START.wall + 1, ..START };
+    for (role, duration, is_removed_first, expected) in [
+        (AS_DEPLOYER, HOUR, false, 9 * HOUR),
+        (AS_DEPLOYER, 0, false, 9 * HOUR),
+        ("", HOUR, false, 9 * HOUR),
+        (AS_DEPLOYER, 10 * HOUR, false, 10 * HOUR),
+        (AS_OPERATOR, HOUR, false, HOUR),
+        (AS_DEPLOYER, HOUR, true, HOUR),
+    ] {
+        for first_sender in [0, 1] {
+            let mut maps = [Map::new(1), Map::new(2)];
+            let [operator, other] = &mut maps;
+            operator.write(ban(1), 9 * HOUR, by(AS_OPERATOR), START);
+            if is_removed_first {
+                send_all(operator, other, 0);
+                other.write(ban(1), 0, by(AS_OPERATOR), later);
+            }
+            other.write(ban(1), duration, by(role), later);
+            maps.swap(0, first_sender);
+            let [first, second] = &mut maps;
+            send_all(first, second, 0);
+            send_all(second, first, 0);
+            let ends = maps.map(|map| map.get(&ban(1), 0).map(|entry| entry.expires));
+            assert_eq!(ends, [Some(expected); 2], "{role:?} {duration} {is_removed_first} {first_sender}");
+        }
+    }
+}
+
+#[test]
 fn a_full_map_forgets_removed_then_automatic_then_old_bans() {
     let mut map = Map::new(1);
     let automatic = Arc::new(RestrictionDetails { automatic: true, ..RestrictionDetails::default() });

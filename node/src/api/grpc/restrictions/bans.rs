@@ -22,7 +22,7 @@ use crate::{
     error::status,
     restrictions::{
         BAN_DURATION_MAX, BANS_MAX, Transaction,
-        map::{Entry, Key},
+        map::{AS_DEPLOYER, AS_OPERATOR, Entry, Key},
         millis,
         protected::{Protected, overlaps, parse_network},
         upkeep,
@@ -37,9 +37,6 @@ const DEPLOYER_BANS_MAX: usize = 10_000;
 /// rest of the ban list's capacity is left for operators.
 const ALL_DEPLOYERS_BANS_MAX: usize = 50_000;
 const REASON_BYTES_MAX: usize = 200;
-/// Suffixes of a ban's author that record its role at the time. Older nodes would not pass a separate field on.
-const AS_OPERATOR: &str = " as operator";
-const AS_DEPLOYER: &str = " as deployer";
 
 pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChanged, Status> {
     let AddBansRequest { networks, app, duration_ms, reason, force } = request;
@@ -70,9 +67,7 @@ pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChan
     .await?;
     let duration = humantime::format_duration(std::time::Duration::from_millis(duration_ms));
     let what = format!("ban {} from {} for {duration}", summarize(&networks), describe_scope(app.as_deref()));
-    let mut details = RestrictionDetails { reason, ..call.details(app.as_deref()) };
-    details.by += if is_operator(call) { AS_OPERATOR } else { AS_DEPLOYER };
-    let details = Arc::new(details);
+    let details = Arc::new(RestrictionDetails { reason, ..details(call, app.as_deref()) });
     let limited =
         app.as_deref().filter(|_| !is_operator(call)).map(|app| apps_sharing_limit(&call.fleet, app));
     let may_change = changeable_bans(call);
@@ -101,7 +96,7 @@ pub(super) async fn remove(call: &Call, request: RemoveBansRequest) -> Result<Ba
         return Err(invalid("give either addresses and networks, or `all`"));
     }
     let (visible, scope) = (visible_bans(call), describe_scope(app.as_deref()));
-    let may_change = changeable_bans(call);
+    let (may_change, details) = (changeable_bans(call), Arc::new(details(call, app.as_deref())));
     let write = move |transaction: &mut Transaction<'_>| {
         let networks = parse_networks(&networks)?;
         let is_selected = |ban: &BanKey| match all {
@@ -113,8 +108,9 @@ pub(super) async fn remove(call: &Call, request: RemoveBansRequest) -> Result<Ba
         {
             return Err(set_by_operator(ban));
         }
-        let selected =
-            transaction.remove(|key, entry| key.ban().is_some_and(is_selected) && may_change(entry));
+        let selected = bans(transaction).filter(|(ban, entry)| is_selected(ban) && may_change(entry));
+        let selected: Vec<Key> = selected.map(|(ban, _)| Key::Ban(ban.clone())).collect();
+        selected.iter().for_each(|key| transaction.write(key.clone(), 0, &details));
         if let ([], [network, ..]) = (&selected[..], &networks[..]) {
             let other = bans(transaction).find(|(ban, _)| overlaps(ban.network, *network) && visible(ban));
             return Err(not_banned(*network, app.as_deref(), other.map(|(ban, _)| ban)));
@@ -166,6 +162,12 @@ fn authorize(call: &Call, app: &str, action: &str) -> Result<Option<Arc<str>>, S
     let message = "permission denied: bans from all apps require the role operator, and no team";
     audit_denial(&call.caller, principal, action.to_owned(), message.to_owned());
     Err(status(Code::PermissionDenied, message, "E0604", "name one of your apps with --app"))
+}
+
+fn details(call: &Call, app: Option<&str>) -> RestrictionDetails {
+    let mut details = call.details(app);
+    details.by += if is_operator(call) { AS_OPERATOR } else { AS_DEPLOYER };
+    details
 }
 
 fn is_operator(call: &Call) -> bool {
