@@ -74,8 +74,10 @@ impl Standing {
         let mut unconfirmed = self.unconfirmed.remove(app);
         for (id, report) in reports.iter().filter(|(_, report)| report.percent > 0) {
             let key = (app.clone(), *id);
-            let Some((before, record)) =
-                previous.and_then(|all| all.get(&key)).zip(fleet.generations.get(&key))
+            let Some((before, record)) = previous
+                .and_then(|all| all.get(&key))
+                .filter(|before| before.targets != report.targets)
+                .zip(fleet.generations.get(&key))
             else {
                 continue;
             };
