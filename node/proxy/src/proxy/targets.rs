@@ -54,12 +54,17 @@ impl Proxy {
         let all = self.served_endpoints(app, None, |_| true).unwrap_or_default();
         let (own, others): (Vec<&Endpoint>, Vec<_>) =
             all.iter().map(|one| &one.endpoint).partition(|one| is_named(targets, &one.target, &one.address));
+        let mut names = BTreeMap::<_, BTreeSet<_>>::new();
+        for one in own {
+            names.entry(&one.address).or_default().insert(one.name.as_deref());
+        }
         // One address may lead to a different server for each name that is sent to it.
-        let is_same_server = |one: &Endpoint, other: &Endpoint| {
-            one.address == other.address
-                && one.name.as_ref().zip(other.name.as_ref()).is_none_or(|(a, b)| a == b)
-        };
-        let shared = others.iter().filter(|other| own.iter().any(|one| is_same_server(one, other)));
+        let shared = others.iter().filter(|other| {
+            let name = other.name.as_deref();
+            names
+                .get(&other.address)
+                .is_some_and(|own| name.is_none() || own.contains(&None) || own.contains(&name))
+        });
         shared.map(|other| other.address.to_string()).collect()
     }
 
