@@ -1,33 +1,18 @@
 //! Compiles the protobuf definitions with protox, a compiler written in Rust, so that no protoc binary is needed.
 
-use std::{env, fmt::Write as _, fs, path::PathBuf};
+use std::{collections::BTreeSet, env, fmt::Write as _, fs, path::PathBuf};
 
 use prost::Message as _;
 use tonic_prost_build::FileDescriptorSet;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files = [
-        "proto/flotilla/v1/backup.proto",
-        "proto/flotilla/v1/balancer.proto",
-        "proto/flotilla/v1/cache.proto",
-        "proto/flotilla/v1/certificate.proto",
-        "proto/flotilla/v1/fleet.proto",
-        "proto/flotilla/v1/health.proto",
-        "proto/flotilla/v1/limits.proto",
-        "proto/flotilla/v1/logs.proto",
-        "proto/flotilla/v1/oidc.proto",
-        "proto/flotilla/v1/operations.proto",
-        "proto/flotilla/v1/peer.proto",
-        "proto/flotilla/v1/restriction.proto",
-        "proto/flotilla/v1/survey.proto",
-        "proto/flotilla/v1/suspension.proto",
-        "proto/flotilla/v1/target.proto",
-        "proto/flotilla/v1/team.proto",
-        "proto/flotilla/v1/ticket_keys.proto",
-        "proto/envoy/discovery.proto",
-        "proto/envoy/endpoint.proto",
-        "proto/envoy/endpoint_service.proto",
-    ];
+    let mut files = Vec::new();
+    for directory in ["proto/flotilla/v1", "proto/envoy"] {
+        let paths = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
+        // Sorted, because the order of the files is that of `Method`.
+        files.extend(paths.collect::<Result<BTreeSet<_>, _>>()?);
+    }
+    files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
     let descriptors = protox::compile(files, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("methods.rs"), methods(&descriptors))?;

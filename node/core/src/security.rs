@@ -29,6 +29,8 @@ pub mod preauth_limits;
 mod processes;
 pub mod recovery;
 pub mod roles;
+#[doc(hidden)]
+pub mod rpcs;
 pub(crate) mod seal;
 pub mod secret_files;
 pub mod teams;

@@ -1,7 +1,8 @@
 //! The gRPC server, which serves API clients, joining nodes, and the other members of the cluster.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
+use flotilla_api::Method;
 use flotilla_api::v1::{
     cache_server::CacheServer, certificates_server::CertificatesServer, cluster_server::ClusterServer,
     fleet_health_server::FleetHealthServer, fleet_server::FleetServer, limits_server::LimitsServer,
@@ -23,6 +24,7 @@ use crate::{
         context::NodeContext,
     },
     raft::peer::MESSAGE_BYTES_MAX,
+    security::roles,
 };
 
 mod alarms;
@@ -31,6 +33,7 @@ mod cache;
 mod caller_context;
 mod certificates;
 mod cluster;
+mod compat;
 mod fan_out;
 mod fleet;
 mod fleet_health;
@@ -88,22 +91,14 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
         .add_service(UpgradesServer::new(upgrades::Service { shared: shared.clone() }))
 }
 
-/// Configures gRPC server reflection for the public services.
+/// Configures gRPC server reflection for the services that users may call.
 fn reflection() -> Reflection<'static> {
-    Reflection::configure()
+    let methods = Method::ALL.iter().filter(|method| roles::is_user_facing(**method));
+    let services = BTreeSet::from_iter(methods.filter_map(|method| method.path().split('/').nth(1)));
+    let builder = Reflection::configure()
         .register_encoded_file_descriptor_set(flotilla_api::DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .with_service_name("flotilla.v1.Fleet")
-        .with_service_name("flotilla.v1.FleetHealth")
-        .with_service_name("flotilla.v1.Cluster")
-        .with_service_name("flotilla.v1.Certificates")
-        .with_service_name("flotilla.v1.Teams")
-        .with_service_name("flotilla.v1.Limits")
-        .with_service_name("flotilla.v1.Cache")
-        .with_service_name("flotilla.v1.Restrictions")
-        .with_service_name("flotilla.v1.Targets")
-        .with_service_name("flotilla.v1.Upgrades")
-        .with_service_name("grpc.health.v1.Health")
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+    services.into_iter().chain(["grpc.health.v1.Health"]).fold(builder, Reflection::with_service_name)
 }
 
 pub(crate) async fn serve(

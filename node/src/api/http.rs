@@ -31,7 +31,7 @@ use self::{
     csrf::RequestSource,
     grpc_bridge::Services,
     problem::Problem,
-    routes::{HttpMethod, ResponseMode, RouteMatch, find},
+    routes::{RouteMatch, find},
     sse::Subscription,
 };
 use crate::{
@@ -44,6 +44,7 @@ use crate::{
     error::percent_decode,
     security::{
         Caller, Origin,
+        rpcs::{HttpMethod, ResponseMode},
         teams::{TeamPermits, Visibility},
     },
 };

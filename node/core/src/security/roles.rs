@@ -1,9 +1,12 @@
-//! The RBAC table: the permission that each RPC requires. A new RPC does not compile until it is listed here.
+//! Role-based access control: checks a caller against the permission that `rpcs` declares for an RPC.
 
 use flotilla_api::Method;
 use flotilla_raft_store::Role;
 
-use super::caller::{AuthError, Caller};
+use super::{
+    caller::{AuthError, Caller},
+    rpcs::rpc,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
@@ -43,168 +46,8 @@ pub fn is_user_facing(method: Method) -> bool {
 }
 
 pub fn permission_for(method: Method) -> Permission {
-    match method {
-        Method::FleetListApps
-        | Method::FleetDescribeApp
-        | Method::FleetPlanApps
-        | Method::FleetListPorts
-        | Method::FleetListRollouts
-        | Method::FleetWatchRollout
-        | Method::FleetWatchEvents
-        | Method::FleetWatchLogs
-        | Method::FleetWatchTraffic
-        | Method::FleetGetTrafficHistory
-        | Method::FleetListBalancers
-        | Method::FleetExport
-        | Method::FleetListNodes
-        | Method::CertificatesListCertificates
-        | Method::FleetListTargets
-        | Method::TargetsGetTargetActivity
-        | Method::UpgradesGetFormat
-        | Method::FleetHealthGetHealth
-        | Method::LimitsListLimits
-        | Method::CertificatesShowRoot
-        | Method::ClusterShowRecoveryKey
-        | Method::ClusterWhoAmI
-        | Method::FleetSurvey
-        | Method::TeamsListTeams
-        | Method::FleetClusterStatus => Permission::Role(Role::Viewer),
-        Method::FleetApplyApps
-        | Method::FleetPutModule
-        | Method::FleetDeleteApp
-        | Method::FleetRollbackApp
-        | Method::FleetSteerRollout
-        | Method::FleetScaleApp
-        | Method::FleetTellEvent
-        | Method::CachePurgeCache
-        | Method::TargetsAddTarget
-        | Method::TargetsRemoveTarget
-        | Method::FleetSetTarget => Permission::Role(Role::Deployer),
-        Method::FleetPutBalancer
-        | Method::FleetRemoveBalancer
-        | Method::FleetSetNode
-        | Method::FleetDump
-        | Method::ClusterWatchAudit
-        | Method::ClusterListLostChanges
-        | Method::ClusterClearAlarms
-        | Method::CertificatesImportCertificate
-        | Method::CertificatesRemoveCertificate
-        | Method::CertificatesRenewCertificate
-        | Method::CertificatesNameIssuer
-        | Method::ClusterPutSecret
-        | Method::ClusterListSecrets
-        | Method::ClusterRemoveSecret => Permission::Role(Role::Operator),
-        Method::RestrictionsListBans | Method::RestrictionsGetActivity => Permission::Role(Role::Viewer),
-        // The handlers require an operator for bans from all apps.
-        Method::RestrictionsAddBans
-        | Method::RestrictionsRemoveBans
-        | Method::RestrictionsPauseApp
-        | Method::RestrictionsResumeApp
-        | Method::RestrictionsAbortInFlight
-        | Method::RestrictionsSetMaintenance => Permission::Role(Role::Deployer),
-        Method::RestrictionsPeerPush | Method::RestrictionsPeerGetActivity => Permission::Member,
-        // A node has full access, so adding one requires the admin role. A backup contains the secrets of all specs.
-        Method::ClusterInit
-        | Method::ClusterJoin
-        | Method::ClusterInvite
-        | Method::ClusterBackup
-        | Method::ClusterRestore
-        | Method::ClusterSetRecoveryKey
-        | Method::ClusterRecover
-        | Method::ClusterRejoin
-        | Method::ClusterCreateToken
-        | Method::ClusterListTokens
-        | Method::ClusterRevokeToken
-        | Method::ClusterPutUser
-        | Method::ClusterSecure
-        | Method::ClusterRotate
-        | Method::ClusterListUsers
-        | Method::TeamsUpdateTeam
-        | Method::TeamsRemoveTeam
-        | Method::TeamsAssignToTeam
-        | Method::ClusterRemoveUser => Permission::Role(Role::Admin),
-        Method::ClusterAdmit | Method::ClusterDraw | Method::ClusterEnrol => Permission::Public,
-        Method::PeerAppendEntries
-        | Method::PeerVote
-        | Method::PeerCanvass
-        | Method::PeerTakeOver
-        | Method::PeerInstallSnapshot
-        | Method::PeerReport
-        | Method::PeerAnnounce
-        | Method::PeerLimitsExchange
-        | Method::PeerCacheCountPurges
-        | Method::PeerCacheAwaitPurges
-        | Method::PeerOidcClaimRefresh
-        | Method::PeerOidcPublishRefresh
-        | Method::PeerBalance
-        | Method::PeerIdentify
-        | Method::PeerRefused => Permission::Member,
-        Method::PeerRecall => Permission::MemberOrFormer,
-        Method::TicketKeysExchange => Permission::Member,
-    }
+    rpc(method).permission
 }
-
-/// The RPC methods that members of a team may call, by required role. Each of these reads or changes only the resources
-/// of the caller's team. All other methods affect the whole cluster, and are denied to team members.
-const TEAM_METHODS: [(Role, &[Method]); 2] = [
-    (
-        Role::Viewer,
-        &[
-            Method::FleetListApps,
-            Method::FleetDescribeApp,
-            Method::FleetPlanApps,
-            Method::FleetListPorts,
-            Method::FleetListRollouts,
-            Method::FleetWatchRollout,
-            Method::FleetWatchEvents,
-            Method::FleetWatchLogs,
-            Method::FleetWatchTraffic,
-            Method::FleetGetTrafficHistory,
-            Method::FleetListTargets,
-            Method::TargetsGetTargetActivity,
-            Method::UpgradesGetFormat,
-            Method::FleetHealthGetHealth,
-            Method::LimitsListLimits,
-            Method::FleetListNodes,
-            Method::FleetSurvey,
-            Method::FleetClusterStatus,
-            Method::CertificatesListCertificates,
-            Method::CertificatesShowRoot,
-            Method::TeamsListTeams,
-            Method::ClusterWhoAmI,
-            Method::RestrictionsListBans,
-            Method::RestrictionsGetActivity,
-        ],
-    ),
-    (
-        Role::Deployer,
-        &[
-            Method::FleetApplyApps,
-            Method::FleetPutModule,
-            Method::FleetDeleteApp,
-            Method::FleetRollbackApp,
-            Method::FleetSteerRollout,
-            Method::FleetScaleApp,
-            Method::FleetTellEvent,
-            Method::FleetSetTarget,
-            Method::TargetsAddTarget,
-            Method::TargetsRemoveTarget,
-            Method::CachePurgeCache,
-            Method::CertificatesImportCertificate,
-            Method::CertificatesRemoveCertificate,
-            Method::CertificatesRenewCertificate,
-            Method::ClusterPutSecret,
-            Method::ClusterListSecrets,
-            Method::ClusterRemoveSecret,
-            Method::RestrictionsAddBans,
-            Method::RestrictionsRemoveBans,
-            Method::RestrictionsPauseApp,
-            Method::RestrictionsResumeApp,
-            Method::RestrictionsAbortInFlight,
-            Method::RestrictionsSetMaintenance,
-        ],
-    ),
-];
 
 /// Returns the permission that an RPC requires from this caller, which may differ for a member of a team. `permission`
 /// is what the RPC requires from callers without a team.
@@ -218,8 +61,7 @@ pub fn permission_for_caller(
     else {
         return Ok(permission);
     };
-    let found = TEAM_METHODS.iter().find(|(_, methods)| methods.contains(&method));
-    found.map(|(role, _)| Permission::Role(*role)).ok_or(DenyReason::ConfinedToTeam)
+    rpc(method).team_role.map(Permission::Role).ok_or(DenyReason::ConfinedToTeam)
 }
 
 /// Why a caller is denied an API call.

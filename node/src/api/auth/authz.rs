@@ -34,6 +34,7 @@ use crate::{
         identity::digest,
         preauth_limits::RateLimiter,
         roles::{self, DenyReason, Permission},
+        rpcs::rpc,
         tokens,
     },
     telemetry::metrics,
@@ -208,18 +209,8 @@ impl AuthzLayer {
             Some(method) if principal.caller == Caller::Nobody(AuthError::KnownKey) => {
                 roles::is_user_facing(method)
             }
-            Some(
-                Method::RestrictionsAddBans
-                | Method::RestrictionsRemoveBans
-                | Method::RestrictionsPauseApp
-                | Method::RestrictionsResumeApp
-                | Method::RestrictionsAbortInFlight
-                | Method::RestrictionsSetMaintenance
-                | Method::FleetDump
-                | Method::FleetWatchLogs
-                | Method::ClusterBackup,
-            ) => access.basis().is_some(),
-            Some(_) | None => false,
+            Some(method) => rpc(method).is_local && access.basis().is_some(),
+            None => false,
         };
         let is_outdated = || {
             self.shared.replica().is_ok_and(|replica| {

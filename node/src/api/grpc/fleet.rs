@@ -7,9 +7,7 @@ use flotilla_api::{
     sync::Sender,
     v1::{self, fleet_client::FleetClient, fleet_server},
 };
-use flotilla_raft_store::{
-    Change, Fleet, FormatLevel, GenerationId, NodeId, Rejection, Reply, RolloutAction,
-};
+use flotilla_raft_store::{Change, Fleet, GenerationId, NodeId, Rejection, Reply, RolloutAction};
 use flotilla_spec::{AppName, Replicas};
 use futures_util::{Stream, StreamExt as _};
 use tonic::{Request, Response, Status};
@@ -18,9 +16,9 @@ use super::{
     apply::{self, Placer},
     caller_context::CallerContext,
     cluster::request_id,
-    fan_out,
+    compat, fan_out,
     forward::{self, Leader, on_leader},
-    logs, modules, node_lookup, nodes, spawn_blocking, targets, traffic,
+    logs, modules, nodes, spawn_blocking, targets, traffic,
     watches::{self, EventWatch, ExportWatch},
 };
 use crate::{
@@ -583,14 +581,7 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> RpcResult<v1::Node> {
-        // A leader older than 0.3 would treat the name of a removed node as a prefix.
-        let fleet = self.shared.replica()?.fleet();
-        if fleet.supported_level() < FormatLevel::V0_3
-            && let Err(error @ (ApiError::NodeRemoved(_) | ApiError::AmbiguousNode { .. })) =
-                node_lookup::node_of(&fleet, request.get_ref())
-        {
-            return Err(error.into());
-        }
+        compat::check_node_name(&self.shared.replica()?.fleet(), request.get_ref())?;
         let (caller, request) = on_leader!(self, request, client, set_node);
         let describe =
             |node: NodeId| convert::nodes_to_pb(&caller.control).into_iter().find(|one| one.id == node.0);

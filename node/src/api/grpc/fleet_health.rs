@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use flotilla_api::{
-    health::from_older_leader,
     is_unknown_method,
     v1::{self, fleet_health_client::FleetHealthClient, fleet_health_server::FleetHealth},
 };
@@ -12,7 +11,8 @@ use tonic::{Request, Response, Status, transport::Channel};
 
 use super::{
     APPLY_BYTES_MAX,
-    fleet::{self, app_name, clone_request, find_visible_app, is_unreachable},
+    compat::query_older_leader,
+    fleet::{app_name, clone_request, find_visible_app, is_unreachable},
     forward::{self, Leader},
     spawn_blocking,
 };
@@ -21,8 +21,6 @@ use crate::{
         context::{ControlPlane, NodeContext},
         fleet_health,
     },
-    health::certificate_problems,
-    host::clock,
     security::teams::Visibility,
 };
 
@@ -68,44 +66,8 @@ async fn query_leader(
     }
 }
 
-/// Derives the fleet's health when the leader runs an older version that lacks the `GetHealth` RPC. Uses the leader's
-/// replies to other RPCs, and this node's certificate list.
-async fn query_older_leader(
-    control: &Arc<ControlPlane>,
-    channel: Channel,
-    request: &Request<v1::HealthRequest>,
-) -> Result<v1::HealthReply, Status> {
-    fn forwarded<T: Default>(request: &Request<v1::HealthRequest>) -> Request<T> {
-        forward::mark(clone_request(request).map(|_| T::default()))
-    }
-    let (control, visibility) = (control.clone(), Visibility::of_request(request));
-    let (fleet, selection) = (control.replica.fleet(), request.get_ref().clone());
-    if !selection.app.is_empty() {
-        find_visible_app(&fleet, &visibility, &app_name(&selection.app)?)?;
-    }
-    let mut leader = fleet::client(channel);
-    let status = leader.cluster_status(forwarded(request)).await?.into_inner();
-    let mut apps = leader.list_apps(forwarded(request)).await?.into_inner().apps;
-    let balancers = leader.list_balancers(forwarded(request)).await?.into_inner().balancers;
-    let mut targets = match leader.list_targets(forwarded(request)).await {
-        // Version 0.1 does not list targets.
-        Err(status) if is_unknown_method(&status) => Vec::new(),
-        result => result?.into_inner().targets,
-    };
-    spawn_blocking(move || {
-        let is_selected = |app: &str| selection.app.is_empty() || app == selection.app;
-        apps.retain(|app| is_selected(&app.name));
-        targets.retain(|target| is_selected(&target.app));
-        let mut health = from_older_leader(&status, &apps, &targets, &balancers);
-        let certificates = control.certificate_cache.list(&fleet, &visibility);
-        health.problems.extend(certificate_problems(&certificates, clock::now()));
-        Ok(select(health, &selection))
-    })
-    .await
-}
-
 /// Removes the parts of a fleet health reply that the client did not request.
-fn select(mut health: v1::HealthReply, request: &v1::HealthRequest) -> v1::HealthReply {
+pub(super) fn select(mut health: v1::HealthReply, request: &v1::HealthRequest) -> v1::HealthReply {
     if !request.app.is_empty() {
         health
             .problems

@@ -8,15 +8,16 @@ use serde_json::{Map, Value, json};
 
 use super::{
     json::{enum_json_name, is_json_field, method_descriptor},
-    routes::{RENAMED_PATHS, ResponseMode, Route, route},
+    routes::RENAMED_PATHS,
 };
+use crate::security::rpcs::{ResponseMode, Route, rpc};
 
 /// Builds the OpenAPI document of the HTTP API. Performs no I/O.
 pub(super) fn document() -> Value {
     let mut document = DocumentBuilder::default();
     let mut paths = Map::new();
     for &method in Method::ALL {
-        let Some(route) = route(method) else { continue };
+        let Some(route) = rpc(method).route else { continue };
         let operation = document.operation(method, route);
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
         path[route.http_method.name().to_ascii_lowercase()] = operation;
@@ -260,7 +261,7 @@ mod tests {
     fn the_document_has_every_route_and_every_referenced_schema() {
         let document = document();
         for method in Method::ALL {
-            let Some(route) = route(*method) else { continue };
+            let Some(route) = rpc(*method).route else { continue };
             let operation = &document["paths"][route.path][route.http_method.name().to_ascii_lowercase()];
             assert!(operation["summary"].as_str().is_some_and(|summary| !summary.is_empty()), "{route:?}");
         }

@@ -17,12 +17,11 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Status, Streaming};
 
-use super::{
-    HttpApi, decode_response, json,
-    problem::Problem,
-    routes::{Cursor, ResponseMode, RouteMatch},
+use super::{HttpApi, decode_response, json, problem::Problem, routes::RouteMatch};
+use crate::{
+    api::auth::{AuthenticatedCaller, oidc::OidcSession},
+    security::rpcs::{Cursor, ResponseMode},
 };
-use crate::api::auth::{AuthenticatedCaller, oidc::OidcSession};
 
 /// The event id that marks the final event of a server-sent event stream.
 const END: &str = "end";
