@@ -127,7 +127,10 @@ impl RelyingParty {
             return self.restart_login(request, state, text).await;
         }
         match self.create_session(request, &state).await {
-            Ok(session) => {
+            Ok(mut session) => {
+                // The tab that has just signed in as the same user may be loading its page with that cookie.
+                let kept = current.as_ref().filter(|it| has_other_login && it.subject == session.subject);
+                session.previous_id = kept.map(|it| it.id.clone());
                 let mut session_cookies = match self.seal_session(&session) {
                     Ok(sealed) => self.session_cookies(request, &session, &sealed),
                     Err(error) => {
@@ -136,11 +139,10 @@ impl RelyingParty {
                     }
                 };
                 (self.on_event)(Event::Login);
-                // The tab that has just signed in as the same user may be loading its page with that cookie.
-                if let Some(replaced) = current.filter(|it| !has_other_login || it.subject != session.subject)
-                {
-                    let _logged = self.revoke(["session", &replaced.id], u64::MAX).await;
-                }
+                let replaced = current.iter().flat_map(Session::ids);
+                let replaced =
+                    Vec::from_iter(replaced.filter(|id| Some(*id) != session.previous_id.as_ref()));
+                let _logged = self.revoke_sessions(replaced).await;
                 for other in others {
                     // A provider may give a user another `sub` for each client id (OpenID Connect Core §8).
                     if other.settings.issuer == self.settings.issuer

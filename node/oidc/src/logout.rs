@@ -74,7 +74,7 @@ impl RelyingParty {
     /// Revokes the request's session. Returns the `Set-Cookie` values that delete it, even if that has failed.
     pub(crate) async fn end_session(&self, request: &Request<'_>) -> Vec<String> {
         if let Some(session) = self.session_of(request).filter(|session| !self.is_logged_out(session)) {
-            self.count_logout(&self.revoke(["session", &session.id], u64::MAX).await);
+            self.count_logout(&self.revoke_sessions(session.ids().collect()).await);
         }
         self.cookies(request).delete_all()
     }
@@ -110,6 +110,10 @@ impl RelyingParty {
                     .with_header("Content-Type", "application/json".to_owned())
             }
         }
+    }
+
+    pub(crate) async fn revoke_sessions(&self, ids: Vec<&String>) -> Result<(), String> {
+        join_all(ids.into_iter().map(|id| self.revoke(["session", id], u64::MAX))).await.into_iter().collect()
     }
 
     /// Records the logout of all OpenID Connect sessions that match an identifier and began at or before

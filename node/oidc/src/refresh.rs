@@ -91,14 +91,13 @@ impl RelyingParty {
         let has_changed = |sealed: &str| {
             self.open_session(sealed).is_some_and(|new| !new.has_claims_of(&session, &self.settings))
         };
-        let (kind, cutoff) = match self.store.refresh_once(key, refresh).await {
-            Some(RefreshOutcome::Rejected) => ("session", u64::MAX),
+        let _logged = match self.store.refresh_once(key, refresh).await {
+            Some(RefreshOutcome::Rejected) => self.revoke_sessions(session.ids().collect()).await,
             Some(RefreshOutcome::Refreshed(sealed)) if has_changed(&sealed) => {
-                (OUTDATED_CLAIMS, session.refresh_count)
+                self.revoke([OUTDATED_CLAIMS, &session.id], session.refresh_count).await
             }
             Some(RefreshOutcome::Refreshed(_) | RefreshOutcome::Unavailable) | None => return,
         };
-        let _logged = self.revoke([kind, &session.id], cutoff).await;
     }
 
     async fn refresh(&self, session: Session, now: u64) -> RefreshOutcome {

@@ -79,6 +79,9 @@ pub(crate) struct Session {
     /// Like `confirmed_claims`, for the members of claims that are objects, as `.claim.member`.
     #[prost(string, repeated, tag = "16")]
     confirmed_members: Vec<String>,
+    /// The id of a session that this one has replaced without revoking it, and that therefore ends with this one.
+    #[prost(string, optional, tag = "17")]
+    pub(crate) previous_id: Option<String>,
 }
 
 /// The verified tokens from a response of the OpenID provider's token endpoint.
@@ -120,6 +123,11 @@ impl Session {
         self.store_tokens(tokens, settings, now);
         self.refresh_count += 1;
         self
+    }
+
+    /// Returns the ids to revoke when this session ends.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &String> {
+        std::iter::once(&self.id).chain(&self.previous_id)
     }
 
     pub(crate) fn expires_at(&self, settings: &Settings) -> u64 {
@@ -196,12 +204,15 @@ impl Session {
         let mut earlier: Option<Claims> = None;
         if let Some(token) = id_token {
             let mut kept = self.claims();
-            self.id_token = token.split('.').map(|part| decode_lenient(part).unwrap_or_default()).collect();
             earlier = serde_json::from_slice(&self.userinfo).ok();
             // What UserInfo has only repeated was stored in the old token alone.
             if let Some(earlier) = earlier.as_mut().filter(|_| settings.uses_userinfo) {
                 earlier.extend(self.confirmed_claims.iter().filter_map(|name| kept.remove_entry(name)));
             }
+            if let Some(earlier) = &mut earlier {
+                unmerge_members(earlier, &self.id_token_claims(), "", &self.confirmed_members);
+            }
+            self.id_token = token.split('.').map(|part| decode_lenient(part).unwrap_or_default()).collect();
             self.confirmed_claims.clear();
             self.confirmed_members.clear();
             let newer = self.id_token_claims();
@@ -275,6 +286,18 @@ fn merge_members(userinfo: &mut Claims, id_token: &Claims, path: &str, confirmed
             confirmed.push(member);
         } else if may_be_added {
             userinfo.insert(name.clone(), own.clone());
+        }
+    }
+}
+
+/// Removes what [`merge_members`] has added, which must not outlast its ID token.
+fn unmerge_members(userinfo: &mut Claims, id_token: &Claims, path: &str, confirmed: &[String]) {
+    for (name, own) in id_token {
+        let member = format!("{path}.{name}");
+        if !path.is_empty() && !confirmed.contains(&member) {
+            userinfo.remove(name);
+        } else if let (Some(Value::Object(reported)), Value::Object(own)) = (userinfo.get_mut(name), own) {
+            unmerge_members(reported, own, &member, confirmed);
         }
     }
 }

@@ -111,6 +111,24 @@ fn userinfo_replaces_only_the_members_of_a_claim_that_it_reports_or_has_reported
 }
 
 #[test]
+fn a_member_that_only_the_id_token_had_ends_with_it_while_userinfo_fails() {
+    let settings = Settings { uses_userinfo: true, ..settings() };
+    let with = |claims: Value, userinfo: Value| Tokens {
+        id_token: Some(id_token(&claims)),
+        userinfo: userinfo.as_object().cloned(),
+        ..tokens(None)
+    };
+    let in_id_token = json!({ "apps": { "wiki": ["admin"], "shop": { "roles": ["read"], "id": 1 } } });
+    for reported in
+        [json!({ "apps": { "shop": { "id": 1 }, "blog": [] } }), json!({ "apps": {} }), in_id_token.clone()]
+    {
+        let session = Session::new(String::new(), with(in_id_token.clone(), reported.clone()), &settings, 0);
+        let session = session.refreshed(with(json!({}), Value::Null), &settings, 0);
+        assert_eq!(Value::Object(session.claims()), reported);
+    }
+}
+
+#[test]
 fn an_unverified_email_address_is_no_claim() {
     for (verified, has_email) in [
         (json!(null), true),
