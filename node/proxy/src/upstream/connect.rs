@@ -216,6 +216,18 @@ impl PickedEndpoint {
         &self.view.set.endpoints[self.index as usize]
     }
 
+    /// Records a server error of an auth service. It is a failure of this instance only if at least half of the others
+    /// have had none lately, because an error that a client provokes occurs at all of them.
+    #[cold]
+    fn record_auth_error(&self) -> Outcome {
+        self.endpoint().stats.iter().for_each(|stats| stats.record_server_error());
+        let set = &self.view.set;
+        let others = set.available.iter().filter(|index| **index != self.index);
+        let others = others.filter_map(|index| set.endpoints[*index as usize].stats.as_ref());
+        let sound = others.clone().filter(|stats| !stats.has_recent_server_error()).count();
+        if sound > 0 && 2 * sound >= others.count() { Outcome::Failed } else { Outcome::Error }
+    }
+
     /// Returns the cancellation token that closes a session when the endpoint becomes unhealthy; `None` if sessions are
     /// configured to stay open in that case.
     pub(crate) fn session_token(&self) -> Option<&Arc<CancellationToken>> {
@@ -535,8 +547,11 @@ impl<'a> Attempts<'a> {
             Some(code) if is_grpc_error(code) => Outcome::Error,
             _ => Outcome::from_status(status),
         };
-        let outcome =
-            if outcome == Outcome::Error && self.pool.is_auth_service { Outcome::Failed } else { outcome };
+        let outcome = if outcome == Outcome::Error && self.pool.is_auth_service {
+            picked.record_auth_error()
+        } else {
+            outcome
+        };
         self.report(services, picked, outcome)
     }
 

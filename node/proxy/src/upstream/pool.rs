@@ -46,7 +46,7 @@ pub(crate) struct LocalPool {
     pub(crate) tracks_latency: bool,
     /// Whether the app records request outcomes per target.
     pub(crate) has_target_metrics: bool,
-    /// Whether this is an auth service. It has one resource, so any server error is a fault of the endpoint.
+    /// Whether this is an auth service. It has one resource, so a server error may be a fault of the endpoint.
     pub(super) is_auth_service: bool,
     wants_key: bool,
     limits: Option<EndpointLimits>,

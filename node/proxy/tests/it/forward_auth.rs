@@ -252,3 +252,25 @@ async fn an_instance_of_the_service_that_responds_with_500_is_ejected() {
         successes = if status(&exchange(listen, "").await.0) == 200 { successes + 1 } else { 0 };
     }
 }
+
+#[tokio::test]
+async fn errors_that_a_client_provokes_at_all_instances_eject_none() {
+    let instance = async |status: u16| {
+        let response = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        Origin::respond_once(response, AfterResponse::Close).await
+    };
+    let (origin, proxy, instances) =
+        (head_echo_origin().await, proxy(), [instance(500).await, instance(500).await]);
+    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+    let mut service = pool(&[instances[0].address, instances[1].address]);
+    service.balance.strategy = "round_robin".to_owned();
+    app.pools.insert("auth".to_owned(), service);
+    let (pool, path) = ("auth".to_owned(), "/".to_owned());
+    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+    serve(&proxy, &app).await;
+    for _ in 0..100 {
+        assert!(status(&exchange(listen, "").await.0) >= 500);
+    }
+    let requests = instances.each_ref().map(Origin::accepted);
+    assert!(requests.iter().all(|requests| *requests >= 49), "{requests:?}");
+}
