@@ -10,7 +10,8 @@ use super::{
     upstream::RequestSource,
 };
 use crate::{
-    config::LimitScope,
+    config::{LimitScope, Limits},
+    limit::semaphore::wait_ahead,
     rules::{error::ProxyError, policy::Policy},
     runtime::clock::Expiry,
     upstream::{
@@ -32,12 +33,7 @@ pub(super) async fn acquire_app_permit<F: RequestSource>(
     if limits.max_in_flight == 0 {
         return Ok(None);
     }
-    let try_acquire = || match limits.scope {
-        LimitScope::Node => concurrency_limits.requests.try_acquire(limits.max_in_flight),
-        LimitScope::Fleet => {
-            concurrency_limits.requests.try_acquire_leased(limits.max_in_flight, limits.max_in_flight)
-        }
-    };
+    let try_acquire = || try_acquire_app_permit(concurrency_limits, limits);
     let queue = &concurrency_limits.requests.queue;
     if queue.is_empty()
         && let Some(permit) = try_acquire()
@@ -74,9 +70,12 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
         && had_permit
         && result.is_ok()
     {
-        let permit = acquire_app_permit(worker, worker_config, limits, deadline, source).await?;
+        // The request was admitted before, and now occupies its endpoint. Its deadline keeps running.
+        let try_acquire = || try_acquire_app_permit(limits, &worker_config.local.generation.config.limits);
+        let poll_cancel = |cx: &mut Context<'_>| poll_abandoned(worker, deadline, source, cx);
+        let permit = wait_ahead(&limits.requests.queue, try_acquire, poll_cancel).await?;
         if let Some(held) = source.app_permit() {
-            *held = permit;
+            *held = Some(permit);
         }
     }
     deadline.start(&worker.clock, TimeoutKind::Upstream, policy.timeouts.connect);
@@ -86,6 +85,13 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
         QueueError::NoEndpoint => ProxyError::NoTarget,
         QueueError::Cancelled(error) => error,
     })
+}
+
+fn try_acquire_app_permit(state: &ConcurrencyLimits, limits: &Limits) -> Option<Permit> {
+    match limits.scope {
+        LimitScope::Node => state.requests.try_acquire(limits.max_in_flight),
+        LimitScope::Fleet => state.requests.try_acquire_leased(limits.max_in_flight, limits.max_in_flight),
+    }
 }
 
 /// Ready with an error once a queued request should stop waiting: its client has disconnected, the wait has timed out,

@@ -27,6 +27,9 @@ pub(crate) struct Permit(Arc<Semaphore>);
 /// The waiters that need the same capacity: the sticky sessions of one endpoint, or with `None` all other requests.
 pub(crate) type Lane = Option<u64>;
 
+/// Set in the id of a waiter that is new to the limit, which sorts it behind those that return to it.
+const NEW_WAITER: u64 = 1 << 63;
+
 /// A queue of requests waiting for capacity. Only the first waiter of each lane may acquire a released permit.
 #[derive(Default)]
 pub(crate) struct WaitQueue {
@@ -106,11 +109,12 @@ impl WaitQueue {
         }
     }
 
-    fn enqueue(self: &Arc<Self>, lane: Lane) -> Waiter {
+    fn enqueue(self: &Arc<Self>, lane: Lane, rank: u64) -> Waiter {
         let mut state = lock(&self.state);
         state.last_id += 1;
-        let id = state.last_id;
-        state.lanes.entry(lane).or_default().push_back((id, Waker::noop().clone()));
+        let id = rank | state.last_id;
+        let waiters = state.lanes.entry(lane).or_default();
+        waiters.insert(waiters.partition_point(|(other, _)| *other < id), (id, Waker::noop().clone()));
         self.length.fetch_add(1, SeqCst);
         Waiter { queue: Arc::clone(self), lane, id }
     }
@@ -155,10 +159,26 @@ impl Drop for Waiter {
 pub(crate) async fn wait<T, E>(
     queue: &Arc<WaitQueue>,
     lane: Lane,
+    attempt: impl FnMut() -> Option<T>,
+    poll_cancel: impl FnMut(&mut Context<'_>) -> Poll<E>,
+) -> Result<T, E> {
+    wait_as(queue.enqueue(lane, NEW_WAITER), attempt, poll_cancel).await
+}
+
+/// Like [`wait`], ahead of all new waiters, for a request that has had its turn and has given its permit back.
+pub(crate) async fn wait_ahead<T, E>(
+    queue: &Arc<WaitQueue>,
+    attempt: impl FnMut() -> Option<T>,
+    poll_cancel: impl FnMut(&mut Context<'_>) -> Poll<E>,
+) -> Result<T, E> {
+    wait_as(queue.enqueue(None, 0), attempt, poll_cancel).await
+}
+
+async fn wait_as<T, E>(
+    waiter: Waiter,
     mut attempt: impl FnMut() -> Option<T>,
     mut poll_cancel: impl FnMut(&mut Context<'_>) -> Poll<E>,
 ) -> Result<T, E> {
-    let waiter = queue.enqueue(lane);
     poll_fn(|cx| {
         if waiter.is_first(cx)
             && let Some(got) = attempt()

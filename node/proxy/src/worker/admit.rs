@@ -335,7 +335,10 @@ pub(crate) fn signal_rejection(worker_config: &WorkerConfig, stream: &impl AsFd,
     match (worker_config.shared.protocol, reason) {
         (
             Protocol::Http | Protocol::Http3,
-            RejectReason::AppLimit | RejectReason::Overload | RejectReason::Descriptors,
+            RejectReason::AppLimit
+            | RejectReason::NodeLimit
+            | RejectReason::Overload
+            | RejectReason::Descriptors,
         ) if is_plain => reject_over_limit(stream),
         (
             Protocol::Http | Protocol::Http3,

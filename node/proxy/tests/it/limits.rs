@@ -388,16 +388,20 @@ async fn each_worker_releases_memory_while_idle() {
     eventually("both workers release memory", || WORKERS.lock().unwrap().len() == 2).await;
 }
 
-#[tokio::test]
-async fn a_request_that_waits_for_a_sticky_target_holds_no_place_of_the_app() {
-    let (slow, quick, proxy) = (gated_origin("slow").await, Origin::http("quick").await, proxy());
-    let (mut config, listen) = app(Protocol::Http, &[slow.origin.address]);
-    config.limits = Limits { max_in_flight: 2, target_hard: 1, pending_timeout: HOUR, ..Limits::default() };
+fn make_sticky(config: &mut AppConfig) {
     config.pools.get_mut("default").unwrap().sticky_cookie =
         Some(flotilla_proxy::config::StickyCookieConfig {
             cookie: flotilla_spec::StickyCookie::new("srv"),
             key: flotilla_proxy::config::StickyKey::default(),
         });
+}
+
+#[tokio::test]
+async fn a_request_that_waits_for_a_sticky_target_holds_no_place_of_the_app() {
+    let (slow, quick, proxy) = (gated_origin("slow").await, Origin::http("quick").await, proxy());
+    let (mut config, listen) = app(Protocol::Http, &[slow.origin.address]);
+    config.limits = Limits { max_in_flight: 2, target_hard: 1, pending_timeout: HOUR, ..Limits::default() };
+    make_sticky(&mut config);
     config.pools.insert("quick".to_owned(), pool(&[quick.address]));
     config.routes = vec![RouteConfig::hosts("quick", ["test"], "quick")];
     serve(&proxy, &config).await;
@@ -411,4 +415,41 @@ async fn a_request_that_waits_for_a_sticky_target_holds_no_place_of_the_app() {
     for client in &mut clients {
         assert_eq!(status(&read_response(client).await.0), 200);
     }
+}
+
+#[tokio::test]
+async fn a_request_that_has_waited_for_a_sticky_target_gets_the_next_place_of_the_app() {
+    let (sticky, other) = (gated_origin("sticky").await, gated_origin("other").await);
+    let proxy = proxy_with(|config| config.workers = 1);
+    let (mut config, listen) = app(Protocol::Http, &[sticky.origin.address]);
+    config.limits = Limits { max_in_flight: 2, pending_timeout: HOUR, ..Limits::default() };
+    make_sticky(&mut config);
+    config.pools.get_mut("default").unwrap().target_hard = Some(1);
+    config.pools.insert("other".to_owned(), pool(&[other.origin.address]));
+    config.routes = vec![RouteConfig::hosts("other", ["other"], "other")];
+    serve(&proxy, &config).await;
+    let mut clients = Vec::new();
+    // The second request waits for its target, and the last two for the app.
+    for (host, requests) in ["sticky", "sticky", "other", "other", "other"].into_iter().zip(1..) {
+        let mut client = connect(listen).await;
+        send(&mut client, format!("GET / HTTP/1.1\r\nhost: {host}\r\n\r\n")).await;
+        crate::suspension::wait_for(&proxy, requests, 0, 0).await;
+        clients.push(client);
+    }
+    for (origin, client) in [(&sticky, 0), (&other, 2)] {
+        origin.permits.add_permits(1);
+        assert_eq!(status(&read_response(&mut clients[client]).await.0), 200);
+    }
+    sticky.wait_for_requests(2).await;
+}
+
+#[tokio::test]
+async fn a_plain_connection_above_the_limit_of_the_node_gets_a_503() {
+    let (origin, proxy) = (Origin::http("").await, proxy_with(|config| config.max_connections = 1));
+    let (config, listen) = app(Protocol::Http, &[origin.address]);
+    serve(&proxy, &config).await;
+    let mut first = connect(listen).await;
+    assert_eq!(get(&mut first, "/").await.0, 200);
+    let response = String::from_utf8(read_to_end(&mut connect(listen).await).await.unwrap()).unwrap();
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response:?}");
 }
