@@ -210,6 +210,11 @@ struct ScheduledClose {
 }
 
 impl AppState {
+    fn share_logins(&self) {
+        let loaded = || self.generations.values().map(|entry| &entry.generation);
+        loaded().for_each(|generation| generation.share_logins_of(loaded()));
+    }
+
     /// Makes these generations the only ones that serve.
     fn set_serving(&mut self, numbers: &[u64], shares: Option<TrafficShares>) {
         self.shares = shares;
@@ -450,10 +455,6 @@ impl ControlState {
             let check_transport = pool.upstream.transport();
             self.transports.extend(pool.transport.iter().chain(check_transport).map(Arc::downgrade));
         }
-        for other in app.generations.values() {
-            other.generation.share_logins_of(&generation);
-            generation.share_logins_of(&other.generation);
-        }
         let entry = GenerationEntry {
             generation,
             pools,
@@ -462,6 +463,7 @@ impl ControlState {
             force_close_at: None,
         };
         app.generations.insert(config.generation, Box::new(entry));
+        app.share_logins();
         Ok(())
     }
 
@@ -894,6 +896,7 @@ impl ControlState {
                     }
                 }
             });
+            app.share_logins();
             if app.generations.is_empty() {
                 apps.remove(name);
             }

@@ -241,7 +241,7 @@ pub(crate) fn compile(
         access_rules,
         listener_filters,
         host_claims: Arc::clone(claims),
-        other_login: Default::default(),
+        other_logins: Default::default(),
         filters: Arc::clone(filters),
     };
     Ok((Arc::new(generation), running))

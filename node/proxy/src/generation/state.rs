@@ -63,18 +63,22 @@ pub(crate) struct Generation {
     /// The host names that the app is configured to serve on each of its ports, in the order of `config.ports`.
     pub(crate) host_claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
-    /// Another generation of the app, with a login that this one lacks. In a rollout, its callbacks arrive here too.
-    pub(crate) other_login: OnceLock<ArcSwap<Weak<Generation>>>,
+    /// The app's other generations with a login that this one lacks. In a rollout, their callbacks arrive here too.
+    pub(crate) other_logins: OnceLock<ArcSwap<Vec<Weak<Generation>>>>,
 }
 
 impl Generation {
-    /// Lets this generation finish the logins of `other`, if it cannot do so with its own.
-    pub(crate) fn share_logins_of(&self, other: &Arc<Generation>) {
+    /// Lets this generation finish those logins of the app's `loaded` generations that it lacks, and no others.
+    pub(crate) fn share_logins_of<'a>(&self, loaded: impl Iterator<Item = &'a Arc<Generation>>) {
         let is_own = |path: &str| {
             self.config.access_configs().filter_map(|it| it.oidc.as_ref()).any(|it| it.client.path == path)
         };
-        if other.policies.logins.iter().flat_map(|it| &it.clients).any(|it| !is_own(&it.settings().path)) {
-            self.other_login.get_or_init(ArcSwap::default).store(Arc::new(Arc::downgrade(other)));
+        let others = loaded.filter(|other| {
+            other.policies.logins.iter().flat_map(|it| &it.clients).any(|it| !is_own(&it.settings().path))
+        });
+        let others = Vec::from_iter(others.map(Arc::downgrade));
+        if !others.is_empty() || self.other_logins.get().is_some() {
+            self.other_logins.get_or_init(ArcSwap::default).store(Arc::new(others));
         }
     }
 
@@ -261,7 +265,7 @@ impl ActiveConfig {
             access_rules: self.access_rules.as_deref(),
             redirect: self.redirect.as_deref(),
             skips_route_address_rules: self.is_probe_listener,
-            has_other_login: generation.other_login.get().is_some(),
+            has_other_login: generation.other_logins.get().is_some_and(|it| !it.load().is_empty()),
             verifies_client_certificates: generation.verifies_client_certificates,
         }
     }

@@ -171,6 +171,8 @@ struct Exchange {
     pool_cookie: Option<Arc<PoolCookie>>,
     /// Whether this is a CORS preflight request, whose response gets no further CORS headers.
     is_preflight: bool,
+    /// Whether another generation had a login when the request was routed, so that it still has its login cookies.
+    has_other_login: bool,
     held: HeldTime,
     /// Whether the app is paused and its queue was too full to hold the request.
     is_hold_refused: bool,
@@ -237,6 +239,7 @@ impl Exchange {
             client_host: None,
             pool_cookie: None,
             is_preflight: false,
+            has_other_login: false,
             held: HeldTime::default(),
             is_hold_refused: false,
             is_counted: true,
@@ -398,7 +401,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         {
             Box::pin(wait_for_rate_limits(connection, exchange, bufs, pending)).await?;
         }
-        if exchange.worker_config.local.generation.other_login.get().is_some() {
+        if exchange.has_other_login {
             Box::pin(login::serve_other_callback(connection, exchange, bufs)).await?;
         }
         if exchange.policy().needs_access_phase || exchange.worker_config.local.layers.is_some() {
@@ -508,12 +511,8 @@ fn forward_upstream<C: Downstream>(
         let worker_config = Rc::clone(&exchange.worker_config);
         let policy = worker_config.local.generation.policies.of(exchange.route);
         let worker = Rc::clone(&connection.worker);
-        // A response in HTTP/2 also fills a stream window. What a request body has reserved counts towards that.
-        if worker_config.local.pools[routed.pool].config.may_use_http2()
-            && exchange.memory.bytes() < 2 * REQUEST_BYTES
-        {
-            exchange.reserve(&worker, 2 * REQUEST_BYTES - exchange.memory.bytes())?;
-        }
+        let may_need_window = worker_config.local.pools[routed.pool].config.may_use_http2()
+            && !worker_config.shared.is_probe_listener;
         let Connection { io, read_buf, deadline, client_info, private_conns, requests, .. } = connection;
         let RequestBuffers {
             request, response, upload, request_writer, response_writer, policy_state, ..
@@ -532,6 +531,7 @@ fn forward_upstream<C: Downstream>(
             start_mirror(exchange, &worker, request, policy_state.as_deref(), routed.body);
         let mut source = DownstreamBody {
             app_permit: None,
+            memory: may_need_window.then_some(&mut exchange.memory),
             is_first_request: *requests == 1 && io.is_first_stream(),
             body: BodyReader {
                 io,
@@ -595,7 +595,7 @@ fn forward_upstream<C: Downstream>(
             }
         };
         let is_copied = source.mirror.is_some() && source.is_end() && source.bytes().is_empty();
-        worker_config.local.metrics.request_bytes.add(upload.bytes());
+        worker_config.local.metrics.request_bytes.add(source.body.decoder.bytes());
         if let Some(mirror_request) = mirror_request {
             mirror_request.send(is_copied);
         }

@@ -99,6 +99,10 @@ pub(super) async fn send_hedged<F: RequestSource>(
     .await;
     // Dropping the losing attempts also closes their connections.
     drop(attempts_in_flight);
+    // Only now is the protocol known. The request is idempotent, so it can still be refused.
+    if result.as_ref().is_ok_and(|winner| winner.conn.is_http2()) {
+        source.reserve_window(worker)?;
+    }
     *upstream_request.response = response;
     result
 }

@@ -68,6 +68,10 @@ pub(crate) trait RequestSource: BodySource {
     fn app_permit(&mut self) -> Option<&mut Option<Permit>> {
         None
     }
+    /// Reserves memory for the stream window that a response in HTTP/2 can fill.
+    fn reserve_window(&mut self, _: &Worker) -> Result<(), ProxyError> {
+        Ok(())
+    }
     /// Returns `Ready` once the originator of the upstream request, such as a client, has stopped waiting for the
     /// response. Called only while the request body is not being read.
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()>;
@@ -215,6 +219,9 @@ pub(crate) fn send_upstream<F: RequestSource>(
             if matches!(&conn.stream, UpstreamIo::Http2(stream) if stream.needs_http1(req.request)) {
                 state.fallback = Some(Rc::clone(&state.picked.in_flight.0));
                 continue;
+            }
+            if conn.is_http2() {
+                source.reserve_window(worker)?;
             }
             let is_recorded = req.has_body && (conn.is_http2() || req.replay_bytes_max > 0);
             source.start_attempt(is_recorded);

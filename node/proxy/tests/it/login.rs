@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use flotilla_proxy::config::{OidcClientConfig, OidcConfig, Protocol, RouteConfig, RoutePolicy, StickyKey};
 use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
 use serde_json::json;
+use tempfile::NamedTempFile;
 use tokio::{io::AsyncReadExt as _, time::Instant};
 
 use crate::{client_certificates::head_echo_origin, route::route, support::*};
@@ -98,12 +99,14 @@ async fn provider() -> Origin {
     .await
 }
 
-#[tokio::test]
-async fn a_browser_has_one_user_in_the_whole_app() {
-    let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
-    let secret = tempfile::NamedTempFile::new().unwrap();
+fn client_secret() -> NamedTempFile {
+    let secret = NamedTempFile::new().unwrap();
     std::fs::write(&secret, "secret").unwrap();
-    let login = |path: &str| OidcConfig {
+    secret
+}
+
+fn login(provider: &Origin, secret: &NamedTempFile, path: &str) -> OidcConfig {
+    OidcConfig {
         client: OidcClientConfig {
             issuer: format!("http://{}", provider.address),
             client_id: "web".to_owned(),
@@ -119,7 +122,14 @@ async fn a_browser_has_one_user_in_the_whole_app() {
         },
         require: BTreeMap::new(),
         headers: [("x-user".to_owned(), "{claim.sub}".to_owned())].into(),
-    };
+    }
+}
+
+#[tokio::test]
+async fn a_browser_has_one_user_in_the_whole_app() {
+    let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
+    let secret = client_secret();
+    let login = |path: &str| login(&provider, &secret, path);
     let ((mut config, listen), admin) = (app(Protocol::Http, &[origin.address]), login("/second"));
     config.access.oidc = Some(login("/first"));
     config.ports[0].hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
@@ -183,10 +193,55 @@ async fn a_browser_has_one_user_in_the_whole_app() {
     let with_login = flotilla_proxy::AppConfig { generation: open.generation + 1, ..config };
     serve(&proxy, &open).await;
     proxy.prepare(with_login.clone()).await.unwrap();
+    let mut with_another = flotilla_proxy::AppConfig { generation: with_login.generation + 1, ..open };
+    with_another.access.oidc = Some(login("/third"));
+    proxy.prepare(with_another).await.unwrap();
     let (head, _) = browser.get(&next_path(&form, "bob", false).unwrap(), "text/html").await;
     assert_eq!(header_value(&head, "location"), Some("http://web.test/app/"));
     let (_, forwarded) = browser.get("/app/first/callback?state=other", "*/*").await;
     assert!(forwarded.contains("state=other") && header_value(&forwarded, "cookie").is_none(), "{forwarded}");
     proxy.serve(&with_login.app, with_login.generation).unwrap();
     assert_eq!(browser.user("/").await.as_deref(), Some("bob"));
+}
+
+#[tokio::test]
+async fn a_logout_ends_the_sessions_of_all_tabs() {
+    let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
+    let ((mut config, listen), secret) = (app(Protocol::Http, &[origin.address]), client_secret());
+    config.access.oidc = Some(login(&provider, &secret, "/first"));
+    config.ports[0].hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
+    serve(&proxy, &config).await;
+    for tabs in [2, 3] {
+        let (mut browser, mut forms, mut copies) =
+            (Browser { listen, cookies: BTreeMap::new() }, Vec::new(), Vec::new());
+        for _ in 0..tabs {
+            forms.push(browser.get("/app/", "text/html").await.0);
+        }
+        for form in forms {
+            assert_eq!(browser.open(next_path(&form, "ann", false).unwrap(), "ann", 0).await.1, 200);
+            copies.push(Browser { listen, cookies: browser.cookies.clone() });
+        }
+        assert_eq!(copies[tabs - 2].user("/").await.as_deref(), Some("ann"), "that tab may still be loading");
+        browser.get("/app/first/logout", "text/html").await;
+        for (tab, copy) in copies.iter_mut().enumerate() {
+            assert_eq!(copy.user("/").await, None, "tab {tab} of {tabs}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn login_cookies_are_forwarded_again_once_the_generation_with_the_login_is_removed() {
+    let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
+    let ((open, listen), secret) = (app(Protocol::Http, &[origin.address]), client_secret());
+    let mut with_login = flotilla_proxy::AppConfig { generation: open.generation + 1, ..open.clone() };
+    with_login.access.oidc = Some(login(&provider, &secret, "/first"));
+    serve(&proxy, &open).await;
+    proxy.prepare(with_login.clone()).await.unwrap();
+    // The target may be another proxy with a login of its own.
+    let cookies = [(("/".to_owned(), "flotilla-oidc-inner".to_owned()), "1".to_owned())].into();
+    let mut browser = Browser { listen, cookies };
+    assert_eq!(header_value(&browser.get("/", "*/*").await.1, "cookie"), None);
+    proxy.remove(&with_login.app, with_login.generation, None).unwrap();
+    eventually("the generation is removed", || proxy.status().len() == 1).await;
+    assert_eq!(header_value(&browser.get("/", "*/*").await.1, "cookie"), Some("flotilla-oidc-inner=1"));
 }

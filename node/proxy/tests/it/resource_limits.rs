@@ -30,7 +30,7 @@ use tokio::{
 };
 
 use crate::{
-    frames::{Outcome, RawH2Conn, frame},
+    frames::{Outcome, RawH2Conn, SETTINGS, frame},
     h3,
     support::*,
     tls_support::{TestCa, tls},
@@ -533,25 +533,50 @@ async fn a_session_for_which_no_descriptor_is_left_is_logged_as_busy() {
 
 #[tokio::test]
 async fn a_request_to_an_http2_target_reserves_its_stream_window() {
-    use flotilla_proxy::config::UpstreamProtocol::{Http1, Http2};
+    use flotilla_proxy::config::{
+        UpstreamProtocol::{Auto, Http1, Http2},
+        UpstreamTls,
+    };
+    use tokio_util::either::Either;
     const BALLAST: usize = 256 << 20;
     if passed_in_own_process().await {
         return;
     }
     let budget = anon_memory_kib() * 1024 + BALLAST as u64 / 2;
     let proxy = proxy_with(|config| (config.workers, config.memory_budget) = (1, Some(budget)));
-    let silent = Origin::new(|mut stream| {
-        Box::pin(async move {
-            let _ended = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
-        })
-    })
-    .await;
+    let ca = TestCa::new();
+    ca.issue("web", &["web.test"]);
+    let (_directory, ca_file) = ca.root_file();
     // Without free memory, an app is guaranteed 512 KiB.
-    let mut apps = Vec::new();
-    for (name, protocol, admitted) in [("h1", Http1, 8), ("h2", Http2, 4)] {
+    let (mut apps, mut origins) = (Vec::new(), Vec::new());
+    for (name, protocol, alpn, admitted) in [
+        ("h1", Http1, None, 8),
+        ("h2", Http2, None, 4),
+        ("tls-h1", Auto, Some("http/1.1"), 8),
+        ("tls-h2", Auto, Some("h2"), 4),
+    ] {
+        let acceptor = alpn.map(|alpn| ca.acceptor_with("web", &[alpn]));
+        let silent = Origin::new(move |stream| {
+            let acceptor = acceptor.clone();
+            Box::pin(async move {
+                let mut stream = match acceptor {
+                    Some(acceptor) => Either::Left(acceptor.accept(stream).await.unwrap()),
+                    None => Either::Right(stream),
+                };
+                if name.ends_with("h2") {
+                    stream.write_all(&frame(SETTINGS, 0, 0, &[])).await.unwrap();
+                }
+                let _ended = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+            })
+        })
+        .await;
         let (mut app, listen) = app(Protocol::Http, &[silent.address]);
+        origins.push(silent);
         app.app = name.into();
-        app.pools.get_mut("default").unwrap().protocol = protocol;
+        let pool = app.pools.get_mut("default").unwrap();
+        let server_name = Some("web.test".to_owned());
+        pool.protocol = protocol;
+        pool.tls = alpn.map(|_| UpstreamTls { server_name, ca: ca_file.clone(), identity: None });
         serve(&proxy, &app).await;
         let mut clients = Vec::new();
         for _ in 0..=admitted {
@@ -565,17 +590,14 @@ async fn a_request_to_an_http2_target_reserves_its_stream_window() {
     let _ballast = std::hint::black_box(vec![1_u8; BALLAST]);
     eventually("the overload is detected", || proxy.is_overloaded()).await;
     for (name, admitted, clients) in &mut apps {
-        let (last, others) = clients.split_last_mut().unwrap();
-        for client in others {
-            send(client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        }
+        let requests = clients.iter_mut().map(|client| Box::pin(get(client, "/")));
+        assert_eq!(futures_util::future::select_all(requests).await.0.0, 503, "{name}");
         let are_waiting = async {
-            while proxy.activity(name).await.requests < *admitted {
+            while proxy.activity(name).await.requests != *admitted {
                 tokio::task::yield_now().await;
             }
         };
         tokio::time::timeout(TIMEOUT, are_waiting).await.expect(name);
-        assert_eq!(get(last, "/").await.0, 503, "{name}");
     }
 }
 

@@ -181,6 +181,7 @@ pub(super) fn match_route<C: Downstream>(
     let rules = exchange.worker_config.shared.rules();
     let identity = identity(connection, &exchange.worker_config);
     phases::replace_untrusted_headers(rules, &connection.client_info, identity, request);
+    exchange.has_other_login = rules.has_other_login;
     let (failures, mut matched) = (&local.metrics.expression_failures, RouteMatch::default());
     let action = phases::route(rules, &connection.client_info, request, &parsed, failures, &mut matched);
     let RouteMatch { route, original_path, is_preflight } = matched;

@@ -70,6 +70,7 @@ pub(super) async fn read_body<C: Downstream>(
     grow(&mut body, declared, exchange, worker)?;
     let mut source = DownstreamBody {
         app_permit: None,
+        memory: None,
         is_first_request: false,
         body: BodyReader {
             io,

@@ -5,6 +5,7 @@ use std::task::Poll;
 
 use flotilla_http::{h1::BodyError, head::Head};
 
+use super::REQUEST_BYTES;
 use crate::{
     http::{
         body::{BodyEncoding, BodyReader, BodySource, MessageWriter},
@@ -14,13 +15,16 @@ use crate::{
         splice::RemainingBody,
         upstream::RequestSource,
     },
+    limit::memory::{Need, Reservation},
     metrics::LocalCounter,
     rules::{
+        error::ProxyError,
         headers::{self, ResponseOptions},
         route::response_edits::ResponseEdits,
     },
     runtime::clock::Clock,
     upstream::concurrency_limit::Permit,
+    worker::Worker,
 };
 
 /// The client side of a request that is being sent upstream: supplies the request body, and receives interim responses.
@@ -32,6 +36,8 @@ pub(super) struct DownstreamBody<'a, C> {
     pub(super) is_first_request: bool,
     /// See [`RequestSource::app_permit`].
     pub(super) app_permit: Option<&'a mut Option<Permit>>,
+    /// The reservation to which a stream window is added; `None` if the request reserves none.
+    pub(super) memory: Option<&'a mut Reservation>,
     /// The route's changes to response headers, which also apply to 103.
     pub(super) response_edits: Option<&'a ResponseEdits>,
     /// The copy of the request that is sent to a mirror pool; `None` if the request is not mirrored.
@@ -93,6 +99,17 @@ impl<C: Downstream> BodySource for DownstreamBody<'_, C> {
 impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
     fn app_permit(&mut self) -> Option<&mut Option<Permit>> {
         self.app_permit.as_deref_mut()
+    }
+
+    fn reserve_window(&mut self, worker: &Worker) -> Result<(), ProxyError> {
+        let Some(memory) = &mut self.memory else { return Ok(()) };
+        // What a request body or an earlier attempt has reserved counts towards the window.
+        let more = (2 * REQUEST_BYTES).saturating_sub(memory.bytes());
+        if more == 0 || memory.grow(more, Need::Required) {
+            return Ok(());
+        }
+        worker.limit_metrics.memory.inc();
+        Err(ProxyError::Overloaded)
     }
 
     fn is_first_request(&self) -> bool {

@@ -1,7 +1,10 @@
 //! The OpenID Connect step of request processing: serves the login endpoints, and checks for a valid session on routes
 //! that require one.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
 
 use flotilla_http::head::{Head, header_lines::write_line};
 use flotilla_oidc::{Endpoint, RelyingParty, Request, Response, User};
@@ -67,14 +70,16 @@ pub(super) async fn serve_other_callback<C: Downstream>(
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
 ) -> Result<(), ProxyError> {
-    let other = exchange.worker_config.local.generation.other_login.get().and_then(|it| it.load().upgrade());
-    if let Some(logins) = other.as_ref().and_then(|other| other.policies.logins.as_ref())
-        && let Some((client, Endpoint::Callback)) =
-            logins.endpoint_of(headers::host_name(&bufs.request), bufs.request.path())
-        && BrowserRequest::of(&bufs.request, &connection.client_info, exchange, logins)
-            .is_ok_and(|sent| client.has_started(&sent.request()))
-    {
-        serve_endpoint(connection, exchange, bufs, logins).await?;
+    let others = exchange.worker_config.local.generation.other_logins.get().map(|it| it.load_full());
+    for other in others.iter().flat_map(|it| it.iter().rev()).filter_map(Weak::upgrade) {
+        if let Some(logins) = &other.policies.logins
+            && let Some((client, Endpoint::Callback)) =
+                logins.endpoint_of(headers::host_name(&bufs.request), bufs.request.path())
+            && BrowserRequest::of(&bufs.request, &connection.client_info, exchange, logins)
+                .is_ok_and(|sent| client.has_started(&sent.request()))
+        {
+            serve_endpoint(connection, exchange, bufs, logins).await?;
+        }
     }
     // A generation with a login of its own removes them after it has read them.
     if exchange.worker_config.local.generation.policies.logins.is_none() {

@@ -10,8 +10,10 @@ use flotilla_http::{h1::BodyError, head::Head};
 use super::RequestSource;
 use crate::{
     http::{body::BodySource, splice::RemainingBody},
+    rules::error::ProxyError,
     runtime::clock::Clock,
     upstream::concurrency_limit::Permit,
+    worker::Worker,
 };
 
 /// Maximum size of a streamed request body that is buffered for replay, in bytes. A larger body can be sent only once.
@@ -132,6 +134,10 @@ impl<F: BodySource + ?Sized> BodySource for ReplayBody<'_, F> {
 impl<F: RequestSource> RequestSource for ReplayBody<'_, F> {
     fn app_permit(&mut self) -> Option<&mut Option<Permit>> {
         self.source.app_permit()
+    }
+
+    fn reserve_window(&mut self, worker: &Worker) -> Result<(), ProxyError> {
+        self.source.reserve_window(worker)
     }
 
     fn poll_disconnected(&mut self, cx: &mut Context<'_>) -> Poll<()> {
