@@ -1,27 +1,20 @@
 //! Checks an app and explains how it handles a request, without a cluster and without sending anything.
 
 use flotilla_proxy::{
-    AppConfig,
+    App, NodeSettings,
     explain::{ExplainError, Explanation, Request},
 };
-use flotilla_raft_store::GenerationId;
 use flotilla_spec::AppSpec;
 
-use crate::{
-    agent::{
-        translate::{NodeSettings, translate},
-        wasm_modules::FilterModules,
-    },
-    security::{PREFIX, secret_files::StagingDir},
-};
+use crate::security::{PREFIX, secret_files::StagingDir};
 
 /// Explains how a node that serves `app` would route and rewrite a request, without sending it. A secret's value
 /// appears as `secret:NAME`. Route indexes refer to the spec's route list, `app.route`.
 pub fn explain(app: &AppSpec, request: &Request) -> Result<Explanation, ExplainError> {
     let (config, _secrets) =
-        translate_offline(app, &Vec::from_iter(app.listen.iter().map(|listen| listen.port)));
-    let mut explanation = flotilla_proxy::explain::explain(&config, request)?;
-    // The translation may append a route for all other requests, which the spec does not have.
+        resolve_offline(app, &Vec::from_iter(app.listen.iter().map(|listen| listen.port)));
+    let mut explanation = config.explain(request)?;
+    // The proxy may append a route for all other requests, which the spec does not have.
     explanation.route = explanation.route.filter(|route| route.index < app.route.len());
     Ok(explanation)
 }
@@ -32,18 +25,18 @@ pub fn check_compiles(app: &AppSpec) -> Result<(), String> {
     let mut free = (1..=u16::MAX).filter(|port| app.listen.iter().all(|listen| listen.port != *port));
     let ports =
         app.listen.iter().filter_map(|listen| if listen.port == 0 { free.next() } else { Some(listen.port) });
-    let (config, _secrets) = translate_offline(app, &Vec::from_iter(ports));
-    flotilla_proxy::validate(config).map_err(|reason| format!("app `{}`: {reason}", app.name))
+    let (config, _secrets) = resolve_offline(app, &Vec::from_iter(ports));
+    config.validate().map_err(|reason| format!("app `{}`: {reason}", app.name))
 }
 
 /// The directory has a placeholder for each secret, and must outlive the use of the configuration.
-fn translate_offline(app: &AppSpec, ports: &[u16]) -> (AppConfig, StagingDir) {
+fn resolve_offline(app: &AppSpec, ports: &[u16]) -> (App, StagingDir) {
     let staging = StagingDir::create();
     for name in flotilla_spec::secrets(app) {
         staging.write(&name, format!("{PREFIX}{name}").into_bytes());
     }
-    let settings = NodeSettings::offline(staging.path());
-    (translate(app, GenerationId(0), ports, &FilterModules::new(), &settings), staging)
+    let settings = NodeSettings::with_secrets(staging.path());
+    (App::from_spec_with(app, 0, &settings, ports, &Default::default()), staging)
 }
 
 #[cfg(test)]

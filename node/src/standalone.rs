@@ -10,18 +10,13 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus,
-    config::{FilterModule, StickyKey},
+    App, NodeSettings, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus, config::FilterModule,
 };
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};
 
 use crate::{
-    agent::{
-        extensions,
-        translate::{self, NodeSettings},
-        wasm_modules::FilterModules,
-    },
+    agent::{extensions, wasm_modules::FilterModules},
     host::{allocator, fd_limit},
 };
 
@@ -35,8 +30,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Standalone {
     proxy: Proxy,
     settings: NodeSettings,
-    /// Protects login sessions. Logouts are kept only in memory, so this key must not outlive the process.
-    login_key: StickyKey,
     serving: BTreeMap<AppName, (GenerationId, AppSpec)>,
     last_generation: GenerationId,
     modules: FilterModules,
@@ -72,25 +65,16 @@ impl Standalone {
         // `check_shared_ports` compares the settings that the apps end up with.
         proxy.allow_mixed_port_settings();
         // Without a cluster there are no stored secrets.
-        let secrets = certificates.clone();
+        // Its `login_key` stays random, because only this process knows the logouts of its sessions.
+        let mut settings = NodeSettings::with_secrets(&certificates);
+        (settings.certificates, settings.logs) = (certificates, logs);
         // Sticky sessions survive a restart if the machine has an id. Only a hash of it is used, as machine-id(5) asks.
-        let sticky_key = StickyKey::default();
         if let Some(id) = std::fs::read("/etc/machine-id").ok().filter(|id| id.len() >= 32) {
-            sticky_key.derive_from(&id);
+            settings.sticky_key.derive_from(&id);
         }
-        let settings = NodeSettings {
-            traffic_address: None,
-            certificates,
-            store: Default::default(),
-            sticky_key,
-            secrets,
-            logs,
-            node: "".into(),
-        };
         Ok(Self {
             proxy,
             settings,
-            login_key: StickyKey::default(),
             serving: BTreeMap::new(),
             last_generation: GenerationId(0),
             modules: FilterModules::new(),
@@ -164,14 +148,6 @@ impl Standalone {
         }
     }
 
-    fn translate(&self, app: &AppSpec, generation: GenerationId, ports: &[u16]) -> AppConfig {
-        let mut config = translate::translate(app, generation, ports, &self.modules, &self.settings);
-        let of_routes =
-            config.routes.iter_mut().filter_map(|route| route.policy.as_mut()?.access.oidc.as_mut());
-        of_routes.chain(&mut config.access.oidc).for_each(|oidc| oidc.client.key = self.login_key.clone());
-        config
-    }
-
     /// Prepares the new configurations of all given apps, or of none if one fails. Apps that stop using a host name or
     /// port are prepared before those that take it over. Apps that are being deleted (`removed`) are drained if another
     /// app needs their host names or ports.
@@ -234,9 +210,8 @@ impl Standalone {
             );
             return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Invalid(reason) });
         }
-        let config = self.translate(app, generation, &ports);
-        let additions = flotilla_proxy::config::Additions::from_spec(app, &self.settings.secrets);
-        async { self.proxy.prepare_compiled(self.proxy.compile_with(config, additions)?).await }
+        let config = App::from_spec_with(app, generation.0, &self.settings, &ports, &self.modules);
+        async { self.proxy.prepare_compiled(self.proxy.compile_app(config)?).await }
             .await
             .map_err(|source| ApplyError::Prepare { app: app.name.clone(), source })
     }

@@ -2,7 +2,8 @@
 
 use std::{fmt::Write as _, fs};
 
-use flotilla_node::proxy::{access_log::Reason, config::LogField};
+use flotilla_node::proxy::access_log::Reason;
+use flotilla_spec::LogField;
 
 use super::{cell, check_page, repo_path};
 
@@ -24,7 +25,7 @@ fn rows(source: &str, names: impl Iterator<Item = &'static str>) -> String {
 
 #[test]
 fn the_page_of_access_logs_has_every_field_and_end_reason() {
-    let fields = rows("node/proxy/src/config/log.rs", LogField::ALL.iter().map(|field| field.name()));
+    let fields = rows("node/spec/src/spec/log_field.rs", LogField::ALL.iter().map(|field| field.name()));
     let reasons = rows("node/proxy/src/access_log/record.rs", Reason::ALL.iter().map(|reason| reason.word()));
     let text = format!(
         "| Field | Content |\n|---|---|\n{fields}\n## End reasons\n\n| `end` | Meaning |\n|---|---|\n{reasons}"

@@ -7,14 +7,13 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_proxy::{GenerationStatus, Proxy};
+use flotilla_proxy::{GenerationStatus, NodeSettings, Proxy};
 use flotilla_raft_store::{Desired, Fleet, GenerationId, LastKnownGood, NodeId, PortId};
 use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use self::translate::NodeSettings;
 use crate::{
     agent::{
         awaited::AwaitedApps,
@@ -56,7 +55,7 @@ mod report;
 pub(crate) mod stand_in;
 pub(crate) mod standing;
 mod state;
-pub mod translate;
+mod translate;
 pub mod wasm_modules;
 
 pub use crash_journal::CrashJournal;
@@ -184,7 +183,7 @@ impl Agent {
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
                 proxy,
-                node_settings: NodeSettings::new(config, &secrets),
+                node_settings: translate::node_settings(config, &secrets),
                 secrets,
                 records: GenerationRecords::default(),
                 crash_journal,

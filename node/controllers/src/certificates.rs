@@ -27,7 +27,7 @@ mod manager;
 mod plan;
 mod usage;
 
-pub(crate) use desired::{blocking_host, first_missing, last_progress_at, missing_reason, request_of};
+pub(crate) use desired::{blocking_host, first_missing, last_progress_at, missing_reason};
 pub use expiry::{Expiry, expiry};
 pub use import::check_replacement;
 pub use manager::run;

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use flotilla_proxy::AUTH_POOL_PREFIX;
 use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId, auth_services_of};
 use flotilla_spec::{AppName, AppSpec, Match, PoolSettings, Target};
 
@@ -14,10 +15,6 @@ use crate::cluster::observed::{
     GenerationKey, GenerationReport, Generations, ObservedState, Readiness, Resolution, TargetReport,
     app_range,
 };
-
-/// The start of the pool names of auth services, and of the servers whose keys a node lacks. The name has a second
-/// colon if only some requests need the service.
-pub(crate) const AUTH_POOL_PREFIX: &str = "access:";
 
 /// How much of an app's traffic a generation can answer, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,13 +1,14 @@
 //! The auth providers of apps. [`state`] holds their files, keys and caches, and `http::auth` runs them on requests.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use flotilla_http::head::{KnownHeader, header_kind};
+use flotilla_spec::{Access, ForwardAuth, Jwt};
 use tokio_util::task::TaskTracker;
 
 use crate::{
     app_group::Membership,
-    config::{AccessConfig, ForwardAuthConfig, JwtConfig},
+    model::AccessSettings,
     upstream::{Resolution, TargetStatus},
 };
 
@@ -36,18 +37,18 @@ use state::AuthState;
 
 /// The auth providers of an app or a route.
 pub(crate) struct Auth {
-    pub(crate) config: AccessConfig,
+    pub(crate) config: AccessSettings,
     login_rule: Option<LoginRule>,
     pub(crate) basic: Option<BasicAuth>,
     pub(crate) api_key: Option<ApiKeyAuth>,
     pub(crate) jwt: Option<JwtAuth>,
-    pub(crate) forward: Option<ForwardAuthConfig>,
+    pub(crate) forward: Option<ForwardAuth>,
     pub(crate) signer: Option<Arc<dyn Sign>>,
 }
 
 /// Verifies JWTs, and keeps the key set (JWKS) up to date.
 pub(crate) struct JwtAuth {
-    pub(crate) config: JwtConfig,
+    pub(crate) config: Jwt,
     pub(crate) keys: Jwks,
 }
 
@@ -109,13 +110,13 @@ impl AuthPools {
     /// Resolves the upstream pool names of the external authorization services to indexes. `names` lists the names of
     /// the config generation's pools, in order.
     pub(crate) fn resolve<'a>(
-        config: &AccessConfig,
+        config: &AccessSettings,
         names: impl Iterator<Item = &'a String> + Clone,
     ) -> AuthPools {
         let index_of = |pool: &str| names.clone().position(|name| name == pool);
         AuthPools {
-            forward: config.forward.as_ref().and_then(|forward| index_of(&forward.pool)),
-            grpc: config.grpc.as_ref().and_then(|grpc| index_of(&grpc.pool)),
+            forward: config.forward_pool.as_deref().and_then(index_of),
+            grpc: config.ext_authz_pool.as_deref().and_then(index_of),
         }
     }
 }
@@ -124,13 +125,14 @@ impl Auth {
     /// Creates the auth providers of an app. Returns `None` if its access settings contain nothing but IP allow and
     /// deny lists.
     pub(crate) fn compile(
-        config: &AccessConfig,
+        config: &AccessSettings,
         context: &AuthContext<'_>,
     ) -> Result<Option<Arc<Auth>>, String> {
         if !config.has_auth() {
             return Ok(None);
         }
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc: _, signer, api_key, oidc } = config;
+        let AccessSettings { spec: Access { basic, jwt, forward, signer, api_key, .. }, files, oidc, .. } =
+            config;
         let signer = match signer {
             None => None,
             Some(name) => {
@@ -141,20 +143,33 @@ impl Auth {
             login_rule: oidc.as_ref().map(LoginRule::compile).transpose()?,
             basic: basic
                 .as_ref()
-                .map(|basic| BasicAuth::compile(basic, context.app, context.membership, context.state))
+                .map(|basic| {
+                    BasicAuth::compile(
+                        basic,
+                        files.passwords.as_deref(),
+                        context.app,
+                        context.membership,
+                        context.state,
+                    )
+                })
                 .transpose()?,
-            api_key: api_key.as_ref().map(|keys| ApiKeyAuth::compile(keys, context.state)).transpose()?,
-            jwt: jwt.as_ref().map(|jwt| JwtAuth::start(jwt, context)).transpose()?,
+            api_key: (api_key.as_ref().zip(files.api_keys.as_deref()))
+                .map(|(config, file)| ApiKeyAuth::compile(config, file, context.state))
+                .transpose()?,
+            jwt: jwt
+                .as_ref()
+                .map(|jwt| JwtAuth::start(jwt, files.jwks_ca.as_deref(), context))
+                .transpose()?,
             forward: forward.clone(),
             signer,
-            config: without_address_rules(config),
+            config: config.without_address_rules(),
         })))
     }
 
     /// Whether these auth providers were built from access settings equal to `config`, ignoring its IP allow and deny
     /// lists.
-    pub(crate) fn has_config(&self, config: &AccessConfig) -> bool {
-        self.config == without_address_rules(config)
+    pub(crate) fn has_config(&self, config: &AccessSettings) -> bool {
+        self.config == config.without_address_rules()
     }
 
     /// Whether a header must have the client's own password or API key.
@@ -171,14 +186,10 @@ impl Auth {
 }
 
 impl JwtAuth {
-    fn start(config: &JwtConfig, context: &AuthContext<'_>) -> Result<JwtAuth, String> {
-        let keys = Jwks::compile(config, context).map_err(|error| format!("access: {error}"))?;
+    fn start(config: &Jwt, ca: Option<&Path>, context: &AuthContext<'_>) -> Result<JwtAuth, String> {
+        let keys = Jwks::compile(config, ca, context).map_err(|error| format!("access: {error}"))?;
         Ok(JwtAuth { config: config.clone(), keys })
     }
-}
-
-fn without_address_rules(config: &AccessConfig) -> AccessConfig {
-    AccessConfig { allow: Vec::new(), deny: Vec::new(), ..config.clone() }
 }
 
 /// The current time in seconds since the Unix epoch.

@@ -11,8 +11,9 @@ use flotilla_http::{h1::Framing, head::Head};
 use http::Method;
 
 use crate::{
-    config::{PoolConfig, RouteConfig, UpstreamProtocol},
+    config::{RouteConfig, UpstreamProtocol},
     metrics::{AppMetrics, Registry, TargetMetrics},
+    model::{PoolSettings, RouteSettings},
     rules::{
         headers::{self, ClientInfo, RequestOptions, ResponseOptions},
         route::{PathForm, RouteRequest, Router},
@@ -142,7 +143,7 @@ pub fn pool() -> Step {
         DialKey {
             address: address(1).into(),
             target: "a:1".into(),
-            settings: EndpointSettings::new(&PoolConfig::default(), None),
+            settings: EndpointSettings::new(&PoolSettings::default(), None),
         },
         counters.clone(),
         load,
@@ -165,4 +166,15 @@ pub fn pool() -> Step {
 
 fn address(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
+}
+
+impl Router {
+    /// Compiles routes without an app, for benchmarks and tests.
+    pub(crate) fn compile(
+        routes: &[RouteConfig],
+        pools: &[String],
+        form: PathForm,
+    ) -> Result<Self, crate::rules::route::CompileError> {
+        Self::new(&Vec::from_iter(routes.iter().cloned().map(RouteSettings::from)), pools, form, &[])
+    }
 }

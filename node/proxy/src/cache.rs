@@ -17,9 +17,7 @@ use arc_swap::ArcSwap;
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    app_group::GroupConfig,
-    config::{CacheConfig, CacheScope},
-    limit::semaphore::Semaphore,
+    app_group::GroupConfig, config::CacheConfig, limit::semaphore::Semaphore, model::CacheScope,
     runtime::clock::millis,
 };
 

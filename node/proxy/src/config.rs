@@ -1,15 +1,12 @@
 //! Settings of the proxy and its apps: plain data with every default filled in.
 //!
-//! Only host names remain to be resolved later. Settings that have the same meaning as in an app spec reuse the spec's
-//! types. Header names in [`HashOn`] and [`RateKey`] must be in lower case here.
+//! [`AppConfig`] and its parts have the settings of version 0.4, and never gain a field or a variant. For later settings,
+//! use [`App::from_spec`](crate::App::from_spec). Header names in [`HashOn`] and [`RateKey`] must be in lower case here.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 mod access;
-mod additions;
-mod cache_scope;
 mod compression;
-mod digest;
 mod error_page;
 mod filter;
 mod limits;
@@ -19,18 +16,13 @@ pub(crate) mod port;
 mod proxy;
 mod retry;
 mod route;
-mod settings;
 mod sticky;
 
 pub use access::{
     AccessConfig, ApiKeyConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig,
     OidcClientConfig, OidcConfig,
 };
-pub(crate) use additions::AccessAdditions;
-pub use additions::Additions;
-pub(crate) use cache_scope::CacheScope;
 pub use compression::{CompressionConfig, ContentCoding};
-pub(crate) use digest::digest;
 pub use error_page::ErrorPageConfig;
 pub use filter::{FilterConfig, FilterFailure, FilterModule};
 pub use flotilla_spec::{
@@ -53,8 +45,6 @@ pub use route::{
     EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig,
     RoutePolicy, RouteTo, SplitConfig, StringMatch, ValueMatch,
 };
-pub(crate) use settings::AppSettings;
-
 pub use sticky::{StickyCookieConfig, StickyKey};
 
 pub use crate::compat::config::*;
@@ -130,12 +120,6 @@ impl AppConfig {
         let mut pool = PoolConfig::new(targets);
         pool.check.kind = CheckKind::Udp { send: String::new(), expect: String::new() };
         Self::new(app, PortConfig::new(listen, Protocol::Udp), pool)
-    }
-
-    /// Returns the access control settings of the app, and those of each route that overrides app-level settings.
-    pub(crate) fn access_configs(&self) -> impl Iterator<Item = &AccessConfig> {
-        let policies = self.routes.iter().filter_map(|route| route.policy.as_deref());
-        std::iter::once(&self.access).chain(policies.map(|policy| &policy.access))
     }
 
     fn new(app: &str, port: PortConfig, pool: PoolConfig) -> Self {

@@ -23,7 +23,7 @@ use crate::{
         state::{AuthState, Reload},
     },
     certificate::store,
-    config::{AppSettings, NamesPolicy, Protocol, TransportProtocol},
+    config::{NamesPolicy, Protocol, TransportProtocol},
     generation::{
         listener_filters::ListenerFilters,
         state::{ActiveConfig, Generation, TrafficSplit},
@@ -34,6 +34,7 @@ use crate::{
         shared::SharedLimits,
     },
     metrics,
+    model::AppSettings,
     net::{port_key::PortKey, socket::PortSockets},
     port::{
         ListenerState, PortBinding,
@@ -340,7 +341,7 @@ impl GenerationEntry {
     fn tls_ports(&self) -> impl Iterator<Item = (SocketAddr, &Arc<Tls>)> {
         let ports = self.generation.config.ports.iter().zip(&self.generation.listener_filters);
         ports.filter_map(|(port, filters)| {
-            Some(((port.address, port.port).into(), filters.as_ref()?.tls.as_ref()?))
+            Some(((port.listen.address, port.listen.port).into(), filters.as_ref()?.tls.as_ref()?))
         })
     }
 

@@ -14,12 +14,14 @@ use flotilla_http::{
     head::{Head, KnownHeader, MalformedHead},
 };
 use flotilla_oidc::Endpoint;
+use flotilla_spec::{Match, Route};
 use http::Uri;
 
 use crate::{
     auth::PathPrefixes,
-    config::{AppConfig, AppSettings, HashOn, PortConfig, Protocol, RouteConfig, RouteTo, TlsVersion},
+    config::{AppConfig, HashOn, Protocol, TlsVersion},
     metrics::LocalCounter,
+    model::{Action, App, AppSettings, PortSettings, RouteSettings},
     net::ip_rules::Networks,
     port::{HostRouter, PortBinding},
     rules::{
@@ -122,8 +124,8 @@ const EXAMPLE_CLIENT: [u8; 4] = [192, 0, 2, 1];
 /// A simulated request as it passes through the phases of the proxy's request pipeline.
 struct Simulation<'a> {
     rules: Rules<'a>,
-    config: &'a AppConfig,
-    port: &'a PortConfig,
+    routes: &'a [RouteSettings],
+    port: &'a PortSettings,
     client_info: ClientInfo,
     head: Head,
     /// The request's `Origin` as the client sent it.
@@ -136,18 +138,27 @@ struct Simulation<'a> {
 
 /// Simulates a request against an app's configuration, and returns the routing decisions that the proxy would make.
 pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, ExplainError> {
+    simulate(&config.clone().into(), request)
+}
+
+impl App {
+    /// Like [`explain()`].
+    pub fn explain(&self, request: &Request) -> Result<Explanation, ExplainError> {
+        simulate(self, request)
+    }
+}
+
+fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
     let (text, is_secure, number) = serialize(request)?;
-    let mut config = config.clone();
-    let host_headers = RouteConfig::take_host_headers(&mut config.routes);
-    let config = &config;
+    let config = &app.settings;
     // A load balancer may listen on another port than the nodes.
     let ports = || {
         config.ports.iter().filter(|port| port.protocol == Protocol::Http && port.tls.is_some() == is_secure)
     };
-    let port = ports().find(|port| port.port == number).or_else(|| ports().next());
+    let port = ports().find(|port| port.listen.port == number).or_else(|| ports().next());
     let port = port.ok_or(ExplainError::NoPort(if is_secure { "HTTPS" } else { "plain HTTP" }))?;
     let before_app = |path: &str, response: FixedResponse| Explanation {
-        port: port.port,
+        port: port.listen.port,
         path: path.to_owned(),
         skipped: Vec::new(),
         route: None,
@@ -157,36 +168,36 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
         Ok(head) => head,
         Err(too_large) => return Ok(before_app("", FixedResponse::for_malformed_head(too_large))),
     };
-    if let Err(error) = check_host(config, port, &head)? {
+    if let Err(error) = check_host(app, port, &head)? {
         return Ok(before_app(head.path(), FixedResponse::for_path(error)));
     }
-    let router = Router::for_app(config).map_err(|error| ExplainError::Config(error.to_string()))?;
-    let settings = AppSettings { host_headers, ..config.clone().into() };
-    let (policies, _) = Policies::compile(&settings, &PolicyState::default(), None, &Arc::default(), None)
+    let router = Router::for_app(app).map_err(|error| ExplainError::Config(error.to_string()))?;
+    let (policies, _) = Policies::compile(config, &PolicyState::default(), None, &Arc::default(), None)
         .map_err(ExplainError::Config)?;
-    let access_rules =
-        request.client.and_then(|_| AccessRules::compile(&settings, &mut None, &Arc::default()));
-    let redirect = port.redirect_https.map(Redirect::to_https);
+    let access_rules = request.client.and_then(|_| AccessRules::compile(config, &mut None, &Arc::default()));
+    let redirect = port.redirect_https().map(Redirect::to_https);
     let rules = Rules {
-        config: &settings,
+        config,
         router: &router,
         policies: &policies,
         access_rules: access_rules.as_deref(),
         redirect: redirect.as_ref(),
         skips_route_address_rules: request.client.is_none(),
         has_other_login: false,
-        verifies_client_certificates: settings.verifies_client_certificates(),
+        verifies_client_certificates: config.verifies_client_certificates(),
     };
     let client = SocketAddr::new(request.client.unwrap_or(EXAMPLE_CLIENT.into()), 0);
-    let mut client_info = ClientInfo::new(client, port.port, is_secure);
+    let mut client_info = ClientInfo::new(client, port.listen.port, is_secure);
     client_info.tls = is_secure.then_some(TlsVersion::V13);
-    client_info
-        .apply_forwarded_headers(&head, request.client.and(Some(&Networks::new(&port.trusted_proxies))));
-    let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(config, port)).collect();
-    phases::check_forwarded_host(&settings, &claims, &mut head);
+    client_info.apply_forwarded_headers(
+        &head,
+        request.client.and(Some(&Networks::new(&port.listen.trusted_proxies))),
+    );
+    let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(app, port)).collect();
+    phases::check_forwarded_host(config, &claims, &mut head);
     let mut simulation = Simulation {
         rules,
-        config,
+        routes: &app.routes,
         port,
         client_info,
         path: head.path().to_owned(),
@@ -198,7 +209,7 @@ pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, Exp
     let outcome = simulation.run().map_or_else(|error| simulation.local_response(&error), Outcome::Forwarded);
     let Simulation { path, skipped, matched, .. } = simulation;
     let route = matched.route.map(|index| MatchedRoute { index, name: router.name(index).to_owned() });
-    Ok(Explanation { port: port.port, path, skipped, route, outcome })
+    Ok(Explanation { port: port.listen.port, path, skipped, route, outcome })
 }
 
 /// Returns the request's head as HTTP/1.1 text, whether its URL is `https`, and the URL's port.
@@ -224,7 +235,7 @@ fn serialize(request: &Request) -> Result<(String, bool, u16), ExplainError> {
 
 /// Parses an HTTP request head. If the head exceeds one of the app's size limits, the inner `Result` is an error that
 /// names the limit.
-fn parse_head(config: &AppConfig, text: &str) -> Result<Result<Head, MalformedHead>, ExplainError> {
+fn parse_head(config: &AppSettings, text: &str) -> Result<Result<Head, MalformedHead>, ExplainError> {
     use MalformedHead::{HeadTooLarge, RequestLineTooLong, TooManyHeaders};
     let (mut head, limits) = (Head::default(), &config.limits);
     match head.parse_request(text.as_bytes(), max_head_bytes(limits)) {
@@ -237,23 +248,19 @@ fn parse_head(config: &AppConfig, text: &str) -> Result<Result<Head, MalformedHe
 }
 
 /// Checks that the app serves the request's host and path on this port, and returns an error if it does not.
-fn check_host(
-    config: &AppConfig,
-    port: &PortConfig,
-    head: &Head,
-) -> Result<Result<(), PathError>, ExplainError> {
-    let claims = HostClaims::of(config, port);
+fn check_host(app: &App, port: &PortSettings, head: &Head) -> Result<Result<(), PathError>, ExplainError> {
+    let claims = HostClaims::of(app, port);
     if claims.is_catch_all_if_exclusive || claims.names.contains(&HostClaim::Any) {
         return Ok(Ok(()));
     }
-    let mut table = HostRouter::new((port.address, port.port).into(), Arc::default());
-    let binding = Arc::new(PortBinding::new(&config.app));
+    let mut table = HostRouter::new(port.address(), Arc::default());
+    let binding = Arc::new(PortBinding::new(&app.settings.app));
     claims.names.iter().for_each(|claim| table.set(claim, Some(Arc::clone(&binding))));
     let host = headers::host_of(head);
     match table.find_for_request(host, head.path()) {
         Ok(None) => Err(ExplainError::OtherHost {
             request: format!("{host}{}", head.path()),
-            hosts: port.hosts.join(", "),
+            hosts: port.listen.hosts.join(", "),
         }),
         found => Ok(found.map(drop)),
     }
@@ -275,20 +282,22 @@ impl Simulation<'_> {
         let method = cors::preflight_method(head).filter(|_| is_answered).unwrap_or(parsed.method);
         let input = RouteRequest::new(head, &method, client_info, &failures);
         let input = if rules.config.raw_paths { input } else { input.with_sent_path(&sent) };
-        self.skipped = skipped_routes(self.config, matched.route, &input);
+        self.skipped =
+            skipped_routes(rules.config, &self.routes[..matched.route.unwrap_or(self.routes.len())], &input);
         let action = action?;
-        explain_login(self.config, matched.route, head)?;
-        let pools = match (action, matched.route.map(|index| &self.config.routes[index].to)) {
+        let route = matched.route.map(|index| &self.routes[index]);
+        explain_login(rules.config, route, head)?;
+        let pools = match (action, route.map(|route| &route.action)) {
             (RouteAction::Respond(response), _) => return Err(response),
-            (RouteAction::Split(split), Some(RouteTo::Split(config))) => {
+            (RouteAction::Split(split), Some(Action::Split(config))) => {
                 let pinned = pinned_pool(rules, split, client_info, head);
                 let pools = config.pools.iter().filter(|(pool, weight)| {
                     *weight > 0 && pinned.is_none_or(|pinned| pinned == pool.as_str())
                 });
                 pools.map(|(pool, weight)| (pool.as_str(), Some(*weight))).collect()
             }
-            (_, Some(RouteTo::Pool(pool))) => vec![(pool.as_str(), None)],
-            (_, Some(RouteTo::Split(_) | RouteTo::Respond(_) | RouteTo::Redirect(_)) | None) => {
+            (_, Some(Action::Pool(pool))) => vec![(pool.as_str(), None)],
+            (_, Some(Action::Split(_) | Action::Respond(_) | Action::Redirect(_)) | None) => {
                 vec![(DEFAULT_POOL, None)]
             }
         };
@@ -327,7 +336,7 @@ impl Simulation<'_> {
     fn pool_request(&self, pool: &str, weight: Option<u32>) -> PoolRequest {
         let (mut head, config) = (self.head.clone(), &self.rules.config.pools[pool]);
         phases::address_to_pool(config, self.matched.original_path.as_deref(), &mut head);
-        if config.sends_target_host {
+        if config.sends_target_host() {
             headers::set_host(&mut head, "{target}");
         }
         let mut text = Vec::new();
@@ -349,11 +358,15 @@ impl Simulation<'_> {
 }
 
 /// Ends a request for an endpoint of a login, and otherwise shows the headers that a login or forward auth sets.
-fn explain_login(config: &AppConfig, route: Option<usize>, head: &mut Head) -> Result<(), ProxyError> {
+fn explain_login(
+    config: &AppSettings,
+    route: Option<&RouteSettings>,
+    head: &mut Head,
+) -> Result<(), ProxyError> {
     let prefixes = PathPrefixes::of(&config.ports);
     let base = prefixes.base(headers::host_name(head), head.path());
     for oidc in config.access_configs().filter_map(|access| access.oidc.as_ref()) {
-        if let Some(endpoint) = Endpoint::at(&oidc.client.path, base, head.path()) {
+        if let Some(endpoint) = Endpoint::at(&oidc.client.spec.path, base, head.path()) {
             let status = match endpoint {
                 Endpoint::Callback if !head.query().contains("state=") => 400,
                 Endpoint::BackChannelLogout if head.method() != b"POST" => 405,
@@ -364,13 +377,11 @@ fn explain_login(config: &AppConfig, route: Option<usize>, head: &mut Head) -> R
             return Err(ProxyError::from_response(LocalResponse::plain_text(status, None, body)));
         }
     }
-    let own = route.and_then(|index| config.routes[index].policy.as_deref());
-    let inherited = Some(&config.access).filter(|_| own.is_none_or(|own| !own.skips_app_access));
-    for access in inherited.into_iter().chain(own.map(|own| &own.access)) {
+    for access in config.access_on(route) {
         let of_login =
             access.oidc.iter().flat_map(|oidc| &oidc.headers).map(|(name, value)| (name, &**value));
         let copied =
-            access.forward.iter().flat_map(|forward| &forward.copy).map(|name| (name, "{forward_auth}"));
+            access.spec.forward.iter().flat_map(|forward| &forward.copy).map(|name| (name, "{forward_auth}"));
         for (name, value) in of_login.chain(copied) {
             head.remove(name.as_bytes());
             head.add(name, &[value.as_bytes()]);
@@ -409,32 +420,33 @@ fn response_outcome(response: &LocalResponse) -> Outcome {
     }
 }
 
-/// Returns the routes that were tried before the matching one, or all routes if none matched, each with the conditions
-/// that the request fails. To find those, each condition is compiled and evaluated on its own.
+/// Returns the conditions that the request fails for each of the routes. To find those, each condition is compiled and
+/// evaluated on its own.
 fn skipped_routes(
-    config: &AppConfig,
-    matched: Option<usize>,
+    config: &AppSettings,
+    routes: &[RouteSettings],
     request: &RouteRequest<'_>,
 ) -> Vec<SkippedRoute> {
-    let any = || RouteConfig::hosts("", Vec::<String>::new(), DEFAULT_POOL);
+    let any = || RouteSettings::catch_all("");
+    let matching = |matches| RouteSettings { spec: Route { matches, ..Route::default() }, ..any() };
     let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
-    let is_met = |route: RouteConfig| {
-        let router = Router::compile(&[route], &[DEFAULT_POOL.to_owned()], form);
+    let is_met = |route: RouteSettings| {
+        let router = Router::new(&[route], &[DEFAULT_POOL.to_owned()], form, &[]);
         router.is_ok_and(|router| router.route(request).is_some_and(|route| route.index.is_some()))
     };
-    let explain_route = |route: &RouteConfig| {
-        let RouteConfig { name, hosts, path, other_paths, methods, headers, query, expr, .. } = route.clone();
+    let explain_route = |route: &RouteSettings| {
+        let RouteSettings { spec: Route { name, matches, .. }, paths, headers, query, .. } = route.clone();
         let conditions = [
-            ("host", RouteConfig { hosts, ..any() }),
-            ("path", RouteConfig { path, other_paths, ..any() }),
-            ("methods", RouteConfig { methods, ..any() }),
-            ("headers", RouteConfig { headers, ..any() }),
-            ("query", RouteConfig { query, ..any() }),
-            ("expr", RouteConfig { expr, ..any() }),
+            ("host", matching(Match { host: matches.host, ..Match::default() })),
+            ("path", RouteSettings { paths, ..any() }),
+            ("methods", matching(Match { methods: matches.methods, ..Match::default() })),
+            ("headers", RouteSettings { headers, ..any() }),
+            ("query", RouteSettings { query, ..any() }),
+            ("expr", matching(Match { expr: matches.expr, ..Match::default() })),
         ];
         let unmet =
             conditions.into_iter().filter_map(|(condition, route)| (!is_met(route)).then_some(condition));
         SkippedRoute { name, unmet: unmet.collect() }
     };
-    config.routes[..matched.unwrap_or(config.routes.len())].iter().map(explain_route).collect()
+    routes.iter().map(explain_route).collect()
 }

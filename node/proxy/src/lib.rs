@@ -1,7 +1,9 @@
 //! The data plane of Flotilla: an L4 and L7 proxy whose applications can be reconfigured at run time.
 //!
-//! The crate can be used as a standalone library. An [`AppConfig`] is one *generation* of an application: ports, routes
-//! and pools of targets. [`Proxy::prepare`] binds its ports and starts to resolve and health-check its targets;
+//! The crate can be used as a standalone library. An [`AppConfig`], or an [`App`] from a parsed spec, is one *generation*
+//! of an application: ports, routes and pools of targets.
+//!
+//! [`Proxy::prepare`] binds its ports and starts to resolve and health-check its targets;
 //! [`Proxy::serve`] switches all new sessions and requests on its ports to it in one atomic step. This closes no
 //! connections: existing sessions stay on the generation that they started with, keep-alive connections use the new one
 //! for their next request, and a rollback is another `serve`.
@@ -18,6 +20,7 @@ mod filesystem;
 mod secret;
 
 pub mod config;
+mod model;
 
 mod app_group;
 mod bans;
@@ -75,6 +78,9 @@ pub use control::{
     PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
 };
 pub use limit::{rate_limit::counted_address, shared as shared_limits};
+#[doc(hidden)]
+pub use model::AUTH_POOL_PREFIX;
+pub use model::{App, NodeSettings};
 pub use net::address::Address;
 
 pub use acme_challenge::AcmeChallenges;

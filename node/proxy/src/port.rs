@@ -17,9 +17,10 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use flotilla_http::head::Head;
+use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
-    config::{Limits, Timeouts, TransportProtocol},
+    config::TransportProtocol,
     generation::state::{ActiveConfig, TrafficSplit},
     limit::{admission::ConnectionLimit, lock},
     net::port_key::PortKey,

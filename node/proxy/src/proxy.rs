@@ -32,7 +32,7 @@ use crate::{
     bans::Bans,
     cache::{Caches, Purge},
     certificate::store,
-    config::{Additions, AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
+    config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     control::{
         self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
         ProbeListenerError, ProbeSocket, TrafficShares, UnknownGeneration,
@@ -41,6 +41,7 @@ use crate::{
     generation::{filters::Filters, layers::Layers, stats::GenerationStats},
     limit::admission::Admission,
     metrics,
+    model::App,
     net::{
         port_key::PortKey,
         socket::{default_close_horizon, owner},
@@ -394,7 +395,7 @@ impl Proxy {
     /// Validates an app's configuration and compiles it for serving. This has no side effects, so it can run on any
     /// thread and its result can be discarded.
     pub fn compile(&self, app: AppConfig) -> Result<Compiled, PrepareError> {
-        self.compile_with(app, Additions::default())
+        self.compile_app(app.into())
     }
 
     /// Returns the state that a hot restart passes on, by name.
@@ -409,17 +410,10 @@ impl Proxy {
         &self.0.shared.filters.stores
     }
 
-    /// Like [`Proxy::compile`], with the settings of a spec that [`AppConfig`] has no field for.
-    pub fn compile_with(&self, app: AppConfig, additions: Additions) -> Result<Compiled, PrepareError> {
+    /// Like [`Proxy::compile`], for an app that may come from a parsed spec.
+    pub fn compile_app(&self, app: App) -> Result<Compiled, PrepareError> {
         let shared = &self.0.shared;
-        control::check(
-            app,
-            additions,
-            &shared.strategies,
-            &shared.layers,
-            &shared.filters,
-            shared.heartbeats.len(),
-        )
+        control::check(app, &shared.strategies, &shared.layers, &shared.filters, shared.heartbeats.len())
     }
 
     /// Compiles an app's config generation, binds its ports, and starts to resolve and health-check its targets. It

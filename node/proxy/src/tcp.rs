@@ -298,7 +298,8 @@ async fn connect(
     };
     let Some(index) = pool else { return Err(no_target(&local.metrics)) };
     let pool = &local.pools[index];
-    let checks = pool.config.closes_sessions.then(|| local.generation.pools[index].task.upgrade()).flatten();
+    let checks =
+        pool.config.check.close_sessions.then(|| local.generation.pools[index].task.upgrade()).flatten();
     // Behind a load balancer that does not forward client addresses, all clients would have the same hash key.
     let is_client = |ip: &IpAddr| !config.shared.trusts(*ip) && !worker.shared.admission.is_balancer(*ip);
     let key = pool.hash_on().and_then(|_hash_on| peer()).filter(is_client).map(hash_key::hash_client_ip);
@@ -328,7 +329,7 @@ async fn connect(
         upstream,
         idle: timeouts.tcp_idle,
         metrics: Rc::clone(&config.app_metrics),
-        send_proxy: pool.config.send_proxy,
+        send_proxy: pool.config.send_proxy(),
         _upstream_guard: UpstreamGuard::new(&local.metrics),
         _generation: guard,
         _health_watch: chosen.session_token().map(|down_token| HealthWatch::new(down_token, checks, timer)),

@@ -14,6 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_spec::ClientAuth;
 use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
 use sha2::{Digest as _, Sha256};
 
@@ -23,9 +24,10 @@ use crate::{
         select::{HandshakeRank, Request, Strictness},
         store::{Entry, Store},
     },
-    config::{CertificateSource, ClientAuth, TlsConfig, TlsVersion},
+    config::{CertificateSource, TlsVersion},
     filesystem::watch::FileStamp,
     metrics,
+    model::TlsSettings,
     secret::Secret,
 };
 
@@ -47,7 +49,7 @@ use tickets::{TicketScope, Ticketer};
 
 /// The TLS settings of one port.
 pub(crate) struct Tls {
-    pub(crate) config: TlsConfig,
+    pub(crate) config: TlsSettings,
     tickets: TicketScope,
     current: ArcSwap<Settings>,
     /// The id of the port's current mTLS client certificate policy. Every request checks it to detect a policy change.
@@ -72,7 +74,7 @@ impl Tls {
     /// Loads the TLS files named in `config`. `previous` is the port's TLS state under an earlier version of the app's
     /// configuration. Session tickets that were issued with that state stay valid.
     pub(crate) fn load(
-        config: &TlsConfig,
+        config: &TlsSettings,
         tickets: &TicketScope,
         previous: Option<&Tls>,
     ) -> Result<Tls, String> {
@@ -98,8 +100,12 @@ impl Tls {
     }
 
     pub(crate) fn strictness(&self) -> Strictness {
-        let TlsConfig { client_ca, client_auth, min_version, alpn, .. } = &self.config;
-        Strictness::new(client_ca.is_some() && *client_auth == ClientAuth::Required, *min_version, alpn)
+        let TlsSettings { client_ca, spec, .. } = &self.config;
+        Strictness::new(
+            client_ca.is_some() && spec.client_auth == ClientAuth::Require,
+            spec.min_version,
+            &spec.alpn,
+        )
     }
 
     pub(crate) fn handshake_rank(&self, host: &str) -> HandshakeRank {
@@ -189,7 +195,7 @@ impl Settings {
     }
 
     fn load(
-        config: &TlsConfig,
+        config: &TlsSettings,
         tickets: &TicketScope,
         previous: Option<&Settings>,
     ) -> Result<Settings, String> {
@@ -199,14 +205,14 @@ impl Settings {
     }
 
     fn new(
-        config: &TlsConfig,
+        config: &TlsSettings,
         tickets: &TicketScope,
         resolver: Arc<Resolver>,
         policy: Arc<Policy>,
         previous: Option<&Settings>,
     ) -> Result<Settings, String> {
         let builder = ServerConfig::builder_with_provider(provider())
-            .with_protocol_versions(versions(config.min_version))
+            .with_protocol_versions(versions(config.spec.min_version))
             .map_err(|error| error.to_string())?;
         let builder = match &policy.verifier {
             None => builder.with_no_client_auth(),
@@ -240,9 +246,9 @@ impl Settings {
 }
 
 /// Returns the ALPN protocols of a port. `http/1.1` implies `http/1.0`, because some clients offer only that.
-fn alpn(config: &TlsConfig) -> Vec<Vec<u8>> {
-    let implied = config.alpn.iter().any(|name| name == "http/1.1").then_some("http/1.0");
-    config.alpn.iter().map(String::as_str).chain(implied).map(|name| name.as_bytes().to_vec()).collect()
+fn alpn(config: &TlsSettings) -> Vec<Vec<u8>> {
+    let implied = config.spec.alpn.iter().any(|name| name == "http/1.1").then_some("http/1.0");
+    config.spec.alpn.iter().map(String::as_str).chain(implied).map(|name| name.as_bytes().to_vec()).collect()
 }
 
 fn versions(min: TlsVersion) -> &'static [&'static SupportedProtocolVersion] {

@@ -23,7 +23,10 @@ use self::{
     select::Selection,
 };
 use crate::{
-    app_group::Membership, config::PoolConfig, config::TransportProtocol, net::address::Address,
+    app_group::Membership,
+    config::{PoolConfig, TransportProtocol},
+    model::PoolSettings,
+    net::address::Address,
     tls::upstream::UpstreamTransport,
 };
 
@@ -450,7 +453,7 @@ impl Upstream {
         let (weights, exclusions) = (Arc::default(), Exclusions::default());
         Self::start_with(
             PoolServices::new(Resolver::system()),
-            pool,
+            &pool.clone().into(),
             TransportProtocol::Tcp,
             exclusions,
             &weights,
@@ -468,7 +471,7 @@ impl Upstream {
     #[allow(clippy::too_many_arguments, reason = "all of them are needed to start a pool")]
     pub(crate) fn start_with(
         services: PoolServices,
-        pool: &PoolConfig,
+        pool: &PoolSettings,
         protocol: TransportProtocol,
         exclusions: Exclusions,
         weights: &Arc<Weights>,
@@ -527,7 +530,7 @@ impl Upstream {
     pub(crate) fn set_weights(
         self: &Arc<Self>,
         weights: &Arc<Weights>,
-        pool: &PoolConfig,
+        pool: &PoolSettings,
         context: PoolContext<'_>,
         layout: Option<Layout>,
     ) {

@@ -295,7 +295,7 @@ impl Worker {
         filters.retain(|existing| existing.strong_count() > 0);
         let existing = filters.iter().filter_map(Weak::upgrade).find(|existing| existing.is_for(filter));
         existing.unwrap_or_else(|| {
-            let metrics = self.registry.add(FilterMetrics::new(app, &filter.config.name));
+            let metrics = self.registry.add(FilterMetrics::new(app, &filter.setup.filter));
             let local = Rc::new(LocalFilter::new(filter, metrics));
             filters.push(Rc::downgrade(&local));
             local

@@ -24,6 +24,7 @@ mod normalize;
 mod parse;
 
 // Validation and diagnostics.
+mod certificate_hosts;
 mod diagnostic;
 mod effective_policy;
 mod pool_usage;
@@ -63,7 +64,7 @@ pub use port_sharing::{
 };
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
-pub use resource::{Reference, Resource, Usage, certificate_names, resources};
+pub use resource::{Reference, Resource, SECRET_PREFIX, Usage, certificate_names, resources};
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
 pub use table::field_levels;

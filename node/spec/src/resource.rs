@@ -11,7 +11,8 @@ use crate::{
     UpstreamTls, ValueMatch, Wasm, claims,
 };
 
-pub(crate) const SECRET_PREFIX: &str = "secret:";
+/// Starts the name of a secret wherever a spec takes a file or a header value.
+pub const SECRET_PREFIX: &str = "secret:";
 
 /// A resource that an app uses, such as a port or certificate, with the spec field that refers to it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -20,6 +20,7 @@ mod filter;
 mod limits;
 mod listen;
 mod log;
+mod log_field;
 mod metrics;
 mod oidc;
 mod overrides;
@@ -41,6 +42,7 @@ pub use filter::*;
 pub use limits::*;
 pub use listen::*;
 pub use log::*;
+pub use log_field::*;
 pub use metrics::*;
 pub use oidc::*;
 pub use overrides::*;
@@ -182,7 +184,7 @@ pub struct AppSpec {
 
 /// Compression of responses, for clients that accept it. Only complete responses of the listed types that
 /// have no other content coding are compressed.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Compression {
     /// gzip's level, from 1 = fast to 9 = small; other codings use one that takes as long.
     #[setting(default = 1, range = 1..=9)]

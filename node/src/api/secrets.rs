@@ -8,16 +8,12 @@ use std::{
 };
 
 use flotilla_api::v1;
-use flotilla_proxy::{certificate, files};
-use flotilla_raft_store::{Change, Fleet, GenerationId, TrustChange};
+use flotilla_proxy::{App, NodeSettings, certificate};
+use flotilla_raft_store::{Change, Fleet, TrustChange};
 use flotilla_spec::{AppSpec, Certificate, secrets};
 use tonic::Status;
 
 use crate::{
-    agent::{
-        translate::{NodeSettings, translate},
-        wasm_modules::FilterModules,
-    },
     certificates,
     error::{internal_error, status},
     host::clock,
@@ -98,12 +94,9 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
         }
     }
     let file = staging.write(name, content.to_vec());
-    let settings = NodeSettings::offline(staging.path());
+    let settings = NodeSettings::with_secrets(staging.path());
     for spec in specs {
-        let config =
-            translate(spec, GenerationId(0), &vec![0; spec.listen.len()], &FilterModules::new(), &settings);
-        let additions = flotilla_proxy::config::Additions::from_spec(spec, &settings.secrets);
-        files::validate(&config, &file).and_then(|()| additions.validate_file(&file)).map_err(|reason| {
+        App::from_spec(spec, 0, &settings).validate_file(&file).map_err(|reason| {
             format!(
                 "app {} cannot use the new content of secret `{name}` {}",
                 spec.name,

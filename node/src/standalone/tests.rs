@@ -209,18 +209,14 @@ async fn a_secret_in_a_header_is_refused() {
 }
 
 #[tokio::test]
-async fn login_sessions_survive_a_reload_but_not_the_process_that_knows_their_logouts() {
-    let login = "access.oidc = { issuer = 'https://a.test', client_id = 'a', client_secret = '/secret' }";
-    let app = &apps(&format!("[[app]]\nname = 'a'\nlisten = ['http:80']\ntargets = ['a:1']\n{login}"))[0];
+async fn login_sessions_do_not_survive_the_process_that_knows_their_logouts() {
     let [first, second] = [(); 2].map(|()| {
         let config = ProxyConfig { workers: 1, ..ProxyConfig::default() };
         let proxy = Standalone::start(config, PathBuf::new(), PathBuf::new()).unwrap();
         proxy.settings.sticky_key.derive_from(b"the id of the machine");
-        [1, 2]
-            .map(|id| proxy.translate(app, GenerationId(id), &[80]).access.oidc.unwrap().client.key.current())
+        proxy.settings.login_key.current()
     });
-    assert_eq!(first[0], first[1]);
-    assert_ne!(first[0], second[0]);
+    assert_ne!(first, second);
 }
 
 #[test]

@@ -3,18 +3,17 @@
 //! The proxy responds to challenges on the ports of all apps. If no app listens on the port that the CA connects to,
 //! this module opens it; [`challenge::ports`] decides which ports, and with what settings.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use flotilla_proxy::{AcmeChallenges, Proxy, config as proxy};
+use flotilla_proxy::{AcmeChallenges, App, NodeSettings, Proxy};
 use flotilla_raft_store::{Fleet, NodeId, Order};
-use flotilla_spec::{ChallengeKind, Listen};
+use flotilla_spec::{AppSpec, Certificate, CertificateFiles, ChallengeKind, Listen, Tls};
 use imbl::OrdMap;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use sha2::{Digest as _, Sha256};
 use tracing::{info, warn};
 
-use super::translate::{self, NodeSettings};
 use crate::{certificates::challenge, security::DecryptedSecrets};
 
 /// The reserved name of the internal app that owns the ports for ACME `http-01` challenges in the proxy. Each challenge
@@ -127,19 +126,13 @@ async fn open_ports(
     let previous: Vec<u64> = proxy.status_of([name]).iter().map(|status| status.generation).collect();
     if let Some(first) = ports.first() {
         let tls = (kind == ChallengeKind::Tls).then(|| self_signed_tls(secrets)).transpose()?;
-        let config = |listen: &Listen| proxy::PortConfig {
-            tls: tls.clone(),
-            hosts: vec![HOST.to_owned()],
-            ..translate::port(listen, listen.port, None, settings)
-        };
+        let mut spec = AppSpec::from_json(br#"{"name":"acme"}"#)?;
+        let listener =
+            |listen: &Listen| Listen { tls: tls.clone(), hosts: vec![HOST.to_owned()], ..listen.clone() };
+        spec.listen = ports.iter().map(listener).collect();
         let generation = previous.iter().max().map_or(1, |last| last + 1);
-        let app = proxy::AppConfig {
-            generation,
-            ports: ports.iter().map(config).collect(),
-            pools: BTreeMap::new(),
-            ..proxy::AppConfig::http(name, SocketAddr::new(first.address, 0), Vec::<String>::new())
-        };
-        proxy.prepare(app).await?;
+        let app = App::from_spec(&spec, generation, settings).with_name(name);
+        proxy.prepare_compiled(proxy.compile_app(app)?).await?;
         proxy.serve(name, generation)?;
         info!(port = first.port, proxy_protocol = ?first.proxy_protocol, "opened a port for ACME challenges");
     }
@@ -151,16 +144,13 @@ async fn open_ports(
 }
 
 /// Returns self-signed TLS settings for a port that serves only ACME challenges.
-fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<proxy::TlsConfig> {
+fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<Tls> {
     let key = KeyPair::generate()?;
     let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
     let both = certificate.pem() + &key.serialize_pem();
-    let file = secrets.add_file(TLS_APP, both.into_bytes());
-    Ok(proxy::TlsConfig {
-        certificates: vec![proxy::CertificateSource::Files { chain: file.clone(), key: file }],
-        alpn: vec!["h2".to_owned(), "http/1.1".to_owned()],
-        ..proxy::TlsConfig::default()
-    })
+    let file = secrets.add_file(TLS_APP, both.into_bytes()).display().to_string();
+    let files = CertificateFiles { cert: file.clone(), key: file };
+    Ok(Tls { certificate: vec![Certificate::Files(files)], ..Tls::default() })
 }
 
 /// Creates the self-signed certificate for a `tls-alpn-01` challenge (RFC 8737 §3).

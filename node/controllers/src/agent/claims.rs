@@ -8,11 +8,11 @@ use std::{
     net::Ipv6Addr,
 };
 
+use flotilla_proxy::NodeSettings;
 use flotilla_proxy::{Claim, Claimant};
 use flotilla_raft_store::{App, Fleet, Grant, NodeId, Team};
 use flotilla_spec::{ANY_HOST, AppSpec, split_claim};
 
-use super::translate::NodeSettings;
 use crate::{hosts::ListenerHost, security::teams::default_app_hosts};
 
 pub(super) type Claims = BTreeMap<Claimant, BTreeSet<Claim>>;
@@ -104,7 +104,7 @@ fn of_spec(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings)
 
 fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
     let ListenerHost { host, mut address, is_shareable, regions } = host;
-    address.set_ip(super::translate::listen_address(address.ip(), settings));
+    address.set_ip(settings.listen_address(address.ip()));
     // Another region has its own load balancer, and may serve the same hosts with other apps.
     let member = fleet.members.get(&node);
     let is_in_region = regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region));
@@ -125,7 +125,7 @@ mod tests {
         for team in [None, Some("shop")] {
             let mut fixture = TestFleet::with_teams();
             fixture.deploy(team, app.clone());
-            let claims = of_spec(&fixture.0.fleet, &app, NodeId(1), &NodeSettings::offline("".as_ref()));
+            let claims = of_spec(&fixture.0.fleet, &app, NodeId(1), &NodeSettings::default());
             assert_eq!(claims.contains(&Claim::new("pay.shop.test")), team.is_none());
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_proxy::{Compiled, config::Additions};
+use flotilla_proxy::Compiled;
 use flotilla_raft_store::{Assignment, Desired, Fleet, spec_digest};
 use flotilla_spec::AppName;
 use futures_util::future::BoxFuture;
@@ -112,16 +112,15 @@ impl Agent {
         };
         let (spec, ports) = (generation.spec.clone(), assignment.ports.clone());
         let code = self.modules.load(fleet, &spec).await?;
-        let config = translate::translate(&spec, key.1, &ports, &code, &self.node_settings);
-        let config = translate::with_version(config, fleet, &key.0);
+        let resolve = translate::resolver(fleet, &spec, key.1, &self.node_settings, &ports, code);
         let (proxy, trust) = (self.proxy.clone(), self.applied_fleet.trust.clone());
-        let additions = Additions::from_spec(&spec, &self.node_settings.secrets);
         let time_limit = if spec.filter.is_empty() { COMPILE_TIMEOUT } else { COMPILE_FILTERS_TIMEOUT };
         let compiling = tokio::task::spawn_blocking(move || {
             #[cfg(feature = "test-hooks")]
             crate::failpoints::trigger(crate::failpoints::Failpoint::Compile, &spec.labels, &|| {});
-            trust.iter().try_for_each(|trust| security::check_app_keys(trust, &config))?;
-            let compiled = proxy.compile_with(config, additions).map_err(|err| err.to_string())?;
+            let app = resolve();
+            trust.iter().try_for_each(|trust| security::check_keys(trust, &app))?;
+            let compiled = proxy.compile_app(app).map_err(|err| err.to_string())?;
             let digests = CompiledDigests { spec: spec_digest(&spec), proxy: compiled.digest() };
             Ok::<_, String>((Box::new(compiled), digests))
         });

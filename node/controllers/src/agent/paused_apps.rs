@@ -9,17 +9,13 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_proxy::{AppConfig, Proxy, config::Additions};
+use flotilla_proxy::{NodeSettings, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, Traffic};
 use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 
-use super::{
-    GenerationKey,
-    translate::{NodeSettings, translate, with_version},
-    wasm_modules::ModuleCache,
-};
+use super::{GenerationKey, translate, wasm_modules::ModuleCache};
 use crate::{config::Config, security::DecryptedSecrets};
 
 /// How long a process that is draining (after a stop signal or a binary upgrade) waits for the upstream targets of a
@@ -44,7 +40,7 @@ pub struct PausedAppUpdater {
 
 impl PausedAppUpdater {
     pub fn new(proxy: Proxy, config: &Config, secrets: Arc<DecryptedSecrets>) -> Self {
-        Self { proxy, settings: NodeSettings::new(config, &secrets), secrets, attempted: Vec::new() }
+        Self { proxy, settings: translate::node_settings(config, &secrets), secrets, attempted: Vec::new() }
     }
 
     /// Switches each paused app to the config generation that the cluster state marks as serving. `me` is the id of
@@ -97,12 +93,14 @@ impl PausedAppUpdater {
     ) -> anyhow::Result<()> {
         let assignment = fleet.assignment(me, app, generation);
         let ports = &assignment.context("the generation is not assigned to this node")?.ports;
-        let (config, proxy) = (self.config(fleet, app, generation, ports).await?, self.proxy.clone());
-        let additions =
-            Additions::from_spec(&fleet.generation(app, generation)?.spec, &self.settings.secrets);
+        let spec = &fleet.generation(app, generation)?.spec;
+        self.secrets.update(fleet);
+        let code = ModuleCache::default().load(fleet, spec).await.map_err(anyhow::Error::msg)?;
+        let resolve = translate::resolver(fleet, spec, generation, &self.settings, ports, code);
+        let proxy = self.proxy.clone();
         let started = Instant::now();
         let prepare = move || {
-            let compiled = proxy.compile_with(config, additions)?;
+            let compiled = proxy.compile_app(resolve())?;
             proxy.prepare_remaining(&compiled).map(|()| compiled)
         };
         let compiled = tokio::task::spawn_blocking(prepare).await??;
@@ -112,19 +110,6 @@ impl PausedAppUpdater {
         }
         self.warm_up(app, generation, started).await;
         Ok(self.proxy.serve_remaining(&compiled)?)
-    }
-
-    async fn config(
-        &self,
-        fleet: &Fleet,
-        app: &AppName,
-        generation: GenerationId,
-        ports: &[u16],
-    ) -> anyhow::Result<AppConfig> {
-        let spec = &fleet.generation(app, generation)?.spec;
-        self.secrets.update(fleet);
-        let code = ModuleCache::default().load(fleet, spec).await.map_err(anyhow::Error::msg)?;
-        Ok(with_version(translate(spec, generation, ports, &code, &self.settings), fleet, app))
     }
 
     async fn warm_up(&self, app: &AppName, generation: GenerationId, started: Instant) {

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_proxy::AUTH_POOL_PREFIX;
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
 use flotilla_spec::{AppName, AppSpec, Probe};
@@ -21,7 +22,7 @@ use crate::{
     cluster::observed::{
         GenerationReport, ProbeKind, ProbeReport, ProbeState, Readiness, Resolution, TargetReport,
     },
-    withdrawal::{AUTH_POOL_PREFIX, Targets, fails_open, required_pools},
+    withdrawal::{Targets, fails_open, required_pools},
 };
 
 /// Maximum number of addresses that are reported for one target. The leader counts the others as not drained.

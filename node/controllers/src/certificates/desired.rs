@@ -19,7 +19,7 @@ use imbl::ordmap::DiffItem;
 use crate::security::{
     app_certificates::{
         ACME_SUFFIX, INTERNAL_SUFFIX, client_identity, host_groups, host_of_name, hosts_of, is_foreign,
-        kind_of, origin_of, required_hosts, served_hosts, targets_need_identity,
+        kind_of, origin_of, required_hosts, targets_need_identity,
     },
     teams::has_certificate_for,
 };
@@ -276,7 +276,7 @@ fn served_origins<'a>(
     let mut served = BTreeMap::<String, bool>::new();
     for spec in apps.into_iter().filter(|app| !app.deleted).filter_map(|app| fleet.serving_spec(app)) {
         for listen in spec.listen.iter().filter(|listen| listen.tls.is_some() && has_port(listen.port)) {
-            let hosts = served_hosts(spec, listen);
+            let hosts = spec.served_hosts(listen);
             for host in hosts.is_empty().then(|| ANY_HOST.to_owned()).into_iter().chain(hosts) {
                 *served.entry(host).or_default() |= origin_of(listen) == Some(Origin::Ordered);
             }

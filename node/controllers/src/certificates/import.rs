@@ -11,7 +11,6 @@ use flotilla_raft_store::Fleet;
 use flotilla_spec::{AppSpec, Certificate};
 
 use super::{desired, usage::Catalog};
-use crate::security::app_certificates::served_hosts;
 
 /// Maximum number of host names listed in a warning or error about a certificate import.
 const HOSTS_LISTED_MAX: usize = 3;
@@ -89,7 +88,7 @@ pub fn check_replacement(
     now: i64,
 ) -> Result<(), String> {
     for listen in &spec.listen {
-        let (Some(tls), hosts) = (&listen.tls, served_hosts(spec, listen)) else { continue };
+        let (Some(tls), hosts) = (&listen.tls, spec.served_hosts(listen)) else { continue };
         let takes_all = hosts.is_empty() && desired::accepts_any_certificate(listen);
         let certificates = if takes_all { stored } else { &tls.certificate[..] };
         let all: Vec<_> = certificates.iter().filter_map(&versions).collect();

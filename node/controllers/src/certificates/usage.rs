@@ -177,7 +177,7 @@ impl<'a> Catalog<'a> {
         for listen in
             spec.listen.iter().filter(|it| it.tls.is_some() && app_certificates::origin_of(it).is_none())
         {
-            let hosts = app_certificates::served_hosts(spec, listen);
+            let hosts = spec.served_hosts(listen);
             all.extend(hosts.into_iter().map(|host| self.select(spec, listen, host)));
         }
         all

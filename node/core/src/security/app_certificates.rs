@@ -1,11 +1,9 @@
 //! Determines the hosts for which apps request certificates from the cluster, and the names under which the cluster
 //! stores those certificates. A team's certificate grants refer to these hosts and names. Performs no I/O.
 
-use std::collections::HashSet;
-
 use flotilla_proxy::certificate::{select::Kind, store::Store};
 use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Teams};
-use flotilla_spec::{ANY_HOST, AppName, AppSpec, Listen, UpstreamTls, claims, split_claim};
+use flotilla_spec::{AppName, AppSpec, Listen, UpstreamTls};
 
 /// Certificates are stored under their host name. This suffix is appended to the name of a certificate from the
 /// internal CA if an ACME or imported certificate already has that name. Names of imported certificates must not use
@@ -30,22 +28,9 @@ pub fn origin_of(listen: &Listen) -> Option<Origin> {
     }
 }
 
-/// Returns a listener's hosts as they appear in certificates: in lower case, without a path prefix, a trailing dot or
-/// IPv6 brackets, and each once.
+/// See [`Listen::certificate_hosts`].
 pub fn hosts_of(listen: &Listen) -> impl Iterator<Item = String> {
-    let mut seen = HashSet::new();
-    let hosts =
-        listen.hosts.iter().map(|claim| split_claim(claim).0.trim_end_matches('.').trim_matches(['[', ']']));
-    hosts.map(str::to_ascii_lowercase).filter(move |host| seen.insert(host.clone()))
-}
-
-/// Like [`hosts_of`], but also for an app that names its hosts only in routes. Empty if the listener serves every host.
-pub fn served_hosts(spec: &AppSpec, listen: &Listen) -> Vec<String> {
-    if !listen.hosts.is_empty() {
-        return hosts_of(listen).collect();
-    }
-    let hosts = claims(spec, listen).into_iter().filter(|host| host != ANY_HOST).collect();
-    hosts_of(&Listen { hosts, ..Listen::default() }).collect()
+    listen.certificate_hosts()
 }
 
 /// Whether a team other than `team` owns the certificate `name`, and so can replace it, and `team` has no grant for it.
@@ -65,7 +50,7 @@ pub fn set_owners(store: &Store, teams: Teams) {
 
 /// Returns the name that identifies an app in the client certificate that it presents to its upstream targets.
 pub fn client_identity(app: &AppName) -> String {
-    format!("{app}.app.internal")
+    app.client_identity()
 }
 
 /// Returns the groups of host names for which the cluster obtains an app's certificates. Each listener that uses such

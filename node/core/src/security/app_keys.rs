@@ -4,15 +4,15 @@
 //! app spec could use such a file as its upstream client certificate, and the cluster port (7400) of any node as its
 //! target. Anyone who connects to the app would then act with the identity of that node or admin.
 
-use flotilla_proxy::{AppConfig, files};
+use flotilla_proxy::{App, AppConfig};
 use flotilla_raft_store::Trust;
 
 use super::identity::digest;
 
 /// Fails if an app would use a certificate whose key identifies a node or user of the cluster. Reads the certificate
 /// files from disk.
-pub fn check_app_keys(trust: &Trust, config: &AppConfig) -> Result<(), String> {
-    for (file, key) in files::public_keys(config) {
+pub fn check_keys(trust: &Trust, app: &App) -> Result<(), String> {
+    for (file, key) in app.public_keys() {
         let key = digest(&key);
         if trust.node_of(&key).is_some() || trust.user_of(&key).is_some() {
             return Err(format!(
@@ -22,4 +22,9 @@ pub fn check_app_keys(trust: &Trust, config: &AppConfig) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// Like [`check_keys`].
+pub fn check_app_keys(trust: &Trust, config: &AppConfig) -> Result<(), String> {
+    check_keys(trust, &config.clone().into())
 }

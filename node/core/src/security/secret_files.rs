@@ -25,7 +25,7 @@ use crate::host::clock;
 
 /// The prefix with which app specs refer to a secret, as in `secret:NAME`. It is also the path of the node's in-memory
 /// directory of decrypted secrets, so a spec cannot name a real file with it.
-pub const PREFIX: &str = "secret:";
+pub const PREFIX: &str = flotilla_spec::SECRET_PREFIX;
 
 /// The cluster's secrets and certificates, decrypted for the data plane. They live as long as the proxy, and so survive
 /// a restart of the node's control plane or Raft store.

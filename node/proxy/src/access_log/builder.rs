@@ -21,7 +21,8 @@ use super::{
     trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
 };
 use crate::{
-    config::{PoolConfig, Protocol, TlsVersion},
+    config::{Protocol, TlsVersion},
+    model::PoolSettings,
     worker_services::Services,
 };
 
@@ -157,7 +158,7 @@ impl RecordBuilder {
         source: &Arc<LogSource>,
     ) -> Box<RecordBuilder> {
         let mut log_record = log.builder_pool.take();
-        let sample = source.config.as_ref().map_or(0.0, |config| config.sample);
+        let sample = source.config.as_ref().map_or(0.0, |config| config.spec.sample);
         log_record.entry.is_for_readers = should_sample(sample, services);
         log_record.log = Some(Rc::clone(log));
         log_record.source = Some(Arc::clone(source));
@@ -190,7 +191,7 @@ impl RecordBuilder {
     /// Copies the logged fields of a request into the access log record. `host` is the host that the client requested.
     pub(crate) fn capture_request(&mut self, services: &Services, host: &str, request: &Head) {
         let source = self.source.clone().expect("the record has been started");
-        let logs_query = source.config.as_ref().is_some_and(|config| config.query);
+        let logs_query = source.config.as_ref().is_some_and(|config| config.spec.query);
         let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
         let (mut id, mut trace) = (None, None);
         for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
@@ -270,9 +271,9 @@ impl RecordBuilder {
 
     /// Records in a request's trace span the scheme and the path with which the request is sent to a target of the
     /// upstream pool `pool`.
-    pub(crate) fn capture_upstream_request(&mut self, pool: &PoolConfig, request: &Head) {
+    pub(crate) fn capture_upstream_request(&mut self, pool: &PoolSettings, request: &Head) {
         let (Some(span), Some(source)) = (&mut self.span, &self.source) else { return };
-        let logs_query = source.config.as_ref().is_some_and(|config| config.query);
+        let logs_query = source.config.as_ref().is_some_and(|config| config.spec.query);
         let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
         span.upstream_path = path[..path.len().min(VALUE_BYTES_MAX)].to_vec();
         span.is_upstream_tls = pool.tls.is_some();

@@ -8,19 +8,17 @@ use std::{
 };
 
 use flotilla_http::byte_set::ByteSet;
+use flotilla_spec::{LogField, LogValue};
 
 use super::{Kind, Record, record::micros};
-use crate::{
-    config::{LogConfig, LogField, LogFormat},
-    net::address::Address,
-};
+use crate::{config::LogFormat, model::LogSettings, net::address::Address};
 
 /// The bytes that need no escaping in any access log format.
 static UNESCAPED: ByteSet = ByteSet::range(b' '..=b'~').without(b"\"\\");
 
 /// Writes the log line for a record, without the trailing newline.
-pub(super) fn write(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
-    match config.format {
+pub(super) fn write(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
+    match config.spec.format {
         LogFormat::Json => write_json(record, config, out),
         LogFormat::Logfmt => write_logfmt(record, config, out),
         LogFormat::Common => write_common(record, out),
@@ -48,51 +46,51 @@ enum FieldValue<'a> {
     Target(&'a Address),
 }
 
-fn field_value<'a>(record: Record<'a>, config: &'a LogConfig, field: LogField) -> FieldValue<'a> {
+fn field_value<'a>(record: Record<'a>, config: &'a LogSettings, field: LogField) -> FieldValue<'a> {
     let text = |text: &'a [u8]| if text.is_empty() { FieldValue::None } else { FieldValue::Text(text) };
     let plain = |text: &'a str| if text.is_empty() { FieldValue::None } else { FieldValue::Plain(text) };
-    match field {
-        LogField::Time => FieldValue::Time(record.time_micros()),
-        LogField::App => FieldValue::Plain(record.app()),
-        LogField::Generation => FieldValue::Number(record.generation()),
-        LogField::Node => text(config.node.as_bytes()),
-        LogField::Port => FieldValue::Number(record.port().into()),
-        LogField::Client => record.client().map_or(FieldValue::None, FieldValue::Client),
-        LogField::Method => text(record.method()),
-        LogField::Host => text(record.host()),
-        LogField::Path => text(record.path()),
-        LogField::Protocol => FieldValue::Plain(record.protocol()),
-        LogField::Status if record.status() == 0 => FieldValue::None,
-        LogField::Status => FieldValue::Number(record.status().into()),
-        LogField::Received => FieldValue::Number(record.received()),
-        LogField::Sent => FieldValue::Number(record.sent()),
-        LogField::Duration => FieldValue::Millis(record.took()),
-        LogField::FirstByte => record.first_byte().map_or(FieldValue::None, FieldValue::Millis),
-        LogField::Target => record.target().map_or(FieldValue::None, FieldValue::Target),
-        LogField::Tries => FieldValue::Number(record.tries().into()),
-        LogField::Tls => plain(record.tls()),
-        LogField::Route => text(record.route().as_bytes()),
-        LogField::RequestId => text(record.request_id()),
-        LogField::TraceId => text(record.trace_id()),
-        LogField::End => FieldValue::Plain(record.reason().word()),
-        LogField::Cache => plain(record.cache()),
-        LogField::Version => record.version().map_or(FieldValue::None, FieldValue::Number),
+    match field.value() {
+        LogValue::Time => FieldValue::Time(record.time_micros()),
+        LogValue::App => FieldValue::Plain(record.app()),
+        LogValue::Generation => FieldValue::Number(record.generation()),
+        LogValue::Node => text(config.node.as_bytes()),
+        LogValue::Port => FieldValue::Number(record.port().into()),
+        LogValue::Client => record.client().map_or(FieldValue::None, FieldValue::Client),
+        LogValue::Method => text(record.method()),
+        LogValue::Host => text(record.host()),
+        LogValue::Path => text(record.path()),
+        LogValue::Protocol => FieldValue::Plain(record.protocol()),
+        LogValue::Status if record.status() == 0 => FieldValue::None,
+        LogValue::Status => FieldValue::Number(record.status().into()),
+        LogValue::Received => FieldValue::Number(record.received()),
+        LogValue::Sent => FieldValue::Number(record.sent()),
+        LogValue::Duration => FieldValue::Millis(record.took()),
+        LogValue::FirstByte => record.first_byte().map_or(FieldValue::None, FieldValue::Millis),
+        LogValue::Target => record.target().map_or(FieldValue::None, FieldValue::Target),
+        LogValue::Tries => FieldValue::Number(record.tries().into()),
+        LogValue::Tls => plain(record.tls()),
+        LogValue::Route => text(record.route().as_bytes()),
+        LogValue::RequestId => text(record.request_id()),
+        LogValue::TraceId => text(record.trace_id()),
+        LogValue::End => FieldValue::Plain(record.reason().word()),
+        LogValue::Cache => plain(record.cache()),
+        LogValue::Version => record.version().map_or(FieldValue::None, FieldValue::Number),
     }
 }
 
 /// Returns the names and values of the fields that have a value.
 fn fields<'a>(
     record: Record<'a>,
-    config: &'a LogConfig,
+    config: &'a LogSettings,
 ) -> impl Iterator<Item = (&'static str, FieldValue<'a>)> {
-    let fields = if config.fields.is_empty() { LogField::ALL } else { &config.fields[..] };
-    let grpc_status = record.grpc_status().filter(|_| fields.contains(&LogField::Status));
+    let fields = if config.spec.fields.is_empty() { LogField::ALL } else { &config.spec.fields[..] };
+    let grpc_status = record.grpc_status().filter(|_| fields.iter().any(|it| it.value() == LogValue::Status));
     let values = fields.iter().map(move |field| (field.name(), field_value(record, config, *field)));
     let values = values.filter(|(_, value)| !matches!(value, FieldValue::None));
     values.chain(grpc_status.map(|status| ("grpc_status", FieldValue::Number(status.into()))))
 }
 
-fn write_json(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
+fn write_json(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
     let mut separator = b'{';
     let mut key = |name: &str, out: &mut Vec<u8>| {
         out.extend_from_slice(&[separator, b'"']);
@@ -131,7 +129,7 @@ fn write_json(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
     out.push(b'}');
 }
 
-fn write_logfmt(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
+fn write_logfmt(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
     let begin = out.len();
     let pair = |name: &str, value: &FieldValue<'_>, out: &mut Vec<u8>| {
         if out.len() > begin {
@@ -352,9 +350,10 @@ mod tests {
         Batch, LogSource, Reason,
         record::{Entry, TEXT_FIELDS},
     };
+    use crate::config::{LogConfig, LogField};
 
     fn batch(
-        config: LogConfig,
+        config: LogSettings,
         entry: Entry,
         text_lengths: [&str; TEXT_FIELDS],
         headers: &[(&str, &str)],
@@ -397,6 +396,7 @@ mod tests {
     #[track_caller]
     fn check(format: LogFormat, fields: &[LogField], path: &str, headers: &[(&str, &str)], expected: &str) {
         let config = LogConfig { format, fields: fields.to_vec(), node: "n1".into(), ..LogConfig::default() };
+        let config = LogSettings::from(config);
         let entry = Entry {
             client: Some("203.0.113.7".parse().unwrap()),
             port: 443,

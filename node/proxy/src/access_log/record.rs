@@ -7,9 +7,12 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use flotilla_spec::LogValue;
+
 use super::trace::Span;
 use crate::{
-    config::{AppSettings, LogConfig, LogField, LogFormat, LogTo, TlsVersion},
+    config::{LogFormat, LogTo, TlsVersion},
+    model::{AppSettings, LogSettings},
     net::{address::Address, close::CloseReason},
     runtime::clock::Timer,
 };
@@ -180,7 +183,7 @@ pub(crate) struct LogSource {
     pub(super) version: Option<u64>,
     /// The access log settings; `None` if the app has no access log, and its requests are recorded only for live log
     /// streaming and tracing.
-    pub(super) config: Option<LogConfig>,
+    pub(super) config: Option<LogSettings>,
     /// The lower-case names of the headers whose values are recorded in the access log.
     pub(super) headers: Vec<String>,
     /// Those of `headers` that tell the target who the user is. They are logged as the proxy sets them.
@@ -197,21 +200,23 @@ impl LogSource {
     pub(crate) fn new<'a>(app: &AppSettings, routes: impl Iterator<Item = &'a str>) -> LogSource {
         let config = app.log.as_deref().cloned();
         let headers = match &config {
-            Some(LogConfig { format: LogFormat::Combined, .. }) => {
+            Some(log) if log.spec.format == LogFormat::Combined => {
                 ["referer", "user-agent"].map(str::to_owned).to_vec()
             }
-            Some(config) => config.headers.clone(),
+            Some(config) => config.spec.headers.clone(),
             None => Vec::new(),
         };
         let is_identity =
-            |name: &&String| app.identity_headers.iter().any(|it| it.eq_ignore_ascii_case(name));
+            |name: &&String| app.summary.identity_headers.iter().any(|it| it.eq_ignore_ascii_case(name));
         LogSource {
             app: Arc::clone(&app.app),
             generation: app.generation,
             version: app.version,
             identity_headers: headers.iter().filter(is_identity).cloned().collect(),
             headers,
-            generates_trace_ids: config.as_ref().is_some_and(|log| log.fields.contains(&LogField::TraceId)),
+            generates_trace_ids: config
+                .as_ref()
+                .is_some_and(|log| log.spec.fields.iter().any(|it| it.value() == LogValue::TraceId)),
             samples_traces: app.trace.is_some(),
             config,
             routes: routes.map(Into::into).collect(),

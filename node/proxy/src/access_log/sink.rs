@@ -21,12 +21,7 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{Record, format};
-use crate::{
-    config::{LogConfig, LogTo},
-    filesystem::disk,
-    limit::lock,
-    metrics,
-};
+use crate::{config::LogTo, filesystem::disk, limit::lock, metrics, model::LogSettings};
 
 /// Socket of systemd's journal (systemd.io/JOURNAL_NATIVE_PROTOCOL).
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
@@ -118,7 +113,7 @@ impl Lines {
 }
 
 /// Writes the systemd journal or syslog header that precedes an access log line, if the log sink needs one.
-pub(super) fn write_prefix(record: Record<'_>, config: &LogConfig, out: &mut Vec<u8>) {
+pub(super) fn write_prefix(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
     match config.to {
         LogTo::Nowhere | LogTo::Stdout | LogTo::File(_) => {}
         LogTo::Journal => {

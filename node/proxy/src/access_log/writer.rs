@@ -15,10 +15,7 @@ use super::{
     AccessLog, Batch, WriterMessage, format,
     sink::{self, Lines},
 };
-use crate::{
-    config::{LogConfig, LogTo},
-    metrics,
-};
+use crate::{config::LogTo, metrics, model::LogSettings};
 
 /// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -109,7 +106,7 @@ impl Writer {
             });
         }
         for (source, lines) in batch.sources.iter().zip(lines) {
-            if let (Some(LogConfig { to, .. }), false) = (&source.config, lines.is_empty()) {
+            if let (Some(LogSettings { to, .. }), false) = (&source.config, lines.is_empty()) {
                 self.send(to, lines);
             }
         }

@@ -2,26 +2,24 @@
 
 use std::{collections::HashSet, path::Path, sync::Arc};
 
+use flotilla_spec::ApiKey;
 use sha2::{Digest as _, Sha256};
 
 use super::state::{AuthState, Watched};
-use crate::{
-    config::ApiKeyConfig,
-    filesystem::watch::{self, DisplayPath},
-};
+use crate::filesystem::watch::{self, DisplayPath};
 
 /// The SHA-256 digests of the accepted API keys. Keys are looked up by digest, so the time of a lookup reveals nothing
 /// about them.
 type Digests = HashSet<[u8; 32]>;
 
 pub(crate) struct ApiKeyAuth {
-    pub(crate) config: ApiKeyConfig,
+    pub(crate) config: ApiKey,
     keys: Arc<Watched<Digests>>,
 }
 
 impl ApiKeyAuth {
-    pub(super) fn compile(config: &ApiKeyConfig, state: &AuthState) -> Result<ApiKeyAuth, String> {
-        Ok(ApiKeyAuth { keys: state.watch("API keys", &config.file, read)?, config: config.clone() })
+    pub(super) fn compile(config: &ApiKey, file: &Path, state: &AuthState) -> Result<ApiKeyAuth, String> {
+        Ok(ApiKeyAuth { keys: state.watch("API keys", file, read)?, config: config.clone() })
     }
 
     pub(crate) fn accepts(&self, key: &str) -> bool {

@@ -16,6 +16,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flotilla_spec::Basic;
 use quick_cache::unsync::Cache;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
@@ -25,7 +26,6 @@ use tokio::sync::Semaphore;
 use super::state::{AuthState, Key, Retained, Watched};
 use crate::{
     app_group::Membership,
-    config::BasicConfig,
     filesystem::watch::{self, DisplayPath},
     limit::lock,
     secret::Secret,
@@ -81,12 +81,16 @@ pub(crate) enum BasicAuthError {
 
 impl BasicAuth {
     pub(super) fn compile(
-        config: &BasicConfig,
+        config: &Basic,
+        file: Option<&Path>,
         app: &Arc<str>,
         membership: &Arc<Membership>,
         state: &AuthState,
     ) -> Result<BasicAuth, String> {
-        let file = config.file.as_ref().map(|path| state.watch("password file", path, read_users));
+        if config.users.is_empty() && file.is_none() {
+            return Err("basic: no users are configured".to_owned());
+        }
+        let file = file.map(|path| state.watch("password file", path, read_users));
         let key = Key { source: "passwords".to_owned(), settings: String::new() };
         Ok(BasicAuth {
             challenge: format!("WWW-Authenticate: Basic realm=\"{}\", charset=\"UTF-8\"\r\n", config.realm),
@@ -200,8 +204,8 @@ fn share<K: Eq + Hash, V>(held: &mut HashMap<K, Weak<V>>, key: K, new: V) -> Res
 }
 
 /// Checks that the users and password hashes of a Basic auth configuration can be loaded.
-pub(crate) fn validate_passwords(config: &BasicConfig) -> Result<(), String> {
-    config.file.as_deref().map(read_users).transpose().and(inline_users(config)).map(drop)
+pub(crate) fn validate_passwords(config: &Basic, file: &Path) -> Result<(), String> {
+    read_users(file).and(inline_users(config)).map(drop)
 }
 
 fn read_users(path: &Path) -> Result<Users, String> {
@@ -215,10 +219,7 @@ fn read_users(path: &Path) -> Result<Users, String> {
     Ok(users)
 }
 
-fn inline_users(config: &BasicConfig) -> Result<Users, String> {
-    if config.users.is_empty() && config.file.is_none() {
-        return Err("basic: no users are configured".to_owned());
-    }
+fn inline_users(config: &Basic) -> Result<Users, String> {
     let user = |(name, hash): (&String, &String)| {
         check_hash(hash).map_err(|reason| format!("user `{name}`: {reason}"))?;
         Ok((name.clone(), Secret::new(hash.clone())))
@@ -312,8 +313,14 @@ mod tests {
 
     const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 
-    fn compile(config: &BasicConfig) -> Result<BasicAuth, String> {
-        BasicAuth::compile(config, &"web".into(), &Arc::default(), &AuthState::default())
+    fn compile(config: &Basic) -> Result<BasicAuth, String> {
+        BasicAuth::compile(
+            config,
+            config.file.as_deref().map(Path::new),
+            &"web".into(),
+            &Arc::default(),
+            &AuthState::default(),
+        )
     }
 
     fn basic(users: &[(&str, &str)]) -> BasicAuth {
@@ -321,7 +328,7 @@ mod tests {
             .iter()
             .map(|(name, password)| ((*name).to_owned(), bcrypt::hash(password, 4).unwrap()))
             .collect();
-        compile(&BasicConfig { users, ..BasicConfig::default() }).unwrap()
+        compile(&Basic { users, ..Basic::default() }).unwrap()
     }
 
     #[tokio::test]
@@ -411,8 +418,8 @@ mod tests {
         let [first, second] = ["secret", "other"].map(|password| bcrypt::hash(password, 4).unwrap());
         let start = |state: &AuthState, users: &[(&str, &String)]| {
             let users = users.iter().map(|(name, hash)| ((*name).to_owned(), (*hash).clone())).collect();
-            let config = BasicConfig { users, ..BasicConfig::default() };
-            BasicAuth::compile(&config, &"web".into(), &Arc::default(), state).unwrap()
+            let config = Basic { users, ..Basic::default() };
+            BasicAuth::compile(&config, None, &"web".into(), &Arc::default(), state).unwrap()
         };
         let (old, new, ann) = (AuthState::default(), AuthState::default(), credentials("ann:secret"));
         let without_ann = start(&old, &[("bob", &first)]);
@@ -444,7 +451,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), content).unwrap();
         let users = [("ann".to_owned(), third.clone()), ("joe".to_owned(), third)].into();
-        let config = BasicConfig { file: Some(file.path().to_owned()), users, ..BasicConfig::default() };
+        let config = Basic { file: Some(file.path().display().to_string()), users, ..Basic::default() };
         let basic = compile(&config).unwrap();
         for (text, expected) in [
             ("ann:newer", Ok(())),
@@ -462,7 +469,7 @@ mod tests {
     #[test]
     fn file_errors_do_not_reveal_the_content() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let config = BasicConfig { file: Some(file.path().to_owned()), ..BasicConfig::default() };
+        let config = Basic { file: Some(file.path().display().to_string()), ..Basic::default() };
         for (line, expected) in [
             ("hidden", ":2: not `name:hash`"),
             (":hidden", ":2: not `name:hash`"),

@@ -10,6 +10,7 @@ use flotilla_oidc::{
     jwt::KeySet,
     key_refresh::{FetchOutcome, KeyRefresh},
 };
+use flotilla_spec::Jwt;
 use http::{Request, Uri, header};
 use serde_json::Value;
 use tokio::{
@@ -25,7 +26,6 @@ use super::{
 };
 use crate::{
     app_group::Membership,
-    config::JwtConfig,
     filesystem::{
         self,
         watch::{DisplayPath, strip_bom},
@@ -66,8 +66,12 @@ struct Document {
 
 impl Jwks {
     /// A file must be valid now. A URL is fetched later, because its server may still be starting.
-    pub(super) fn compile(config: &JwtConfig, context: &AuthContext<'_>) -> Result<Jwks, String> {
-        let JwtConfig { jwks, ca, refresh, refresh_floor, .. } = config;
+    pub(super) fn compile(
+        config: &Jwt,
+        ca: Option<&Path>,
+        context: &AuthContext<'_>,
+    ) -> Result<Jwks, String> {
+        let Jwt { jwks, refresh, refresh_floor, .. } = config;
         if !jwks.contains("://") {
             let app = Arc::clone(context.app);
             let load = move |path: &Path| read_key_set(path).inspect(|keys| log_skipped(keys, &app));
@@ -76,7 +80,7 @@ impl Jwks {
         let uri: Uri = jwks.parse().map_err(|error| format!("jwks is not a valid URL: {error}"))?;
         let roots = match uri.scheme_str() {
             Some("http") => None,
-            Some("https") => Some(http_client::root_certs(ca.as_deref(), context.state)?),
+            Some("https") => Some(http_client::root_certs(ca, context.state)?),
             _ => return Err(format!("jwks `{}`: scheme must be http or https", RedactedUri(&uri))),
         };
         if uri.host().is_none() {
@@ -96,7 +100,7 @@ impl Jwks {
             Fetcher { remote, _task: AbortOnDropHandle::new(context.tasks.spawn_on(run, context.runtime)) }
         };
         let intervals = format!("{} {}", refresh.as_millis(), refresh_floor.as_millis());
-        let key = Key::fetched("jwks", jwks, ca.as_deref(), intervals);
+        let key = Key::fetched("jwks", jwks, ca, intervals);
         Ok(Jwks::Url(context.state.share(context.app, key, start)))
     }
 

@@ -3,10 +3,9 @@
 
 use flotilla_http::head::{Head, protected::is_same_variable};
 use flotilla_oidc::jwt::{Jwt, KeySet, ParseError, SignatureError};
-use flotilla_spec::OtherJwtAlgorithm;
 use serde::Deserialize;
 
-use crate::config::{JwtAlgorithm, JwtConfig};
+use crate::config::JwtAlgorithm;
 
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
@@ -76,13 +75,11 @@ pub(crate) fn extract_token<'a>(header_name: &str, value: &'a [u8]) -> Option<&'
     }
 }
 
-/// Verifies a JWT's signature and claims at `now`, in seconds since the Unix epoch. Its algorithm must be in `config` or
-/// in `other_algorithms`.
+/// Verifies a JWT's signature and claims at `now`, in seconds since the Unix epoch.
 pub(crate) fn verify_token(
     token: &str,
     keys: &KeySet,
-    config: &JwtConfig,
-    other_algorithms: &[OtherJwtAlgorithm],
+    config: &flotilla_spec::Jwt,
     now: f64,
 ) -> Result<(), JwtError> {
     if token.len() > TOKEN_BYTES_MAX {
@@ -95,7 +92,7 @@ pub(crate) fn verify_token(
     if jwt.media_type().is_some_and(|name| NON_ACCESS_TYPES.contains(&name.as_str())) {
         return Err(JwtError::Type);
     }
-    let others = other_algorithms.iter().map(|algorithm| algorithm.name());
+    let others = config.other_algorithms.iter().map(|algorithm| algorithm.name());
     if !config
         .algorithms
         .iter()
@@ -127,7 +124,7 @@ pub(crate) fn cookie_tokens<'a>(request: &'a Head, name: &'a str) -> impl Iterat
 }
 
 /// Validates the claims of a JWT (RFC 7519 §4.1). A token without `exp` is rejected, because it could never be revoked.
-fn check_claims(claims: &Claims, config: &JwtConfig, now: f64) -> Result<(), JwtError> {
+fn check_claims(claims: &Claims, config: &flotilla_spec::Jwt, now: f64) -> Result<(), JwtError> {
     // A logout token need not have a `typ` (Back-Channel Logout 1.0 §2.4).
     if claims.events.get("http://schemas.openid.net/event/backchannel-logout").is_some() {
         return Err(JwtError::Type);

@@ -18,11 +18,11 @@ use super::{
     state::{Key, Retained},
 };
 use crate::{
-    config::{AppSettings, OidcClientConfig, OidcConfig, PortConfig, RoutePolicy},
     filesystem::{
         SecretValue,
         watch::{self, DisplayPath},
     },
+    model::{AppSettings, OidcClient, OidcSettings, PortSettings, RouteSettings},
     upstream::TargetStatus,
 };
 
@@ -56,13 +56,14 @@ impl Logins {
         let mut by_path = BTreeMap::new();
         for oidc in config.access_configs().filter_map(|access| access.oidc.as_ref()) {
             let (client, settings) = by_path
-                .entry(&oidc.client.path)
+                .entry(&oidc.client.spec.path)
                 .or_insert_with(|| (&oidc.client, settings(&oidc.client, context.app)));
             if **client != oidc.client {
-                return Err(format!("access: two OIDC clients use the path `{}`", oidc.client.path));
+                return Err(format!("access: two OIDC clients use the path `{}`", oidc.client.spec.path));
             }
             let rule = LoginRule::compile(oidc)?;
-            let passed = config.login_claims.iter().filter(|(path, _)| *path == oidc.client.path);
+            let passed =
+                config.summary.login_claims.iter().filter(|(path, _)| *path == oidc.client.spec.path);
             settings.required_claims.extend(rule.require.keys().chain(passed.map(|(_, name)| name)).cloned());
             for part in rule.headers.iter().flat_map(|(_, parts)| parts) {
                 match part {
@@ -75,24 +76,27 @@ impl Logins {
                 rule.headers.iter().any(|(_, parts)| parts.contains(&OidcHeaderPart::AccessToken));
         }
         // An issuer for several tenants is accepted only with this claim, so no route may do without it.
-        let checks_tenant = |oidc: &OidcConfig| oidc.require.contains_key("tid");
+        let checks_tenant = |oidc: &OidcSettings| oidc.require.contains_key("tid");
         let of_app = config.access.oidc.as_ref();
-        let inherits_check = |policy: &&RoutePolicy| {
-            let mut rules = of_app.zip(policy.access.oidc.as_ref()).into_iter();
-            !policy.skips_app_access && rules.any(|(app, own)| checks_tenant(app) && app.client == own.client)
+        let inherits_check = |route: &&RouteSettings| {
+            let mut rules = of_app.zip(login_of(route)).into_iter();
+            !route.skips_app_access()
+                && rules.any(|(app, own)| checks_tenant(app) && app.client == own.client)
         };
-        let of_routes =
-            config.policies().filter(|it| !inherits_check(it)).filter_map(|it| it.access.oidc.as_ref());
+        let of_routes = config.policies().filter(|it| !inherits_check(it)).filter_map(login_of);
         for oidc in of_routes.chain(of_app).filter(|oidc| !checks_tenant(oidc)) {
-            by_path.get_mut(&oidc.client.path).map(|(_, settings)| settings.required_claims.remove("tid"));
+            by_path
+                .get_mut(&oidc.client.spec.path)
+                .map(|(_, settings)| settings.required_claims.remove("tid"));
         }
         if by_path.is_empty() {
             return Ok(None);
         }
-        let start = |(client, settings): (&OidcClientConfig, Settings)| {
+        let start = |(client, settings): (&OidcClient, Settings)| {
             let environment =
                 environment(client, context).map_err(|error| format!("access: oidc: {error}"))?;
-            let key = Key::fetched("oidc", &client.issuer, client.ca.as_deref(), client.path.clone());
+            let key =
+                Key::fetched("oidc", &client.spec.issuer, client.ca.as_deref(), client.spec.path.clone());
             let status = Arc::new(FetchStatus::new(context));
             let reported = Arc::clone(&status);
             let report = move |error| {
@@ -151,8 +155,9 @@ impl Retained for SessionStore {
 }
 
 impl PathPrefixes {
-    pub(crate) fn of(ports: &[PortConfig]) -> Self {
-        let claims = ports.iter().flat_map(|port| &port.hosts).map(|claim| flotilla_spec::split_claim(claim));
+    pub(crate) fn of(ports: &[PortSettings]) -> Self {
+        let claims =
+            ports.iter().flat_map(|port| &port.listen.hosts).map(|claim| flotilla_spec::split_claim(claim));
         let prefixes = claims.filter(|(_, prefix)| !prefix.is_empty());
         Self(prefixes.map(|(host, prefix)| (host.to_ascii_lowercase(), prefix.to_owned())).collect())
     }
@@ -180,7 +185,9 @@ impl PathPrefixes {
 }
 
 impl LoginRule {
-    pub(crate) fn compile(OidcConfig { client, require, headers }: &OidcConfig) -> Result<LoginRule, String> {
+    pub(crate) fn compile(
+        OidcSettings { client, require, headers }: &OidcSettings,
+    ) -> Result<LoginRule, String> {
         let header = |(name, value): (&String, &String)| match OidcHeaderPart::parse(value) {
             Ok(parts) if may_be_copied(name) && !value.contains(char::is_control) => {
                 Ok((name.clone(), parts))
@@ -191,7 +198,7 @@ impl LoginRule {
             }
         };
         let headers = headers.iter().map(header).collect::<Result<_, _>>()?;
-        Ok(LoginRule { client_path: client.path.clone(), require: require.clone(), headers })
+        Ok(LoginRule { client_path: client.spec.path.clone(), require: require.clone(), headers })
     }
 
     pub(crate) fn allows(&self, claims: &Claims) -> bool {
@@ -233,7 +240,11 @@ pub(crate) fn load_client_secret(path: &Path) -> Result<SecretValue, String> {
     }
 }
 
-fn settings(config: &OidcClientConfig, app: &str) -> Settings {
+fn login_of(route: &RouteSettings) -> Option<&OidcSettings> {
+    route.access.as_ref()?.oidc.as_ref()
+}
+
+fn settings(OidcClient { spec: config, .. }: &OidcClient, app: &str) -> Settings {
     Settings {
         realm: app.to_owned(),
         issuer: config.issuer.clone(),
@@ -243,13 +254,13 @@ fn settings(config: &OidcClientConfig, app: &str) -> Settings {
         path: config.path.clone(),
         session_lifetime: config.session_lifetime,
         logout_redirect: config.logout_redirect.clone(),
-        uses_userinfo: config.uses_userinfo,
+        uses_userinfo: config.userinfo,
         required_claims: BTreeSet::new(),
         keeps_access_token: false,
     }
 }
 
-fn environment(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<Environment, String> {
+fn environment(config: &OidcClient, context: &AuthContext<'_>) -> Result<Environment, String> {
     let secret = context.state.watch("OIDC client secret", &config.client_secret, load_client_secret)?;
     let (key, app) = (config.key.clone(), Arc::clone(context.app));
     Ok(Environment {
@@ -268,8 +279,8 @@ fn environment(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<E
 /// Returns the HTTP client for calls to an OpenID provider. The calls run on the proxy's control thread, not on a
 /// worker, and connect only to networks that the app is allowed to reach. If the issuer URL uses `https`, calls to
 /// plain `http` endpoints fail.
-fn provider_client(config: &OidcClientConfig, context: &AuthContext<'_>) -> Result<HttpClient, String> {
-    let requires_tls = config.issuer.starts_with("https:");
+fn provider_client(config: &OidcClient, context: &AuthContext<'_>) -> Result<HttpClient, String> {
+    let requires_tls = config.spec.issuer.starts_with("https:");
     let roots = requires_tls.then(|| http_client::root_certs(config.ca.as_deref(), context.state));
     let (roots, membership) = (roots.transpose()?, Arc::clone(context.membership));
     let (tasks, runtime) = (context.tasks.clone(), context.runtime.clone());

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use flotilla_http::head::{Head, protected::is_same_variable, tokens};
 
 use super::{directives, freshness::Credentials};
-use crate::config::AccessConfig;
+use crate::model::AccessSettings;
 
 const STANDARD_CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
 
@@ -88,9 +88,12 @@ impl RewrittenHeaders {
 }
 
 impl CredentialHeaders {
-    pub(crate) fn new<'a>(configs: impl Iterator<Item = &'a AccessConfig>) -> Self {
-        let custom = |access: &'a AccessConfig| {
-            [access.jwt.as_ref().map(|jwt| &jwt.header), access.api_key.as_ref().map(|key| &key.header)]
+    pub(crate) fn new<'a>(configs: impl Iterator<Item = &'a AccessSettings>) -> Self {
+        let custom = |access: &'a AccessSettings| {
+            [
+                access.spec.jwt.as_ref().map(|jwt| &jwt.header),
+                access.spec.api_key.as_ref().map(|key| &key.header),
+            ]
         };
         Self { custom: configs.flat_map(custom).flatten().map(|name| name.to_ascii_lowercase()).collect() }
     }

@@ -33,20 +33,6 @@ pub struct AccessConfig {
     pub oidc: Option<OidcConfig>,
 }
 
-impl AccessConfig {
-    /// Whether the access settings include anything besides the IP allow and deny lists, such as authentication.
-    pub(crate) fn has_auth(&self) -> bool {
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward, grpc, signer, api_key, oidc } = self;
-        basic.is_some()
-            || jwt.is_some()
-            || forward.is_some()
-            || grpc.is_some()
-            || signer.is_some()
-            || api_key.is_some()
-            || oidc.is_some()
-    }
-}
-
 /// Single sign-on with OpenID Connect: the settings of the OIDC client (relying party), and the access rules for
 /// signed-in users.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -97,12 +97,6 @@ pub struct Limits {
     pub other_rates: Vec<RateConfig>,
 }
 
-impl Limits {
-    pub(crate) fn rates(&self) -> impl Iterator<Item = &RateConfig> {
-        self.rate.iter().chain(&self.other_rates)
-    }
-}
-
 /// The default of [`Limits::max_requests_per_connection`].
 ///
 /// With this value, only HTTP/1 connections are limited, because some HTTP/2 and HTTP/3 clients fail requests after a

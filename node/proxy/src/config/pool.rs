@@ -62,25 +62,6 @@ impl PoolConfig {
         let targets = targets.into_iter().map(|address| TargetConfig::new(address, 100));
         Self { targets: targets.collect(), ..Self::default() }
     }
-
-    /// Whether requests other than gRPC calls may be sent in HTTP/2.
-    pub(crate) fn may_use_http2(&self) -> bool {
-        match self.protocol {
-            UpstreamProtocol::Auto => self.tls.is_some(),
-            UpstreamProtocol::Http1 => false,
-            UpstreamProtocol::Http2 => true,
-        }
-    }
-
-    /// Returns the soft and the hard concurrency limit per endpoint that are in effect for the pool; 0 = no limit.
-    pub(crate) fn target_limits(&self, app: &super::Limits) -> (usize, usize) {
-        (self.target_soft.unwrap_or(app.target_soft), self.target_hard.unwrap_or(app.target_hard))
-    }
-
-    /// Returns whether the pool's hard limit per endpoint applies to each node or to the whole fleet.
-    pub(crate) fn target_limit_scope(&self, app: &super::Limits) -> super::LimitScope {
-        self.limit_scope.unwrap_or(app.scope)
-    }
 }
 
 impl Default for PoolConfig {

@@ -81,35 +81,6 @@ pub struct RoutePolicy {
     pub skips_log: bool,
 }
 
-impl RoutePolicy {
-    /// Whether the route has security-relevant settings, such as access rules, limits or a CORS policy. A client could
-    /// try to bypass such settings by crafting a request that matches a different route.
-    pub(crate) fn is_security_relevant(&self) -> bool {
-        let RoutePolicy {
-            access,
-            skips_app_access,
-            rates,
-            max_body_bytes,
-            buffers_requests: _,
-            filters,
-            timeouts: _,
-            retry: _,
-            cors,
-            cache,
-            compression: _,
-            skips_log,
-        } = self;
-        *access != AccessConfig::default()
-            || *skips_app_access
-            || !rates.is_empty()
-            || max_body_bytes.is_some()
-            || *cors != Override::Inherit
-            || *cache != Override::Inherit
-            || filters.is_some()
-            || *skips_log
-    }
-}
-
 /// Condition on the path of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PathMatch {

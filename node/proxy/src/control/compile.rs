@@ -14,9 +14,7 @@ use crate::{
     app_group::Membership,
     auth::OnChange,
     auth::Signers,
-    config::{
-        Additions, AppConfig, AppSettings, NamesPolicy, PoolConfig, Protocol, TransportProtocol, digest,
-    },
+    config::{NamesPolicy, Protocol, TransportProtocol},
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -25,6 +23,7 @@ use crate::{
         stats::SharedStats,
     },
     limit::admission::ConnectionLimit,
+    model::{App, AppSettings, PoolSettings, PortSettings},
     rules::{
         access::AccessRules,
         policy::Policies,
@@ -44,8 +43,8 @@ use crate::{
     },
 };
 
-/// Maximum size of an app's configuration in its canonical form, in bytes. The largest possible app spec needs about a
-/// quarter of this limit.
+/// Maximum size of an app's configuration in its canonical form, in bytes. The largest possible app spec needs less than
+/// a quarter of this limit.
 const COMPILED_BYTES_MAX: usize = 16 << 20;
 
 /// The proxy-wide settings and services that are needed to compile an app's configuration into a config generation.
@@ -82,7 +81,7 @@ impl RunningPool {
     /// Overrides the load balancing weights of an upstream pool's targets, for new sessions and requests.
     pub(super) fn set_weights(&self, weights: &Arc<Weights>, compiler: &Compiler<'_>) {
         let _runtime_guard = compiler.runtime.enter();
-        let layout = compiler.strategies.layout(&self.config.balance.strategy);
+        let layout = compiler.strategies.layout(self.config.balance.policy.name());
         self.upstream.set_weights(
             weights,
             &self.config,
@@ -124,16 +123,16 @@ impl Compiled {
 
 /// Validates and compiles an app's proxy configuration, without affecting the running proxy.
 pub(crate) fn check(
-    mut config: AppConfig,
-    additions: Additions,
+    app: App,
     strategies: &Strategies,
     layers: &Layers,
     filters: &Filters,
     workers: usize,
 ) -> Result<Compiled, PrepareError> {
+    let App { settings: config, bytes, digest, .. } = &app;
     let invalid = |reason: String| Err(PrepareError::Invalid(reason));
     for (name, pool) in &config.pools {
-        let strategy = &pool.balance.strategy;
+        let strategy = pool.balance.policy.name();
         if strategies.get(strategy).is_none() {
             return invalid(format!("pool `{name}`: there is no balance strategy `{strategy}`"));
         }
@@ -141,27 +140,16 @@ pub(crate) fn check(
     if let Some(unknown) = config.layers.iter().find(|name| !layers.names().any(|known| known == *name)) {
         return invalid(format!("there is no layer `{unknown}`"));
     }
-    // The version only labels logs, and the caller may no longer know it when it computes the digest again.
-    let version = config.version.take();
-    let (digest, bytes) = digest(&(&config, &additions));
-    config.version = version;
-    if bytes > COMPILED_BYTES_MAX {
+    if *bytes > COMPILED_BYTES_MAX {
         return invalid(format!(
             "configuration is too large: {bytes} bytes, the limit is {COMPILED_BYTES_MAX}"
         ));
     }
-    additions.separate_sharing_routes(&mut config);
-    let (host_headers, router) = validate::compile(&mut config).map_err(PrepareError::Invalid)?;
-    preflight(&config).map_err(PrepareError::Invalid)?;
-    let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
-    let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
-    Ok(Compiled {
-        config: AppSettings { host_headers, ..AppSettings::new(config, additions) },
-        router: Arc::new(router),
-        claims,
-        filters,
-        digest,
-    })
+    let router = Arc::new(validate::compile(&app).map_err(PrepareError::Invalid)?);
+    preflight(config).map_err(PrepareError::Invalid)?;
+    let filters = filters.get_or_start(config, workers).map_err(PrepareError::Invalid)?;
+    let claims = config.ports.iter().map(|port| HostClaims::of(&app, port)).collect();
+    Ok(Compiled { digest: *digest, config: app.settings, router, claims, filters })
 }
 
 /// Builds a config generation with the unique id `uid`, and starts those of its upstream pools that no other generation
@@ -202,7 +190,7 @@ pub(crate) fn compile(
                     let old = existing.iter().rfind(|old| old.name == *name).map(|old| &*old.upstream);
                     let running =
                         Arc::new(start_pool(config, name, pool, exclusions, &weights, old, compiler)?);
-                    if pool.warm > 0 {
+                    if pool.upstream.warm > 0 {
                         (compiler.preconnect)(Arc::downgrade(&running));
                     }
                     Ok(running)
@@ -250,19 +238,19 @@ pub(crate) fn compile(
 /// Returns the app's own listening addresses that a target of the pool might point to, which would create a forwarding
 /// loop. HTTP ports are excluded: a request may legitimately come back with another path, and HTTP loops are detected
 /// by counting hops.
-fn own_ports(config: &AppSettings, pool: &PoolConfig) -> Vec<SocketAddr> {
+fn own_ports(config: &AppSettings, pool: &PoolSettings) -> Vec<SocketAddr> {
     let may_target = |port: u16| {
         let mut targets = pool.targets.iter().map(|target| target.address.rsplit_once(':'));
         targets.any(|parts| parts.and_then(|(_, port)| port.parse::<u16>().ok()).is_none_or(|to| to == port))
     };
-    let own = config.ports.iter().filter(|port| !port.protocol.is_http() && may_target(port.port));
-    own.map(|port| SocketAddr::new(port.address, port.port)).collect()
+    let own = config.ports.iter().filter(|port| !port.protocol.is_http() && may_target(port.listen.port));
+    own.map(PortSettings::address).collect()
 }
 
 fn start_pool(
     config: &AppSettings,
     name: &str,
-    pool: &PoolConfig,
+    pool: &PoolSettings,
     exclusions: Exclusions,
     weights: &Arc<Weights>,
     predecessor: Option<&Upstream>,
@@ -275,7 +263,7 @@ fn start_pool(
     let upstream = {
         let _runtime_guard = compiler.runtime.enter();
         let context = compiler.pool_context(&config.app, name);
-        let layout = compiler.strategies.layout(&pool.balance.strategy);
+        let layout = compiler.strategies.layout(pool.balance.policy.name());
         let (on_change, app) = (Arc::clone(&compiler.on_change), Arc::clone(&config.app));
         let on_change = Arc::new(move |events: &[String]| on_change(&app, events));
         Upstream::start_with(
@@ -299,7 +287,7 @@ fn start_pool(
 /// Returns the protocol with which an app reaches the targets of a pool: UDP if only UDP ports forward to the pool, and
 /// otherwise TCP.
 fn upstream_protocol(config: &AppSettings, pool: &str) -> TransportProtocol {
-    let mut ports = config.ports.iter().filter(|port| port.pool.as_deref() == Some(pool)).peekable();
+    let mut ports = config.ports.iter().filter(|port| port.listen.pool.as_deref() == Some(pool)).peekable();
     let is_udp_pool =
         pool != DEFAULT_POOL && ports.peek().is_some() && ports.all(|port| port.protocol == Protocol::Udp);
     match is_udp_pool || config.ports.iter().all(|port| port.protocol == Protocol::Udp) {
@@ -311,27 +299,9 @@ fn upstream_protocol(config: &AppSettings, pool: &str) -> TransportProtocol {
 impl Generation {
     /// Returns the compiled configuration of this config generation, so that it can be loaded into the proxy again.
     pub(crate) fn compiled(&self) -> Compiled {
-        let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolConfig::clone(&pool.config)));
+        let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolSettings::clone(&pool.config)));
         let config = AppSettings { pools: pools.collect(), ..self.config.clone() };
         let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
         Compiled { config, router, claims, filters: Arc::clone(&self.filters), digest: self.digest }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::config::BasicConfig;
-
-    #[test]
-    fn the_digest_covers_password_hashes() {
-        let with_hash = |hash: &str| {
-            let mut config = AppConfig::http("web", ([127, 0, 0, 1], 80).into(), ["a:1"]);
-            let users = [("ann".to_owned(), hash.to_owned())].into();
-            config.access.basic = Some(BasicConfig { users, ..BasicConfig::default() });
-            digest(&config)
-        };
-        assert_eq!(with_hash("one"), with_hash("one"));
-        assert_ne!(with_hash("one"), with_hash("two"));
     }
 }

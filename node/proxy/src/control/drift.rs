@@ -79,7 +79,7 @@ impl ControlState {
                     let drift = |kind| Drift {
                         app: Arc::clone(&entry.generation.config.app),
                         generation: entry.generation.config.generation,
-                        port: config.port,
+                        port: config.listen.port,
                         kind,
                     };
                     if !owner.serves(&entry.generation) {

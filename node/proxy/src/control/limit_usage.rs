@@ -101,14 +101,14 @@ impl AppState {
             busiest.truncate(BUSIEST_CLIENTS);
             all.push(usage(
                 limits.scope,
-                limits.max_connections_per_source,
+                limits.max_connections_per_ip as usize,
                 LimitKind::PerClient { busiest },
             ));
         }
         let Some(concurrency) = &generation.concurrency_limits else { return all };
         if limits.max_in_flight > 0 {
             let permits = permit_usage(Some(&concurrency.requests), limits.scope);
-            all.push(usage(limits.scope, limits.max_in_flight, LimitKind::InFlight(permits)));
+            all.push(usage(limits.scope, limits.max_in_flight as usize, LimitKind::InFlight(permits)));
         }
         for pool in &generation.pools {
             let (_, hard @ 1..) = pool.config.target_limits(limits) else { continue };
@@ -128,7 +128,7 @@ fn rate_usage(limiter: &RateLimiter, now: Instant) -> RateUsage {
         name: limiter.id.name.clone(),
         key: limiter.config.key.clone(),
         per: limiter.config.per,
-        is_dry_run: limiter.config.is_dry_run,
+        is_dry_run: limiter.config.dry_run,
         exceeded: limiter.rejections.total(),
         checked: limiter.checked(),
         top_keys: limiter.rejections.top_keys(now),

@@ -9,14 +9,15 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::SocketOptions;
 use tokio::time::Instant;
 
 use super::Effect;
 use crate::{
     certificate::select::Strictness,
-    config::{PortConfig, SocketOptions},
     generation::state::{ActiveConfig, Generation},
     metrics,
+    model::PortSettings,
     net::{port_key::PortKey, socket::PortSockets},
     port::{
         HostRouter, ListenerState, PortBinding, PortBindings,
@@ -212,10 +213,10 @@ impl Port {
     pub(super) fn find_conflict<'a>(
         &self,
         app: &str,
-        config: &PortConfig,
+        config: &PortSettings,
         claims: &HostClaims,
         differ: impl Fn(&SharedSettings<'_>, &SharedSettings<'_>) -> Option<&'static str>,
-        others: impl FnOnce(&str) -> Vec<&'a PortConfig>,
+        others: impl FnOnce(&str) -> Vec<&'a PortSettings>,
         is_releasing: impl Fn(&str, &HostClaim) -> bool,
     ) -> Option<String> {
         let port = self.listener.port;
@@ -424,7 +425,7 @@ impl Port {
         let newest = Arc::clone(&self.owner(&self.by_generation.last()?.1)?.binding);
         let (active, key) = (newest.active.load_full()?, self.listener.key());
         if let Some(config) = port_config(active.port_generation(), key) {
-            self.set_options(&config.socket);
+            self.set_options(&config.listen.socket);
         }
         let catch_all = self.names.catch_all.as_ref().and_then(|binding| self.owners.get(&binding.app));
         let first = catch_all.or_else(|| self.owners.values().find(|it| it.stage.is_routed()))?;
@@ -607,6 +608,6 @@ impl Port {
 }
 
 /// Returns a config generation's settings for a listening port; `None` if it does not use that port.
-pub(super) fn port_config(generation: &Generation, key: PortKey) -> Option<&PortConfig> {
+pub(super) fn port_config(generation: &Generation, key: PortKey) -> Option<&PortSettings> {
     generation.config.ports.iter().find(|port| PortKey::from_config(port) == key)
 }

@@ -5,14 +5,15 @@
 use std::{io, path::Path};
 
 use crate::{
-    config::{AppConfig, CertificateSource},
+    config::CertificateSource,
     filesystem::watch::{self, DisplayPath},
+    model::{AccessFiles, AppSettings},
 };
 
 /// Checks that the files that an app's configuration refers to can be read without hanging. Only a read timeout is an
 /// error here. Other read errors are reported when the file is actually loaded, where the message can name the file's
 /// purpose.
-pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
+pub(crate) fn preflight(config: &AppSettings) -> Result<(), String> {
     let mut paths: Vec<&Path> = Vec::new();
     for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {
         tls.certificates.iter().for_each(|source| add_paths(source, &mut paths));
@@ -23,15 +24,14 @@ pub(crate) fn preflight(config: &AppConfig) -> Result<(), String> {
         paths.push(&tls.ca);
     }
     for access in config.access_configs() {
-        paths.extend(access.basic.as_ref().and_then(|basic| basic.file.as_deref()));
-        paths.extend(access.api_key.as_ref().map(|api_key| api_key.file.as_path()));
+        let AccessFiles { passwords, api_keys, jwks_ca } = &access.files;
+        paths.extend([passwords, api_keys, jwks_ca].into_iter().filter_map(Option::as_deref));
         if let Some(oidc) = &access.oidc {
             paths.push(&oidc.client.client_secret);
             paths.extend(oidc.client.ca.as_deref());
         }
-        if let Some(jwt) = &access.jwt {
+        if let Some(jwt) = &access.spec.jwt {
             paths.extend((!jwt.jwks.contains("://")).then(|| Path::new(&jwt.jwks)));
-            paths.extend(jwt.ca.as_deref());
         }
     }
     paths.sort_unstable();

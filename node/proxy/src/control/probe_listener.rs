@@ -65,8 +65,8 @@ impl ControlState {
         protocol: Option<Protocol>,
     ) -> Result<ProbeSocket, ProbeListenerError> {
         let entry = self.entry(app, number).ok_or(super::UnknownGeneration(number))?;
-        let is_match = |candidate: &&crate::config::PortConfig| {
-            port.is_none_or(|port| port == candidate.port)
+        let is_match = |candidate: &&crate::model::PortSettings| {
+            port.is_none_or(|port| port == candidate.listen.port)
                 && protocol.is_none_or(|protocol| protocol == candidate.protocol)
         };
         let config = entry.generation.config.ports.iter().find(is_match);
@@ -85,16 +85,16 @@ impl ControlState {
             has_http3: false,
             lacks_proxy_header: false,
             is_probe_listener: true,
-            udp_responses: config.answers,
-            balances_datagrams: config.answers > 0,
+            udp_responses: config.listen.answers,
+            balances_datagrams: config.listen.answers > 0,
             session_pool: entry.generation.session_pool(config),
         };
-        let label = config.port;
+        let label = config.listen.port;
         let transport = config.protocol.transport();
         let key = PortKey { address: IpAddr::V4(Ipv4Addr::LOCALHOST), port: 0, transport };
         let sockets = PortSockets::bind(key, 1)?;
-        sockets.set_options(&config.socket)?;
-        sockets.listen(config.socket.backlog)?;
+        sockets.set_options(&config.listen.socket)?;
+        sockets.listen(config.listen.socket.backlog)?;
         let address = sockets.local_address()?;
         self.last_id += 1;
         let listener = ListenerState {

@@ -24,8 +24,7 @@ struct RemovedPort {
 
 impl RemovedPorts {
     pub(super) fn add(&mut self, binding: &PortBinding, udp_listener: Option<u64>, now: Instant) {
-        let drain =
-            binding.active.load_full().and_then(|active| active.port_generation().config.additions.drain);
+        let drain = binding.active.load_full().and_then(|active| active.port_generation().config.drain);
         if let Some(at) = drain.and_then(|drain| now.checked_add(drain)) {
             let (app, connections) = (Arc::clone(&binding.app), Arc::clone(&binding.connection_limit));
             self.0.insert((at, binding.id), RemovedPort { app, connections, udp_listener });

@@ -119,12 +119,12 @@ impl ControlState {
     pub(crate) fn port_with_proxy_headers(&self, app: &str, generation: u64) -> Option<u16> {
         let filters = |owner: &PortOwner| owner.binding.active.load_full()?.listener_filters.clone();
         let ports = self.entry(app, generation)?.generation.config.ports.iter();
-        ports.filter(|config| config.proxy_protocol == ProxyProtocol::Off).find_map(|config| {
+        ports.filter(|config| config.listen.proxy_protocol == ProxyProtocol::Off).find_map(|config| {
             let port = self.ports.get(&PortKey::from_config(config))?;
             let takes_headers = filters(port.owner(app)?)?.proxy_protocol != ProxyProtocol::Off;
             // Any app of a shared port may supply the settings for a new connection.
             let mut all = port.owners.values().map(Box::as_ref).filter_map(filters);
-            (takes_headers && all.any(|one| one.has_recent_header())).then_some(config.port)
+            (takes_headers && all.any(|one| one.has_recent_header())).then_some(config.listen.port)
         })
     }
 }

@@ -12,6 +12,10 @@ use crate::{
 static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::new(Default::default);
 const HORIZON: Duration = Duration::from_secs(64);
 
+fn first_port(config: &AppConfig) -> PortKey {
+    PortKey::from_config(&crate::App::from(config.clone()).settings.ports[0])
+}
+
 /// A test fixture with the proxy's port and config generation state and its dependencies, but without worker threads.
 struct Fixture {
     state: ControlState,
@@ -36,8 +40,7 @@ impl Fixture {
         self.state
             .prepare(
                 &check(
-                    config.clone(),
-                    Default::default(),
+                    config.clone().into(),
                     &self.strategies,
                     &Layers::default(),
                     &Filters::new(crate::limit::memory::MemoryBudget::unlimited().into()),
@@ -78,7 +81,7 @@ impl Fixture {
     }
 
     fn active_config(&self, config: &AppConfig) -> Arc<ActiveConfig> {
-        let key = PortKey::from_config(&config.ports[0]);
+        let key = first_port(config);
         self.state.ports[&key].owner(&config.app).unwrap().binding.active.load_full().unwrap()
     }
 }
@@ -150,7 +153,7 @@ async fn an_unchanged_pool_is_shared_by_the_next_generation() {
 async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
     let mut fixture = Fixture::new();
     let first = config("a");
-    let key = PortKey::from_config(&first.ports[0]);
+    let key = first_port(&first);
     fixture.serve(&first);
     fixture.state.drain("a", 1).unwrap();
     assert_eq!(fixture.reconcile(), []);
@@ -173,7 +176,7 @@ async fn a_port_closes_exactly_one_close_horizon_after_it_was_last_needed() {
 async fn health_checks_stop_when_a_drained_generation_is_unreachable() {
     let mut fixture = Fixture::new();
     let first = config("a");
-    let key = PortKey::from_config(&first.ports[0]);
+    let key = first_port(&first);
     fixture.serve(&first);
     let running = |fixture: &Fixture| fixture.state.entry("a", 1).unwrap().pools.len();
     fixture.state.drain("a", 1).unwrap();
@@ -196,8 +199,7 @@ async fn a_port_moves_to_another_app_without_closing_but_not_while_it_is_served(
     let runtime = tokio::runtime::Handle::current();
     let result = fixture.state.prepare(
         &check(
-            b.clone(),
-            Default::default(),
+            b.clone().into(),
             &fixture.strategies,
             &Layers::default(),
             &Filters::new(crate::limit::memory::MemoryBudget::unlimited().into()),
@@ -242,7 +244,7 @@ async fn sockets_have_the_options_of_the_serving_generation() {
     let mut fixture = Fixture::new();
     let first = config("a");
     fixture.serve(&first);
-    let key = PortKey::from_config(&first.ports[0]);
+    let key = first_port(&first);
     let timeout = |fixture: &Fixture| {
         let listener = fixture.state.ports[&key].sockets.tcp_listener(0).unwrap();
         socket2::SockRef::from(&listener).tcp_user_timeout().unwrap()

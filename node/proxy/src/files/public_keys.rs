@@ -6,6 +6,7 @@ use std::path::Path;
 use crate::{
     certificate::{chain, pem::Pem},
     config::{AppConfig, CertificateSource},
+    model::App,
 };
 
 /// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that a configuration refers to by
@@ -13,7 +14,19 @@ use crate::{
 pub fn public_keys(config: &AppConfig) -> Vec<(&Path, Vec<u8>)> {
     let served = config.ports.iter().filter_map(|port| port.tls.as_ref()).flat_map(|tls| &tls.certificates);
     let presented = config.pools.values().filter_map(|pool| pool.tls.as_ref()?.identity.as_ref());
-    let mut sources: Vec<_> = served.chain(presented).collect();
+    keys_in(served.chain(presented).collect())
+}
+
+impl App {
+    /// Like [`public_keys()`].
+    pub fn public_keys(&self) -> Vec<(&Path, Vec<u8>)> {
+        let served = self.settings.ports.iter().flat_map(|port| &port.tls).flat_map(|tls| &tls.certificates);
+        let presented = self.settings.pools.values().filter_map(|pool| pool.tls.as_ref()?.identity.as_ref());
+        keys_in(served.chain(presented).collect())
+    }
+}
+
+fn keys_in(mut sources: Vec<&CertificateSource>) -> Vec<(&Path, Vec<u8>)> {
     let mut found = Vec::new();
     while let Some(source) = sources.pop() {
         match source {

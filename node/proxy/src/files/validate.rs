@@ -6,8 +6,9 @@ use std::path::Path;
 use crate::{
     auth,
     certificate::{chain, pem::Pem},
-    config::{AccessConfig, AppConfig, CertificateSource, RouteConfig, RouteTo, StringMatch, UpstreamTls},
+    config::{AppConfig, CertificateSource},
     filesystem::SecretValue,
+    model::{AccessSettings, App, AppSettings, RouteSettings, UpstreamTlsSettings},
     tls::client_auth,
 };
 
@@ -22,6 +23,32 @@ use crate::{
 ///
 /// The error names the file's purpose and the problem. It contains no key or password.
 pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
+    App::from(config.clone()).validate_file(file)
+}
+
+impl App {
+    /// Like [`validate()`].
+    ///
+    /// # Errors
+    ///
+    /// The error names the file's purpose and the problem.
+    pub fn validate_file(&self, file: &Path) -> Result<(), String> {
+        validate_tables(&self.settings, file)?;
+        let (config, mut routes) = (&self.settings, self.routes.clone());
+        let edits = config.access_configs().map(|access| &access.forward_headers);
+        let headers = edits.flat_map(|edits| edits.set.iter().chain(&edits.add));
+        let headers = headers.chain(config.pools.values().flat_map(|pool| &pool.check_headers));
+        let of_routes = routes.iter_mut().flat_map(RouteSettings::values_mut).map(|value| &*value);
+        match of_routes.chain(headers.map(|(_, value)| value)).find(|value| Path::new(value) == file) {
+            Some(value) => {
+                SecretValue::resolve(value).map(drop).map_err(|error| format!("as a header value: {error}"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+fn validate_tables(config: &AppSettings, file: &Path) -> Result<(), String> {
     let role = |role: &'static str| move |error: String| format!("as {role}: {error}");
     let ca = |path: Option<&Path>| match path == Some(file) {
         true => chain::roots(&Pem::read(file)?).map(drop),
@@ -44,55 +71,33 @@ pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
         }
     }
     for tls in config.pools.values().filter_map(|pool| pool.tls.as_ref()) {
-        let UpstreamTls { server_name: _, ca: roots, identity } = tls;
+        let UpstreamTlsSettings { spec: _, ca: roots, identity } = tls;
         ca(Some(roots)).map_err(role("the CA of upstream servers"))?;
         if let Some(source) = identity {
             validate_source(source, file).map_err(role("a client certificate"))?;
         }
     }
-    for access in config.access_configs() {
-        let AccessConfig { allow: _, deny: _, basic, jwt, forward: _, grpc: _, signer: _, api_key, oidc } =
-            access;
+    for AccessSettings { spec, files, oidc, .. } in config.access_configs() {
         if let Some(oidc) = oidc {
             if oidc.client.client_secret == file {
                 auth::load_client_secret(file).map_err(role("an OIDC client secret"))?;
             }
             ca(oidc.client.ca.as_deref()).map_err(role("the CA of an OIDC provider"))?;
         }
-        if api_key.as_ref().is_some_and(|api_key| api_key.file == file) {
+        if files.api_keys.as_deref() == Some(file) {
             auth::validate_api_keys(file).map_err(role("a list of API keys"))?;
         }
-        if let Some(basic) = basic.as_ref().filter(|basic| basic.file.as_deref() == Some(file)) {
-            auth::validate_passwords(basic).map_err(role("a password file"))?;
+        if let Some(basic) = spec.basic.as_ref().filter(|_| files.passwords.as_deref() == Some(file)) {
+            auth::validate_passwords(basic, file).map_err(role("a password file"))?;
         }
-        if let Some(jwt) = jwt {
+        if let Some(jwt) = &spec.jwt {
             if Path::new(&jwt.jwks) == file {
                 auth::validate_key_set(file).map_err(role("a JWT key set"))?;
             }
-            ca(jwt.ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
+            ca(files.jwks_ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
         }
     }
-    let checks = config.pools.values().flat_map(|pool| &pool.check.headers).map(|(_, value)| value.as_str());
-    let mut values = config.routes.iter().flat_map(header_values).chain(checks);
-    if let Some(reference) = values.find(|value| Path::new(value) == file) {
-        SecretValue::resolve(reference).map_err(role("a header value"))?;
-    }
     Ok(())
-}
-
-/// Iterates over the header values that a route sets, and the header and query values that it matches exactly.
-fn header_values(route: &RouteConfig) -> impl Iterator<Item = &str> {
-    let edits = [&route.request_headers, &route.response_headers];
-    let edited = edits.into_iter().flat_map(|edits| edits.set.iter().chain(&edits.add));
-    let fixed = match &route.to {
-        RouteTo::Respond(response) => response.headers.as_slice(),
-        RouteTo::Pool(_) | RouteTo::Split(_) | RouteTo::Redirect(_) => &[],
-    };
-    let matched = route.headers.iter().chain(&route.query).filter_map(|condition| match &condition.value {
-        StringMatch::Exact(value) => Some(value.as_str()),
-        StringMatch::Present(_) | StringMatch::Regex(_) => None,
-    });
-    edited.chain(fixed).map(|(_, value)| value.as_str()).chain(matched)
 }
 
 /// Checks that a file with a chain and its key can be loaded as a server or client certificate.

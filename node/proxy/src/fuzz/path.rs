@@ -6,7 +6,7 @@ use flotilla_http::head::Head;
 use http::Method;
 
 use crate::{
-    config::{PathMatch, RewriteConfig, RouteConfig},
+    config::{PathMatch, RouteConfig},
     rules::{
         path::{self, OriginalPath},
         rewrite::Rewrite,
@@ -63,7 +63,7 @@ pub fn http_path(data: &[u8]) {
 
     let (strip_prefix, add_prefix) = (Some("/v1".to_owned()), Some("/app".to_owned()));
     let rewrite =
-        Rewrite::compile(&RewriteConfig { strip_prefix, add_prefix, replace: None, reverse: false })
+        Rewrite::compile(&flotilla_spec::Rewrite { strip_prefix, add_prefix, ..Default::default() })
             .expect("valid");
     head.set_path_before_query(&normalized);
     let mut original =

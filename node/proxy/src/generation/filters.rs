@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use self::context::FilterContext;
 use super::state::Generation;
 use crate::{
-    config::{AppConfig, FilterConfig},
     limit::{lock, memory::MemoryBudget},
+    model::{AppSettings, FilterSettings},
     upstream::{Resolution, TargetStatus},
 };
 
@@ -47,7 +47,7 @@ pub(crate) struct Filters {
 
 /// A WebAssembly filter of an app, shared by all workers.
 pub(crate) struct Filter {
-    pub(crate) config: FilterConfig,
+    pub(crate) config: FilterSettings,
     program: Program<FilterContext>,
     pub(crate) setup: Arc<Setup>,
     spares: Mutex<Spares>,
@@ -84,7 +84,7 @@ impl Filters {
     /// thread.
     pub(crate) fn get_or_start(
         &self,
-        config: &AppConfig,
+        config: &AppSettings,
         workers: usize,
     ) -> Result<Arc<[Arc<Filter>]>, String> {
         if config.filters.is_empty() {
@@ -111,7 +111,7 @@ impl Filters {
                 same_code.map_or_else(|| self.compile(filter.module.bytes()), |it| Ok(it.program.clone()));
             let started =
                 program.and_then(|program| Filter::start(config, filter, program, &shared, workers));
-            chain.push(started.map_err(|error| format!("filter `{}`: {error}", filter.name))?);
+            chain.push(started.map_err(|error| format!("filter `{}`: {error}", filter.spec.name))?);
         }
         let chain: Arc<[Arc<Filter>]> = chain.into();
         lock(&self.chains).push(Arc::downgrade(&chain));
@@ -147,22 +147,22 @@ impl Filters {
 
 impl Filter {
     fn start(
-        app: &AppConfig,
-        config: &FilterConfig,
+        app: &AppSettings,
+        config: &FilterSettings,
         program: Program<FilterContext>,
         shared: &Arc<Shared>,
         workers: usize,
     ) -> Result<Arc<Filter>, String> {
         let program = program.with_options(config.module.options().clone());
         let setup = Arc::new(Setup {
-            filter: Arc::clone(&config.name),
+            filter: config.spec.name.as_str().into(),
             app: Arc::clone(&app.app),
             settings: config.settings.to_vec(),
             pools: app.pools.keys().cloned().collect(),
             shared: Arc::clone(shared),
-            timeout: config.timeout,
+            timeout: config.spec.timeout,
             start_timeout: START_TIMEOUT,
-            memory_bytes: usize::try_from(config.max_memory_bytes).unwrap_or(usize::MAX),
+            memory_bytes: crate::model::size(config.spec.max_memory),
         });
         let start = || Instance::start(&program, &setup).map_err(|crash| crash.to_string());
         // One extra instance, so that the first one to crash can be replaced immediately. As in Envoy, it starts alone
@@ -192,8 +192,8 @@ impl Filter {
     /// Describes the filter as an unresolved target until its first calls have ended, so that it gets no traffic before.
     pub(crate) fn pending_target(&self) -> Option<TargetStatus> {
         (*self.loading.borrow() > 0).then(|| TargetStatus {
-            pool: format!("filter:{}", self.config.name),
-            target: format!("the first calls of filter `{}`", self.config.name).into(),
+            pool: format!("filter:{}", self.config.spec.name),
+            target: format!("the first calls of filter `{}`", self.config.spec.name).into(),
             resolution: Resolution::Pending,
             endpoints: Vec::new(),
         })
@@ -259,7 +259,7 @@ impl SpareStart {
     fn run(mut self) {
         let Filter { program, setup, config, .. } = &*self.filter;
         let instance = Instance::start(program, setup).inspect_err(|error| {
-            tracing::warn!(app = %setup.app, filter = %config.name, %error, "failed to start a filter");
+            tracing::warn!(app = %setup.app, filter = %config.spec.name, %error, "failed to start a filter");
         });
         self.instance = instance.ok();
     }

@@ -8,7 +8,8 @@ use std::sync::{
 use tokio::time::Instant;
 
 use crate::{
-    config::{PortConfig, ProxyProtocol},
+    config::ProxyProtocol,
+    model::PortSettings,
     net::ip_rules::Networks,
     tls::{Tls, tickets::TicketScope},
 };
@@ -35,7 +36,7 @@ impl ListenerFilters {
     /// neither. `previous` holds the same port's filters in another config generation of the app; their TLS state is
     /// reused if the settings are equal.
     pub(crate) fn compile(
-        port: &PortConfig,
+        port: &PortSettings,
         routes_by_sni: bool,
         tickets: &TicketScope,
         previous: Option<&Arc<ListenerFilters>>,
@@ -46,10 +47,11 @@ impl ListenerFilters {
             (Some(config), Some(existing)) if existing.config == *config => Some(Arc::clone(existing)),
             (Some(config), existing) => {
                 let tls = Tls::load(config, tickets, existing.map(|existing| &**existing));
-                Some(Arc::new(tls.map_err(|error| format!("port {}: {error}", port.port))?))
+                Some(Arc::new(tls.map_err(|error| format!("port {}: {error}", port.listen.port))?))
             }
         };
-        let (proxy_protocol, trusted_proxies) = (port.proxy_protocol, Networks::new(&port.trusted_proxies));
+        let (proxy_protocol, trusted_proxies) =
+            (port.listen.proxy_protocol, Networks::new(&port.listen.trusted_proxies));
         let has_work = tls.is_some() || !trusted_proxies.is_empty() || routes_by_sni;
         Ok(has_work.then(|| {
             Arc::new(ListenerFilters {

@@ -12,12 +12,15 @@ use std::{
 use arc_swap::ArcSwap;
 use flotilla_http::head::Head;
 
+use flotilla_spec::ClientAuth;
+
 use super::listener_filters::ListenerFilters;
 use crate::{
     app_group::Membership,
-    config::{AppSettings, ClientAuth, PortConfig, Protocol, ProxyProtocol},
+    config::{Protocol, ProxyProtocol},
     generation::{filters::Filter, stats::SharedStats},
     limit::admission::ConnectionLimit,
+    model::{AppSettings, PortSettings},
     net::port_key::PortKey,
     rules::{
         access::AccessRules,
@@ -71,7 +74,10 @@ impl Generation {
     /// Lets this generation finish those logins of the app's `loaded` generations that it lacks, and no others.
     pub(crate) fn share_logins_of<'a>(&self, loaded: impl Iterator<Item = &'a Arc<Generation>>) {
         let is_own = |path: &str| {
-            self.config.access_configs().filter_map(|it| it.oidc.as_ref()).any(|it| it.client.path == path)
+            self.config
+                .access_configs()
+                .filter_map(|it| it.oidc.as_ref())
+                .any(|it| it.client.spec.path == path)
         };
         let others = loaded.filter(|other| {
             other.policies.logins.iter().flat_map(|it| &it.clients).any(|it| !is_own(&it.settings().path))
@@ -83,8 +89,8 @@ impl Generation {
     }
 
     /// Returns the index of the upstream pool to which a listening port forwards its TCP or UDP sessions.
-    pub(crate) fn session_pool(&self, port: &PortConfig) -> Option<usize> {
-        self.pools.iter().position(|pool| *pool.name == *port.pool.as_deref().unwrap_or(DEFAULT_POOL))
+    pub(crate) fn session_pool(&self, port: &PortSettings) -> Option<usize> {
+        self.pools.iter().position(|pool| *pool.name == *port.listen.pool.as_deref().unwrap_or(DEFAULT_POOL))
     }
 }
 
@@ -236,13 +242,14 @@ impl ActiveConfig {
             .iter()
             .find(|port| PortKey::from_config(port) == key)
             .and_then(required_client_ca);
-        let is_as_open = |port: &PortConfig| {
-            port.redirect_https.is_none() && required_client_ca(port).is_none_or(|ca| Some(ca) == own)
+        let is_as_open = |port: &PortSettings| {
+            port.redirect_https().is_none() && required_client_ca(port).is_none_or(|ca| Some(ca) == own)
         };
         let is_enforceable = self.redirect.is_some()
             || (!successor.verifies_client_certificates || ports.iter().any(is_as_open))
                 && (takes_requests || !successor.policies.has_auth())
-                && (last.config.guards.is_none() || last.config.guards == successor.config.guards);
+                && (last.config.summary.guards.is_none()
+                    || last.config.summary.guards == successor.config.summary.guards);
         ActiveConfig {
             generation: Arc::clone(if takes_requests { successor } else { last }),
             access_rules: match is_enforceable {
@@ -307,7 +314,7 @@ impl ActiveConfig {
 
     /// Whether the address rules of either generation would be applied to a load balancer at `peer`, in place of its client.
     pub(crate) fn lacks_client_address(&self, peer: IpAddr) -> bool {
-        self.lacks_proxy_header && self.generation.config.has_address_rules && self.trusts(peer)
+        self.lacks_proxy_header && self.generation.config.summary.has_address_rules && self.trusts(peer)
             || self.split.as_ref().is_some_and(|split| split.older.lacks_client_address(peer))
     }
 
@@ -331,8 +338,8 @@ impl ActiveConfig {
 }
 
 /// Returns the CA file and the CRL file against which every client of a port must authenticate, if any.
-fn required_client_ca(port: &PortConfig) -> Option<(&Path, Option<&Path>)> {
-    let tls = port.tls.as_ref().filter(|tls| tls.client_auth == ClientAuth::Required)?;
+fn required_client_ca(port: &PortSettings) -> Option<(&Path, Option<&Path>)> {
+    let tls = port.tls.as_ref().filter(|tls| tls.spec.client_auth == ClientAuth::Require)?;
     Some((tls.client_ca.as_deref()?, tls.client_crl.as_deref()))
 }
 
@@ -341,20 +348,15 @@ impl ActiveConfig {
     /// list of ports.
     pub(crate) fn new(generation: &Arc<Generation>, index: usize) -> ActiveConfig {
         let port = &generation.config.ports[index];
-        let same_number = || {
-            generation
-                .config
-                .ports
-                .iter()
-                .filter(|other| (other.address, other.port) == (port.address, port.port))
-        };
+        let session_pool = generation.session_pool(port);
+        let same_number = || generation.config.ports.iter().filter(|other| other.address() == port.address());
         ActiveConfig {
             generation: Arc::clone(generation),
             protocol: port.protocol,
-            max_connections: port.max_connections,
+            max_connections: port.listen.max_connections as usize,
             listener_filters: generation.listener_filters[index].clone(),
             access_rules: generation.access_rules.clone(),
-            redirect: port.redirect_https.map(|port| Arc::new(Redirect::to_https(port))),
+            redirect: port.redirect_https().map(|port| Arc::new(Redirect::to_https(port))),
             closing: false,
             removed: None,
             split: None,
@@ -362,16 +364,12 @@ impl ActiveConfig {
                 && port.protocol.is_http()
                 && same_number().any(|other| other.protocol == Protocol::Http3),
             lacks_proxy_header: port.protocol == Protocol::Http3
-                && same_number().any(|other| other.proxy_protocol != ProxyProtocol::Off),
+                && same_number().any(|other| other.listen.proxy_protocol != ProxyProtocol::Off),
             is_probe_listener: false,
-            udp_responses: port.answers,
-            balances_datagrams: port.answers > 0
-                || generation
-                    .config
-                    .additions
-                    .per_datagram_pools
-                    .contains(port.pool.as_deref().unwrap_or(DEFAULT_POOL)),
-            session_pool: generation.session_pool(port),
+            udp_responses: port.listen.answers,
+            balances_datagrams: port.listen.answers > 0
+                || session_pool.is_some_and(|pool| generation.pools[pool].config.balance.per_datagram),
+            session_pool,
         }
     }
 }

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use flotilla_http::head::Head;
+use flotilla_spec::ExtAuthz;
 use tokio::time::Instant;
 
 use super::{
@@ -20,7 +21,6 @@ use crate::{
         jwt::{self, JwtError},
         may_be_copied, unix_time,
     },
-    config::GrpcAuthConfig,
     metrics::AuthMetrics,
     rules::{
         challenge::{forbidden, unauthorized},
@@ -82,7 +82,7 @@ impl Auth {
             }
         }
         if let Some(jwt_auth) = &self.jwt {
-            let claims = jwt_auth.authenticate(connection, &mut bufs.request, options, metrics).await?;
+            let claims = jwt_auth.authenticate(connection, &mut bufs.request, metrics).await?;
             bufs.add_claims(claims, options);
         }
         if let (Some(forward), Some(pool)) = (&self.forward, options.pools.forward) {
@@ -93,7 +93,9 @@ impl Auth {
             connection.deadline.set_hard_deadline(previous);
             result.map_err(|error| fail_closed(error, &metrics.forward_denied, &metrics.forward_failed))?;
         }
-        if let (Some(GrpcAuthConfig { timeout, .. }), Some(pool)) = (&self.config.grpc, options.pools.grpc) {
+        if let (Some(ExtAuthz { timeout, .. }), Some(pool)) =
+            (&self.config.spec.ext_authz, options.pools.grpc)
+        {
             let previous = tighten_deadline(connection, *timeout);
             let result = ext_authz::authorize(connection, worker_config, bufs, pool, route).await;
             connection.deadline.set_hard_deadline(previous);
@@ -140,7 +142,6 @@ impl JwtAuth {
         &self,
         connection: &mut Connection<C>,
         request: &mut Head,
-        options: &AuthOptions,
         metrics: &AuthMetrics,
     ) -> Result<Claims, ProxyError> {
         let mut tokens = Vec::from_iter(bearer_token(request, &self.config.header)?);
@@ -157,7 +158,7 @@ impl JwtAuth {
         }
         let mut first = None;
         for token in tokens {
-            self.verify(connection, &token, options, metrics).await?;
+            self.verify(connection, &token, metrics).await?;
             let claims = Claims::of_verified(token);
             if !claims.satisfy(&self.config.require) {
                 metrics.jwt_denied.inc();
@@ -173,7 +174,6 @@ impl JwtAuth {
         &self,
         connection: &mut Connection<C>,
         token: &str,
-        options: &AuthOptions,
         metrics: &AuthMetrics,
     ) -> Result<(), ProxyError> {
         let mut waited_since = None;
@@ -182,9 +182,7 @@ impl JwtAuth {
             let is_current =
                 || self.keys.is_current(waited_since.unwrap_or_else(Instant::now), self.config.refresh_floor);
             let set = self.keys.key_set();
-            let checked = set
-                .as_ref()
-                .map(|set| jwt::verify_token(token, set, &self.config, &options.jwt_algorithms, unix_time()));
+            let checked = set.as_ref().map(|set| jwt::verify_token(token, set, &self.config, unix_time()));
             match checked {
                 Some(Ok(())) => return Ok(()),
                 Some(Err(JwtError::UnknownKey)) | None if waited_since.is_none() => {}

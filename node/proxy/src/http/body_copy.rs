@@ -6,6 +6,7 @@ use std::{
 };
 
 use flotilla_http::h1::BodyError;
+use flotilla_spec::Timeouts;
 use tokio::io::AsyncWrite as _;
 
 use super::{
@@ -18,7 +19,6 @@ use super::{
     upstream::{ReplayBody, UploadState, UpstreamResponse},
 };
 use crate::{
-    config::Timeouts,
     metrics::{AppMetrics, LocalCounter},
     net::close::CloseReason,
     runtime::{clock::Expiry, read_buf::ReadBuffer},

@@ -10,13 +10,10 @@ use flotilla_http::{
     h1::{BodyError, Framing},
     head::{Head, HeaderField, KnownHeader, tokens},
 };
+use flotilla_spec::Compression;
 
 use super::body::BodySource;
-use crate::{
-    cache::vary::add_vary,
-    config::{CompressionConfig, ContentCoding},
-    runtime::heavy,
-};
+use crate::{cache::vary::add_vary, config::ContentCoding, runtime::heavy};
 
 mod encoder;
 
@@ -86,14 +83,14 @@ fn parse_qvalue(parameter: &[u8]) -> Option<u16> {
 /// Decides whether to compress a response, given the framing of its body (`body`) and the content coding that the
 /// client prefers (`accepted`).
 pub(crate) fn choose(
-    config: &CompressionConfig,
+    config: &Compression,
     response: &Head,
     body: Framing,
     accepted: Option<ContentCoding>,
 ) -> CodingChoice {
     let is_not_modified = response.status() == 304;
     let is_large_enough = match body {
-        Framing::Length(bytes) => bytes > 0 && bytes >= config.bytes_min,
+        Framing::Length(bytes) => bytes > 0 && bytes >= config.min_size,
         Framing::Chunked | Framing::UntilClose => true,
     };
     // Partial content is not compressed, and without a body there is nothing to compress.
@@ -131,7 +128,7 @@ fn has_content_type(response: &Head) -> bool {
 }
 
 /// Whether the response's media type, without parameters, matches a configured one, such as `text/html` or `text/*`.
-fn has_compressible_type(config: &CompressionConfig, response: &Head) -> bool {
+fn has_compressible_type(config: &Compression, response: &Head) -> bool {
     let Some(media_type) = header_values(response, b"content-type").next() else { return false };
     let media_type = media_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
     config.types.iter().any(|pattern| match pattern.strip_suffix('*') {
@@ -194,7 +191,7 @@ pub(crate) struct Compressor {
 }
 
 impl Compressor {
-    pub(crate) fn new(coding: ContentCoding, config: &CompressionConfig) -> Compressor {
+    pub(crate) fn new(coding: ContentCoding, config: &Compression) -> Compressor {
         Compressor {
             encoder: Encoder::new(coding, config.level),
             sent: 0,

@@ -278,7 +278,7 @@ impl FilterChain {
     /// Whether the body continues after the failure of a filter that may change it. A new length is then no promise.
     fn may_skip_body(&self, direction: Direction) -> bool {
         self.entries.iter().any(|entry| {
-            entry.local.filter.config.failure == FilterFailure::Open
+            entry.local.filter.config.spec.fail == FilterFailure::Open
                 && entry.instance.borrow().reads_body(direction)
         })
     }
@@ -453,7 +453,7 @@ impl FilterChain {
 
     /// Lets the request continue after the failure of a filter, unless that fails closed.
     fn fail_open(&self, local: &LocalFilter) -> Result<(), ProxyError> {
-        if local.filter.config.failure == FilterFailure::Closed {
+        if local.filter.config.spec.fail == FilterFailure::Closed {
             return Err(ProxyError::FilterFailed);
         }
         self.hides_failure.set(true);

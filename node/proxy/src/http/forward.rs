@@ -429,7 +429,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         };
         // All decisions on the path are made. The cache key and the signature must cover what the target receives.
         let pool = &exchange.worker_config.local.pools[routed.pool].config;
-        if pool.host.is_some() && exchange.route_filters().is_some_and(|filters| filters.mirror.is_some()) {
+        if pool.host().is_some() && exchange.route_filters().is_some_and(|filters| filters.mirror.is_some()) {
             bufs.policy_state.get_or_insert_default().mirror_host = Some(host_of(&bufs.request).to_owned());
         }
         phases::address_to_pool(pool, exchange.original_path.take().as_deref(), &mut bufs.request);

@@ -72,7 +72,7 @@ pub(super) async fn send_hedged<F: RequestSource>(
                 }
             }
             if hedges < config.max && delay.as_mut().poll(cx).is_ready() {
-                let percent = upstream_request.policy.retry.budget_percent;
+                let percent = upstream_request.policy.retry.budget;
                 if local.retries.try_withdraw(worker.clock.now(), percent) {
                     local.metrics.hedged.inc();
                     hedges += 1;

@@ -74,8 +74,7 @@ impl MirrorRequest {
         };
         let mut writer = MessageWriter::default();
         let mut head = request.clone();
-        if let Some(host) = worker_config.local.generation.pools[mirror.pool].config.host.as_deref().or(host)
-        {
+        if let Some(host) = worker_config.local.generation.pools[mirror.pool].config.host().or(host) {
             crate::rules::headers::set_host(&mut head, host);
         }
         let has_length = matches!(body, Framing::Length(_));

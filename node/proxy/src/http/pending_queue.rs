@@ -5,12 +5,14 @@
 
 use std::task::{Context, Poll};
 
+use flotilla_spec::Limits;
+
 use super::{
     deadline::{Deadline, TimeoutKind},
     upstream::RequestSource,
 };
 use crate::{
-    config::{LimitScope, Limits},
+    config::LimitScope,
     limit::semaphore::wait_ahead,
     rules::{error::ProxyError, policy::Policy},
     runtime::clock::Expiry,
@@ -88,9 +90,10 @@ pub(super) async fn wait_for_endpoint<F: RequestSource>(
 }
 
 fn try_acquire_app_permit(state: &ConcurrencyLimits, limits: &Limits) -> Option<Permit> {
+    let max = limits.max_in_flight as usize;
     match limits.scope {
-        LimitScope::Node => state.requests.try_acquire(limits.max_in_flight),
-        LimitScope::Fleet => state.requests.try_acquire_leased(limits.max_in_flight, limits.max_in_flight),
+        LimitScope::Node => state.requests.try_acquire(max),
+        LimitScope::Fleet => state.requests.try_acquire_leased(max, max),
     }
 }
 

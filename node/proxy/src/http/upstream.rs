@@ -18,6 +18,7 @@ use flotilla_http::{
     h1::BodyError,
     head::{Head, KnownHeader},
 };
+use flotilla_spec::Retry;
 
 use super::{
     body::{BodySource, MessageWriter},
@@ -28,7 +29,7 @@ use super::{
 };
 use crate::{
     access_log::AttemptLog,
-    config::{RetryConfig, UpstreamProtocol},
+    config::UpstreamProtocol,
     metrics::{AppMetrics, Outcome},
     net::stream::Stream,
     rules::{error::ProxyError, headers, policy::Policy},
@@ -684,7 +685,7 @@ fn holder(owner: Option<ConnectionOwner<'_>>) -> Holder {
 
 /// The app's retry settings and its retry budget.
 struct RetryPolicy<'a> {
-    config: &'a RetryConfig,
+    config: &'a Retry,
     budget: &'a RetryBudget,
     metrics: &'a AppMetrics,
 }
@@ -726,7 +727,7 @@ impl<'a> RetryPolicy<'a> {
         if !retry::may_retry(self.config, reason, request) {
             return false;
         }
-        let is_within_budget = self.budget.try_withdraw(worker.clock.now(), self.config.budget_percent);
+        let is_within_budget = self.budget.try_withdraw(worker.clock.now(), self.config.budget);
         if !is_within_budget {
             self.metrics.retries_over_budget.inc();
         }

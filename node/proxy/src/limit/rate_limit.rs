@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Rate;
 use tokio::time::Instant;
 
 use super::{
@@ -22,7 +23,7 @@ use super::{
     },
     top_keys::Rejections,
 };
-use crate::config::{LimitScope, RateConfig, RateKey};
+use crate::config::{LimitScope, RateKey};
 
 /// Number of separately locked shards in the rate limiter's table.
 pub(super) const SHARDS: usize = 16;
@@ -30,7 +31,7 @@ pub(super) const SHARDS: usize = 16;
 /// One rate limit of an app or a route, shared by all config generations that have the same settings for it.
 pub(crate) struct RateLimiter {
     pub(crate) id: RateLimitId,
-    pub(crate) config: RateConfig,
+    pub(crate) config: Rate,
     pub(crate) rejections: Rejections,
     store: Store,
 }
@@ -109,12 +110,7 @@ pub(crate) struct Decision {
 impl RateLimitId {
     /// Returns the id of a rate limit. `route` is the name of its route, or empty for an app-level limit. `earlier`
     /// holds the app's rate limiters that precede this one; it is used to number the limits when a route has several.
-    pub(crate) fn new(
-        app: &Arc<str>,
-        route: &str,
-        config: &RateConfig,
-        earlier: &[Arc<RateLimiter>],
-    ) -> Self {
+    pub(crate) fn new(app: &Arc<str>, route: &str, config: &Rate, earlier: &[Arc<RateLimiter>]) -> Self {
         let siblings = || earlier.iter().rev().take_while(|limiter| limiter.id.route == route);
         let equal =
             siblings().filter(|other| (&other.config.key, other.config.per) == (&config.key, config.per));
@@ -141,11 +137,11 @@ impl RateLimitId {
 }
 
 impl RateLimiter {
-    pub(crate) fn new(id: RateLimitId, config: &RateConfig, shared: &Arc<SharedLimits>) -> RateLimiter {
+    pub(crate) fn new(id: RateLimitId, config: &Rate, shared: &Arc<SharedLimits>) -> RateLimiter {
         let quota = Quota::new(config.per_second, config.per, config.burst);
         let shard = |_| {
             Mutex::new(Shard {
-                table: Table::new(config.max_keys.div_ceil(SHARDS)),
+                table: Table::new((config.max_keys as usize).div_ceil(SHARDS)),
                 jitter: Jitter::default(),
                 checked: 0,
             })
@@ -268,7 +264,7 @@ mod tests {
 
     #[test]
     fn keys_are_limited_separately_and_an_ipv6_prefix_is_one_key() {
-        let config = RateConfig { per_second: 1, burst: 1, ..RateConfig::default() };
+        let config = Rate { per_second: 1, burst: 1, ..Rate::default() };
         let limiter =
             RateLimiter::new(RateLimitId::new(&"web".into(), "", &config, &[]), &config, &Arc::default());
         let allows = |key, now| matches!(limiter.check(key, Duration::ZERO, now), Check::Decided(decision) if decision.is_allowed());

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::config::{PortConfig, TransportProtocol};
+use crate::{config::TransportProtocol, model::PortSettings};
 
 /// Identifies a listening port on the local host. Keys that differ only by IP address sort next to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -13,7 +13,11 @@ pub(crate) struct PortKey {
 }
 
 impl PortKey {
-    pub(crate) fn from_config(config: &PortConfig) -> PortKey {
-        PortKey { address: config.address, port: config.port, transport: config.protocol.transport() }
+    pub(crate) fn from_config(config: &PortSettings) -> PortKey {
+        PortKey {
+            address: config.listen.address,
+            port: config.listen.port,
+            transport: config.protocol.transport(),
+        }
     }
 }

@@ -21,10 +21,11 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::SocketOptions;
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
 use crate::{
-    config::{SocketOptions, TcpKeepalive, TransportProtocol},
+    config::{TcpKeepalive, TransportProtocol},
     net::port_key::PortKey,
 };
 
@@ -142,15 +143,16 @@ impl PortSockets {
         let transport = self.transport();
         let SocketOptions { backlog: _, nodelay, keepalive, user_timeout, receive_buffer, send_buffer } =
             options;
+        let [receive_buffer, send_buffer] = [*receive_buffer, *send_buffer].map(crate::model::size);
         for socket in &self.sockets {
             if transport == TransportProtocol::Udp {
                 // One socket receives the datagrams of all clients, and the kernel does not autotune UDP buffers.
                 let size = |bytes: usize| if bytes == 0 { UDP_BUFFER_BYTES } else { bytes };
-                socket.set_recv_buffer_size(size(*receive_buffer))?;
-                socket.set_send_buffer_size(size(*send_buffer))?;
+                socket.set_recv_buffer_size(size(receive_buffer))?;
+                socket.set_send_buffer_size(size(send_buffer))?;
                 continue;
             }
-            set_buffers(socket, *receive_buffer, *send_buffer)?;
+            set_buffers(socket, receive_buffer, send_buffer)?;
             socket.set_tcp_nodelay(*nodelay)?;
             match keepalive.as_ref().and_then(socket_keepalive) {
                 Some(keepalive) => socket.set_tcp_keepalive(&keepalive)?,

@@ -6,12 +6,12 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_spec::CheckKind;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::Proxy;
 use crate::{
     bans::Bans,
-    config::CheckKind,
     control::{Compiled, PrepareError},
     event_loop::WorkerCommand,
     suspension::{Activity, Suspension},

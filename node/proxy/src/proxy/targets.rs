@@ -5,12 +5,12 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_spec::CheckKind;
 use futures_util::future::join_all;
 
 use super::Proxy;
 use crate::{
     Phase,
-    config::CheckKind,
     upstream::{Endpoint, Upstream, is_named},
 };
 

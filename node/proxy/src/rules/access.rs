@@ -5,8 +5,9 @@ use std::{net::IpAddr, sync::Arc};
 use ipnet::{Ipv4Net, Ipv6Net};
 
 use crate::{
-    config::{AppSettings, LimitScope},
+    config::LimitScope,
     limit::{admission::SourceCounts, shared::SharedLimits},
+    model::AppSettings,
     net::ip_rules::IpAccessList,
     rules::policy::has_connection_wide_access,
 };
@@ -31,9 +32,9 @@ impl AccessRules {
         sources: &mut Option<Arc<SourceCounts>>,
         shared_limits: &Arc<SharedLimits>,
     ) -> Option<Arc<AccessRules>> {
-        let access = IpAccessList::new(&app.access.allow, &app.access.deny)
+        let access = IpAccessList::new(&app.access.spec.allow, &app.access.spec.deny)
             .filter(|_| has_connection_wide_access(app));
-        let max = app.limits.max_connections_per_source;
+        let max = app.limits.max_connections_per_ip as usize;
         let sources = (max > 0).then(|| (Arc::clone(sources.get_or_insert_default()), max));
         let is_shared = max > 0 && app.limits.scope == LimitScope::Fleet && shared_limits.is_enabled();
         let shared_limits = is_shared.then(|| Arc::clone(shared_limits));

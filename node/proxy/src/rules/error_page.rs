@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use flotilla_http::head::Head;
+use flotilla_spec::ErrorPage;
 
 use super::{
     challenge::challenge_of,
@@ -10,7 +11,6 @@ use super::{
     headers::{is_forwardable_header, is_grpc},
     rewrite,
 };
-use crate::config::ErrorPageConfig;
 
 /// Headers that describe the response body, in addition to all that start with `content-`.
 const BODY_HEADERS: [&[u8]; 7] = [
@@ -24,8 +24,8 @@ const BODY_HEADERS: [&[u8]; 7] = [
 ];
 
 /// Checks that the content type of a custom error page is a valid header value.
-pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
-    rewrite::validate_header("Content-Type", &page.content_type)
+pub(crate) fn validate(page: &ErrorPage) -> Result<(), String> {
+    rewrite::validate_header("Content-Type", &page.media_type)
         .map(drop)
         .map_err(|error| format!("error page: {error}"))
 }
@@ -33,7 +33,7 @@ pub(crate) fn validate(page: &ErrorPageConfig) -> Result<(), String> {
 /// Returns the custom error page for a response that the proxy generates. A route's direct response or an auth
 /// service's response keeps its own body, if it has one.
 pub(crate) fn for_proxy_error(
-    pages: &[ErrorPageConfig],
+    pages: &[ErrorPage],
     error: &ProxyError,
     request: &Head,
 ) -> Option<LocalResponse> {
@@ -61,19 +61,19 @@ pub(crate) fn for_proxy_error(
 
 /// Returns the custom error page that replaces an upstream response, if one is configured for its status.
 pub(crate) fn for_upstream_response<'a>(
-    pages: &'a [ErrorPageConfig],
+    pages: &'a [ErrorPage],
     request: &Head,
     response: &Head,
-) -> Option<&'a ErrorPageConfig> {
+) -> Option<&'a ErrorPage> {
     let status = response.status();
-    let page = pages.iter().find(|page| page.of_endpoints && matches_status(page, status))?;
+    let page = pages.iter().find(|page| page.targets && matches_status(page, status))?;
     // Browsers do not display a challenge, and discarding its body could close the connection that carries the login.
     (!is_grpc(request) && !is_grpc(response) && !super::connection_auth::is_challenge(response))
         .then_some(page)
 }
 
 /// Returns `page` with the status and the headers of an upstream response, except those that describe its body.
-pub(crate) fn replace(page: &ErrorPageConfig, response: &Head) -> LocalResponse {
+pub(crate) fn replace(page: &ErrorPage, response: &Head) -> LocalResponse {
     let kept = response
         .iter()
         .filter(|header| is_forwardable_header(response, header.name) && !is_body_header(header.name));
@@ -87,12 +87,12 @@ fn is_body_header(name: &[u8]) -> bool {
         || BODY_HEADERS.iter().any(|body_header| name.eq_ignore_ascii_case(body_header))
 }
 
-fn matches_status(page: &ErrorPageConfig, status: u16) -> bool {
-    status >= 400 && page.statuses.iter().any(|(from, to)| (*from..=*to).contains(&status))
+fn matches_status(page: &ErrorPage, status: u16) -> bool {
+    status >= 400 && page.status.iter().any(|(from, to)| (*from..=*to).contains(&status))
 }
 
-fn build_response(page: &ErrorPageConfig, status: u16, mut header_lines: Vec<u8>) -> LocalResponse {
-    for part in ["Content-Type: ", &page.content_type, "\r\n"] {
+fn build_response(page: &ErrorPage, status: u16, mut header_lines: Vec<u8>) -> LocalResponse {
+    for part in ["Content-Type: ", &page.media_type, "\r\n"] {
         header_lines.extend_from_slice(part.as_bytes());
     }
     LocalResponse { status, header_lines, body: Bytes::copy_from_slice(page.body.as_bytes()) }
@@ -113,9 +113,10 @@ mod tests {
         head
     }
 
-    fn page(from: u16, to: u16, of_endpoints: bool, body: &str) -> ErrorPageConfig {
+    fn page(from: u16, to: u16, of_endpoints: bool, body: &str) -> ErrorPage {
         let content_type = "text/html".to_owned();
-        ErrorPageConfig { statuses: vec![(from, to)], content_type, body: body.into(), of_endpoints }
+        let (status, body) = (vec![(from, to)], body.into());
+        ErrorPage { status, media_type: content_type, body, targets: of_endpoints, file: None }
     }
 
     #[test]

@@ -15,10 +15,10 @@ use flotilla_http::{
     },
 };
 use flotilla_oidc::is_own_cookie;
+use flotilla_spec::Limits;
 use http::Method;
 
 use super::connection_auth;
-use crate::config::Limits;
 
 mod client_info;
 pub(super) mod forwarded;
@@ -504,7 +504,7 @@ pub(crate) fn grpc_status(response: &Head, trailers: &[u8]) -> Option<u32> {
 
 /// Returns the maximum size of a request head (request line and headers) for an app, in bytes.
 pub(crate) fn max_head_bytes(limits: &Limits) -> usize {
-    if limits.max_header_bytes == 0 { HEADER_BYTES_MAX } else { limits.max_header_bytes }
+    if limits.max_header_size == 0 { HEADER_BYTES_MAX } else { crate::model::size(limits.max_header_size) }
 }
 
 /// Returns the request's host without its port.
@@ -532,7 +532,9 @@ pub(crate) fn check_size(request: &Head, limits: &Limits) -> Result<(), Malforme
     if request.len() > max_head_bytes(limits) {
         return Err(MalformedHead::HeadTooLarge);
     }
-    request.check_size(limits.max_request_line_bytes, limits.max_header_fields)
+    #[expect(clippy::cast_possible_truncation, reason = "the ranges of both settings fit")]
+    let (line_bytes_max, headers_max) = (limits.max_request_line as u16, limits.max_header_fields as u8);
+    request.check_size(line_bytes_max, headers_max)
 }
 
 #[cfg(test)]

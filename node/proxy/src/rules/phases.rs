@@ -26,8 +26,9 @@ use super::{
     virtual_hosts::HostClaims,
 };
 use crate::{
-    config::{AppSettings, HashOn, PoolConfig},
+    config::HashOn,
     metrics::LocalCounter,
+    model::{AppSettings, PoolSettings},
     tls::identity::Identity,
     upstream::hash_key,
 };
@@ -153,7 +154,7 @@ pub(crate) fn replace_untrusted_headers(
     request: &mut Head,
 ) {
     request.remove_reserved_aliases();
-    rules.config.identity_headers.iter().for_each(|name| request.remove(name.as_bytes()));
+    rules.config.summary.identity_headers.iter().for_each(|name| request.remove(name.as_bytes()));
     if rules.policies.gets_foreign_logins && !rules.has_other_login {
         headers::remove_login_cookies(request);
     }
@@ -264,7 +265,7 @@ pub(crate) fn is_logged(
 /// balancers pass a client's value on, and the target must serve the host that the service has authorized.
 #[inline(always)]
 pub(crate) fn restrict_to_routed_host(config: &AppSettings, client_info: &ClientInfo, request: &mut Head) {
-    if client_info.is_peer_trusted() && config.has_auth_service {
+    if client_info.is_peer_trusted() && config.summary.has_auth_service {
         request.remove_named(b"x-forwarded-host");
         request.remove_named(b"forwarded");
         request.add_copy("X-Forwarded-Host", KnownHeader::Host);
@@ -314,11 +315,11 @@ pub(crate) fn rewrite(
 /// is given, and applies the pool's `Host` override. Call it only after all decisions that depend on the path or the
 /// host, such as routing.
 #[inline(always)]
-pub(crate) fn address_to_pool(pool: &PoolConfig, original_path: Option<&OriginalPath>, request: &mut Head) {
+pub(crate) fn address_to_pool(pool: &PoolSettings, original_path: Option<&OriginalPath>, request: &mut Head) {
     if let Some(original) = original_path {
         original.restore(request);
     }
-    if let Some(host) = pool.host.as_ref().filter(|_| request.method() != b"CONNECT") {
+    if let Some(host) = pool.host().filter(|_| request.method() != b"CONNECT") {
         headers::set_host(request, host);
     }
 }

@@ -5,18 +5,18 @@
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_spec::{Compression, Rate, Retry, Timeouts};
+
 use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
 use crate::{
     auth::{Auth, AuthContext, AuthPools, Logins},
     cache::{AppCache, CachePolicy, vary::CredentialHeaders},
-    config::{
-        AccessAdditions, AccessConfig, AppSettings, CompressionConfig, FilterConfig, Override, RateConfig,
-        RetryConfig, RoutePolicy, Timeouts,
-    },
+    config::Override,
     limit::{
         rate_limit::{RateLimitId, RateLimiter},
         shared::SharedLimits,
     },
+    model::{AccessSettings, AppSettings, FilterSettings, RouteSettings},
     net::ip_rules::IpAccessList,
     upstream::TargetStatus,
 };
@@ -45,12 +45,12 @@ pub(crate) struct Policy {
     /// filter or a middleware layer.
     pub(crate) path_consumers: PathConsumers,
     pub(crate) timeouts: Timeouts,
-    pub(crate) retry: RetryConfig,
+    pub(crate) retry: Retry,
     pub(crate) cors: Option<Arc<Cors>>,
     pub(crate) cache: Option<Arc<CachePolicy>>,
     /// Whether the responses are declared to be the same for every user.
     pub(crate) shares_cache: bool,
-    pub(crate) compression: Option<CompressionConfig>,
+    pub(crate) compression: Option<Compression>,
     pub(crate) is_logged: bool,
 }
 
@@ -59,11 +59,9 @@ type AuthCheck = (Arc<Auth>, Arc<AuthOptions>);
 /// The settings of an [`Auth`] that its state does not depend on, and that may differ between the routes that share it.
 pub(crate) struct AuthOptions {
     pub(crate) pools: AuthPools,
-    /// Accepted beside those of the `JwtConfig`.
-    pub(crate) jwt_algorithms: Vec<flotilla_spec::OtherJwtAlgorithm>,
     /// For the request to a forward auth service.
     pub(crate) forward_headers: HeaderEdits,
-    /// See [`AccessAdditions::app_headers`].
+    /// See [`AccessSettings::app_headers`].
     pub(crate) app_headers: Arc<[String]>,
 }
 
@@ -98,21 +96,21 @@ pub(crate) struct PolicyState {
 
 /// Whether the app or any of its routes has an HTTP cache.
 pub(crate) fn has_cache(config: &AppSettings) -> bool {
-    config.cache.is_some() || config.policies().any(|policy| matches!(policy.cache, Override::Set(_)))
+    config.cache.is_some() || config.policies().any(|policy| matches!(policy.spec.cache, Override::Set(_)))
 }
 
 /// Whether the app's IP allow and deny rules can be enforced once per connection, rather than for each request. This is
 /// not possible if a route is exempt from the rules. Nor is it possible if the app serves only a path prefix of a host,
 /// because one connection may then carry requests for several apps.
 pub(crate) fn has_connection_wide_access(config: &AppSettings) -> bool {
-    !config.policies().any(|policy| policy.skips_app_access) && !has_path_prefix(config)
+    !config.policies().any(RouteSettings::skips_app_access) && !has_path_prefix(config)
 }
 
 fn has_path_prefix(config: &AppSettings) -> bool {
     config
         .ports
         .iter()
-        .flat_map(|port| &port.hosts)
+        .flat_map(|port| &port.listen.hosts)
         .any(|claim| !flotilla_spec::split_claim(claim).1.is_empty())
 }
 
@@ -143,10 +141,10 @@ impl Policies {
                 .into_iter()
                 .collect(),
             rate_limits: config.limits.rates().map(|rate| builder.rate_limiter("", rate)).collect(),
-            auth: builder.auth(&config.access, &config.additions.access)?.into_iter().collect(),
+            auth: builder.auth(&config.access)?.into_iter().collect(),
             needs_access_phase: false,
-            max_body_bytes: config.limits.max_body_bytes,
-            buffers_requests: config.limits.buffers_requests,
+            max_body_bytes: config.limits.max_body_size,
+            buffers_requests: config.limits.buffer_requests,
             filters: filter_indexes(config, None),
             path_consumers: path_consumers(config, None),
             timeouts: config.timeouts.clone(),
@@ -157,12 +155,14 @@ impl Policies {
             compression: config.compression.clone(),
             is_logged: true,
         };
-        let mut compile_route = |(name, own): &(String, Option<Box<RoutePolicy>>)| {
-            let policy = own.as_deref().map(|own| builder.route(name, own, &app).map(Box::new));
-            policy.transpose().map_err(|error| format!("route `{name}`: {error}"))
+        let mut compile_route = |own: &Option<Box<RouteSettings>>| {
+            let Some(own) = own else { return Ok(None) };
+            let policy =
+                builder.route(own, &app).map_err(|error| format!("route `{}`: {error}", own.spec.name))?;
+            Ok::<_, String>(Some(Box::new(policy)))
         };
         let mut routes: Vec<_> =
-            config.route_policies.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
+            config.summary.route_policies.iter().map(&mut compile_route).collect::<Result<_, _>>()?;
         for policy in routes.iter_mut().flatten().map(Box::as_mut).chain([&mut app]) {
             policy.needs_access_phase =
                 logins.is_some() || !policy.auth.is_empty() || !policy.filters.is_empty();
@@ -170,8 +170,8 @@ impl Policies {
         let has_cors = app.cors.is_some() || routes.iter().flatten().any(|policy| policy.cors.is_some());
         let gets_foreign_logins = logins.is_none() && has_path_prefix(config);
         let timeouts = Timeouts { response_header: Duration::ZERO, ..app.timeouts.clone() };
-        let retry = RetryConfig { per_try_timeout: Duration::ZERO, ..app.retry.clone() };
-        let auth_service = (config.has_auth_service || !config.filters.is_empty())
+        let retry = Retry { per_try_timeout: Duration::ZERO, ..app.retry.clone() };
+        let auth_service = (config.summary.has_auth_service || !config.filters.is_empty())
             .then(|| Box::new(Policy { timeouts, retry, ..app.clone() }));
         let Builder { app_cache, state, .. } = builder;
         Ok((Policies { app, auth_service, routes, logins, gets_foreign_logins, has_cors, app_cache }, state))
@@ -237,61 +237,49 @@ struct Builder<'a> {
 }
 
 impl Builder<'_> {
-    fn route(&mut self, name: &str, own: &RoutePolicy, app: &Policy) -> Result<Policy, String> {
-        let RoutePolicy {
-            access,
-            skips_app_access,
-            rates,
-            max_body_bytes,
-            buffers_requests,
-            filters,
-            timeouts,
-            retry,
-            cors,
-            cache,
-            compression,
-            skips_log,
-        } = own;
-        let (mut rules, mut auth) = match skips_app_access {
+    fn route(&mut self, route: &RouteSettings, app: &Policy) -> Result<Policy, String> {
+        let own = &route.spec;
+        let (mut rules, mut auth) = match route.skips_app_access() {
             true => (Vec::new(), Vec::new()),
             false => (app.address_rules.clone(), app.auth.clone()),
         };
-        rules.extend(address_rules(access));
-        let additions = self.config.additions.routes.get(name).cloned().unwrap_or_default();
-        auth.extend(self.auth(access, &additions.access)?);
-        let own_limits = rates.iter().map(|rate| self.rate_limiter(name, rate));
+        if let Some(access) = &route.access {
+            rules.extend(address_rules(access));
+            auth.extend(self.auth(access)?);
+        }
+        let own_limits = own.limits.rate.iter().map(|rate| self.rate_limiter(&own.name, rate));
         Ok(Policy {
             address_rules: rules,
             rate_limits: own_limits.chain(app.rate_limits.iter().cloned()).collect(),
             auth,
             needs_access_phase: false,
-            max_body_bytes: max_body_bytes.unwrap_or(app.max_body_bytes),
-            buffers_requests: buffers_requests.unwrap_or(app.buffers_requests),
-            filters: filter_indexes(self.config, filters.as_deref()),
-            path_consumers: path_consumers(self.config, Some(own)),
-            timeouts: timeouts.as_ref().unwrap_or(&app.timeouts).clone(),
-            retry: retry.as_ref().unwrap_or(&app.retry).clone(),
-            cors: match cors {
+            max_body_bytes: own.limits.max_body_size.unwrap_or(app.max_body_bytes),
+            buffers_requests: own.limits.buffer_requests.unwrap_or(app.buffers_requests),
+            filters: filter_indexes(self.config, own.filter.as_deref()),
+            path_consumers: path_consumers(self.config, Some(route)),
+            timeouts: own.timeouts.resolve(&app.timeouts),
+            retry: own.retry.as_ref().unwrap_or(&app.retry).clone(),
+            cors: match &own.cors {
                 Override::Inherit => app.cors.clone(),
                 Override::Off => None,
                 Override::Set(own) => Some(Arc::new(Cors::compile(own)?)),
             },
-            cache: self.cache(cache.resolve(self.config.cache.as_ref())),
-            shares_cache: additions.shares_cache,
-            compression: compression.resolve(app.compression.as_ref()).cloned(),
-            is_logged: !skips_log,
+            cache: self.cache(own.cache.resolve(self.config.cache.as_ref())),
+            shares_cache: own.share_cache,
+            compression: own.compression.resolve(app.compression.as_ref()).cloned(),
+            is_logged: own.log != Some(false),
         })
     }
 
-    fn cache(&self, config: Option<&crate::config::CacheConfig>) -> Option<Arc<CachePolicy>> {
+    fn cache(&self, config: Option<&flotilla_spec::Cache>) -> Option<Arc<CachePolicy>> {
         Some(self.app_cache.as_ref()?.policy(
-            self.config.cache_scope,
+            self.config.summary.cache_scope,
             config?,
             Arc::clone(&self.credential_headers),
         ))
     }
 
-    fn rate_limiter(&mut self, route: &str, config: &RateConfig) -> Arc<RateLimiter> {
+    fn rate_limiter(&mut self, route: &str, config: &Rate) -> Arc<RateLimiter> {
         let id = RateLimitId::new(&self.config.app, route, config, &self.state.rate_limits);
         let existing =
             self.previous.rate_limits.iter().find(|limiter| limiter.id == id && limiter.config == *config);
@@ -303,17 +291,12 @@ impl Builder<'_> {
 
     /// Returns the auth providers for the given access settings. Routes with equal settings share their providers, so
     /// that they fetch a JWKS only once.
-    fn auth(
-        &mut self,
-        access: &AccessConfig,
-        additions: &AccessAdditions,
-    ) -> Result<Option<AuthCheck>, String> {
+    fn auth(&mut self, access: &AccessSettings) -> Result<Option<AuthCheck>, String> {
         let Some(context) = self.context else { return Ok(None) };
         let options = Arc::new(AuthOptions {
             pools: AuthPools::resolve(access, self.config.pools.keys()),
-            jwt_algorithms: additions.jwt_algorithms.clone(),
-            app_headers: additions.app_headers.as_slice().into(),
-            forward_headers: HeaderEdits::compile_for_requests(&additions.forward_headers, None)
+            app_headers: access.app_headers.as_slice().into(),
+            forward_headers: HeaderEdits::compile_for_requests(&access.forward_headers, None)
                 .map_err(|error| format!("access.forward: {error}"))?,
         });
         if let Some(auth) = self.state.auth.iter().find(|auth| auth.has_config(access)) {
@@ -328,32 +311,20 @@ impl Builder<'_> {
 /// Returns the indexes of the WebAssembly filters that apply to a route. `own` is the route's list of filter names;
 /// with `None`, the app's default applies.
 fn filter_indexes(config: &AppSettings, own: Option<&[String]>) -> Vec<usize> {
-    let names = own.or(config.default_filters.as_deref());
     let applies =
-        |filter: &FilterConfig| names.is_none_or(|names| names.iter().any(|name| **name == *filter.name));
+        |filter: &FilterSettings| own.map_or(filter.spec.enabled, |own| own.contains(&filter.spec.name));
     (0..config.filters.len()).filter(|index| applies(&config.filters[*index])).collect()
 }
 
-/// Returns the access control settings in effect for a route: first the app's, unless the route skips them, then the
-/// route's own.
-fn access_in_effect<'a>(
-    config: &'a AppSettings,
-    own: Option<&'a RoutePolicy>,
-) -> impl Iterator<Item = &'a AccessConfig> {
-    let inherited = Some(&config.access).filter(|_| own.is_none_or(|own| !own.skips_app_access));
-    inherited.into_iter().chain(own.map(|own| &own.access))
-}
-
-fn path_consumers(config: &AppSettings, own: Option<&RoutePolicy>) -> PathConsumers {
-    let has_service =
-        access_in_effect(config, own).any(|access| access.forward.is_some() || access.grpc.is_some());
-    let has_filters = !filter_indexes(config, own.and_then(|own| own.filters.as_deref())).is_empty();
+fn path_consumers(config: &AppSettings, route: Option<&RouteSettings>) -> PathConsumers {
+    let has_service = config.access_on(route).any(|access| access.pools().next().is_some());
+    let has_filters = !filter_indexes(config, route.and_then(|it| it.spec.filter.as_deref())).is_empty();
     match has_service || has_filters || !config.layers.is_empty() {
         true => PathConsumers::External,
         false => PathConsumers::Routes,
     }
 }
 
-fn address_rules(access: &AccessConfig) -> Option<Arc<IpAccessList>> {
-    IpAccessList::new(&access.allow, &access.deny).map(Arc::new)
+fn address_rules(access: &AccessSettings) -> Option<Arc<IpAccessList>> {
+    IpAccessList::new(&access.spec.allow, &access.spec.deny).map(Arc::new)
 }

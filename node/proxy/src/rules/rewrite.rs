@@ -12,10 +12,7 @@ use super::{
     path::{self, OriginalPath},
     route::compile_pattern,
 };
-use crate::{
-    config::{EditConfig, RewriteConfig},
-    filesystem::SecretValue,
-};
+use crate::{config::EditConfig, filesystem::SecretValue};
 
 mod reverse;
 mod template;
@@ -295,7 +292,7 @@ pub(crate) struct Rewrite {
 }
 
 impl Rewrite {
-    pub(crate) fn compile(config: &RewriteConfig) -> Result<Rewrite, EditError> {
+    pub(crate) fn compile(config: &flotilla_spec::Rewrite) -> Result<Rewrite, EditError> {
         let prefix = |prefix: &Option<String>| {
             let Some(prefix) = prefix else { return Ok(None) };
             let trimmed = prefix.strip_suffix('/').unwrap_or(prefix);
@@ -307,7 +304,8 @@ impl Rewrite {
                 Err(EditError::Prefix(prefix.clone()))
             }
         };
-        let replace = config.replace.as_ref().map(|(pattern, text)| {
+        let replace = config.regex.as_ref().map(|pattern| {
+            let text = &config.replace;
             let is_valid =
                 text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'#' | b'<' | b'>' | b'`' | b'?'));
             if !is_valid || text.len() > VALUE_BYTES_MAX {

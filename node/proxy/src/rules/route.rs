@@ -21,7 +21,11 @@ use super::{
     path,
     rewrite::{EditError, HeaderEdits, Rewrite},
 };
-use crate::config::{AppConfig, MirrorConfig, PathMatch, RateKey, RouteConfig, RouteTo};
+pub(crate) use crate::model::DEFAULT_POOL;
+use crate::{
+    config::{PathMatch, RateKey},
+    model::{Action, App, RouteSettings},
+};
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
 use matcher::{Matchers, Role, compile_route_pattern};
@@ -29,9 +33,6 @@ pub(crate) use matcher::{RouteRequest, compile_pattern};
 use path_index::RuleList;
 pub(crate) use pool_cookie::PoolCookie;
 pub(crate) use split::Split;
-
-/// The name of the pool for requests that match no route.
-pub(crate) const DEFAULT_POOL: &str = "default";
 
 /// Maximum host length for routing, in bytes. A DNS name has at most 253 characters (RFC 1035 §2.3.4), so a longer host
 /// matches no route that has a host condition.
@@ -76,7 +77,7 @@ pub(crate) struct Route<'a> {
 #[derive(Clone, Copy)]
 pub(crate) enum RouteDestination<'a> {
     /// The route forwards the request to one upstream pool, identified by its index in the list given to
-    /// [`Router::compile`].
+    /// [`Router::new`].
     Pool(usize),
     /// The route forwards the request to one of several upstream pools, chosen by weight.
     Split(&'a Split),
@@ -165,17 +166,9 @@ enum RuleAction {
 }
 
 impl Router {
-    pub(crate) fn compile(
-        routes: &[RouteConfig],
-        pools: &[String],
-        form: PathForm,
-    ) -> Result<Self, CompileError> {
-        Self::with_filters(routes, pools, form, &[])
-    }
-
     /// `filters` names the WebAssembly filters of the routes that list none.
-    fn with_filters(
-        routes: &[RouteConfig],
+    pub(crate) fn new(
+        routes: &[RouteSettings],
         pools: &[String],
         form: PathForm,
         filters: &[String],
@@ -188,18 +181,18 @@ impl Router {
             by_prefix: HashMap::new(),
             any_host: RuleList::default(),
             default: pool(DEFAULT_POOL),
-            accepts_connect: routes.iter().any(|route| route.connect),
+            accepts_connect: routes.iter().any(|route| route.spec.connect),
             depends_on_path: routes
                 .iter()
-                .any(|route| route.path.is_some() || !route.other_paths.is_empty() || route.expr.is_some()),
+                .any(|route| !route.paths.is_empty() || route.spec.matches.expr.is_some()),
             has_per_route_rate_limit: false,
         };
         for (index, (route, role)) in routes.iter().zip(Role::of_each(routes, filters)).enumerate() {
             router.rules.push(Rule::compile(route, role, pool, form)?);
-            if route.hosts.is_empty() {
+            if route.spec.matches.host.is_empty() {
                 router.any_host.push(index);
             }
-            for host in &route.hosts {
+            for host in &route.spec.matches.host {
                 let lower = super::ip_host::normalize(host);
                 let (name, list) = match (lower.strip_prefix("*."), lower.strip_suffix(".*")) {
                     (Some(suffix), _) => (without_trailing_dot(suffix), &mut router.by_suffix),
@@ -208,7 +201,7 @@ impl Router {
                     (None, None) => (without_trailing_dot(&lower), &mut router.exact),
                 };
                 if !is_host_name(name) {
-                    return Err(CompileError::Host { route: route.name.clone(), host: host.clone() });
+                    return Err(CompileError::Host { route: route.spec.name.clone(), host: host.clone() });
                 }
                 list.entry(name.into()).or_default().push(index);
             }
@@ -221,15 +214,16 @@ impl Router {
     }
 
     /// Compiles the routes of an app. Pool indexes follow the order of `config.pools`.
-    pub(crate) fn for_app(config: &AppConfig) -> Result<Self, CompileError> {
+    pub(crate) fn for_app(App { settings: config, routes, .. }: &App) -> Result<Self, CompileError> {
         let pools: Vec<String> = config.pools.keys().cloned().collect();
         let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
         let is_limited_by_route = config.limits.rates().any(|rate| rate.key == RateKey::Route);
-        let all = Vec::from_iter(config.filters.iter().map(|filter| filter.name.to_string()));
-        let filters = config.default_filters.as_ref().unwrap_or(&all);
-        let mut router = Self::with_filters(&config.routes, &pools, form, filters)?;
-        for (rule, route) in router.rules.iter_mut().zip(&config.routes) {
-            if let (RuleAction::Split(split), RouteTo::Split(split_config)) = (&mut rule.action, &route.to) {
+        let enabled = config.filters.iter().filter(|filter| filter.spec.enabled);
+        let filters = Vec::from_iter(enabled.map(|filter| filter.spec.name.clone()));
+        let mut router = Self::new(routes, &pools, form, &filters)?;
+        for (rule, route) in router.rules.iter_mut().zip(routes) {
+            if let (RuleAction::Split(split), Action::Split(split_config)) = (&mut rule.action, &route.action)
+            {
                 split.keep_sticky_sessions(split_config, &config.pools);
             }
         }
@@ -328,53 +322,53 @@ impl Route<'_> {
 
 impl Rule {
     fn compile(
-        route: &RouteConfig,
+        route: &RouteSettings,
         role: Role,
         pool: impl Fn(&str) -> Option<usize>,
         form: PathForm,
     ) -> Result<Self, CompileError> {
-        let methods = route.methods.iter().map(|method| {
+        let methods = route.spec.matches.methods.iter().map(|method| {
             method
                 .parse()
-                .map_err(|_| CompileError::Method { route: route.name.clone(), method: method.clone() })
+                .map_err(|_| CompileError::Method { route: route.spec.name.clone(), method: method.clone() })
         });
         // Servers run the handler of GET for HEAD.
-        let guards_get =
-            matches!(role, Role::Guard | Role::Both) && route.methods.iter().any(|method| method == "GET");
+        let guards_get = matches!(role, Role::Guard | Role::Both)
+            && route.spec.matches.methods.iter().any(|method| method == "GET");
         let methods = methods.chain(guards_get.then_some(Ok(Method::HEAD)));
         let pool = |name: &str| {
-            let unknown = || CompileError::UnknownPool { route: route.name.clone(), pool: name.to_owned() };
+            let unknown =
+                || CompileError::UnknownPool { route: route.spec.name.clone(), pool: name.to_owned() };
             pool(name).ok_or_else(unknown)
         };
-        let mirror = route.mirror.as_ref().map(|mirror| {
-            let MirrorConfig { pool: name, percent, body_bytes_max } = mirror;
-            Ok(Mirror { pool: pool(name)?, percent: *percent, body_bytes_max: *body_bytes_max })
+        let mirror = route.spec.mirror.as_ref().map(|mirror| {
+            let percent = u8::try_from(mirror.percent).unwrap_or(100);
+            Ok(Mirror { pool: pool(&mirror.pool)?, percent, body_bytes_max: mirror.max_body_size })
         });
-        let paths =
-            route.path.iter().chain(&route.other_paths).map(|path| PathCondition::compile(route, path, form));
+        let paths = route.paths.iter().map(|path| PathCondition::compile(route, path, form));
         let paths: Box<[_]> = paths.collect::<Result<_, _>>()?;
         let pattern = match &*paths {
             [PathCondition { path: PathMatcher::Regex(pattern), .. }] => Some(&**pattern),
             _ => None,
         };
-        let is_forwarded = matches!(route.to, RouteTo::Pool(_) | RouteTo::Split(_));
-        if route.connect && (!is_forwarded || !paths.is_empty() || route.mirror.is_some()) {
-            return Err(CompileError::Connect { route: route.name.clone() });
+        let is_forwarded = matches!(route.action, Action::Pool(_) | Action::Split(_));
+        if route.spec.connect && (!is_forwarded || !paths.is_empty() || route.spec.mirror.is_some()) {
+            return Err(CompileError::Connect { route: route.spec.name.clone() });
         }
-        let action = match &route.to {
-            RouteTo::Pool(name) => RuleAction::Pool(pool(name)?),
-            RouteTo::Split(config) => RuleAction::Split(Box::new(Split::compile(route, config, pool)?)),
-            RouteTo::Respond(config) => RuleAction::DirectResponse(Box::new(
+        let action = match &route.action {
+            Action::Pool(name) => RuleAction::Pool(pool(name)?),
+            Action::Split(config) => RuleAction::Split(Box::new(Split::compile(route, config, pool)?)),
+            Action::Respond(config) => RuleAction::DirectResponse(Box::new(
                 DirectResponse::fixed(config).map_err(edit_error(route))?,
             )),
-            RouteTo::Redirect(config) => RuleAction::DirectResponse(Box::new(
+            Action::Redirect(config) => RuleAction::DirectResponse(Box::new(
                 DirectResponse::redirect(config, pattern).map_err(edit_error(route))?,
             )),
         };
         Ok(Self {
-            name: route.name.as_str().into(),
+            name: route.spec.name.as_str().into(),
             methods: methods.collect::<Result<_, _>>()?,
-            accepts_connect: route.connect,
+            accepts_connect: route.spec.connect,
             matchers: Matchers::compile(route, role, form)?.map(Box::new),
             action,
             route_filters: RouteFilters::compile(route, pattern, mirror.transpose()?)
@@ -393,12 +387,12 @@ impl Rule {
     }
 }
 
-fn edit_error(route: &RouteConfig) -> impl Fn(EditError) -> CompileError {
-    |error| CompileError::Edit { route: route.name.clone(), error }
+fn edit_error(route: &RouteSettings) -> impl Fn(EditError) -> CompileError {
+    |error| CompileError::Edit { route: route.spec.name.clone(), error }
 }
 
 impl PathCondition {
-    fn compile(route: &RouteConfig, condition: &PathMatch, form: PathForm) -> Result<Self, CompileError> {
+    fn compile(route: &RouteSettings, condition: &PathMatch, form: PathForm) -> Result<Self, CompileError> {
         let (PathMatch::Exact(text) | PathMatch::Prefix(text) | PathMatch::Regex(text)) = condition;
         let literal = match form {
             PathForm::Normalized => path::normalize(text),
@@ -406,7 +400,7 @@ impl PathCondition {
         };
         let path = match condition {
             PathMatch::Exact(_) | PathMatch::Prefix(_) if !text.starts_with('/') => {
-                return Err(CompileError::Path { route: route.name.clone(), path: text.clone() });
+                return Err(CompileError::Path { route: route.spec.name.clone(), path: text.clone() });
             }
             PathMatch::Exact(_) => PathMatcher::Exact((*literal).into()),
             // `/v1/` and `/v1` are the same segments; `/` has no segment and matches everything.
@@ -446,17 +440,17 @@ impl PathMatcher {
 
 impl RouteFilters {
     fn compile(
-        route: &RouteConfig,
+        route: &RouteSettings,
         pattern: Option<&Regex>,
         mirror: Option<Mirror>,
     ) -> Result<Option<RouteFilters>, EditError> {
         let route_filters = RouteFilters {
-            timeout: route.timeout,
-            rewrite: Rewrite::compile(&route.rewrite)?,
+            timeout: route.spec.timeout,
+            rewrite: Rewrite::compile(&route.spec.rewrite)?,
             request: HeaderEdits::compile_for_requests(&route.request_headers, pattern)?,
             response: response_edits::ResponseEdits::compile(&route.response_headers)?,
             mirror,
-            has_security_policy: route.policy.as_ref().is_some_and(|policy| policy.is_security_relevant()),
+            has_security_policy: route.is_security_relevant(),
         };
         Ok((route_filters.timeout.is_some() || !route_filters.is_timeout_only()).then_some(route_filters))
     }

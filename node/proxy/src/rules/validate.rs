@@ -10,10 +10,8 @@ use super::{
 };
 use crate::{
     auth::{LoginRule, may_be_copied},
-    config::{
-        AccessConfig, AppConfig, AppSettings, Protocol, ProxyProtocol, RouteConfig, RoutePolicy,
-        UpstreamProtocol,
-    },
+    config::{AppConfig, Protocol, ProxyProtocol, UpstreamProtocol},
+    model::{App, AppSettings},
     net::{address::is_unix_socket, port_key::PortKey},
 };
 
@@ -22,31 +20,40 @@ use crate::{
 /// # Errors
 ///
 /// The error names the first setting that a proxy would reject.
-pub fn validate(mut config: AppConfig) -> Result<(), String> {
-    let (host_headers, _) = compile(&mut config)?;
-    let settings = AppSettings { host_headers, ..config.into() };
-    Policies::compile(&settings, &PolicyState::default(), None, &Arc::default(), None).map(drop)
+pub fn validate(config: AppConfig) -> Result<(), String> {
+    App::from(config).validate()
 }
 
-/// Checks the settings, takes the host headers out of the routes, and compiles those.
-pub(crate) fn compile(config: &mut AppConfig) -> Result<(Vec<(String, String)>, Router), String> {
-    let host_headers = RouteConfig::take_host_headers(&mut config.routes);
-    for (name, value) in &host_headers {
+impl App {
+    /// Like [`validate()`].
+    ///
+    /// # Errors
+    ///
+    /// The error names the first setting that a proxy would reject.
+    pub fn validate(&self) -> Result<(), String> {
+        compile(self)?;
+        Policies::compile(&self.settings, &PolicyState::default(), None, &Arc::default(), None).map(drop)
+    }
+}
+
+/// Checks the settings, and compiles the routes.
+pub(crate) fn compile(app: &App) -> Result<Router, String> {
+    for (name, value) in &app.settings.host_headers {
         validate_header(name, value).map_err(|error| error.to_string())?;
     }
-    check_settings(config)?;
-    Ok((host_headers, Router::for_app(config).map_err(|error| error.to_string())?))
+    check_settings(app)?;
+    Router::for_app(app).map_err(|error| error.to_string())
 }
 
-fn check_settings(config: &AppConfig) -> Result<(), String> {
+fn check_settings(App { settings: config, routes, .. }: &App) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     if let Some(PortKey { port, .. }) =
         config.ports.iter().map(PortKey::from_config).find(|key| !seen.insert(*key))
     {
         return Err(format!("port {port} is listed twice"));
     }
-    if let Some(port) = config.ports.iter().find(|port| port.port == 0) {
-        return Err(format!("cannot listen on port 0 of {}", port.address));
+    if let Some(port) = config.ports.iter().find(|port| port.listen.port == 0) {
+        return Err(format!("cannot listen on port 0 of {}", port.listen.address));
     }
     let has_http = config.ports.iter().any(|port| port.protocol.is_http());
     let has_udp = config.ports.iter().any(|port| port.protocol == Protocol::Udp);
@@ -54,38 +61,41 @@ fn check_settings(config: &AppConfig) -> Result<(), String> {
     if has_udp {
         check_udp(config)?;
     }
-    let routes_by_sni = !has_http && !has_udp && !config.routes.is_empty();
+    let routes_by_sni = !has_http && !has_udp && !routes.is_empty();
     for port in &config.ports {
-        let pool = port.pool.as_deref().unwrap_or(DEFAULT_POOL);
+        let pool = port.listen.pool.as_deref().unwrap_or(DEFAULT_POOL);
         if !port.protocol.is_http() && !routes_by_sni && !config.pools.contains_key(pool) {
             return Err(format!("a port that is not HTTP needs the pool `{pool}`"));
         }
-        let speaks_http3 = port.tls.as_ref().is_some_and(|tls| tls.alpn == ["h3"]);
+        let speaks_http3 = port.tls.as_ref().is_some_and(|tls| tls.spec.alpn == ["h3"]);
         if port.protocol == Protocol::Http3 && !speaks_http3 {
-            return Err(format!("port {}: HTTP/3 needs TLS with the protocol `h3`", port.port));
+            return Err(format!("port {}: HTTP/3 needs TLS with the protocol `h3`", port.listen.port));
         }
-        if port.proxy_protocol != ProxyProtocol::Off && port.trusted_proxies.is_empty() {
-            return Err(format!("port {} accepts PROXY headers but has no trusted proxies", port.port));
+        if port.listen.proxy_protocol != ProxyProtocol::Off && port.listen.trusted_proxies.is_empty() {
+            return Err(format!(
+                "port {} accepts PROXY headers but has no trusted proxies",
+                port.listen.port
+            ));
         }
-        if let Some(host) = port.hosts.iter().find(|claim| !is_valid_claim(claim, port.protocol)) {
+        if let Some(host) = port.listen.hosts.iter().find(|claim| !is_valid_claim(claim, port.protocol)) {
             return Err(format!(
                 "port {}: `{host}` is not a host name or a wildcard such as `*.example.com` or `api.*`",
-                port.port
+                port.listen.port
             ));
         }
     }
     for (name, pool) in &config.pools {
-        if pool.send_proxy.is_some() && (has_http || pool.tls.is_some()) {
+        if pool.send_proxy().is_some() && (has_http || pool.tls.is_some()) {
             return Err(format!("pool `{name}`: PROXY headers require TCP ports and no upstream TLS"));
         }
-        let is_auth_pool = config.access.grpc.as_ref().is_some_and(|grpc| grpc.pool == *name);
-        if pool.warm > 0 && !has_http {
+        let is_auth_pool = config.access.ext_authz_pool.as_ref() == Some(name);
+        if pool.upstream.warm > 0 && !has_http {
             return Err(format!("pool `{name}`: warm connections require an HTTP port"));
         }
-        if pool.protocol == UpstreamProtocol::Http2 && has_tcp && !is_auth_pool {
+        if pool.upstream.protocol == UpstreamProtocol::Http2 && has_tcp && !is_auth_pool {
             return Err(format!("pool `{name}`: HTTP/2 requires all ports to be HTTP"));
         }
-        if let Some(host) = pool.host.as_ref().filter(|host| !flotilla_http::head::is_host(host.as_bytes())) {
+        if let Some(host) = pool.host().filter(|host| !flotilla_http::head::is_host(host.as_bytes())) {
             return Err(format!("pool `{name}`: `{host}` is not a valid `Host` header"));
         }
     }
@@ -96,12 +106,10 @@ fn check_settings(config: &AppConfig) -> Result<(), String> {
         error_page::validate(page)?;
     }
     for access in config.access_configs() {
-        let forward = access.forward.as_ref().map(|forward| &forward.pool);
-        let mut pools = forward.into_iter().chain(access.grpc.as_ref().map(|grpc| &grpc.pool));
-        if let Some(name) = pools.find(|name| !config.pools.contains_key(*name)) {
+        if let Some(name) = access.pools().find(|name| !config.pools.contains_key(*name)) {
             return Err(format!("access: the auth service's pool `{name}` does not exist"));
         }
-        let mut copied = access.forward.iter().flat_map(|forward| &forward.copy);
+        let mut copied = access.spec.forward.iter().flat_map(|forward| &forward.copy);
         if let Some(name) = copied.find(|name| !may_be_copied(name)) {
             return Err(format!("access: an authorization service cannot set the header `{name}`"));
         }
@@ -110,9 +118,7 @@ fn check_settings(config: &AppConfig) -> Result<(), String> {
             return Err("access: authentication and signing require all ports to be HTTP".to_owned());
         }
     }
-    let has_own_access =
-        |policy: &RoutePolicy| policy.skips_app_access || policy.access != AccessConfig::default();
-    if has_tcp && config.routes.iter().filter_map(|route| route.policy.as_deref()).any(has_own_access) {
+    if has_tcp && routes.iter().any(|route| route.skips_app_access() || route.access.is_some()) {
         return Err("access control on a route requires all ports to be HTTP".to_owned());
     }
     Ok(())
@@ -125,23 +131,23 @@ fn is_valid_claim(claim: &str, protocol: Protocol) -> bool {
 }
 
 /// Rejects settings that UDP ports do not support.
-fn check_udp(config: &AppConfig) -> Result<(), String> {
+fn check_udp(config: &AppSettings) -> Result<(), String> {
     if cfg!(not(target_os = "linux")) {
         return Err("UDP ports are supported only on Linux".to_owned());
     }
     for port in config.ports.iter().filter(|port| port.protocol == Protocol::Udp) {
-        let number = port.port;
-        if port.tls.is_some() || port.redirect_https.is_some() || !port.hosts.is_empty() {
+        let number = port.listen.port;
+        if port.tls.is_some() || port.redirect_https().is_some() || !port.listen.hosts.is_empty() {
             return Err(format!("port {number} is UDP, which does not support TLS, hosts or redirects"));
         }
-        if port.proxy_protocol != ProxyProtocol::Off || !port.trusted_proxies.is_empty() {
+        if port.listen.proxy_protocol != ProxyProtocol::Off || !port.listen.trusted_proxies.is_empty() {
             return Err(format!(
                 "port {number} is UDP, which does not support PROXY headers or trusted proxies"
             ));
         }
     }
     for (name, pool) in &config.pools {
-        if pool.tls.is_some() || pool.send_proxy.is_some() {
+        if pool.tls.is_some() || pool.send_proxy().is_some() {
             return Err(format!("pool `{name}`: TLS and PROXY headers are not supported over UDP"));
         }
         if let Some(file) = pool.targets.iter().find(|target| is_unix_socket(&target.address)) {

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use flotilla_spec::{Listen, SocketOptions};
 use ipnet::IpNet;
 
 use super::{
@@ -10,7 +11,10 @@ use super::{
     ip_host, path,
     route::{HOST_BYTES_MAX, normalize_host},
 };
-use crate::config::{AppConfig, PortConfig, Protocol, ProxyProtocol, SocketOptions};
+use crate::{
+    config::{Protocol, ProxyProtocol},
+    model::{App, PortSettings},
+};
 
 /// A host name or wildcard that only one app can own on a port, in lower case and without a trailing dot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,18 +67,18 @@ pub(crate) struct HostClaims {
 impl HostClaims {
     /// Returns the host names that an app serves on a port: those configured on the port; if there are none, the hosts
     /// of its routes, provided that every request must match one of them; and otherwise the catch-all host.
-    pub(crate) fn of(app: &AppConfig, port: &PortConfig) -> HostClaims {
-        if !port.hosts.is_empty() {
-            let names = port.hosts.iter().map(|host| HostClaim::parse(host)).collect();
+    pub(crate) fn of(App { settings: app, routes, .. }: &App, port: &PortSettings) -> HostClaims {
+        if !port.listen.hosts.is_empty() {
+            let names = port.listen.hosts.iter().map(|host| HostClaim::parse(host)).collect();
             return HostClaims { names, is_catch_all_if_exclusive: false };
         }
         // If the app has HTTP ports as well, its routes are for requests and not for TCP sessions.
         let is_routed =
             port.protocol.is_http() || app.ports.iter().all(|port| port.protocol == Protocol::Tcp);
-        let matches_any_host = app.routes.is_empty()
-            || app.routes.iter().any(|route| route.hosts.is_empty())
+        let matches_any_host = routes.is_empty()
+            || routes.iter().any(|route| route.spec.matches.host.is_empty())
             || app.pools.contains_key(super::route::DEFAULT_POOL);
-        let hosts = app.routes.iter().flat_map(|route| &route.hosts);
+        let hosts = routes.iter().flat_map(|route| &route.spec.matches.host);
         let names = if is_routed && !matches_any_host {
             hosts.map(|host| HostClaim::parse(host)).collect()
         } else {
@@ -130,13 +134,13 @@ pub(crate) struct SharedSettings<'a> {
 }
 
 impl SharedSettings<'_> {
-    pub(crate) fn of(port: &PortConfig) -> SharedSettings<'_> {
-        let PortConfig {
+    pub(crate) fn of(port: &PortSettings) -> SharedSettings<'_> {
+        let Listen {
             address: _,
             port: _,
-            protocol,
+            protocol: _,
             max_connections: _,
-            tls,
+            tls: _,
             proxy_protocol,
             trusted_proxies,
             hosts: _,
@@ -145,10 +149,10 @@ impl SharedSettings<'_> {
             socket,
             // This may differ between apps, because the request's host already identifies the app.
             redirect_https: _,
-        } = port;
+        } = &port.listen;
         SharedSettings {
-            protocol: *protocol,
-            has_tls: tls.is_some(),
+            protocol: port.protocol,
+            has_tls: port.tls.is_some(),
             proxy_protocol: *proxy_protocol,
             trusted_proxies,
             socket,

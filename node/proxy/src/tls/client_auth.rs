@@ -19,8 +19,9 @@ use x509_parser::{
 use super::{client_verifier, files};
 use crate::{
     certificate::pem::{self, Pem},
-    config::{ClientAuth, TlsConfig},
+    config::ClientAuth,
     filesystem::watch::{self, DisplayPath},
+    model::TlsSettings,
     secret::Secret,
 };
 
@@ -44,21 +45,25 @@ pub(crate) struct Policy {
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientPolicy {
     pub mode: ClientAuth,
-    /// The content of the client CA bundle file named by [`TlsConfig::client_ca`].
+    /// The content of the client CA bundle file named by [`TlsSettings::client_ca`].
     pub ca: Vec<u8>,
-    /// The content of the certificate revocation list file named by [`TlsConfig::client_crl`].
+    /// The content of the certificate revocation list file named by [`TlsSettings::client_crl`].
     pub crls: Option<Vec<u8>>,
 }
 
 impl Policy {
     /// Loads the client certificate policy from the CA and CRL files in `config`. Returns `previous` if their content
     /// is unchanged.
-    pub(crate) fn load(config: &TlsConfig, previous: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
+    pub(crate) fn load(config: &TlsSettings, previous: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
         let ca_path = config.client_ca.as_deref().map(files::ca_path);
         let crl_path = config.client_crl.as_deref().map(files::ca_path);
         let crls = crl_path.as_deref().map(read).transpose()?;
         let ca = ca_path.as_deref().map(read).transpose()?;
-        let source = ca.map(|ca| Arc::new(ClientPolicy { mode: config.client_auth, ca, crls }));
+        let mode = match config.spec.client_auth {
+            flotilla_spec::ClientAuth::Require => ClientAuth::Required,
+            flotilla_spec::ClientAuth::Optional => ClientAuth::Optional,
+        };
+        let source = ca.map(|ca| Arc::new(ClientPolicy { mode, ca, crls }));
         match previous.filter(|previous| previous.source == source) {
             Some(previous) => Ok(Arc::clone(previous)),
             None => Policy::new(source, &ca_path.unwrap_or_default(), &crl_path.unwrap_or_default()),

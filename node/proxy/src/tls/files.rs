@@ -9,8 +9,9 @@ use flotilla_spec::certificate_names;
 
 use crate::{
     certificate::{pem::Pem, store::Entry},
-    config::{CertificateSource, TlsConfig},
+    config::CertificateSource,
     filesystem::watch::{self, FileStamp},
+    model::TlsSettings,
 };
 
 /// Maximum number of TLS certificates that are loaded from one directory.
@@ -42,7 +43,7 @@ impl CertificateLocation {
 }
 
 /// Returns the raw content of the private key file of the first certificate in a TLS configuration.
-pub(super) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
+pub(super) fn first_key(config: &TlsSettings) -> Option<Vec<u8>> {
     find(config).ok()?.into_iter().filter(|found| !found.is_keyless()).find_map(|found| match found {
         CertificateLocation::Files { chain, key, .. } => watch::read_raw(&key.unwrap_or(chain)).ok(),
         CertificateLocation::Stored(_) => None,
@@ -51,7 +52,7 @@ pub(super) fn first_key(config: &TlsConfig) -> Option<Vec<u8>> {
 
 /// Locates the certificate files that a TLS configuration lists, in order. Certificates that are selected by host name
 /// from a certificate store are not included.
-pub(super) fn find(config: &TlsConfig) -> Result<Vec<CertificateLocation>, String> {
+pub(super) fn find(config: &TlsSettings) -> Result<Vec<CertificateLocation>, String> {
     let is_only = config.certificates.len() == 1;
     let mut found = Vec::new();
     for source in &config.certificates {
@@ -64,7 +65,7 @@ pub(super) fn find(config: &TlsConfig) -> Result<Vec<CertificateLocation>, Strin
 }
 
 /// Returns the error message for a TLS configuration that has no certificate at all.
-pub(super) fn no_certificate_error(config: &TlsConfig) -> String {
+pub(super) fn no_certificate_error(config: &TlsSettings) -> String {
     match config.certificates.last() {
         Some(CertificateSource::Directory(directory)) => {
             format!("there is no certificate in {}", directory.display())
@@ -181,7 +182,7 @@ fn watched_paths(source: &CertificateSource, paths: &mut Vec<PathBuf>) {
 }
 
 /// Returns the state of every file and directory that a TLS configuration depends on, for change detection.
-pub(super) fn file_stamps(config: &TlsConfig) -> Vec<FileStamp> {
+pub(super) fn file_stamps(config: &TlsSettings) -> Vec<FileStamp> {
     let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(ca_path).into_iter().collect();
     paths.extend(config.client_crl.as_deref().map(ca_path));
     config.certificates.iter().for_each(|source| watched_paths(source, &mut paths));

@@ -15,7 +15,7 @@ use crate::{
         pem::Pem,
         store::Entry,
     },
-    config::TlsConfig,
+    model::TlsSettings,
     tls::files::{self, CertificateLocation},
 };
 
@@ -55,7 +55,7 @@ impl DirectoryFiles {
 
 /// Loads all certificates of a port's TLS configuration. Fails if one that it names cannot be used.
 pub(super) fn load(
-    config: &TlsConfig,
+    config: &TlsSettings,
     previous: Option<&DirectoryFiles>,
 ) -> Result<(Vec<Arc<Entry>>, DirectoryFiles), String> {
     let (mut entries, mut directory) = (Vec::new(), DirectoryFiles::default());

@@ -17,8 +17,9 @@ use crate::{
         select::{Kind, Rank, Request},
         store::{Entry, Ranked, Store, wildcard_of},
     },
-    config::{CertificateSource, TlsConfig},
+    config::CertificateSource,
     metrics,
+    model::TlsSettings,
 };
 
 /// Maximum number of certificates from a certificate store to consider as defaults for a client whose SNI is missing or
@@ -48,7 +49,7 @@ struct StoreHosts {
 impl Resolver {
     /// Loads the certificates of a port's TLS configuration. Fails if no certificate of any kind is available for the
     /// port's hosts.
-    pub(super) fn load(config: &TlsConfig, previous: Option<&Resolver>) -> Result<Resolver, String> {
+    pub(super) fn load(config: &TlsSettings, previous: Option<&Resolver>) -> Result<Resolver, String> {
         let (listed, directory) = load::load(config, previous.map(|previous| &previous.directory))?;
         for entry in &listed {
             metrics::certificate(&entry.name, entry.facts.not_before, entry.facts.not_after);
@@ -225,7 +226,7 @@ mod tests {
     fn acme(store: &Store, hosts: &[&str]) -> Result<Resolver, String> {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
         let source = CertificateSource::ByHost { store: store.clone(), request: Request::Acme, hosts };
-        Resolver::load(&TlsConfig { certificates: vec![source], ..TlsConfig::default() }, None)
+        Resolver::load(&TlsSettings { certificates: vec![source], ..TlsSettings::default() }, None)
     }
 
     fn served(resolver: &Resolver, name: Option<&str>) -> String {
@@ -265,7 +266,7 @@ mod tests {
             request: Request::Any,
             hosts: [].into(),
         };
-        let config = TlsConfig { certificates: vec![source], ..TlsConfig::default() };
+        let config = TlsSettings { certificates: vec![source], ..TlsSettings::default() };
         let mut resolver = Resolver::load(&config, None).unwrap();
         assert_eq!(served(&resolver, None), "blog");
         let file = flotilla_test_tls::Cert::self_signed(&["file"]).pem();

@@ -16,18 +16,17 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use super::{error, files, no_verification::NoVerification, resolver::Resolver};
 use crate::{
     certificate::{chain, pem::Pem, provider},
-    config::{CertificateSource, PoolConfig, TlsConfig, UpstreamProtocol, UpstreamTls},
+    config::{CertificateSource, UpstreamProtocol},
     filesystem::watch::{ChangeDetector, FileStamp},
     metrics,
+    model::{PoolSettings, TlsSettings, UpstreamTlsSettings},
     net::address,
 };
 
 /// How to connect to the endpoints of a pool: with or without TLS, and with which HTTP version.
 pub(crate) struct UpstreamTransport {
     /// The upstream TLS settings that this transport was built from. Two transports with the same settings are equal.
-    tls_config: Option<UpstreamTls>,
-    /// Whether the upstream server's TLS certificate is accepted without verification.
-    skip_verification: bool,
+    tls_config: Option<UpstreamTlsSettings>,
     /// The HTTP version that the upstream pool is configured to use with its targets.
     pub(crate) protocol: UpstreamProtocol,
     /// The current TLS client config for upstream connections; `None` if they do not use TLS.
@@ -50,8 +49,7 @@ pub(crate) struct UpstreamTransport {
 /// Identifies the upstream TLS settings of a pool, including the versions of the CA and certificate files in use.
 #[derive(PartialEq, Eq, Hash)]
 pub(crate) struct TlsFingerprint {
-    config: UpstreamTls,
-    skip_verification: bool,
+    config: UpstreamTlsSettings,
     alpn: Vec<Vec<u8>>,
     files: Arc<Vec<FileStamp>>,
 }
@@ -60,14 +58,13 @@ impl TlsFingerprint {
     /// Whether the upstream TLS settings specify a server name, which replaces the target's host for SNI and
     /// certificate verification.
     pub(crate) fn has_server_name(&self) -> bool {
-        self.config.server_name.is_some()
+        self.config.spec.server_name.is_some()
     }
 }
 
 impl PartialEq for UpstreamTransport {
     fn eq(&self, other: &UpstreamTransport) -> bool {
-        (&self.tls_config, self.skip_verification, self.protocol)
-            == (&other.tls_config, other.skip_verification, other.protocol)
+        (&self.tls_config, self.protocol) == (&other.tls_config, other.protocol)
     }
 }
 
@@ -83,22 +80,20 @@ impl UpstreamTransport {
     /// Compiles a pool's TLS and HTTP version settings for upstream connections. Returns `None` if the pool uses
     /// plaintext HTTP/1.1 or raw TCP.
     pub(crate) fn compile(
-        pool: &PoolConfig,
+        pool: &PoolSettings,
         is_http: bool,
     ) -> Result<Option<Arc<UpstreamTransport>>, String> {
-        let PoolConfig { protocol, tls: tls_config, accepts_any_certificate, .. } = pool;
+        let (protocol, tls_config) = (&pool.upstream.protocol, &pool.tls);
         if tls_config.is_none() && *protocol != UpstreamProtocol::Http2 {
             return Ok(None);
         }
         let alpn = alpn(*protocol, is_http);
         let stamps = tls_config.as_ref().map(file_stamps).unwrap_or_default();
-        let skip_verification = *accepts_any_certificate;
-        let tls = tls_config.as_ref().map(|tls| client_config(tls, skip_verification, &alpn)).transpose()?;
-        let name = tls_config.as_ref().and_then(|tls| tls.server_name.as_ref());
+        let tls = tls_config.as_ref().map(|tls| client_config(tls, &alpn)).transpose()?;
+        let name = tls_config.as_ref().and_then(|tls| tls.spec.server_name.as_ref());
         let server_name = name.map(|name| server_name(name)).transpose()?;
         Ok(Some(Arc::new(UpstreamTransport {
             tls_config: tls_config.clone(),
-            skip_verification,
             protocol: *protocol,
             tls: tls.map(ArcSwap::new),
             alpn,
@@ -116,7 +111,7 @@ impl UpstreamTransport {
         if !self.file_stamps.detect_change(stamps.clone()) {
             return;
         }
-        match client_config(config, self.skip_verification, &self.alpn) {
+        match client_config(config, &self.alpn) {
             Ok(fresh) => {
                 tls.store(fresh);
                 self.loaded_stamps.store(Arc::new(stamps));
@@ -168,7 +163,6 @@ impl UpstreamTransport {
     pub(crate) fn tls_fingerprint(&self) -> Option<TlsFingerprint> {
         Some(TlsFingerprint {
             config: self.tls_config.clone()?,
-            skip_verification: self.skip_verification,
             alpn: self.alpn.clone(),
             files: self.loaded_stamps.load_full(),
         })
@@ -183,12 +177,12 @@ fn server_name(name: &str) -> Result<ServerName<'static>, String> {
     ServerName::try_from(name.to_owned()).map_err(|_| format!("`{name}` is not a valid server name"))
 }
 
-fn file_stamps(tls: &UpstreamTls) -> Vec<FileStamp> {
+fn file_stamps(tls: &UpstreamTlsSettings) -> Vec<FileStamp> {
     let certificates = tls.identity.iter().cloned().collect();
-    files::file_stamps(&TlsConfig {
+    files::file_stamps(&TlsSettings {
         certificates,
         client_ca: Some(watched_ca_path(&tls.ca)),
-        ..TlsConfig::default()
+        ..TlsSettings::default()
     })
 }
 
@@ -209,20 +203,16 @@ fn alpn(protocol: UpstreamProtocol, is_http: bool) -> Vec<Vec<u8>> {
 
 /// Returns a TLS client config that trusts the CAs in a PEM file, or the system trust store if the path is empty.
 pub(crate) fn client_config_for(ca: &Path) -> Result<Arc<ClientConfig>, String> {
-    let tls = UpstreamTls { server_name: None, ca: ca.to_owned(), identity: None };
-    client_config(&tls, false, &alpn(UpstreamProtocol::Http1, true))
+    let tls = UpstreamTlsSettings { ca: ca.to_owned(), ..Default::default() };
+    client_config(&tls, &alpn(UpstreamProtocol::Http1, true))
 }
 
-fn client_config(
-    tls: &UpstreamTls,
-    skip_verification: bool,
-    alpn: &[Vec<u8>],
-) -> Result<Arc<ClientConfig>, String> {
+fn client_config(tls: &UpstreamTlsSettings, alpn: &[Vec<u8>]) -> Result<Arc<ClientConfig>, String> {
     let provider = provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = match (skip_verification, tls.ca.as_os_str().is_empty()) {
+    let builder = match (tls.spec.insecure_accept_any_certificate, tls.ca.as_os_str().is_empty()) {
         (true, _) => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
         (false, true) => builder.with_root_certificates(chain::system_roots()?),
         (false, false) => {
@@ -243,7 +233,7 @@ struct Identity(Resolver);
 
 impl Identity {
     fn load(source: &CertificateSource) -> Result<Identity, String> {
-        let config = TlsConfig { certificates: vec![source.clone()], ..TlsConfig::default() };
+        let config = TlsSettings { certificates: vec![source.clone()], ..TlsSettings::default() };
         Resolver::load(&config, None).map(Identity)
     }
 }

@@ -14,15 +14,17 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Limits;
 use tokio::time::Instant;
 
 pub(crate) use crate::limit::semaphore::{Permit, Semaphore, WaitQueue, wait};
 use crate::{
-    config::{AppSettings, LimitScope, Limits},
+    config::LimitScope,
     limit::{
         lock,
         shared::{SharedLimits, lease::Resource},
     },
+    model::AppSettings,
     net::address::Address,
 };
 
@@ -81,8 +83,8 @@ impl ConcurrencyLimits {
             existing.get_or_insert_with(|| Arc::new(Self { shared: Arc::clone(shared), ..Self::default() }));
         let mut fleet_limit_max = 0;
         if config.limits.scope == LimitScope::Fleet && config.limits.max_in_flight > 0 {
-            fleet_limit_max = config.limits.max_in_flight;
-            shared.register(&config.app, Resource::InFlight, config.limits.max_in_flight, &limits.requests);
+            fleet_limit_max = config.limits.max_in_flight as usize;
+            shared.register(&config.app, Resource::InFlight, fleet_limit_max, &limits.requests);
         }
         // Sessions that were opened under a limit per node count too, even if this node gets no new ones.
         for (name, pool) in &config.pools {
@@ -125,7 +127,7 @@ impl ConcurrencyLimits {
     /// if the queue is full or queueing is disabled.
     pub(crate) fn try_acquire_pending(&self, limits: &Limits) -> Option<Permit> {
         let backlog = self.backlog().map_or(0, |backlog| backlog.count);
-        match (limits.pending_timeout.is_zero(), limits.max_pending) {
+        match (limits.pending_timeout.is_zero(), limits.max_pending as usize) {
             (true, _) if backlog == 0 => None,
             (true, _) => self.pending.try_acquire(backlog),
             (false, 0) => self.pending.try_acquire(0),

@@ -17,10 +17,12 @@ use std::{
 };
 
 use flotilla_http::head::{Head, KnownHeader};
+use flotilla_spec::CheckKind;
 
 use crate::{
-    config::{CheckKind, PoolConfig, TcpKeepalive, UpstreamProtocol},
+    config::{TcpKeepalive, UpstreamProtocol},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
+    model::PoolSettings,
     net::{address::Address, socket::socket_keepalive, stream::Stream},
     runtime::clock::{TICK, millis},
     tls::upstream::UpstreamTransport,
@@ -120,15 +122,15 @@ pub(crate) struct EndpointSettings {
 }
 
 impl EndpointSettings {
-    pub(crate) fn new(config: &PoolConfig, transport: Option<&Arc<UpstreamTransport>>) -> EndpointSettings {
+    pub(crate) fn new(config: &PoolSettings, transport: Option<&Arc<UpstreamTransport>>) -> EndpointSettings {
         EndpointSettings {
             transport: transport.cloned(),
-            max_idle: config.max_idle,
-            preconnect: config.warm.min(config.max_idle),
-            idle_timeout: config.idle_timeout,
-            keepalive: config.tcp_keepalive.clone(),
-            protocol: config.protocol,
-            is_grpc: matches!(config.check.kind, CheckKind::Grpc { .. }),
+            max_idle: config.upstream.max_idle as usize,
+            preconnect: config.upstream.warm.min(config.upstream.max_idle) as usize,
+            idle_timeout: config.upstream.idle_timeout,
+            keepalive: config.upstream.tcp_keepalive.clone(),
+            protocol: config.upstream.protocol,
+            is_grpc: config.check.kind == CheckKind::Grpc,
         }
     }
 
@@ -524,7 +526,10 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
-    use crate::{config::UpstreamTls, metrics::Registry};
+    use crate::{
+        config::{PoolConfig, UpstreamTls},
+        metrics::Registry,
+    };
 
     #[tokio::test]
     async fn preconnects_account_for_idle_pending_and_expiring_connections() {
@@ -534,7 +539,7 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let idle_timeout = Duration::from_secs(30);
-        let pool = PoolConfig { warm: 3, idle_timeout, ..PoolConfig::default() };
+        let pool = PoolConfig { warm: 3, idle_timeout, ..PoolConfig::default() }.into();
         let endpoint = LocalEndpoint::new(
             DialKey {
                 address: address.into(),
@@ -591,7 +596,8 @@ mod tests {
         ] {
             let tls = UpstreamTls { server_name: None, ca: root.path().to_owned(), identity: None };
             let pool =
-                PoolConfig { protocol: configured, tls: is_secure.then_some(tls), ..PoolConfig::default() };
+                PoolConfig { protocol: configured, tls: is_secure.then_some(tls), ..PoolConfig::default() }
+                    .into();
             let settings =
                 EndpointSettings::new(&pool, UpstreamTransport::compile(&pool, true).unwrap().as_ref());
             let got = [Auto, Http1, Http2].map(|wanted| settings.protocol(wanted));
@@ -614,7 +620,8 @@ mod tests {
         let target_metrics = registry.add(TargetMetrics::new(&app, &Arc::from("a")));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let settings = EndpointSettings::new(&PoolConfig { max_idle: 2, ..PoolConfig::default() }, None);
+        let settings =
+            EndpointSettings::new(&PoolConfig { max_idle: 2, ..PoolConfig::default() }.into(), None);
         let endpoint = LocalEndpoint::new(
             DialKey { address: address.into(), target: "a:1".into(), settings },
             Rc::clone(&app_metrics),

@@ -23,13 +23,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Limits;
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     access_log::{AttemptLog, is_grpc_error},
-    config::{Limits, UpstreamProtocol},
+    config::UpstreamProtocol,
     limit::{memory::SHARE_FACTOR, semaphore::Lane},
     metrics::{AppMetrics, Outcome},
     net::{address::Address, stream::Stream},

@@ -15,7 +15,7 @@ use std::{
 
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{config::PoolConfig, metrics::Outcome};
+use crate::{metrics::Outcome, model::PoolSettings};
 
 /// How long after its last failed request an upstream endpoint still counts as failing. The state expires because an
 /// endpoint that gets no more requests cannot show that it has recovered.
@@ -55,7 +55,7 @@ impl EndpointStats {
     /// Creates an endpoint's request outcome counters; `None` if the pool uses neither outlier detection nor a circuit
     /// breaker.
     pub(super) fn for_pool(
-        pool: &PoolConfig,
+        pool: &PoolSettings,
         workers: usize,
         notify: &Arc<Notify>,
     ) -> Option<Arc<EndpointStats>> {
@@ -170,8 +170,8 @@ mod tests {
     use super::*;
     use crate::config::BreakerConfig;
 
-    fn stats(change: impl FnOnce(&mut PoolConfig)) -> (Arc<EndpointStats>, Arc<Notify>) {
-        let mut pool = PoolConfig::default();
+    fn stats(change: impl FnOnce(&mut PoolSettings)) -> (Arc<EndpointStats>, Arc<Notify>) {
+        let mut pool = PoolSettings::default();
         change(&mut pool);
         let notify = Arc::default();
         (EndpointStats::for_pool(&pool, 2, &notify).unwrap(), notify)
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn a_pool_without_outlier_detection_or_breaker_has_no_stats() {
-        let mut pool = PoolConfig::default();
+        let mut pool = PoolSettings::default();
         assert!(
             EndpointStats::for_pool(&pool, 2, &Arc::default()).is_some(),
             "outlier detection is on by default"

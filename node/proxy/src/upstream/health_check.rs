@@ -9,11 +9,12 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::{Check, CheckKind};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
-    config::{CheckKind, ProxyVersion},
+    config::ProxyVersion,
     net::{
         address::Address,
         proxy_protocol::{self, Tlvs},
@@ -47,11 +48,10 @@ const SHORTAGE_DELAY: Duration = Duration::from_millis(250);
 /// The parameters of one health check: the endpoint, and how to check it.
 #[derive(Clone, Debug)]
 pub(super) struct Probe {
-    pub(super) kind: CheckKind,
+    /// What is sent and expected; see [`without_timing`].
+    pub(super) check: Check,
     /// Additional request headers of an HTTP check.
     pub(super) headers: Vec<(String, String)>,
-    /// Text that the response body of an HTTP check must contain; empty = the body is not read.
-    pub(super) body: String,
     pub(super) address: Address,
     /// The target's host as written in the configuration. It is sent as the `Host` header unless the health check
     /// configures one.
@@ -64,8 +64,14 @@ pub(super) struct Probe {
     pub(super) transport: Option<Arc<UpstreamTransport>>,
 }
 
+/// Keeps only what a single result depends on, so that pools with the same check can share it.
+pub(super) fn without_timing(check: &Check) -> Check {
+    let Check { port, interval, timeout, rise, fall, close_sessions, .. } = Check::default();
+    Check { port, interval, timeout, rise, fall, close_sessions, ..check.clone() }
+}
+
 pub(super) async fn run(probe: &Probe) -> CheckResult {
-    let may_be_silent = matches!(&probe.kind, CheckKind::Udp { expect, .. } if expect.is_empty());
+    let may_be_silent = probe.check.kind == CheckKind::Udp && probe.check.body.is_empty();
     let limit = if may_be_silent { Duration::MAX } else { probe.timeout };
     loop {
         let mut is_connecting = false;
@@ -84,15 +90,16 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
 }
 
 async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckResult {
-    if probe.kind == CheckKind::None {
+    let Check { kind, path, host, expect, service, send, body, .. } = &probe.check;
+    if *kind == CheckKind::None {
         return Ok(());
     }
-    if let CheckKind::Udp { send, expect } = &probe.kind {
+    if *kind == CheckKind::Udp {
         let address = probe
             .address
             .inet()
             .ok_or_else(|| "UDP health checks are not supported for Unix sockets".to_owned())?;
-        return check_udp(address, send.as_bytes(), expect.as_bytes(), probe.timeout)
+        return check_udp(address, send.as_bytes(), body.as_bytes(), probe.timeout)
             .await
             .map_err(|err| connect_error(&err));
     }
@@ -122,23 +129,22 @@ async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckRe
         stream.writable().await.map_err(|err| describe_io_error(&err))?;
         stream.try_write(&header).map_err(|err| describe_io_error(&err))?;
     }
-    let result = match &probe.kind {
-        CheckKind::None | CheckKind::Udp { .. } => Ok(()),
+    let result = match kind {
+        CheckKind::None | CheckKind::Udp => Ok(()),
         // An endpoint whose certificate fails verification accepts connections but cannot serve traffic.
-        CheckKind::Tcp => match tls_params(probe)? {
+        CheckKind::Auto | CheckKind::Tcp => match tls_params(probe)? {
             None => Ok(()),
             Some(tls) => tls_handshake(tls, stream).await.map(drop),
         },
-        CheckKind::Http { path, host, expect } => {
+        CheckKind::Http => {
             let host = host.clone().unwrap_or_else(|| authority(probe));
-            let check =
-                HttpCheck { path, host: &host, headers: &probe.headers, statuses: expect, body: &probe.body };
+            let check = HttpCheck { path, host: &host, headers: &probe.headers, statuses: expect, body };
             match tls_params(probe)? {
                 None => check.run(stream).await,
                 Some(tls) => check.run(tls_handshake(tls, stream).await?).await,
             }
         }
-        CheckKind::Grpc { service } => {
+        CheckKind::Grpc => {
             let authority = authority(probe);
             match tls_params(probe)? {
                 None => grpc_health(stream, &authority, service).await,
@@ -168,7 +174,7 @@ fn connect_error(err: &io::Error) -> CheckError {
 /// reset. MySQL blocks a host after 100 connections without a login.
 async fn connect(address: SocketAddr, probe: &Probe) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    if probe.kind == CheckKind::Tcp {
+    if probe.check.kind == CheckKind::Tcp {
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&socket).set_tcp_quickack(false)?;
     }
@@ -283,15 +289,18 @@ mod tests {
         }
     }
 
-    fn http(path: &str, expect: &[(u16, u16)]) -> CheckKind {
-        CheckKind::Http { path: path.to_owned(), host: None, expect: expect.to_vec() }
+    fn http(path: &str, expect: &[(u16, u16)]) -> Check {
+        Check { path: path.to_owned(), expect: expect.to_vec(), ..of_kind(CheckKind::Http) }
     }
 
-    fn probe(address: SocketAddr, kind: CheckKind) -> Probe {
+    fn of_kind(kind: CheckKind) -> Check {
+        Check { kind, ..Check::default() }
+    }
+
+    fn probe(address: SocketAddr, check: Check) -> Probe {
         Probe {
-            kind,
+            check,
             headers: Vec::new(),
-            body: String::new(),
             address: address.into(),
             host: "web".into(),
             timeout: Duration::from_secs(2),
@@ -302,7 +311,7 @@ mod tests {
 
     /// Runs a health check against a test server that reads a request head, sends `response`, and closes. Returns the
     /// result of the check and the request that the server read.
-    async fn check(kind: CheckKind, response: &'static str) -> (Result<(), String>, String) {
+    async fn check(kind: Check, response: &'static str) -> (Result<(), String>, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut origin = JoinSet::new();
@@ -321,7 +330,7 @@ mod tests {
     #[tokio::test]
     async fn an_open_port_passes_a_tcp_check() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        assert_eq!(run(&probe(listener.local_addr().unwrap(), CheckKind::Tcp)).await, Ok(()));
+        assert_eq!(run(&probe(listener.local_addr().unwrap(), of_kind(CheckKind::Tcp))).await, Ok(()));
     }
 
     #[tokio::test]
@@ -329,7 +338,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let check = async |version| {
-            let probe = Probe { send_proxy: Some(version), ..probe(address, CheckKind::Tcp) };
+            let probe = Probe { send_proxy: Some(version), ..probe(address, of_kind(CheckKind::Tcp)) };
             assert_eq!(run(&probe).await, Ok(()));
             let (mut stream, peer) = listener.accept().await.unwrap();
             let mut header = Vec::new();
@@ -359,7 +368,7 @@ mod tests {
             }
         });
         let check = |send: &str, expect: &str| {
-            let kind = CheckKind::Udp { send: send.to_owned(), expect: expect.to_owned() };
+            let kind = Check { send: send.to_owned(), body: expect.to_owned(), ..of_kind(CheckKind::Udp) };
             // Only the check that never gets its expected response has a short timeout.
             let timeout = Duration::from_millis(if expect == "pong" { 300 } else { 20_000 });
             let probe = Probe { timeout, ..probe(address, kind) };
@@ -379,7 +388,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         for _ in 0..20 {
-            run(&probe(listener.local_addr().unwrap(), CheckKind::Tcp)).await.unwrap();
+            run(&probe(listener.local_addr().unwrap(), of_kind(CheckKind::Tcp))).await.unwrap();
         }
         // The kernel sends the ACK if this thread is held up for 200 ms.
         assert!(listener.incoming().map_while(Result::ok).count() < 5);
@@ -388,7 +397,7 @@ mod tests {
     #[tokio::test]
     async fn a_closed_port_is_refused() {
         let address = flotilla_panics::free_addr();
-        for kind in [CheckKind::Tcp, http("/", &[(200, 399)])] {
+        for kind in [of_kind(CheckKind::Tcp), http("/", &[(200, 399)])] {
             assert_eq!(super::run(&probe(address, kind)).await, Err(CheckError::refused()));
         }
     }
@@ -408,7 +417,7 @@ mod tests {
     #[tokio::test]
     async fn a_configured_host_is_sent_in_the_host_header() {
         let host = Some("internal.example".to_owned());
-        let kind = CheckKind::Http { path: "/".to_owned(), host, expect: vec![(200, 200)] };
+        let kind = Check { host, ..http("/", &[(200, 200)]) };
         let (result, head) = check(kind, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
         assert_eq!(result, Ok(()));
         assert!(head.contains("host: internal.example\r\n"), "{head}");
@@ -519,7 +528,7 @@ mod tests {
             (ServerBehavior::WriteAndClose(b"SSH-2.0-OpenSSH_9.2\r\n"), "invalid gRPC response"),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let kind = CheckKind::Grpc { service: String::new() };
+            let kind = of_kind(CheckKind::Grpc);
             let mut probe = probe(listener.local_addr().unwrap(), kind);
             // If the server closes or sends something invalid, the check must not wait for its timeout.
             probe.timeout =

@@ -6,11 +6,8 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use crate::{
-    config::{CheckConfig, PoolConfig},
-    limit::lock,
-    net::address::Address,
-};
+use super::health_check::without_timing;
+use crate::{limit::lock, model::PoolSettings, net::address::Address};
 
 /// The number of guards for each [`id`].
 #[derive(Default)]
@@ -20,10 +17,10 @@ pub(crate) struct HealthyGuard(Arc<KnownHealthy>, u64);
 
 /// Identifies an app's check of an endpoint, without its timing. If another version computes other ids, an upgrade
 /// starts with unchecked endpoints.
-pub(super) fn id(app: &str, pool: &PoolConfig, host: &str, address: &Address) -> u64 {
-    let CheckConfig { kind, port, headers, body, .. } = &pool.check;
-    let connection = (address, port, &pool.tls, pool.accepts_any_certificate, pool.send_proxy);
-    BuildHasherDefault::<DefaultHasher>::new().hash_one((app, host, kind, headers, body, connection))
+pub(super) fn id(app: &str, pool: &PoolSettings, host: &str, address: &Address) -> u64 {
+    let check = (without_timing(&pool.check), &pool.check_headers);
+    let connection = (address, pool.check.port, &pool.tls, pool.upstream.send_proxy);
+    BuildHasherDefault::<DefaultHasher>::new().hash_one((app, host, check, connection))
 }
 
 impl KnownHealthy {

@@ -7,11 +7,13 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_spec::CheckKind;
 use tokio_util::sync::DropGuard;
 
 use crate::{
-    config::{AppSettings, CheckKind, HashOn, LimitScope, MetricsDetail, PoolConfig},
+    config::{HashOn, LimitScope, MetricsDetail},
     limit::shared::{SharedLimits, lease::Resource},
+    model::{AppSettings, PoolSettings},
     tls::upstream::UpstreamTransport,
     upstream::{
         self, Endpoint, EndpointSet, Upstream,
@@ -27,7 +29,7 @@ use crate::{
 pub(crate) struct Pool {
     pub(crate) name: Box<str>,
     pub(crate) upstream: Arc<Upstream>,
-    pub(crate) config: Arc<PoolConfig>,
+    pub(crate) config: Arc<PoolSettings>,
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
     /// See [`RunningPool::task`].
     pub(crate) task: Weak<DropGuard>,
@@ -39,7 +41,7 @@ pub(crate) struct LocalPool {
     pub(super) apps: Rc<LocalApps>,
     pub(crate) app: Arc<str>,
     name: Box<str>,
-    pub(crate) config: Arc<PoolConfig>,
+    pub(crate) config: Arc<PoolSettings>,
     transport: Option<Arc<UpstreamTransport>>,
     balance: Box<dyn Balance>,
     /// Whether the pool's load balancing strategy needs the response times of endpoints.
@@ -104,7 +106,7 @@ impl LocalPool {
         strategies: &Strategies,
         apps: Rc<LocalApps>,
     ) -> LocalPool {
-        let balance = strategies.get(&pool.config.balance.strategy);
+        let balance = strategies.get(pool.config.balance.policy.name());
         let balance = balance.expect("the strategy was looked up when the generation was compiled");
         let (soft, hard) = pool.config.target_limits(&config.limits);
         let bounds = concurrency_limits.filter(|_| soft > 0 || hard > 0);
@@ -127,11 +129,8 @@ impl LocalPool {
             config: Arc::clone(&pool.config),
             tracks_latency: balance.wants_latency(),
             has_target_metrics: config.metrics >= MetricsDetail::Target,
-            is_auth_service: config.has_auth_service
-                && config.access_configs().any(|access| {
-                    access.forward.as_ref().is_some_and(|it| *it.pool == *pool.name)
-                        || access.grpc.as_ref().is_some_and(|it| *it.pool == *pool.name)
-                }),
+            is_auth_service: config.summary.has_auth_service
+                && config.access_configs().flat_map(|access| access.pools()).any(|name| **name == *pool.name),
             wants_key: balance.wants_key(),
             balance,
             transport: pool.transport.clone(),
@@ -184,10 +183,7 @@ impl LocalPool {
     /// Returns the `Host` header for a request that has none: the host of the pool's HTTP health check, or else the
     /// pool's first target as configured.
     pub(crate) fn default_host(&self) -> &str {
-        let checked = match &self.config.check.kind {
-            CheckKind::Http { host, .. } => host.as_deref(),
-            CheckKind::None | CheckKind::Tcp | CheckKind::Udp { .. } | CheckKind::Grpc { .. } => None,
-        };
+        let checked = self.config.check.host.as_deref().filter(|_| self.config.check.kind == CheckKind::Http);
         let target = || self.config.targets.first().map(|target| target.address.as_str());
         let host = checked.or_else(target).unwrap_or_default();
         // The port is a part of the host unless it is the default port of the scheme (RFC 9110 §7.2).
@@ -318,7 +314,7 @@ fn pick_reserve(set: &EndpointSet, tried: &[u32], random: u64) -> Option<u32> {
 pub(crate) struct RunningPool {
     pub(crate) app: Arc<str>,
     pub(crate) name: String,
-    pub(crate) config: Arc<PoolConfig>,
+    pub(crate) config: Arc<PoolSettings>,
     pub(crate) transport: Option<Arc<UpstreamTransport>>,
     pub(crate) upstream: Arc<Upstream>,
     /// Stops the DNS lookups and health checks when dropped. Sessions that a failed check must close hold it too,

@@ -10,6 +10,7 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_spec::{Check, CheckKind};
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tokio::{
     sync::{Notify, watch},
@@ -39,8 +40,9 @@ use super::{
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::{
-    config::{CheckConfig, CheckKind, PoolConfig, ResolveMode, TransportProtocol, UpstreamProtocol},
+    config::{ResolveMode, TransportProtocol, UpstreamProtocol},
     metrics,
+    model::PoolSettings,
     tls::upstream::UpstreamTransport,
 };
 
@@ -64,8 +66,8 @@ pub(super) struct PoolTask {
     pool: String,
     /// The zone of the proxy; `None` if load balancing is not zone-aware.
     zone: Option<String>,
-    check: CheckConfig,
-    config: PoolConfig,
+    check: Check,
+    config: PoolSettings,
     layout: Option<Layout>,
     workers: usize,
     /// Wakes the upstream pool's background task when an endpoint reaches its limit of consecutive failures, or a trial
@@ -141,7 +143,7 @@ impl PoolTask {
     pub(super) fn new(
         upstream: Arc<Upstream>,
         PoolContext { app, pool, zone, workers }: PoolContext<'_>,
-        config: &PoolConfig,
+        config: &PoolSettings,
         layout: Option<Layout>,
         predecessor: Option<&Upstream>,
     ) -> Self {
@@ -408,7 +410,7 @@ impl PoolTask {
                         host: target.host.clone(),
                         target: target.label.clone(),
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
-                        session_token: self.config.closes_sessions.then(Arc::default),
+                        session_token: self.config.check.close_sessions.then(Arc::default),
                         removal: target.source.is_some().then(Arc::default),
                         starting_since: (target.is_discovered && !was_healthy).then_some(now),
                         ejection: Ejection::default(),
@@ -439,7 +441,7 @@ impl PoolTask {
         } else if self.has_health_checks() && !state.is_loop {
             let (probe, upstream) = (self.probe(&address, &state), Arc::clone(&self.upstream));
             let check = self.shared_check(&probe);
-            let CheckConfig { rise, fall, .. } = self.check;
+            let Check { rise, fall, .. } = self.check;
             let (mut health, mut due_at) = (state.health, Instant::now());
             self.session_checks.push(Box::pin(async move {
                 while Arc::strong_count(&sessions) > 1 && !upstream.is_denied(&address) {
@@ -505,15 +507,14 @@ impl PoolTask {
     }
 
     fn probe(&self, address: &NamedAddress, state: &EndpointState) -> Probe {
-        let CheckConfig { kind, port, timeout, .. } = &self.check;
+        let Check { port, timeout, .. } = &self.check;
         Probe {
-            kind: kind.clone(),
-            headers: self.check.headers.clone(),
-            body: self.check.body.clone(),
+            check: super::health_check::without_timing(&self.check),
+            headers: self.config.check_headers.clone(),
             address: address.inet().map_or_else(|| address.address.clone(), |at| with_port(at, *port).into()),
             host: state.host.clone(),
             timeout: *timeout,
-            send_proxy: self.config.send_proxy,
+            send_proxy: self.config.send_proxy(),
             transport: self.upstream.transport.clone(),
         }
     }
@@ -789,12 +790,15 @@ async fn next_name_update(mut name: watch::Receiver<NameState>) -> watch::Receiv
 /// gRPC, over TLS if the pool uses it. A check that only connects offers no ALPN protocol, because the server might not
 /// support it. Invalid TLS files are not reported here, because that already happened when the config generation was
 /// loaded.
-pub(super) fn health_check_transport(config: &PoolConfig) -> Option<Arc<UpstreamTransport>> {
+pub(super) fn health_check_transport(config: &PoolSettings) -> Option<Arc<UpstreamTransport>> {
     let (protocol, is_http) = match config.check.kind {
-        CheckKind::Grpc { .. } => (UpstreamProtocol::Http2, true),
-        CheckKind::Http { .. } => (UpstreamProtocol::Http1, true),
-        CheckKind::None | CheckKind::Tcp | CheckKind::Udp { .. } => (UpstreamProtocol::Http1, false),
+        CheckKind::Grpc => (UpstreamProtocol::Http2, true),
+        CheckKind::Http => (UpstreamProtocol::Http1, true),
+        CheckKind::None | CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp => {
+            (UpstreamProtocol::Http1, false)
+        }
     };
-    let config = PoolConfig { protocol, ..config.clone() };
+    let mut config = config.clone();
+    config.upstream.protocol = protocol;
     UpstreamTransport::compile(&config, is_http).ok().flatten()
 }

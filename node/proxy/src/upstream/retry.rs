@@ -5,7 +5,9 @@
 
 use std::{cell::Cell, time::Duration};
 
-use crate::config::{RetryConfig, RetryMethods, RetryOn};
+use flotilla_spec::{Backoff, Retry};
+
+use crate::config::{RetryMethods, RetryOn};
 
 /// The reason why an attempt to forward a request to an endpoint failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +38,7 @@ pub(crate) struct RetryContext {
 
 /// Whether the retry policy allows another attempt to send the request upstream. The caller checks the retry budget
 /// afterwards.
-pub(crate) fn may_retry(config: &RetryConfig, reason: RetryReason, request: RetryContext) -> bool {
+pub(crate) fn may_retry(config: &Retry, reason: RetryReason, request: RetryContext) -> bool {
     if request.attempts >= config.attempts || !request.is_replayable {
         return false;
     }
@@ -70,8 +72,8 @@ pub(crate) fn may_retry(config: &RetryConfig, reason: RetryReason, request: Retr
 
 /// Returns the backoff after this many attempts: a random time up to a limit that doubles each time (full jitter;
 /// Brooker, "Exponential Backoff And Jitter", 2015), so that requests that failed together are not retried together.
-pub(crate) fn backoff(config: &RetryConfig, attempts: u32, random: u64) -> Duration {
-    let (base, max) = config.backoff;
+pub(crate) fn backoff(config: &Retry, attempts: u32, random: u64) -> Duration {
+    let Backoff { base, max } = config.backoff;
     let ceiling = base.saturating_mul(1 << attempts.saturating_sub(1).min(16)).min(max);
     let nanos = u64::try_from(ceiling.as_nanos()).unwrap_or(u64::MAX);
     Duration::from_nanos(crate::upstream::scale(random, nanos.saturating_add(1)))
@@ -161,23 +163,23 @@ mod tests {
             (Status(429), RetryReason::Status(429), true, false),
             (Status(429), RetryReason::Status(503), false, false),
         ] {
-            let config = RetryConfig { attempts: 3, on: vec![on], ..RetryConfig::default() };
+            let config = Retry { attempts: 3, on: vec![on], ..Retry::default() };
             let what = format!("{on:?} {reason:?}");
             assert_eq!(may_retry(&config, reason, GET), get, "{what} GET");
             assert_eq!(may_retry(&config, reason, POST), post, "{what} POST");
             assert!(!may_retry(&config, reason, NOT_REPLAYABLE), "{what}: the body cannot be replayed");
             assert!(!may_retry(&config, reason, LAST_ATTEMPT), "{what}: the attempt limit is reached");
-            let all = RetryConfig { methods: RetryMethods::All, ..config };
+            let all = Retry { methods: RetryMethods::All, ..config };
             assert_eq!(may_retry(&all, reason, POST), get, "{what} POST, when allowed");
             assert_eq!(may_retry(&all, reason, POST_WITH_BODY), post, "{what} POST with a body");
         }
-        assert!(!may_retry(&RetryConfig::default(), RetryReason::Connect, GET), "one attempt is the default");
+        assert!(!may_retry(&Retry::default(), RetryReason::Connect, GET), "one attempt is the default");
     }
 
     #[test]
     fn backoff_doubles_up_to_the_maximum_with_full_jitter() {
         let millis = Duration::from_millis;
-        let config = RetryConfig { backoff: (millis(25), millis(250)), ..RetryConfig::default() };
+        let config = Retry { backoff: Backoff { base: millis(25), max: millis(250) }, ..Retry::default() };
         for (attempts, longest) in [(1, 25), (2, 50), (3, 100), (4, 200), (5, 250), (60, 250)] {
             assert_eq!(backoff(&config, attempts, 0), Duration::ZERO);
             assert_eq!(backoff(&config, attempts, u64::MAX), millis(longest));
@@ -214,7 +216,7 @@ mod tests {
     #[test]
     fn a_backoff_reaches_its_bound_and_never_exceeds_it() {
         for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
-            let config = RetryConfig { backoff: (setting, setting * 3), ..RetryConfig::default() };
+            let config = Retry { backoff: Backoff { base: setting, max: setting * 3 }, ..Retry::default() };
             for (attempts, bound) in [(1, setting), (3, setting * 3), (60, setting * 3)] {
                 let delays = [0, 1 << 40, 1 << 63, u64::MAX].map(|random| backoff(&config, attempts, random));
                 assert_eq!(delays.into_iter().max(), Some(bound));

@@ -14,6 +14,7 @@ use std::{
 };
 
 use ::metrics::Counter;
+use flotilla_spec::{Check, CheckKind};
 use tokio::{
     sync::{Semaphore, oneshot},
     time::Instant,
@@ -25,11 +26,7 @@ use super::{
     health_check::{self, Probe},
 };
 use crate::{
-    app_group::Membership,
-    config::{CheckKind, ProxyVersion},
-    limit::lock,
-    metrics,
-    net::address::Address,
+    app_group::Membership, config::ProxyVersion, limit::lock, metrics, net::address::Address,
     tls::upstream::TlsFingerprint,
 };
 
@@ -81,11 +78,10 @@ struct CheckKey {
     /// The address of the check's semaphore. Groups share no checks, so that none waits for the permits of another.
     permits: usize,
     interval: Duration,
-    kind: CheckKind,
+    check: Check,
     /// The request headers of an HTTP health check. A value that comes from a secret is represented by the secret's
     /// file path, and is read when the check runs.
     headers: Vec<(String, String)>,
-    body: String,
     address: Address,
     /// The host name of the upstream target; `None` if the health check does not use it, either in its request or to
     /// verify a certificate.
@@ -209,20 +205,19 @@ impl Drop for SharedCheck {
 impl CheckKey {
     fn new(probe: &Probe, interval: Duration, permits: &Arc<Semaphore>) -> Self {
         // No `..`: a new parameter of a check must be added to the key.
-        let Probe { kind, headers, body, address, host, timeout, send_proxy, transport } = probe;
+        let Probe { check, headers, address, host, timeout, send_proxy, transport } = probe;
         let tls = transport.as_ref().and_then(|transport| transport.tls_fingerprint());
-        let sends_host = match kind {
-            CheckKind::None | CheckKind::Tcp | CheckKind::Udp { .. } => false,
-            CheckKind::Http { host, .. } => host.is_none(),
-            CheckKind::Grpc { .. } => true,
+        let sends_host = match check.kind {
+            CheckKind::None | CheckKind::Auto | CheckKind::Tcp | CheckKind::Udp => false,
+            CheckKind::Http => check.host.is_none(),
+            CheckKind::Grpc => true,
         };
         let verifies_host = tls.as_ref().is_some_and(|tls| !tls.has_server_name());
         Self {
             permits: Arc::as_ptr(permits).addr(),
             interval,
-            kind: kind.clone(),
+            check: check.clone(),
             headers: headers.clone(),
-            body: body.clone(),
             address: address.clone(),
             host: (sends_host || verifies_host).then(|| Arc::clone(host)),
             timeout: *timeout,
@@ -241,9 +236,8 @@ mod tests {
     async fn a_group_that_has_used_up_its_permits_delays_no_check_of_other_apps() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let probe = Probe {
-            kind: CheckKind::Tcp,
+            check: Check { kind: CheckKind::Tcp, ..Check::default() },
             headers: Vec::new(),
-            body: String::new(),
             address: listener.local_addr().unwrap().into(),
             host: "".into(),
             timeout: Duration::from_secs(60),

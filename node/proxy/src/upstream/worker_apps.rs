@@ -14,9 +14,9 @@ use std::{
 use metrics::Counter;
 
 use crate::{
-    config::PoolConfig,
     limit::{lock, memory::Account, slots::AppSlots},
     metrics::{AppMetrics, LocalCounter, TargetMetrics},
+    model::PoolSettings,
     runtime::sweep::SweepList,
     tls::upstream::UpstreamTransport,
     upstream::{
@@ -183,7 +183,7 @@ impl LocalApps {
         services: &Services,
         app: &Arc<str>,
         endpoint: &Endpoint,
-        config: &PoolConfig,
+        config: &PoolSettings,
         transport: Option<&Arc<UpstreamTransport>>,
     ) -> Rc<LocalEndpoint> {
         let settings = EndpointSettings::new(config, transport);

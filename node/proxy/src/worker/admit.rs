@@ -125,7 +125,7 @@ pub(crate) async fn admit_to_app_or_wait(
         && !permit.is_balancer(ip)
     {
         let app = &config.generation.config;
-        let acquire = shared.acquire_for_client(&app.app, ip, app.limits.max_connections_per_source);
+        let acquire = shared.acquire_for_client(&app.app, ip, app.limits.max_connections_per_ip as usize);
         leased = Some(Box::pin(acquire).await.ok_or(RejectReason::AppSourceLimit)?);
     }
     admit_with_lease(binding, worker_config, permit, client, leased, is_new_to_group)
@@ -221,7 +221,7 @@ pub(crate) fn acquire_app_permits(
 ) -> Option<AppPermits> {
     let generation = &worker_config.shared.generation;
     Some((
-        generation.connection_limit.try_acquire(generation.config.limits.max_connections)?,
+        generation.connection_limit.try_acquire(generation.config.limits.max_connections as usize)?,
         binding.shared.connection_limit.try_acquire(worker_config.shared.max_connections)?,
         if is_new_to_group { generation.membership.admit().ok()? } else { None },
     ))

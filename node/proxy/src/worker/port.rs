@@ -13,9 +13,9 @@ use std::{
 
 use arc_swap::Cache;
 use flotilla_http::head::Head;
+use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
-    config::{Limits, Timeouts},
     generation::state::ActiveConfig,
     limit::{admission::ConnectionLimit, lock},
     port::{

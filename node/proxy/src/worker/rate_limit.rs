@@ -62,7 +62,7 @@ impl WorkerConfig {
     ) -> bool {
         let config = &limiter.config;
         limiter.rejections.record(key, &config.key, now);
-        if config.is_dry_run {
+        if config.dry_run {
             if limiter.rejections.may_log(now) {
                 let (app, limit, key) =
                     (&limiter.id.app, &limiter.id.name, top_keys::label(key, &config.key));

@@ -112,7 +112,7 @@ impl TlsClient {
         let mut apps = self.apps.borrow_mut();
         let known = apps.iter().position(|(app, _)| Arc::ptr_eq(app, binding));
         // A separate handshake with this app would enforce its minimum TLS version and request a certificate.
-        let needs_own_handshake = self.version < tls.config.min_version
+        let needs_own_handshake = self.version < tls.config.spec.min_version
             || policy.requests_certificate() && !self.certificate_requested;
         match known {
             Some(index) if apps[index].1.policy == policy.id || policy.admits(&self.chain) => {

@@ -7,9 +7,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flotilla_proxy::config::{
-    ApiKeyConfig, BasicConfig, JwtAlgorithm, JwtConfig, Protocol::Http, RouteConfig, RoutePolicy,
-};
+use flotilla_proxy::config::{ApiKeyConfig, BasicConfig, JwtAlgorithm, JwtConfig, Protocol::Http};
 use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
 use serde_json::json;
 
@@ -130,16 +128,13 @@ async fn the_target_gets_only_verified_tokens_and_each_header_the_claims_of_its_
     let (proxy, origin) = (proxy(), crate::client_certificates::head_echo_origin().await);
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&keys, KEYS).unwrap();
-    let ((mut config, listen), jwt) = (app(Http, &[origin.address]), jwt(keys.path().display().to_string()));
-    config.access.jwt = Some(JwtConfig { cookie: Some("a_t".into()), ..jwt.clone() });
-    let (mut route, mut policy) = (RouteConfig::hosts("all", ["a"], "default"), RoutePolicy::default());
-    policy.access.jwt = Some(JwtConfig { header: "x-token".into(), ..jwt });
-    route.request_headers.set = ["x-user", "x-device"].map(|name| (name.into(), "{claim.sub}".into())).into();
-    config.routes.push(RouteConfig { policy: Some(Box::new(policy)), ..route });
-    let settings = "access.jwt.jwks = '/keys'
+    let (config, listen) = app(Http, &[origin.address]);
+    let settings = "access.jwt = { jwks = 'KEYS', algorithms = ['hs256'], cookie = 'a_t' }
         request_headers.set.x-user = '{claim.sub}'
-        route = [{ name = 'all', access.jwt.jwks = '/keys', request_headers.set.x-device = '{claim.sub}' }]";
-    serve_with_spec(&proxy, &config, settings).await;
+        [[app.route]]
+        access.jwt = { jwks = 'KEYS', algorithms = ['hs256'], header = 'x-token' }
+        request_headers.set.x-device = '{claim.sub}'";
+    serve_with_spec(&proxy, &config, &settings.replace("KEYS", &keys.path().display().to_string())).await;
     let valid = format!("cookie: a_t={}\r\nx-token: {}", &token()[7..], token_of("phone"));
     for (header, expected) in [
         ("authorization: Basic YTpi", 200),

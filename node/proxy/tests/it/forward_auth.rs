@@ -12,7 +12,7 @@ use crate::{client_certificates::head_echo_origin, support::*};
 
 /// A service that allows everything and renews two cookies.
 pub(crate) struct Service {
-    _origin: Origin,
+    origin: Origin,
     pub(crate) requests: mpsc::Receiver<String>,
 }
 
@@ -34,7 +34,15 @@ impl Service {
         app.pools.insert("auth".to_owned(), pool(&[origin.address]));
         let (pool, path) = ("auth".to_owned(), "/verify?x".to_owned());
         app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
-        Self { _origin: origin, requests }
+        Self { origin, requests }
+    }
+
+    /// Returns the same guard as the last table of a spec.
+    fn as_table(&self) -> String {
+        format!(
+            "[app.access.forward]\ntargets = ['{}']\npath = '/verify?x'\ntimeout = '{TIMEOUT:?}'",
+            self.origin.address
+        )
     }
 }
 
@@ -70,13 +78,11 @@ async fn the_spec_chooses_the_host_and_further_headers_for_the_service_alone() {
     let (origin, proxy) = (head_echo_origin().await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     let mut service = Service::guard(&mut app).await;
-    app.pools.get_mut("auth").unwrap().host = Some("auth.test".to_owned());
-    let settings = "[app.access.forward]
-        targets = ['a:1']
+    let settings = "host = 'auth.test'
         request_headers.set = { x-line = '{method} {host}{path}', x-id = '{request_id}' }
         request_headers.remove = ['x-noise']
         request_headers.add.x-device = '{client_cert_subject}'";
-    serve_with_spec(&proxy, &app, settings).await;
+    serve_with_spec(&proxy, &app, &format!("{}\n{settings}", service.as_table())).await;
     let (_, forwarded) = exchange(listen, "x-line x_line x-noise x-device").await;
     let request = service.requests.recv().await.unwrap();
     assert!(request.starts_with("GET /verify?x ") && !request.contains("client"), "{request}");
@@ -110,12 +116,8 @@ async fn the_router_the_service_and_the_target_agree_on_the_host() {
         let (mut app, listen) = app(Protocol::Http, &[origin.address]);
         let mut service = Service::guard(&mut app).await;
         app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
-        serve_with_spec(
-            &proxy,
-            &app,
-            "access.forward = { targets = ['a:1'], request_headers.set.x-host = '{host}' }",
-        )
-        .await;
+        serve_with_spec(&proxy, &app, &(service.as_table() + "\nrequest_headers.set.x-host = '{host}'"))
+            .await;
         let (mut client, own) = (connect(listen).await, format!(":{}", listen.port()));
         for name in ["web", "WEB", "web."] {
             for (port, kept) in [("", ""), (":80", ""), (":1", ""), (&*own, &*own)] {

@@ -66,12 +66,24 @@ pub(crate) async fn serve(proxy: &Proxy, app: &AppConfig) {
     proxy.serve(&app.app, app.generation).unwrap();
 }
 
-/// Serves an app together with `settings`, the lines of a spec that `AppConfig` has no field for.
+/// Serves a spec with the ports, default targets and generation of `app`, no health checks, and the lines `settings`.
 pub(crate) async fn serve_with_spec(proxy: &Proxy, app: &AppConfig, settings: &str) {
-    let text = format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:1']\n{settings}");
+    let listen = Vec::from_iter(app.ports.iter().map(|port| {
+        let (protocol, address) = (format!("{:?}", port.protocol).to_lowercase(), port.address);
+        let trusted = Vec::from_iter(port.trusted_proxies.iter().map(ToString::to_string));
+        format!(
+            "{{ protocol = '{protocol}', address = '{address}', port = {}, trusted_proxies = {trusted:?} }}",
+            port.port
+        )
+    }));
+    let targets = Vec::from_iter(app.pools["default"].targets.iter().map(|target| &target.address));
+    let text = format!(
+        "[[app]]\nname = 'web'\nlisten = [{}]\ntargets = {targets:?}\ncheck = 'none'\n{settings}",
+        listen.join(", ")
+    );
     let spec = flotilla_spec::parse(&text, flotilla_spec::Format::Toml).unwrap().remove(0);
-    let additions = flotilla_proxy::config::Additions::from_spec(&spec, "secrets".as_ref());
-    proxy.prepare_compiled(proxy.compile_with(app.clone(), additions).unwrap()).await.unwrap();
+    let resolved = flotilla_proxy::App::from_spec(&spec, app.generation, &Default::default());
+    proxy.prepare_compiled(proxy.compile_app(resolved).unwrap()).await.unwrap();
     proxy.serve(&app.app, app.generation).unwrap();
 }
 

@@ -540,13 +540,11 @@ async fn per_datagram_spreads_a_steady_sender_that_already_has_a_session() {
 #[tokio::test]
 async fn one_way_traffic_closes_a_circuit_breaker() {
     let (address, other, proxy) = (free_addr(), Target::with_responses("a:", 0).await, proxy());
-    let (mut app, listen) = udp(&[address, other.address], 0);
-    let pool = app.pools.get_mut("default").unwrap();
-    pool.balance.strategy = "round_robin".to_owned();
-    pool.outlier.consecutive_failures = 0;
-    let breaker = pool.breaker.insert(Default::default());
-    (breaker.min_requests, breaker.open_for) = (1, Duration::from_millis(200));
-    serve_with_spec(&proxy, &app, "balance = { policy = 'round_robin', per_datagram = true }").await;
+    let (app, listen) = udp(&[address, other.address], 0);
+    let settings = "balance = { policy = 'round_robin', per_datagram = true }
+        outlier.consecutive_failures = 0
+        breaker = { min_requests = 1, open_for = '200ms' }";
+    serve_with_spec(&proxy, &app, settings).await;
     let sender = client(listen).await;
     let send_batch = async || {
         for _ in 0..20 {

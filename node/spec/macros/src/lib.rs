@@ -181,7 +181,7 @@ fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> Token
     let doc = format!("The settings of [`{app}`] that a {level} can override.");
     quote! {
         #[doc = #doc]
-        #[derive(Clone, Debug, PartialEq, Eq, Table)]
+        #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
         pub struct #name { #(#fields),* }
         #resolve
     }

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Access control for an app or a route: by client address, and by the credentials of HTTP requests.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Access {
     /// Client networks that may connect.
     #[setting(example = r#"["10.0.0.0/8"]"#)]
@@ -47,7 +47,7 @@ pub struct Access {
 }
 
 /// Authentication by a static key in a request header.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct ApiKey {
     /// A secret or a file on each node, with one key per line; reloaded when it changes.
     #[setting(always_written, required, example = r#""secret:api-keys""#)]
@@ -67,7 +67,7 @@ impl AppSpec {
 }
 
 /// HTTP Basic authentication with user names and passwords (RFC 7617).
-#[derive(Clone, PartialEq, Eq, Table)]
+#[derive(Clone, PartialEq, Eq, Hash, Table)]
 pub struct Basic {
     /// Text in the password prompt of the client.
     #[setting(default = "restricted".into())]
@@ -84,7 +84,7 @@ pub struct Basic {
 }
 
 /// Authentication by signed tokens (JWT, RFC 7519).
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Jwt {
     /// URL of the JWKS, a file on each node, or "secret:NAME".
     #[setting(always_written, required, example = r#""https://id.example/keys""#)]
@@ -173,7 +173,7 @@ impl OtherJwtAlgorithm {
 
 /// Forward authentication: an HTTP service authorizes each request. A 2xx response allows the request; any other
 /// response is sent to the client.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct ForwardAuth {
     /// Addresses of the service.
     #[setting(always_written, table, required, example = r#"["auth:9091"]"#)]
@@ -199,7 +199,7 @@ pub struct ForwardAuth {
 }
 
 /// External authorization: a gRPC service authorizes each request, using Envoy's `ext_authz` protocol.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct ExtAuthz {
     /// Addresses of the service.
     #[setting(always_written, table, required, example = r#"["auth:9092"]"#)]

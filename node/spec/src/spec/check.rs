@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::table::{Table, millis, secs};
 
 /// Health check of a target, written as `"/path"`, `"tcp"`, `"udp"`, `"grpc"`, `"none"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(short_form)]
 pub struct Check {
     /// Kind of check; auto is http if a path is set, udp if every port is UDP, else tcp.
@@ -53,7 +53,7 @@ pub struct Check {
     pub headers: BTreeMap<String, String>,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckKind {
     /// The health check type is derived from the listeners: `udp` if every port of the app is UDP, otherwise `tcp`.

@@ -3,7 +3,7 @@
 use crate::table::Table;
 
 /// A custom error page, which replaces the proxy's default error body. It is never sent to gRPC clients.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct ErrorPage {
     /// Status codes; the first matching page is used.
     #[setting(default = vec![(400, 599)])]

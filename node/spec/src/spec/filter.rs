@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// A WebAssembly filter that uses the proxy-wasm ABI, like Envoy's Wasm filters.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Filter {
     /// Name in logs and metrics.
     #[setting(always_written, required, example = r#""guard""#)]
@@ -42,7 +42,7 @@ pub struct Filter {
 }
 
 /// The source of a filter's WebAssembly module.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Wasm {
     /// The path of a WebAssembly module, relative to the spec file. Only in spec files: parsing replaces it by the
     /// module's digest.

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Timeouts of an app; zero = off.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(route = RouteTimeouts)]
 pub struct Timeouts {
     /// Connecting to a target, across all attempts.
@@ -65,7 +65,7 @@ pub enum LimitScope {
 }
 
 /// Size, concurrency and rate limits of an app; 0 = no limit.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(route = RouteLimits, pool = PoolLimits)]
 pub struct Limits {
     /// `"fleet"`: max_in_flight, target_hard and max_connections_per_ip apply to all nodes together; the others are
@@ -147,7 +147,7 @@ impl AppSpec {
 }
 
 /// A request rate limit per client. Requests above the limit get a 429 response.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Rate {
     /// Requests allowed per client in each period.
     #[setting(default = 100, always_written, range = 1..=1_000_000, on = All)]

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A port that the app listens on, written as `9000` (tcp), `"http:8080"`, `"udp:53"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(short_form)]
 pub struct Listen {
     /// 0 = the cluster picks a port from the node's pool.
@@ -61,7 +61,7 @@ pub struct Listen {
 
 /// Options of a port's listening sockets, which accepted connections inherit. Changes are applied without reopening the
 /// sockets, and affect connections accepted from then on.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct SocketOptions {
     /// Connections waiting to be accepted, per worker.
     ///
@@ -84,7 +84,7 @@ pub struct SocketOptions {
 }
 
 /// TLS termination settings of a listener.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Tls {
     /// Name in the node's directory, { cert, key } or a list; default: all.
     ///
@@ -116,14 +116,14 @@ pub struct Tls {
 
 /// A TLS certificate with its private key, given as a name in the node's certificate directory, or as the paths of a
 /// certificate file and a key file on the node.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Certificate {
     Named(String),
     Files(CertificateFiles),
 }
 
 /// The paths of a TLS certificate file and its private key file on the node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CertificateFiles {
     /// PEM file of the certificate, followed by its chain.
@@ -134,7 +134,7 @@ pub struct CertificateFiles {
 
 /// Whether an mTLS client certificate is required or optional. A certificate that a client presents must be valid in
 /// both modes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientAuth {
     #[default]

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::table::Table;
+use crate::{LogField, table::Table};
 
 /// Access log: a line for each HTTP request, and one at the end of each TCP session.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -44,7 +44,7 @@ pub enum LogFormat {
 }
 
 /// Destination of an access log.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum LogOutput {
     #[default]
     Stdout,
@@ -63,45 +63,10 @@ pub enum LogOutput {
     SyslogUnix(String),
 }
 
-/// The name of a field in a JSON or logfmt access log line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct LogField(&'static str);
-
-impl LogField {
-    /// The names of all access log fields.
-    pub const WORDS: [&'static str; 24] = [
-        "time",
-        "app",
-        "generation",
-        "node",
-        "port",
-        "client",
-        "method",
-        "host",
-        "path",
-        "protocol",
-        "status",
-        "received",
-        "sent",
-        "duration_ms",
-        "first_byte_ms",
-        "target",
-        "tries",
-        "tls",
-        "route",
-        "request_id",
-        "trace_id",
-        "end",
-        "cache",
-        "version",
-    ];
-
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::WORDS.iter().find(|known| **known == name).map(|known| Self(known))
-    }
-
-    pub fn name(self) -> &'static str {
-        self.0
+impl std::hash::Hash for Log {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        let Self { format, output, fields, headers, sample, query } = self;
+        (format, output, fields, headers, sample.to_bits(), query).hash(state);
     }
 }
 

@@ -9,7 +9,7 @@ use crate::{
 
 /// Single sign-on with OpenID Connect, for an app or a route. A route's table without `issuer` uses the app's client,
 /// and sets only `require` and `headers`.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Oidc {
     /// Issuer URL of the provider, exactly as in its discovery document.
     #[setting(required, example = r#""https://id.example""#)]

@@ -41,7 +41,7 @@ pub struct Breaker {
 
 /// Retry policy for HTTP requests. A request is never retried once any part of a response was sent to the client, or
 /// once part of the request body was sent upstream.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Retry {
     /// Including the first; 1 = no retry.
     #[setting(default = 1, range = 1..=10)]
@@ -100,7 +100,7 @@ pub enum RetryOn {
 }
 
 /// Exponential backoff with jitter: a random delay up to a limit, which doubles with each retry.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Backoff {
     /// Maximum delay before the first retry; doubles with each retry.
     #[setting(default = millis(25), range = OFF..=secs(10))]

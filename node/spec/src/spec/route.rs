@@ -13,7 +13,7 @@ use crate::{
 
 /// An HTTP route in an app spec. Its action is one of `pool` (forward to an upstream pool), `split` (weighted traffic
 /// split), `respond` and `redirect`; without any of them, requests go to the pool named `default`.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Route {
     /// Name in metrics and logs; default: route-1, route-2 and so on.
     ///
@@ -116,7 +116,7 @@ impl Route {
 }
 
 /// Match conditions of a route. A request must meet all that are set; an empty match accepts every request.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Match {
     /// Host names; `*.example.com` matches every name below example.com.
     #[setting(example = r#"["*.shop.example.com"]"#)]
@@ -174,7 +174,7 @@ pub enum ValueMatch {
 }
 
 /// Request mirroring: sends copies of requests to another pool. Written as the name of the pool or a table.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Table)]
 #[table(short_form)]
 pub struct Mirror {
     /// Pool that gets the copies.
@@ -189,7 +189,7 @@ pub struct Mirror {
 }
 
 /// A direct response, which the proxy sends without contacting a target.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Table)]
 pub struct Respond {
     /// Status code.
     #[setting(no_default, example = "503")]
@@ -203,7 +203,7 @@ pub struct Respond {
 
 /// An HTTP redirect that a route responds with. URL components that are not set here are taken from the request,
 /// including the query.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Redirect {
     /// Status code.
     #[setting(default = 302)]
@@ -223,7 +223,7 @@ pub struct Redirect {
 }
 
 /// A URL scheme.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Scheme {
     Http,
@@ -231,7 +231,7 @@ pub enum Scheme {
 }
 
 /// A path rewrite: either strips a prefix of whole segments and then adds another prefix, or replaces a regex match.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Rewrite {
     /// Whole segments to remove from the start.
     #[setting(example = r#""/v1""#)]
@@ -254,7 +254,7 @@ pub struct Rewrite {
 /// Header changes: `set` replaces headers of the same name, `add` keeps them. In request header values, `{client_ip}`,
 /// `{host}`, `{method}`, `{path}` and `{scheme}` expand to the values of the client's request. A value `secret:NAME`
 /// expands to that secret of the fleet.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct HeaderEdits {
     /// Replaces headers of the same name.
     #[setting(example = r#"{ x-tier = "web" }"#)]
@@ -306,7 +306,7 @@ pub struct ResponseHeaders {
 
 /// Whether a listener redirects HTTP requests to HTTPS. The spec enables this with `true`, or with the port to redirect
 /// to.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum RedirectHttps {
     #[default]
     Off,

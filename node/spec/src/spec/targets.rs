@@ -130,7 +130,7 @@ pub enum Family {
 }
 
 /// Load balancing across the targets of a pool, written as `"p2c"` or a table.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(short_form)]
 pub struct Balance {
     /// Load balancing algorithm.
@@ -194,7 +194,7 @@ impl StickyCookie {
 }
 
 /// Strategy that chooses the target for a session or request.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Policy {
     #[default]
     P2c,

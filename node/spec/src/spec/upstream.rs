@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Settings for upstream connections to an app's targets.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(pool = PoolUpstream)]
 pub struct UpstreamOptions {
     /// Idle connections to keep, per address and worker.
@@ -40,7 +40,7 @@ pub struct UpstreamOptions {
 }
 
 /// The `Host` header of requests to targets, written as `"client"`, `"target"` or a host with an optional port.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum UpstreamHost {
     /// The `Host` header that the client sent is passed on to the upstream target.
@@ -85,7 +85,7 @@ pub enum UpstreamProtocol {
 }
 
 /// TLS for connections to targets.
-#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct UpstreamTls {
     /// `false`: turns TLS off and keeps the table.
     #[setting(default = true)]
@@ -106,7 +106,7 @@ pub struct UpstreamTls {
 }
 
 /// The PROXY protocol header that passes the client address at the start of each connection to a target.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SendProxy {
     #[default]

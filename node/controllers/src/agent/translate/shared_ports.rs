@@ -2,6 +2,7 @@
 //! `flotilla_spec::{claims, differ}` with a proxy that prepares both apps.
 
 use flotilla_proxy::{PrepareError, Proxy, ProxyConfig};
+use flotilla_spec as spec;
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use serde_json::{Value, json};
 
@@ -41,19 +42,10 @@ impl Fixture {
     fn proxy_rejection(&self, one: &spec::AppSpec, other: &spec::AppSpec) -> Option<String> {
         let generation = self.generation.get() + 1;
         self.generation.set(generation);
-        let settings = NodeSettings {
-            traffic_address: None,
-            certificates: "/certificates".into(),
-            store: Default::default(),
-            sticky_key: Default::default(),
-            secrets: "/secrets".into(),
-            logs: "/logs".into(),
-            node: "n1".into(),
-        };
         let prepare = |app| {
-            let config =
-                translate(app, GenerationId(generation), &[self.port], &FilterModules::new(), &settings);
-            self.runtime.block_on(self.proxy.prepare(config))
+            let compiled =
+                self.proxy.compile_app(App::from_spec(app, generation, &NodeSettings::default()))?;
+            self.runtime.block_on(self.proxy.prepare_compiled(compiled))
         };
         prepare(one).unwrap();
         let rejection = match prepare(other) {

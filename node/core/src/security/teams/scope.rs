@@ -7,7 +7,7 @@ use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
 use flotilla_spec::{AppName, AppSpec, Certificate, Resource, certificate_names};
 
 use super::{Denial, check_grants, conflicts::Conflicts, pattern::matches};
-use crate::security::{Caller, Principal, app_certificates::served_hosts, oidc_users::is_oidc_user};
+use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
 
 /// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
 /// unrestricted.
@@ -175,7 +175,7 @@ fn check_imports_of_teams(fleet: &Fleet, spec: &AppSpec) -> Result<(), Denial> {
             let object = Object::Certificate(name.clone());
             if let Some(team) = fleet.teams.team_of(&object)
                 && !is_used(fleet, &spec.name, &object)
-                && let hosts @ [_, ..] = served_hosts(spec, listen).as_slice()
+                && let hosts @ [_, ..] = spec.served_hosts(listen).as_slice()
                 && CertificateInfo::of(&stored.chain)
                     .is_some_and(|info| !hosts.iter().any(|host| info.covers(host)))
             {

@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use flotilla_spec::{self as spec, OtherJwtAlgorithm};
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use serde_json::{Value, json};
 
@@ -8,13 +9,13 @@ use super::*;
 
 const NOW: f64 = 1_800_000_000.0;
 
-fn config() -> JwtConfig {
-    JwtConfig {
+fn config() -> spec::Jwt {
+    spec::Jwt {
         issuer: Some("https://id.example".to_owned()),
         audience: vec!["web".to_owned(), "api".to_owned()],
         algorithms: vec![JwtAlgorithm::Rs256, JwtAlgorithm::Es256, JwtAlgorithm::EdDsa, JwtAlgorithm::Hs256],
         leeway: Duration::from_secs(30),
-        ..JwtConfig::default()
+        ..spec::Jwt::default()
     }
 }
 
@@ -69,7 +70,7 @@ fn claims_are_validated() {
         let mut claims = valid_claims();
         claims[field] = value.clone();
         assert_eq!(
-            verify_token(&token_with_claims(&claims), &keys, &config(), &[], NOW),
+            verify_token(&token_with_claims(&claims), &keys, &config(), NOW),
             expected,
             "{field} {value}"
         );
@@ -100,16 +101,16 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
         ("not a JWT", "a.b".to_owned(), Err(JwtError::Malformed)),
         ("too long", "a".repeat(TOKEN_BYTES_MAX + 1), Err(JwtError::Malformed)),
     ] {
-        assert_eq!(verify_token(&token, &set, &config(), &[], NOW), expected, "{what}");
+        assert_eq!(verify_token(&token, &set, &config(), NOW), expected, "{what}");
     }
     // An unsigned token (RFC 8725 §3.1).
     let none = format!("{}.{}.", b64(br#"{"alg":"none"}"#), b64(valid_claims().to_string().as_bytes()));
-    assert_eq!(verify_token(&none, &set, &config(), &[], NOW), Err(JwtError::Algorithm));
+    assert_eq!(verify_token(&none, &set, &config(), NOW), Err(JwtError::Algorithm));
     let valid = token_with_claims(&valid_claims());
     let (signed, signature) = valid.rsplit_once('.').unwrap();
     let (header, _) = signed.split_once('.').unwrap();
     let forged = format!("{header}.{}.{signature}", b64(json!({"exp": NOW + 1e6}).to_string().as_bytes()));
-    assert_eq!(verify_token(&forged, &set, &config(), &[], NOW), Err(JwtError::Signature));
+    assert_eq!(verify_token(&forged, &set, &config(), NOW), Err(JwtError::Signature));
 }
 
 /// Returns a test JWT with this JOSE header, signed with the one-letter HMAC secret "s".
@@ -140,7 +141,7 @@ fn a_token_with_an_unsupported_header_parameter_is_rejected() {
         let mut header = json!({ "alg": "HS256", "kid": "a" });
         header[field] = value.clone();
         assert_eq!(
-            verify_token(&token_with_header(&header), &set, &config(), &[], NOW),
+            verify_token(&token_with_header(&header), &set, &config(), NOW),
             expected,
             "{field} {value}"
         );
@@ -150,7 +151,7 @@ fn a_token_with_an_unsupported_header_parameter_is_rejected() {
         &b64(br#"{"alg":"HS256","alg":"HS256"}"#),
         1,
     );
-    assert_eq!(verify_token(&twice, &set, &config(), &[], NOW), Err(JwtError::Malformed), "RFC 7515 §4");
+    assert_eq!(verify_token(&twice, &set, &config(), NOW), Err(JwtError::Malformed), "RFC 7515 §4");
 }
 
 #[test]
@@ -182,7 +183,7 @@ fn a_key_is_selected_by_kid_or_among_the_keys_without_one() {
             Ok(()),
         ),
     ] {
-        assert_eq!(verify_token(&token_with_kid(kid), &keys(&set), &config(), &[], NOW), expected, "{what}");
+        assert_eq!(verify_token(&token_with_kid(kid), &keys(&set), &config(), NOW), expected, "{what}");
     }
 }
 
@@ -222,7 +223,7 @@ fn unusable_keys_are_skipped_and_reported() {
         let set = keys(&[key.clone(), secret("a", b"s")]);
         assert_eq!(set.skipped.first().map(String::as_str), skipped, "{key}");
         assert_eq!(
-            verify_token(&token_with_claims(&valid_claims()), &set, &config(), &[], NOW),
+            verify_token(&token_with_claims(&valid_claims()), &set, &config(), NOW),
             Ok(()),
             "the other keys are still used"
         );
@@ -258,16 +259,16 @@ fn each_key_type_verifies_only_its_own_algorithms() {
     let ec = EncodingKey::from_ec_der(&curve.serialize_der());
     let ed = EncodingKey::from_ed_der(&edwards.serialize_der());
     let signed = |algorithm, kid, key| token(algorithm, Some(kid), &valid_claims(), key);
-    assert_eq!(verify_token(&signed(Algorithm::ES256, "ec", &ec), &set, &config(), &[], NOW), Ok(()));
-    assert_eq!(verify_token(&signed(Algorithm::EdDSA, "ed", &ed), &set, &config(), &[], NOW), Ok(()));
+    assert_eq!(verify_token(&signed(Algorithm::ES256, "ec", &ec), &set, &config(), NOW), Ok(()));
+    assert_eq!(verify_token(&signed(Algorithm::EdDSA, "ed", &ed), &set, &config(), NOW), Ok(()));
     assert_eq!(
-        verify_token(&signed(Algorithm::ES256, "hs", &ec), &set, &config(), &[], NOW),
+        verify_token(&signed(Algorithm::ES256, "hs", &ec), &set, &config(), NOW),
         Err(JwtError::Signature)
     );
     // A public key must not be usable as an HMAC secret (RFC 8725 §2.1).
     let public = EncodingKey::from_secret(point);
     assert_eq!(
-        verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), &[], NOW),
+        verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), NOW),
         Err(JwtError::Signature)
     );
     assert!(KeySet::parse(br#"{"keys":[{"kty":"future"}]}"#).unwrap().is_empty());
@@ -295,10 +296,15 @@ fn an_algorithm_is_accepted_if_either_list_has_it() {
     use OtherJwtAlgorithm::{Es384, Ps256, Ps384, Ps512, Rs384, Rs512};
     let examples: Value =
         serde_json::from_str(include_str!("../../../../oidc/testdata/tokens.json")).unwrap();
-    let config = JwtConfig { audience: vec!["client".to_owned()], ..config() };
+    let config = spec::Jwt { audience: vec!["client".to_owned()], ..config() };
     let check = |name: &str, other| {
         let (token, key) = (examples[name]["token"].as_str().unwrap(), &examples[name]["key"]);
-        verify_token(token, &keys(std::slice::from_ref(key)), &config, &[other], 950.0)
+        verify_token(
+            token,
+            &keys(std::slice::from_ref(key)),
+            &spec::Jwt { other_algorithms: vec![other], ..config.clone() },
+            950.0,
+        )
     };
     let others = [Rs384, Rs512, Ps256, Ps384, Ps512, Es384];
     for listed in others {
@@ -314,10 +320,10 @@ fn an_algorithm_is_accepted_if_either_list_has_it() {
 fn the_leeway_is_exact_at_both_ends() {
     let (keys, token) = (keys(&[secret("a", b"s")]), token_with_claims(&valid_claims()));
     for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
-        let (config, limit) = (JwtConfig { leeway: setting, ..config() }, 60.0 + setting.as_secs_f64());
+        let (config, limit) = (spec::Jwt { leeway: setting, ..config() }, 60.0 + setting.as_secs_f64());
         for (offset, is_valid) in [(limit - 1e-4, true), (limit + 1e-4, false)] {
-            let verdicts = [NOW - offset, NOW + offset]
-                .map(|now| verify_token(&token, &keys, &config, &[], now).is_ok());
+            let verdicts =
+                [NOW - offset, NOW + offset].map(|now| verify_token(&token, &keys, &config, now).is_ok());
             assert_eq!(verdicts, [is_valid; 2], "{setting:?}");
         }
     }

@@ -203,7 +203,7 @@ pub(super) async fn authorize<C: Downstream>(
     let message = encode_message(&build_check_request(connection, worker_config, bufs, route));
     let mut head = new_request("POST", METHOD)?;
     let service = &worker_config.local.pools[pool];
-    let host = service.config.host.as_deref().unwrap_or_else(|| service.default_host());
+    let host = service.config.host().unwrap_or_else(|| service.default_host());
     for (name, value) in [("Host", host), ("Content-Type", "application/grpc"), ("TE", "trailers")] {
         head.add(name, &[value.as_bytes()]);
     }

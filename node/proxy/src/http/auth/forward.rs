@@ -2,6 +2,7 @@
 //! may add headers to it. Any other response is sent to the client.
 
 use flotilla_http::head::{Head, HeaderField, header_lines::write_line, protected::matches_pattern};
+use flotilla_spec::ForwardAuth;
 
 use super::{
     super::{
@@ -13,7 +14,6 @@ use super::{
 };
 use crate::{
     access_log,
-    config::ForwardAuthConfig,
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
@@ -31,7 +31,7 @@ const RESOURCE_HEADERS: [&[u8]; 5] = [b"if", b"if-*", b"range", b"content-range"
 /// Calls the authorization service. If it allows the request, the configured response headers are copied to the
 /// request, and its cookies are kept for the client.
 pub(super) async fn authorize<C: Downstream>(
-    config: &ForwardAuthConfig,
+    config: &ForwardAuth,
     edits: &HeaderEdits,
     connection: &mut Connection<C>,
     worker_config: &WorkerConfig,

@@ -17,7 +17,7 @@ use super::super::{
 };
 use crate::{
     auth::may_be_copied,
-    config::AppSettings,
+    model::AppSettings,
     rules::{
         error::ProxyError,
         headers::{self, ClientInfo, loop_detection},
@@ -74,7 +74,8 @@ pub(super) fn visible_headers<'a>(
             && (ORIGINAL_REQUEST_HEADERS.iter().any(|pattern| matches_pattern(pattern, name))
                 || filters.is_some_and(|filters| filters.request.overwrites(name)));
         // The client's identity headers are already gone, so these come from an earlier check.
-        config.identity_headers.iter().any(|own| is(own)) && may_be_copied(&String::from_utf8_lossy(name))
+        config.summary.identity_headers.iter().any(|own| is(own))
+            && may_be_copied(&String::from_utf8_lossy(name))
             || kind == KnownHeader::ClientCert && config.verifies_client_certificates()
             || headers::is_forwardable_header(request, name) && !is_forged
     })

@@ -54,7 +54,7 @@ fn the_coding_with_the_highest_weight_is_negotiated() {
 
 #[test]
 fn full_text_responses_above_the_minimum_size_are_compressed() {
-    let config = CompressionConfig::default();
+    let config = Compression::default();
     let html = "Content-Type: text/html; charset=utf-8\r\n";
     let long = Framing::Length(100_000);
     for (status, headers, framing, coding) in [
@@ -177,8 +177,7 @@ fn output_is_flushed_when_the_source_is_pending_and_round_trips() {
     for (coding, level) in ContentCoding::ALL.into_iter().flat_map(|coding| [(coding, 1), (coding, 9)]) {
         let pieces = [Some(b"event: 1\n\n".to_vec()), None, Some(large.clone()), None, Some(b"end".to_vec())];
         let mut source = PausingBody { remaining: pieces.into(), current: Vec::new() };
-        let mut compressor =
-            Compressor::new(coding, &CompressionConfig { level, ..CompressionConfig::default() });
+        let mut compressor = Compressor::new(coding, &Compression { level, ..Compression::default() });
         let mut cx = Context::from_waker(std::task::Waker::noop());
         let (mut out, mut pauses) = (Vec::new(), 0);
         loop {
@@ -231,7 +230,7 @@ fn buffered_input_is_flushed_before_a_source_error_is_returned() {
         }
     }
     let mut source = FailingBody(b"half".to_vec());
-    let mut compressor = Compressor::new(ContentCoding::Gzip, &CompressionConfig::default());
+    let mut compressor = Compressor::new(ContentCoding::Gzip, &Compression::default());
     let mut cx = Context::from_waker(std::task::Waker::noop());
     let mut out = Vec::new();
     let end = loop {

@@ -77,7 +77,7 @@ impl LocalFilter {
             if let Some(handle) = self.current_instance(worker) {
                 return Some(handle);
             }
-            if self.filter.config.failure == FilterFailure::Open
+            if self.filter.config.spec.fail == FilterFailure::Open
                 && self.starts.get() - first >= FAIL_OPEN_STARTS_MAX
             {
                 return None;
@@ -125,7 +125,7 @@ pub(crate) fn start_all(worker: &Rc<Worker>, generations: &[Arc<Generation>]) ->
             .filter(|it| Rc::ptr_eq(&it.local, &local) && it.split.is_none() && !it.shared.is_probe_listener);
         let config = known.unwrap_or_else(|| {
             let active = Arc::new(ActiveConfig::new(generation, 0));
-            Rc::new(WorkerConfig::new(worker, generation.config.ports[0].port, &active))
+            Rc::new(WorkerConfig::new(worker, generation.config.ports[0].listen.port, &active))
         });
         for filter in &local.filters {
             let root = filter.keep_running(&config);

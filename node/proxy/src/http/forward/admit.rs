@@ -106,7 +106,7 @@ pub(super) fn parse<C: Downstream>(
     {
         policy_state.get_or_insert_default().origin = Some(origin.into());
     }
-    upload.is_half_close_final = generation.config.additions.cancels_on_half_close;
+    upload.is_half_close_final = generation.config.cancel_on_half_close;
     exchange.is_head = request.method() == b"HEAD";
     exchange.close_requested = headers::closes_connection(request);
     let rules = exchange.worker_config.shared.rules();

@@ -38,7 +38,7 @@ pub(super) fn limit_rate<C: Downstream>(
         let Some(key) = key(limiter, connection, exchange, &bufs.request) else { continue };
         match limiter.check(key, held, now) {
             Check::Decided(decision)
-                if decision.is_allowed() && !decision.has_evicted && !limiter.config.sends_headers => {}
+                if decision.is_allowed() && !decision.has_evicted && !limiter.config.headers => {}
             Check::Decided(decision) => enforce(limiter, decision, connection, exchange, bufs)?,
             Check::Pending(check) => return Ok(Some(PendingRateLimit(index, check))),
         }
@@ -99,7 +99,7 @@ fn enforce<C: Downstream>(
     if decision.has_evicted {
         connection.worker.limit_metrics.rate_keys.inc();
     }
-    if config.sends_headers && !config.is_dry_run {
+    if config.headers && !config.dry_run {
         policy_state.get_or_insert_default().rate_limit_headers.add(limiter, decision);
     }
     let Some(key) = key(limiter, connection, exchange, request).filter(|_| !decision.is_allowed()) else {

@@ -100,7 +100,7 @@ pub(super) fn send<'a, F: RequestSource>(
     conn: &'a mut UpstreamConn,
 ) -> impl Future<Output = Result<UploadState, AttemptError>> {
     let policy = req.policy;
-    let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host;
+    let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host();
     let metrics = &worker_config.local.metrics;
     let traced = req.attempt_log.filter(|attempt_log| attempt_log.is_traced());
     if let UpstreamIo::Http1(stream) = &conn.stream {

@@ -28,6 +28,7 @@ pub struct Permit(#[expect(dead_code, reason = "the permit is released on drop")
 
 impl RateLimit {
     pub fn new(shared: &Arc<SharedLimits>, app: &str, config: &RateConfig) -> Self {
+        let config = &crate::model::from_config::rate(config.clone());
         Self(RateLimiter::new(RateLimitId::new(&app.into(), "", config, &[]), config, shared))
     }
 

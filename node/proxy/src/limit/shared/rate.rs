@@ -13,6 +13,7 @@ use std::{
     },
 };
 
+use flotilla_spec::Rate;
 use siphasher::sip::SipHasher13;
 use tokio::{
     sync::oneshot,
@@ -22,13 +23,10 @@ use tokio::{
 use super::{
     Backlog, KeyReply, KeyReport, Quota, REPORT_INTERVAL, RateReply, RateReport, SharedLimits, hash_key,
 };
-use crate::{
-    config::RateConfig,
-    limit::{
-        buckets::{Arrival, Bucket, Table, nanos},
-        lock,
-        rate_limit::{Check, Decision, Key, RateLimitId, SHARDS, shard_index},
-    },
+use crate::limit::{
+    buckets::{Arrival, Bucket, Table, nanos},
+    lock,
+    rate_limit::{Check, Decision, Key, RateLimitId, SHARDS, shard_index},
 };
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
@@ -124,12 +122,12 @@ impl SharedBuckets {
     pub(in crate::limit) fn new(
         id: &RateLimitId,
         quota: Quota,
-        config: &RateConfig,
+        config: &Rate,
         shared: &Arc<SharedLimits>,
     ) -> Self {
         // The process may stall before its first reply.
         shared.replied_at.fetch_min(shared.nanos_at(Instant::now()), Relaxed);
-        let max_keys = config.max_keys;
+        let max_keys = config.max_keys as usize;
         let shard = |_| {
             Mutex::new(Shard {
                 table: Table::new(max_keys.div_ceil(SHARDS)),
@@ -151,8 +149,8 @@ impl SharedBuckets {
             is_due: AtomicBool::new(false),
             changed_at: AtomicU64::new(0),
             held: Backlog::default(),
-            sends_headers: config.sends_headers && !config.is_dry_run,
-            bans_clients: !config.ban_for.is_zero() && !config.is_dry_run,
+            sends_headers: config.headers && !config.dry_run,
+            bans_clients: !config.ban_for.is_zero() && !config.dry_run,
             shards: (0..SHARDS).map(shard).collect(),
         }
     }

@@ -150,7 +150,6 @@ impl Rewrite {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::RewriteConfig;
 
     const HOSTS: Hosts<'_> = Hosts {
         scheme: "https",
@@ -161,7 +160,12 @@ mod tests {
 
     fn rewrite(strip: &str, add: &str) -> Rewrite {
         let (strip_prefix, add_prefix) = (Some(strip.to_owned()), Some(add.to_owned()));
-        Rewrite::compile(&RewriteConfig { strip_prefix, add_prefix, ..RewriteConfig::default() }).unwrap()
+        Rewrite::compile(&flotilla_spec::Rewrite {
+            strip_prefix,
+            add_prefix,
+            ..flotilla_spec::Rewrite::default()
+        })
+        .unwrap()
     }
 
     #[test]

@@ -1,3 +1,4 @@
+use flotilla_spec as spec;
 use proptest::prelude::*;
 
 use super::*;
@@ -20,11 +21,10 @@ fn serialize(head: &Head) -> String {
 
 fn rewrite(strip: &str, add: &str) -> Rewrite {
     let some = |text: &str| (text != "-").then(|| text.to_owned());
-    Rewrite::compile(&RewriteConfig {
+    Rewrite::compile(&spec::Rewrite {
         strip_prefix: some(strip),
         add_prefix: some(add),
-        replace: None,
-        reverse: false,
+        ..Default::default()
     })
     .unwrap()
 }
@@ -73,18 +73,20 @@ fn a_regex_rewrites_the_path_and_preserves_the_query() {
         ("/$", "", "/", "/"),
         ("\\.php$", "", "/a.php?x", "/a?x"),
     ] {
-        let config = RewriteConfig {
-            replace: Some((pattern.to_owned(), text.to_owned())),
-            ..RewriteConfig::default()
+        let config = spec::Rewrite {
+            regex: Some(pattern.to_owned()),
+            replace: text.to_owned(),
+            ..spec::Rewrite::default()
         };
         let mut head = request(target, "");
         Rewrite::compile(&config).unwrap().apply(&mut head);
         assert_eq!(head.path_and_query(), expected, "{pattern} {target}");
     }
     for (pattern, text) in [("(", "/x"), ("a", "/a b"), ("a", "?q=1"), ("a", "a\r\nb: c")] {
-        let config = RewriteConfig {
-            replace: Some((pattern.to_owned(), text.to_owned())),
-            ..RewriteConfig::default()
+        let config = spec::Rewrite {
+            regex: Some(pattern.to_owned()),
+            replace: text.to_owned(),
+            ..spec::Rewrite::default()
         };
         assert!(Rewrite::compile(&config).is_err(), "{pattern} {text}");
     }
@@ -188,7 +190,7 @@ fn framing_headers_and_line_breaks_are_rejected() {
     let many = vec![("x", "y"); 51];
     assert_eq!(edits(&many, &[], &[]).unwrap_err(), EditError::TooMany(51));
     for prefix in ["", "v1", "/a b", "/a?b", "/a#b", "/ä", "/a\r\nb"] {
-        let config = RewriteConfig { strip_prefix: Some(prefix.to_owned()), ..RewriteConfig::default() };
+        let config = spec::Rewrite { strip_prefix: Some(prefix.to_owned()), ..spec::Rewrite::default() };
         assert_eq!(Rewrite::compile(&config).unwrap_err(), EditError::Prefix(prefix.to_owned()));
     }
 }
@@ -203,7 +205,7 @@ proptest! {
         let mut head = Head::default();
         let text = format!("GET {target} HTTP/1.1\r\nHost: h\r\n\r\n");
         prop_assume!(head.parse_request(text.as_bytes(), 9999).is_ok_and(|used| used == Some(text.len())));
-        let config = RewriteConfig { strip_prefix: Some(strip), add_prefix: Some(add), replace: None, reverse: false,};
+        let config = spec::Rewrite { strip_prefix: Some(strip), add_prefix: Some(add), ..Default::default() };
         if let Ok(rewrite) = Rewrite::compile(&config) {
             rewrite.apply(&mut head);
         }

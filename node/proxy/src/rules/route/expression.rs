@@ -25,7 +25,7 @@ use super::{
     CompileError, PathForm, RouteRequest, Spellings,
     matcher::{Role, has_escapes, query_parameters},
 };
-use crate::config::RouteConfig;
+use crate::model::RouteSettings;
 
 mod patterns;
 
@@ -89,11 +89,12 @@ pub(super) struct Expression {
 
 impl Expression {
     pub(super) fn compile(
-        route: &RouteConfig,
+        route: &RouteSettings,
         text: &str,
         form: PathForm,
     ) -> Result<Expression, CompileError> {
-        let compile_error = |reason: String| CompileError::Expression { route: route.name.clone(), reason };
+        let compile_error =
+            |reason: String| CompileError::Expression { route: route.spec.name.clone(), reason };
         if text.len() > EXPRESSION_BYTES_MAX {
             return Err(compile_error(format!("longer than {EXPRESSION_BYTES_MAX} bytes")));
         }

@@ -11,9 +11,10 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use super::{CompileError, PathForm, expression::Expression};
 use crate::{
-    config::{AccessConfig, Override, RespondConfig, RouteConfig, RouteTo, StringMatch, ValueMatch},
+    config::{Override, RespondConfig, StringMatch, ValueMatch},
     filesystem::SecretValue,
     metrics::LocalCounter,
+    model::{Action, RouteSettings},
     rules::{
         headers::{self, ClientInfo},
         path,
@@ -158,37 +159,33 @@ enum ValueCondition {
 }
 
 impl OnFailure {
-    fn of(route: &RouteConfig) -> OnFailure {
-        let is_restricted = route.policy.as_ref().is_some_and(|policy| {
-            policy.access != AccessConfig::default()
-                || !policy.rates.is_empty()
-                || policy.max_body_bytes.is_some()
-                || policy.filters.is_some()
-                || matches!(policy.cache, Override::Off)
-        });
-        match &route.to {
-            RouteTo::Respond(RespondConfig { status: 400.., .. }) | RouteTo::Redirect(_) => OnFailure::Match,
+    fn of(route: &RouteSettings) -> OnFailure {
+        let own = &route.spec;
+        let is_restricted = route.access.is_some()
+            || !own.limits.rate.is_empty()
+            || own.limits.max_body_size.is_some()
+            || own.filter.is_some()
+            || matches!(own.cache, Override::Off);
+        match &route.action {
+            Action::Respond(RespondConfig { status: 400.., .. }) | Action::Redirect(_) => OnFailure::Match,
             _ if is_restricted => OnFailure::Reject,
-            RouteTo::Pool(_) | RouteTo::Split(_) | RouteTo::Respond(_) => OnFailure::Skip,
+            Action::Pool(_) | Action::Split(_) | Action::Respond(_) => OnFailure::Skip,
         }
     }
 }
 
 impl Role {
     /// Compares each route with those that a request could take instead: the later ones, and the app itself.
-    pub(super) fn of_each<'a>(routes: &'a [RouteConfig], app_filters: &'a [String]) -> Vec<Role> {
+    pub(super) fn of_each<'a>(routes: &'a [RouteSettings], app_filters: &'a [String]) -> Vec<Role> {
         let (mut roles, mut any_denies) = (vec![Role::Neutral; routes.len()], false);
         let mut in_any = BTreeSet::from_iter(app_filters);
         let mut in_all = in_any.clone();
         for (route, role) in routes.iter().zip(&mut roles).rev() {
-            let policy = route.policy.as_deref();
-            let filters =
-                BTreeSet::from_iter(policy.and_then(|it| it.filters.as_deref()).unwrap_or(app_filters));
-            let denies = matches!(route.to, RouteTo::Respond(RespondConfig { status: 400.., .. }))
-                || policy.is_some_and(|it| it.access != AccessConfig::default());
+            let filters = BTreeSet::from_iter(route.spec.filter.as_deref().unwrap_or(app_filters));
+            let denies = matches!(route.action, Action::Respond(RespondConfig { status: 400.., .. }))
+                || route.access.is_some();
             let guards = denies || !filters.is_subset(&in_all);
-            let exempts =
-                any_denies || policy.is_some_and(|it| it.skips_app_access) || !filters.is_superset(&in_any);
+            let exempts = any_denies || route.skips_app_access() || !filters.is_superset(&in_any);
             *role = match OnFailure::of(route) {
                 OnFailure::Match => Role::Guard,
                 _ if exempts && guards => Role::Both,
@@ -206,15 +203,20 @@ impl Role {
 
 impl Matchers {
     pub(super) fn compile(
-        route: &RouteConfig,
+        route: &RouteSettings,
         role: Role,
         form: PathForm,
     ) -> Result<Option<Matchers>, CompileError> {
         let compile_all = |list: &[ValueMatch]| {
             list.iter().map(|config| ValueMatcher::compile(route, config)).collect::<Result<Vec<_>, _>>()
         };
-        let expression =
-            route.expr.as_ref().map(|text| Expression::compile(route, text, form)).transpose()?;
+        let expression = route
+            .spec
+            .matches
+            .expr
+            .as_ref()
+            .map(|text| Expression::compile(route, text, form))
+            .transpose()?;
         let (headers, query) = (compile_all(&route.headers)?, compile_all(&route.query)?);
         let matchers = Matchers { headers, query, expression, on_failure: OnFailure::of(route), role };
         let is_none =
@@ -265,7 +267,7 @@ impl Matchers {
 }
 
 impl ValueMatcher {
-    fn compile(route: &RouteConfig, config: &ValueMatch) -> Result<ValueMatcher, CompileError> {
+    fn compile(route: &RouteSettings, config: &ValueMatch) -> Result<ValueMatcher, CompileError> {
         let value = match &config.value {
             StringMatch::Exact(value) if SecretValue::is_reference(value) => {
                 let secret = SecretValue::resolve(value).map_err(EditError::Secret);
@@ -325,9 +327,9 @@ pub(super) fn query_parameters(query: &str) -> impl Iterator<Item = (&[u8], &[u8
     })
 }
 
-pub(super) fn compile_route_pattern(route: &RouteConfig, text: &str) -> Result<Regex, CompileError> {
+pub(super) fn compile_route_pattern(route: &RouteSettings, text: &str) -> Result<Regex, CompileError> {
     let compile_error =
-        |reason| CompileError::Pattern { route: route.name.clone(), pattern: text.to_owned(), reason };
+        |reason| CompileError::Pattern { route: route.spec.name.clone(), pattern: text.to_owned(), reason };
     compile_pattern(text).map_err(compile_error)
 }
 

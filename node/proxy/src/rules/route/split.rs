@@ -6,7 +6,8 @@ use flotilla_http::head::Head;
 
 use super::{CompileError, PoolCookie};
 use crate::{
-    config::{HashOn, PoolConfig, RouteConfig, SplitConfig},
+    config::{HashOn, SplitConfig},
+    model::{PoolSettings, RouteSettings},
     upstream::{self, hash_key::mix},
 };
 
@@ -30,7 +31,7 @@ pub(crate) struct Split {
 
 impl Split {
     pub(super) fn compile(
-        route: &RouteConfig,
+        route: &RouteSettings,
         config: &SplitConfig,
         pool: impl Fn(&str) -> Result<usize, CompileError>,
     ) -> Result<Split, CompileError> {
@@ -43,7 +44,7 @@ impl Split {
         });
         let mut cumulative_weights = cumulative_weights.collect::<Result<Vec<_>, _>>()?;
         if end == 0 {
-            return Err(CompileError::NoWeight { route: route.name.clone() });
+            return Err(CompileError::NoWeight { route: route.spec.name.clone() });
         }
         // A pool with weight 0 receives no traffic, not even its existing sticky sessions.
         let mut is_weighted = weights.iter().map(|(_, weight)| *weight > 0);
@@ -72,7 +73,7 @@ impl Split {
     pub(super) fn keep_sticky_sessions(
         &mut self,
         config: &SplitConfig,
-        pools: &BTreeMap<String, PoolConfig>,
+        pools: &BTreeMap<String, PoolSettings>,
     ) {
         let mut names: Vec<&str> = config.pools.iter().map(|(name, _)| name.as_str()).collect();
         names.sort_unstable();

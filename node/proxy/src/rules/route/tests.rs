@@ -2,7 +2,7 @@ use flotilla_http::head::Head;
 
 use super::*;
 use crate::{
-    config::{RespondConfig, SplitConfig, StringMatch, ValueMatch},
+    config::{MirrorConfig, RespondConfig, RouteConfig, RouteTo, SplitConfig, StringMatch, ValueMatch},
     metrics::LocalCounter,
     rules::headers::ClientInfo,
 };

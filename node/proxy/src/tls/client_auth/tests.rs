@@ -3,7 +3,7 @@ use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::pki_types::pem::PemObject as _;
 
 use super::*;
-use crate::{AppConfig, files::validate};
+use crate::{AppConfig, config::TlsConfig, files::validate};
 
 fn ca_params(name: &str) -> Params {
     Params::ca(name).serial(7)
@@ -62,7 +62,7 @@ fn crls_that_the_client_ca_has_not_signed_are_rejected() {
 fn an_rsa_signed_crl_from_openssl_is_accepted() {
     let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/testdata");
     let (client_ca, client_crl) = (Some(testdata.join("rsa-ca.pem")), Some(testdata.join("rsa-crl.pem")));
-    check("RSA", Policy::load(&TlsConfig { client_ca, client_crl, ..TlsConfig::default() }, None), "");
+    check("RSA", Policy::load(&TlsSettings { client_ca, client_crl, ..Default::default() }, None), "");
 }
 
 #[test]

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 
 use super::{EndpointState, with_port};
 use crate::{
-    config::{PoolConfig, TargetConfig},
+    config::TargetConfig,
+    model::PoolSettings,
     net::address::{self, Address},
     upstream::{
         NamedAddress, Resolution, discovery,
@@ -81,12 +82,12 @@ pub(super) enum FamilyPreference {
 impl Target {
     pub(super) fn new(
         config: &TargetConfig,
-        pool: &PoolConfig,
+        pool: &PoolSettings,
         zone: Option<&str>,
         watch: &mut impl FnMut(&str, QueryKind) -> (Arc<Publisher>, watch::Receiver<NameState>),
     ) -> Self {
         let sends_name =
-            pool.sends_target_host || pool.tls.as_ref().is_some_and(|tls| tls.server_name.is_none());
+            pool.sends_target_host() || pool.tls.as_ref().is_some_and(|tls| tls.spec.server_name.is_none());
         let mut target = Self {
             name: sends_name.then(|| config.address.as_str().into()),
             label: config.address.as_str().into(),
@@ -139,7 +140,7 @@ impl Target {
     }
 
     /// Takes the latest addresses of the source.
-    pub(super) fn update(&mut self, pool: &PoolConfig, endpoints: &BTreeMap<NamedAddress, EndpointState>) {
+    pub(super) fn update(&mut self, pool: &PoolSettings, endpoints: &BTreeMap<NamedAddress, EndpointState>) {
         let Some((_, name)) = &mut self.source else { return };
         let NameState { resolution, answer, withdrawn } = name.borrow_and_update().clone();
         let is_withdrawn =

@@ -6,7 +6,7 @@ use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::{
-    config::{StickyCookieConfig, StickyKey},
+    config::{PoolConfig, StickyCookieConfig, StickyKey},
     upstream::{
         health::CheckError,
         life_cycle::{Answer, Report},
@@ -23,7 +23,7 @@ fn address(port: u16) -> NamedAddress {
 
 fn with_backup(target: &str) -> PoolTask {
     let mut config = PoolConfig::new([target.to_owned(), address(BACKUP).to_string()]);
-    (config.targets[1].backup, config.check.kind) = (true, CheckKind::Tcp);
+    config.targets[1].backup = true;
     let context = PoolContext { app: "app", pool: "default", zone: None, workers: 1 };
     let upstream = Upstream::start(
         &config,
@@ -33,7 +33,7 @@ fn with_backup(target: &str) -> PoolTask {
         CancellationToken::new(),
         Arc::new(|| ()),
     );
-    let mut task = PoolTask::new(upstream, context, &config, None, None);
+    let mut task = PoolTask::new(upstream, context, &config.into(), None, None);
     task.record_health(&address(BACKUP), Ok(()), 1);
     task
 }

@@ -1,7 +1,5 @@
 //! Tests that a response moves between users only by the consent of the target or of the route.
 
-use flotilla_proxy::config::Additions;
-
 use super::*;
 
 const ANN: &str = "cookie: id=ann\r\n";
@@ -91,18 +89,15 @@ async fn a_304_that_withdraws_the_lifetime_ends_the_sharing() {
 
 #[tokio::test]
 async fn a_route_shares_its_responses_between_all_users_as_long_as_it_opts_in() {
-    let mut site = Cached::new(|app| {
-        app.cache.as_mut().unwrap().default_ttl = HOUR;
-        app.routes = vec![route("assets", "/assets"), route("rest", "/")];
-    })
-    .await;
-    let spec = "[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['127.0.0.1:3000']\ncache = {}\n\
-                route = [{ name = 'assets', share_cache = true }]";
-    let specs = flotilla_spec::parse(spec, flotilla_spec::Format::Toml).unwrap();
+    let mut site = Cached::new(|_| ()).await;
+    let settings = |shares: bool| {
+        format!(
+            "cache.default_ttl = '1h'
+            route = [{{ name = 'assets', match.path_prefix = '/assets', share_cache = {shares} }}, {{ name = 'rest' }}]"
+        )
+    };
     site.app.generation += 1;
-    let compiled = site.proxy.compile_with(site.app.clone(), Additions::from_spec(&specs[0], "".as_ref()));
-    site.proxy.prepare_compiled(compiled.unwrap()).await.unwrap();
-    site.proxy.serve("web", site.app.generation).unwrap();
+    serve_with_spec(&site.proxy, &site.app, &settings(true)).await;
 
     for (path, header, is_shared) in [
         ("/assets/a", "etag: \"a\"", true),
@@ -120,7 +115,7 @@ async fn a_route_shares_its_responses_between_all_users_as_long_as_it_opts_in() 
     assert!(site.is_validated("GET /assets/e", BOB, "no-cache").await);
 
     site.app.generation += 1;
-    serve(&site.proxy, &site.app).await;
+    serve_with_spec(&site.proxy, &site.app, &settings(false)).await;
     assert!(!site.is_hit("/assets/a", "").await);
 }
 

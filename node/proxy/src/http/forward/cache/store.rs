@@ -101,12 +101,15 @@ impl FetchContext {
         let (timeout, app) =
             (backoff.next_timeout(generation.config.generation, now)?, &generation.config.limits);
         let nodes = generation.concurrency_limits.as_ref().map_or(1, |it| it.shared().nodes.load(Relaxed));
-        let max = [(app.max_in_flight, app.scope), (pool.target_limits(app).1, pool.target_limit_scope(app))]
-            .into_iter()
-            .filter(|(limit, _)| *limit > 0)
-            .map(|(limit, scope)| if scope == LimitScope::Fleet { limit / nodes as usize } else { limit })
-            .min()
-            .map_or(usize::MAX, |limit| (limit / BACKGROUND_DIVISOR).max(1));
+        let max = [
+            (app.max_in_flight as usize, app.scope),
+            (pool.target_limits(app).1, pool.target_limit_scope(app)),
+        ]
+        .into_iter()
+        .filter(|(limit, _)| *limit > 0)
+        .map(|(limit, scope)| if scope == LimitScope::Fleet { limit / nodes as usize } else { limit })
+        .min()
+        .map_or(usize::MAX, |limit| (limit / BACKGROUND_DIVISOR).max(1));
         let slot = generation.policies.app_cache.as_ref()?.background.try_acquire(max)?;
         backoff.running = Arc::downgrade(self.slot.insert(Arc::new(slot)));
         self.hard_deadline = self.hard_deadline.min(self.worker.clock.after_millis(timeout));

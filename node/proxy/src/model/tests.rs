@@ -1,34 +1,45 @@
-use std::time::Duration;
+//! Most of these compare what a spec resolves to with what the equivalent [`AppConfig`] converts to.
 
-use flotilla_proxy::certificate::store::Store;
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+
+use flotilla_spec::{self as spec, UpstreamHost};
 
 use super::*;
+use crate::{
+    AppConfig,
+    certificate::{select::Request, store::Store},
+    config as proxy,
+};
 
-/// An empty certificate store, shared by the spec translation tests.
 static STORE: std::sync::LazyLock<Store> = std::sync::LazyLock::new(Store::default);
 
-fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> proxy::AppConfig {
+fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> App {
     let app = spec::AppSpec::from_json(format!(r#"{{"name":"web",{tables}}}"#).as_bytes()).unwrap();
-    let traffic_address = traffic_address.map(|address| address.parse().unwrap());
-    translate(
-        &app,
-        GenerationId(7),
-        ports,
-        &code(),
-        &NodeSettings {
-            sticky_key: Default::default(),
-            traffic_address,
-            certificates: "/certificates".into(),
-            store: STORE.clone(),
-            secrets: "/secrets".into(),
-            logs: "/logs".into(),
-            node: "n1".into(),
-        },
-    )
+    let node = NodeSettings {
+        traffic_address: traffic_address.map(|address| address.parse().unwrap()),
+        certificates: "/certificates".into(),
+        store: STORE.clone(),
+        logs: "/logs".into(),
+        node: "n1".into(),
+        ..NodeSettings::with_secrets("/secrets".as_ref())
+    };
+    let App { mut settings, routes, .. } = App::from_spec_with(&app, 7, &node, ports, &code());
+    // An `AppConfig` has no such time, and names all strategies alike.
+    settings.drain = None;
+    for pool in settings.pools.values_mut() {
+        pool.balance.policy = spec::Policy::Custom(pool.balance.policy.name().to_owned());
+    }
+    App::new(settings, routes)
+}
+
+fn converted(change: impl FnOnce(&mut AppConfig)) -> App {
+    let mut config = AppConfig::http("web", ([127, 0, 0, 1], 80).into(), ["a:1"]);
+    change(&mut config);
+    config.into()
 }
 
 /// Returns a set of filter modules for tests that contains one empty WebAssembly module.
-fn code() -> FilterModules {
+fn code() -> BTreeMap<spec::ModuleDigest, proxy::FilterModule> {
     let module = b"\0asm\x01\0\0\0".as_slice();
     [(spec::ModuleDigest::of(module), proxy::FilterModule::new(module))].into()
 }
@@ -155,7 +166,7 @@ fn every_field_of_a_spec_is_translated() {
         closes_sessions: true,
         host: None,
     };
-    let expected = proxy::AppConfig {
+    let expected = AppConfig {
         default_filters: None,
         app: "web".into(),
         generation: 7,
@@ -275,7 +286,7 @@ fn every_field_of_a_spec_is_translated() {
         cors: None,
         cache: None,
     };
-    assert_eq!(app, expected);
+    assert_eq!(app, expected.into());
 }
 
 #[test]
@@ -330,12 +341,14 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
         api_key: None,
         oidc: None,
     };
-    assert_eq!(app.access, expected);
+    let app = app.settings;
+    assert_eq!(app.access, converted(|app| app.access = expected).settings.access);
     let forward = &app.pools["access:forward"];
     assert_eq!(forward.targets, [proxy::TargetConfig::new("auth:2", 100)]);
-    assert_eq!((forward.protocol, &forward.check), (proxy::UpstreamProtocol::Auto, &Default::default()));
+    assert_eq!(forward.upstream.protocol, proxy::UpstreamProtocol::Auto);
+    assert_eq!(forward.check, PoolSettings::from(proxy::PoolConfig::default()).check);
     let grpc = &app.pools["access:ext_authz"];
-    assert_eq!(grpc.protocol, proxy::UpstreamProtocol::Http2);
+    assert_eq!(grpc.upstream.protocol, proxy::UpstreamProtocol::Http2);
     assert_eq!(grpc.tls.as_ref().unwrap().ca, std::path::Path::new("/certificates/id.pem"));
 }
 
@@ -345,11 +358,10 @@ fn auth_services_have_their_own_host_and_none_of_the_settings_of_the_targets() {
         access = { forward.targets = ['b:1'], ext_authz.targets = ['c:1'] }
         route = [{ name = 'r', access.ext_authz = { targets = ['d:1'], tls.server_name = 'e' } }]";
     let services = |setting: &str| {
-        let app = translated_toml(&format!("{base}\n{setting}"));
+        let app = translated_toml(&format!("{base}\n{setting}")).settings;
         ["access:forward", "access:ext_authz", "access:ext_authz:r"].map(|name| {
             let pool = app.pools[name].clone();
-            let soft = pool.target_soft.unwrap_or(app.limits.target_soft);
-            (soft, pool.target_hard.unwrap_or(app.limits.target_hard), pool)
+            (pool.target_limits(&app.limits), pool)
         })
     };
     for setting in [
@@ -361,13 +373,13 @@ fn auth_services_have_their_own_host_and_none_of_the_settings_of_the_targets() {
     ] {
         assert_eq!(services(setting), services(""), "{setting}");
     }
-    let hosts = services("").map(|(_, _, pool)| (pool.sends_target_host, pool.host));
-    assert_eq!(hosts, [(false, None), (true, None), (false, Some("e".to_owned()))]);
+    let hosts = services("").map(|(_, pool)| pool.upstream.host);
+    assert_eq!(hosts, [UpstreamHost::Client, UpstreamHost::Target, UpstreamHost::Literal("e".into())]);
 }
 
 #[test]
 fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
-    let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
+    let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None).settings;
     let tls = app.ports[0].tls.as_ref().unwrap();
     let store = STORE.for_app(&app.app);
     let fleet_certificates =
@@ -376,26 +388,30 @@ fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
         tls.certificates,
         [fleet_certificates, proxy::CertificateSource::Directory("/certificates".into())]
     );
-    assert_eq!(tls.alpn, ["h2", "http/1.1"]);
-    assert_eq!((tls.min_version, &tls.client_ca), (proxy::TlsVersion::V12, &None));
+    assert_eq!(tls.spec.alpn, ["h2", "http/1.1"]);
+    assert_eq!((tls.spec.min_version, &tls.client_ca), (proxy::TlsVersion::V12, &None));
 }
 
 #[test]
 fn http3_gets_a_separate_listener_on_the_same_port_number() {
     let listen =
         r#""listen":[{"port":443,"protocol":"http","tls":{"http3":true}},"https:444"],"targets":["a:1"]"#;
-    let app = translated(listen, &[443, 444], None);
-    let ports: Vec<_> = app.ports.iter().map(|port| (port.port, port.protocol)).collect();
+    let app = translated(listen, &[443, 444], None).settings;
+    let ports: Vec<_> = app.ports.iter().map(|port| (port.listen.port, port.protocol)).collect();
     let (http, http3) = (proxy::Protocol::Http, proxy::Protocol::Http3);
     assert_eq!(ports, [(443, http), (443, http3), (444, http)]);
-    assert_eq!(app.ports[1].tls.as_ref().unwrap().alpn, ["h3"]);
+    assert_eq!(app.ports[1].tls.as_ref().unwrap().spec.alpn, ["h3"]);
 }
 
 #[test]
 fn the_traffic_address_replaces_only_wildcard_addresses() {
     let check = |listen: &str, traffic_address: Option<&str>, expected: &str| {
         let app = translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[80], traffic_address);
-        assert_eq!(app.ports[0].address.to_string(), expected, "{listen} on {traffic_address:?}");
+        assert_eq!(
+            app.settings.ports[0].listen.address.to_string(),
+            expected,
+            "{listen} on {traffic_address:?}"
+        );
     };
     let (v6, v4) = (r#"{"port":80,"address":"::"}"#, r#"{"port":80,"address":"0.0.0.0"}"#);
     check("80", None, "::");
@@ -408,8 +424,8 @@ fn the_traffic_address_replaces_only_wildcard_addresses() {
 #[test]
 fn every_enum_value_is_translated() {
     let with = |table: &str| translated(&format!(r#""listen":[80],"targets":["a:1"],{table}"#), &[80], None);
-    let pool = |table: &str| with(table).pools["default"].clone();
-    for (check, kind) in [(r#""tcp""#, proxy::CheckKind::Tcp), (r#""none""#, proxy::CheckKind::None)] {
+    let pool = |table: &str| with(table).settings.pools["default"].clone();
+    for (check, kind) in [(r#""tcp""#, spec::CheckKind::Tcp), (r#""none""#, spec::CheckKind::None)] {
         assert_eq!(pool(&format!(r#""check":{check}"#)).check.kind, kind);
     }
     for (family, expected) in
@@ -420,11 +436,11 @@ fn every_enum_value_is_translated() {
     for (mode, expected) in [("all", proxy::ResolveMode::All), ("first", proxy::ResolveMode::First)] {
         assert_eq!(pool(&format!(r#""resolve":{{"mode":"{mode}"}}"#)).resolve.mode, expected);
     }
-    let strategies = flotilla_proxy::Strategies::default();
+    let strategies = crate::Strategies::default();
     for policy in strategies.names() {
-        assert_eq!(pool(&format!(r#""balance":"{policy}""#)).balance.strategy, policy);
+        assert_eq!(pool(&format!(r#""balance":"{policy}""#)).balance.policy.name(), policy);
     }
-    assert_eq!(pool(r#""balance":"custom:mine""#).balance.strategy, "mine");
+    assert_eq!(pool(r#""balance":"custom:mine""#).balance.policy.name(), "mine");
     for (hash_on, expected) in [
         ("client_ip", proxy::HashOn::ClientIp),
         ("path", proxy::HashOn::Path),
@@ -467,18 +483,18 @@ fn every_field_of_a_route_is_translated() {
         &[20_001, 81, 20_003],
         None,
     );
-    let redirects: Vec<_> = app.ports.iter().map(|port| port.redirect_https).collect();
+    let App { settings: app, routes, .. } = app;
+    let redirects: Vec<_> = app.ports.iter().map(PortSettings::redirect_https).collect();
     assert_eq!(redirects, [Some(20_003), Some(8443), None]);
     let types = vec!["text/html".to_owned()];
     let codings = vec![proxy::ContentCoding::Gzip, proxy::ContentCoding::Brotli];
-    assert_eq!(app.compression, Some(proxy::CompressionConfig { level: 5, codings, bytes_min: 2048, types }));
+    let compression = proxy::CompressionConfig { level: 5, codings, bytes_min: 2048, types };
     let page = proxy::ErrorPageConfig {
         statuses: vec![(404, 404), (500, 503)],
         content_type: "text/plain".to_owned(),
         body: "sorry".into(),
         of_endpoints: true,
     };
-    assert_eq!(app.error_pages, [page]);
     let filter = proxy::FilterConfig {
         name: "guard".into(),
         module: code().into_values().next().unwrap().with_root_id("gate").with_vm_config("vm"),
@@ -487,7 +503,6 @@ fn every_field_of_a_route_is_translated() {
         timeout: millis(7),
         max_memory_bytes: 2 << 20,
     };
-    assert_eq!(app.filters[0], filter);
     assert_eq!(app.filters[1].module.bytes(), b"", "a missing module is empty, so the proxy rejects it");
     let log = proxy::LogConfig {
         format: proxy::LogFormat::Logfmt,
@@ -499,7 +514,13 @@ fn every_field_of_a_route_is_translated() {
         node: "n1".into(),
     };
     assert_eq!(app.trace, Some(proxy::TraceConfig { sample: 0.5 }));
-    assert_eq!((app.log.as_deref(), app.metrics), (Some(&log), proxy::MetricsDetail::Target));
+    assert_eq!(app.metrics, proxy::MetricsDetail::Target);
+    let App { settings: expected, .. } = converted(|app| {
+        (app.compression, app.log) = (Some(compression), Some(log.into()));
+        (app.error_pages, app.filters) = (vec![page], vec![filter]);
+    });
+    assert_eq!((app.compression, app.log), (expected.compression, expected.log));
+    assert_eq!((app.error_pages, &app.filters[0]), (expected.error_pages, &expected.filters[0]));
     let value = |name: &str, value| proxy::ValueMatch { name: name.to_owned(), value };
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
     let any = |name| proxy::RouteConfig::hosts(name, Vec::<String>::new(), "");
@@ -549,7 +570,7 @@ fn every_field_of_a_route_is_translated() {
         proxy::RouteConfig { to: proxy::RouteTo::Respond(respond), ..any("tea") },
         proxy::RouteConfig { to: proxy::RouteTo::Redirect(redirect), ..any("moved") },
     ];
-    assert_eq!(app.routes, expected);
+    assert_eq!(routes, expected.map(RouteSettings::from));
 }
 
 #[test]
@@ -559,7 +580,7 @@ fn an_app_with_only_routes_has_no_default_pool() {
         &[80],
         None,
     );
-    assert_eq!(app.pools.keys().collect::<Vec<_>>(), ["api"]);
+    assert_eq!(app.settings.pools.keys().collect::<Vec<_>>(), ["api"]);
 }
 
 /// Tests that a program that uses the proxy as a library gets the same defaults as a user who writes a spec.
@@ -570,16 +591,17 @@ fn a_minimal_spec_has_the_defaults_of_the_proxy() {
         (proxy::Protocol::Tcp, "8080"),
         (proxy::Protocol::Udp, r#""udp:8080""#),
     ] {
-        let mut app = translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[8080], None);
+        let mut app =
+            translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[8080], None).settings;
         // The spec's default is a millisecond longer; its definition explains why.
         app.timeouts.response_header -= millis(1);
-        let address = SocketAddr::new(app.ports[0].address, 8080);
+        let address = SocketAddr::new(app.ports[0].listen.address, 8080);
         let default = match protocol {
-            proxy::Protocol::Http | proxy::Protocol::Http3 => proxy::AppConfig::http("web", address, ["a:1"]),
-            proxy::Protocol::Tcp => proxy::AppConfig::tcp("web", address, ["a:1"]),
-            proxy::Protocol::Udp => proxy::AppConfig::udp("web", address, ["a:1"]),
+            proxy::Protocol::Http | proxy::Protocol::Http3 => AppConfig::http("web", address, ["a:1"]),
+            proxy::Protocol::Tcp => AppConfig::tcp("web", address, ["a:1"]),
+            proxy::Protocol::Udp => AppConfig::udp("web", address, ["a:1"]),
         };
-        assert_eq!(app, proxy::AppConfig { generation: 7, ..default });
+        assert_eq!(app, App::from(AppConfig { generation: 7, ..default }).settings);
     }
 }
 
@@ -601,15 +623,14 @@ fn app_response_headers_apply_to_every_route_and_to_unmatched_requests() {
     assert_eq!(value(2, "?x-frame-options"), "SAMEORIGIN");
     assert_eq!(value(2, "strict-transport-security"), "max-age=3600");
     assert_eq!(app.routes[2].response_headers.remove, ["server"]);
-    let proxy::RouteTo::Respond(response) = &app.routes[1].to else { panic!("{:?}", app.routes[1]) };
+    let Action::Respond(response) = &app.routes[1].action else { panic!("{:?}", app.routes[1]) };
     assert!(response.headers.iter().any(|(name, _)| name == "x-content-type-options"));
 }
 
 /// Parses and normalizes a TOML spec for an app named `web`, and translates it into the proxy's configuration.
-fn translated_toml(settings: &str) -> proxy::AppConfig {
+fn translated_toml(settings: &str) -> App {
     let app = &spec::parse(&format!("[[app]]\nname = 'web'\n{settings}"), spec::Format::Toml).unwrap()[0];
-    let ports: Vec<u16> = app.listen.iter().map(|listen| listen.port).collect();
-    translate(app, GenerationId(7), &ports, &code(), &NodeSettings::offline("/secrets".as_ref()))
+    App::from_spec(app, 7, &NodeSettings::default())
 }
 
 #[test]
@@ -626,8 +647,11 @@ fn sticky_cookies_that_reach_the_same_client_have_different_names() {
             route = [{{ match.path = '/a', pool = 'a' }}, {{ match.path = '/b', pool = 'b' }}]
             [app.pool.a]\ntargets = ['a:2']\n{a}\n[app.pool.b]\ntargets = ['a:3']\n{b}"
         ));
-        let names =
-            config.pools.values().map(|pool| pool.sticky_cookie.as_ref().unwrap().cookie.name.as_str());
+        let names = config
+            .settings
+            .pools
+            .values()
+            .map(|pool| pool.sticky_cookie.as_ref().unwrap().cookie.name.as_str());
         assert_eq!(names.collect::<Vec<_>>(), expected, "{app} {a} {b}");
     }
 }
@@ -635,21 +659,73 @@ fn sticky_cookies_that_reach_the_same_client_have_different_names() {
 #[test]
 fn a_pool_that_serves_only_udp_gets_a_udp_check() {
     let config = translated_toml("listen = [25, 53, 'udp:53', 'udp:123']\ntargets = ['a:*']");
-    let is_udp = |pool: &str| matches!(config.pools[pool].check.kind, proxy::CheckKind::Udp { .. });
+    let is_udp = |pool: &str| config.settings.pools[pool].check.kind == spec::CheckKind::Udp;
     assert_eq!(["port-25", "port-53", "port-123"].map(is_udp), [false, false, true]);
 }
 
 #[test]
 fn targets_and_auth_services_get_the_same_identity() {
-    use flotilla_proxy::certificate::{select::Kind, store::Entry};
+    use crate::certificate::{select::Kind, store::Entry};
     let name = "web.app.internal";
     let chain = flotilla_test_tls::Cert::self_signed(&[name]).pem();
     STORE.insert(Entry::new(name, Kind::Internal, &chain, &[]).unwrap());
     let tables = r#""listen":["http:80"],"targets":["a:1"],"upstream":{"tls":{"internal":true}},"access":{
         "forward":{"targets":["b:1"],"tls":{"internal":true}},
         "ext_authz":{"targets":["c:1"],"tls":{"internal":true}}}"#;
-    let pools = translated(tables, &[80], None).pools;
+    let pools = translated(tables, &[80], None).settings.pools;
     for service in ["access:forward", "access:ext_authz"] {
         assert_eq!(pools[service].tls, pools["default"].tls);
     }
+}
+
+#[test]
+fn a_login_must_supply_the_claims_in_the_headers_of_its_routes() {
+    let app = translated_toml(
+        "listen = ['http:80']\ntargets = ['a:1']
+        access.oidc = { issuer = 'https://id.example', client_id = 'a', client_secret = 'secret:a' }
+        [[app.route]]\nmatch.path = '/a'\nrequest_headers.set.x-user = '{claim.a} {host} {claim.b}'
+        [[app.route]]\nrequest_headers.set.x-user = '{claim.c}'
+        access = { inherit = false, jwt.jwks = 'https://id.example/keys' }",
+    );
+    assert!(app.settings.summary.login_claims.iter().map(|(_, name)| name).eq(["a", "b"]));
+}
+
+#[test]
+fn only_the_routes_that_override_a_setting_are_kept() {
+    for (setting, is_kept, is_security_relevant) in [
+        ("timeout = '1s'", false, false),
+        ("log = true", false, false),
+        ("rewrite.add_prefix = '/b'", false, false),
+        ("respond.status = 403", false, false),
+        ("timeouts.connect = '1s'", true, false),
+        ("limits.buffer_requests = true", true, false),
+        ("retry.attempts = 2", true, false),
+        ("access.deny = ['192.0.2.0/24']", true, true),
+        ("access.inherit = false", true, true),
+        ("limits.max_body_size = '1KiB'", true, true),
+        ("share_cache = true", true, true),
+        ("log = false", true, true),
+    ] {
+        let base = "listen = ['http:80']\ntargets = ['a:1']\ncache = {}\naccess.allow = ['10.0.0.0/8']";
+        let app = translated_toml(&format!("{base}\n[[app.route]]\nmatch.path = '/a'\n{setting}"));
+        assert_eq!(app.settings.policies().eq(&app.routes), is_kept, "{setting}");
+        assert_eq!(app.routes[0].is_security_relevant(), is_security_relevant, "{setting}");
+    }
+}
+
+#[test]
+fn the_digest_covers_password_hashes_but_not_the_version() {
+    let digest = |hash: &str, version| {
+        let users = [("ann".to_owned(), hash.to_owned())].into();
+        let basic = proxy::BasicConfig { users, ..Default::default() };
+        converted(|app| (app.access.basic, app.version) = (Some(basic), version)).digest
+    };
+    assert_eq!(digest("one", None), digest("one", Some(2)));
+    assert_ne!(digest("one", None), digest("two", None));
+}
+
+#[test]
+fn every_released_log_field_is_still_logged() {
+    let log = proxy::LogConfig { fields: proxy::LogField::ALL.to_vec(), ..Default::default() };
+    assert_eq!(LogSettings::from(log).spec.fields, spec::LogField::ALL[..proxy::LogField::ALL.len()]);
 }

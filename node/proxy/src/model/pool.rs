@@ -1,0 +1,178 @@
+//! The pools of an app, with what each inherits filled in.
+
+use std::{mem::take, path::PathBuf};
+
+use flotilla_spec::{
+    self as spec, AppSpec, Balance, Breaker, Check, CheckKind, HashOn, LimitScope, Limits, Outlier,
+    PoolLimits, Resolve, SendProxy, Target, UpstreamHost, UpstreamOptions, UpstreamProtocol,
+};
+
+use super::{DEFAULT_POOL, NodeSettings};
+use crate::{
+    certificate::select::Request,
+    config::{CertificateSource, ProxyVersion, StickyCookieConfig},
+};
+
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub(crate) struct PoolSettings {
+    pub(crate) targets: Vec<Target>,
+    pub(crate) resolve: Resolve,
+    pub(crate) balance: Balance,
+    pub(crate) sticky_cookie: Option<StickyCookieConfig>,
+    pub(crate) outlier: Outlier,
+    pub(crate) breaker: Option<Breaker>,
+    /// Its `kind` is never `Auto`.
+    pub(crate) check: Check,
+    pub(crate) check_headers: Vec<(String, String)>,
+    /// Its `host` is `Target` only if that differs between the targets.
+    pub(crate) upstream: UpstreamOptions,
+    pub(crate) tls: Option<UpstreamTlsSettings>,
+    pub(crate) limits: PoolLimits,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct UpstreamTlsSettings {
+    pub(crate) spec: spec::UpstreamTls,
+    /// Empty for the system's trust store.
+    pub(crate) ca: PathBuf,
+    /// The client certificate.
+    pub(crate) identity: Option<CertificateSource>,
+}
+
+impl Default for PoolSettings {
+    fn default() -> Self {
+        Self {
+            targets: Vec::new(),
+            resolve: Resolve::default(),
+            balance: Balance { panic_threshold: 0, ..Balance::default() },
+            sticky_cookie: None,
+            outlier: Outlier::default(),
+            breaker: None,
+            check: Check { kind: CheckKind::Tcp, ..Check::default() },
+            check_headers: Vec::new(),
+            upstream: UpstreamOptions::default(),
+            tls: None,
+            limits: PoolLimits::default(),
+        }
+    }
+}
+
+impl PoolSettings {
+    pub(super) fn new(app: &AppSpec, pool: &spec::PoolSettings<'_>, node: &NodeSettings) -> Self {
+        let (mut check, mut upstream) = (pool.check.clone(), pool.upstream.clone());
+        let host = pool.host_header().map(str::to_owned);
+        match check.kind {
+            CheckKind::Auto if app.is_udp_pool(pool.name) => check.kind = CheckKind::Udp,
+            CheckKind::Auto => check.kind = CheckKind::Tcp,
+            CheckKind::Http => check.host = check.host.or_else(|| host.clone()),
+            CheckKind::Tcp | CheckKind::Udp | CheckKind::Grpc | CheckKind::None => {}
+        }
+        let mut check_headers = Vec::from_iter(take(&mut check.headers));
+        check_headers.iter_mut().for_each(|(_, value)| node.resolve_secret(value));
+        if !pool.has_host_per_target() {
+            upstream.host = host.map_or(UpstreamHost::Client, UpstreamHost::Literal);
+        }
+        let tls = upstream.tls.take().and_then(|tls| UpstreamTlsSettings::new(app, tls, node));
+        let mut balance = Balance {
+            panic_threshold: pool.balance.effective_panic_threshold(),
+            sticky_cookie: None,
+            ..pool.balance.clone()
+        };
+        normalize_hash_key(&mut balance.hash_on);
+        Self {
+            targets: pool.targets.to_vec(),
+            resolve: pool.resolve.clone(),
+            balance,
+            sticky_cookie: sticky_cookie(app, pool, node),
+            outlier: pool.outlier.clone(),
+            breaker: pool.breaker.cloned(),
+            check,
+            check_headers,
+            upstream,
+            tls,
+            limits: pool.limits.clone(),
+        }
+    }
+
+    /// The `Host` header for all targets, unless the client's is forwarded.
+    #[inline]
+    pub(crate) fn host(&self) -> Option<&str> {
+        match &self.upstream.host {
+            UpstreamHost::Literal(host) => Some(host),
+            UpstreamHost::Client | UpstreamHost::Target => None,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn sends_target_host(&self) -> bool {
+        matches!(self.upstream.host, UpstreamHost::Target)
+    }
+
+    pub(crate) fn send_proxy(&self) -> Option<ProxyVersion> {
+        match self.upstream.send_proxy {
+            SendProxy::Off => None,
+            SendProxy::V1 => Some(ProxyVersion::V1),
+            SendProxy::V2 => Some(ProxyVersion::V2),
+        }
+    }
+
+    /// Whether requests other than gRPC calls may be sent in HTTP/2.
+    pub(crate) fn may_use_http2(&self) -> bool {
+        match self.upstream.protocol {
+            UpstreamProtocol::Auto => self.tls.is_some(),
+            UpstreamProtocol::Http1 => false,
+            UpstreamProtocol::Http2 => true,
+        }
+    }
+
+    /// Returns the soft and the hard concurrency limit per endpoint; 0 = no limit.
+    pub(crate) fn target_limits(&self, app: &Limits) -> (usize, usize) {
+        let PoolLimits { target_soft, target_hard, .. } = self.limits;
+        (target_soft.unwrap_or(app.target_soft) as usize, target_hard.unwrap_or(app.target_hard) as usize)
+    }
+
+    pub(crate) fn target_limit_scope(&self, app: &Limits) -> LimitScope {
+        self.limits.scope.unwrap_or(app.scope)
+    }
+}
+
+impl UpstreamTlsSettings {
+    pub(super) fn new(app: &AppSpec, mut tls: spec::UpstreamTls, node: &NodeSettings) -> Option<Self> {
+        let internal = take(&mut tls.internal).then(|| CertificateSource::ByHost {
+            store: node.store.clone(),
+            request: Request::Internal,
+            hosts: [app.name.client_identity()].into(),
+        });
+        let identity = tls.certificate.take().map(|it| node.certificate(&it)).or(internal);
+        let ca = tls.ca.take().map(|ca| node.pem_file(&ca)).unwrap_or_default();
+        tls.enabled.then_some(Self { spec: tls, ca, identity })
+    }
+}
+
+pub(super) fn normalize_hash_key(key: &mut HashOn) {
+    if let HashOn::Header(name) = key {
+        name.make_ascii_lowercase();
+    }
+}
+
+/// The cookie's name gets suffixes so that it overwrites no other: the pool's name if another pool has the same cookie,
+/// and the app's if it shares a host with other apps.
+fn sticky_cookie(
+    app: &AppSpec,
+    pool: &spec::PoolSettings<'_>,
+    node: &NodeSettings,
+) -> Option<StickyCookieConfig> {
+    let mut cookie = pool.balance.sticky_cookie.clone()?;
+    let balances = app.pool.values().filter_map(|pool| pool.balance.as_ref()).chain([&app.balance]);
+    let same_name = balances
+        .filter_map(|balance| balance.sticky_cookie.as_ref())
+        .filter(|other| other.name == cookie.name);
+    let is_shared = same_name.count() > 1 || app.pool.get(pool.name).is_some_and(|own| own.balance.is_none());
+    if pool.name != DEFAULT_POOL && is_shared {
+        cookie.name = format!("{}-{}", cookie.name, pool.name);
+    }
+    if app.has_path_prefix() {
+        cookie.name = format!("{}.{}", cookie.name, app.name);
+    }
+    Some(StickyCookieConfig { cookie, key: node.sticky_key.clone() })
+}

@@ -1,0 +1,110 @@
+//! The ports of an app, and the TLS that they terminate.
+
+use std::{mem::take, net::SocketAddr, path::PathBuf};
+
+use flotilla_spec::{self as spec, AppSpec, Listen, RedirectHttps, TlsVersion};
+
+use super::NodeSettings;
+use crate::{
+    certificate::select::Request,
+    config::{CertificateSource, Protocol, ProxyProtocol},
+};
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct PortSettings {
+    /// With the address and the number that are bound, and host names in lower case.
+    pub(crate) listen: Listen,
+    pub(crate) protocol: Protocol,
+    pub(crate) tls: Option<TlsSettings>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct TlsSettings {
+    pub(crate) spec: spec::Tls,
+    /// Selected by SNI. The first is the default.
+    pub(crate) certificates: Vec<CertificateSource>,
+    pub(crate) client_ca: Option<PathBuf>,
+    pub(crate) client_crl: Option<PathBuf>,
+}
+
+impl PortSettings {
+    /// `numbers` has the port of each listener. One with HTTP/3 becomes two ports.
+    pub(super) fn of_app(app: &AppSpec, numbers: &[u16], node: &NodeSettings) -> Vec<Self> {
+        let listeners = || app.listen.iter().zip(numbers.iter().copied());
+        let https =
+            listeners().find(|(listen, _)| listen.protocol == spec::Protocol::Http && listen.tls.is_some());
+        let mut ports = Vec::new();
+        for (written, number) in listeners() {
+            let tls = written.tls.clone().map(|tls| TlsSettings::new(app, written, tls, node));
+            let claims = written.hosts.iter().map(|claim| spec::split_claim(claim));
+            let listen = Listen {
+                port: number,
+                address: node.listen_address(written.address),
+                tls: None,
+                hosts: claims.map(|(host, prefix)| host.to_ascii_lowercase() + prefix).collect(),
+                redirect_https: match (written.redirect_https, https) {
+                    (RedirectHttps::On, Some((_, number))) => RedirectHttps::Port(number),
+                    (redirect, _) => redirect,
+                },
+                ..written.clone()
+            };
+            let protocol = match listen.protocol {
+                spec::Protocol::Tcp => Protocol::Tcp,
+                spec::Protocol::Http => Protocol::Http,
+                spec::Protocol::Udp => Protocol::Udp,
+            };
+            let port = Self { listen, protocol, tls };
+            let http3 = written.has_http3().then(|| port.http3());
+            ports.extend([port].into_iter().chain(http3));
+        }
+        ports
+    }
+
+    fn http3(&self) -> Self {
+        let mut port = Self { protocol: Protocol::Http3, ..self.clone() };
+        (port.listen.proxy_protocol, port.listen.redirect_https) = (ProxyProtocol::Off, RedirectHttps::Off);
+        if let Some(tls) = &mut port.tls {
+            (tls.spec.min_version, tls.spec.alpn) = (TlsVersion::V13, vec!["h3".to_owned()]);
+        }
+        port
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        SocketAddr::new(self.listen.address, self.listen.port)
+    }
+
+    /// The HTTPS port to which every request is redirected.
+    pub(crate) fn redirect_https(&self) -> Option<u16> {
+        match self.listen.redirect_https {
+            RedirectHttps::Off => None,
+            RedirectHttps::On => Some(443),
+            RedirectHttps::Port(port) => Some(port),
+        }
+    }
+}
+
+impl TlsSettings {
+    fn new(app: &AppSpec, listen: &Listen, mut tls: spec::Tls, node: &NodeSettings) -> Self {
+        let mut certificates =
+            Vec::from_iter(take(&mut tls.certificate).iter().map(|it| node.certificate(it)));
+        let request = match (take(&mut tls.acme), take(&mut tls.internal)) {
+            (true, _) => Request::Acme,
+            (false, true) => Request::Internal,
+            (false, false) => Request::Any,
+        };
+        if certificates.is_empty() {
+            let (store, hosts) = (node.store.for_app(app.name.as_str()), app.served_hosts(listen).into());
+            certificates.push(CertificateSource::ByHost { store, request, hosts });
+            certificates.extend(
+                (request == Request::Any).then(|| CertificateSource::Directory(node.certificates.clone())),
+            );
+        }
+        // The default ALPN list is for HTTP.
+        if listen.protocol == spec::Protocol::Tcp && tls.alpn == spec::Tls::default().alpn {
+            tls.alpn.clear();
+        }
+        let [client_ca, client_crl] =
+            [tls.client_ca.take(), tls.client_crl.take()].map(|name| Some(node.pem_file(&name?)));
+        Self { spec: spec::Tls { http3: false, ..tls }, certificates, client_ca, client_crl }
+    }
+}

@@ -1,0 +1,174 @@
+//! The routes of an app.
+
+use std::{collections::BTreeMap, mem::take};
+
+use flotilla_spec::{self as spec, AppSpec, HeaderEdits, Override, Route, Scheme};
+
+use super::{
+    AccessSettings, DEFAULT_POOL, NodeSettings, PoolSettings, app::normalize_rate, app_headers,
+    pool::normalize_hash_key,
+};
+use crate::config::{
+    EditConfig, PathMatch, RedirectConfig, RespondConfig, SplitConfig, StringMatch, ValueMatch,
+};
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct RouteSettings {
+    /// With a name, and hosts in lower case. Of its `access`, only `inherit` is left.
+    pub(crate) spec: Route,
+    /// A request must match one of them; empty = any path.
+    pub(crate) paths: Vec<PathMatch>,
+    pub(crate) headers: Vec<ValueMatch>,
+    pub(crate) query: Vec<ValueMatch>,
+    pub(crate) action: Action,
+    /// With the app's edits.
+    pub(crate) request_headers: EditConfig,
+    pub(crate) response_headers: EditConfig,
+    /// Applied after the app's.
+    pub(crate) access: Option<Box<AccessSettings>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum Action {
+    Pool(String),
+    Split(SplitConfig),
+    Respond(RespondConfig),
+    Redirect(RedirectConfig),
+}
+
+impl RouteSettings {
+    /// Resolves the routes, and adds their authorization services to `pools`.
+    pub(super) fn of_app(
+        app: &AppSpec,
+        node: &NodeSettings,
+        pools: &mut BTreeMap<String, PoolSettings>,
+    ) -> Vec<Self> {
+        let mut routes = Vec::from_iter(app.route.iter().enumerate().map(|(index, route)| {
+            let name = route.label(index).into_owned();
+            let access = AccessSettings::new(app, Some((&name, route)), node, pools);
+            Self::new(app, Route { name, ..route.clone() }, access)
+        }));
+        app_headers::add_to(&mut routes, app);
+        routes.iter_mut().flat_map(Self::values_mut).for_each(|value| node.resolve_secret(value));
+        routes
+    }
+
+    fn new(app: &AppSpec, mut route: Route, access: AccessSettings) -> Self {
+        route.access = spec::Access { inherit: route.access.inherit, ..Default::default() };
+        route.timeout = route.timeout.or(route.timeouts.request);
+        route.log.take_if(|is_logged| *is_logged);
+        route.limits.rate.iter_mut().for_each(normalize_rate);
+        // With a cache policy of its own, no ambiguous path can reach another route's pages through it.
+        if let (true, Override::Inherit, Some(cache)) = (route.share_cache, &route.cache, &app.cache) {
+            route.cache = Override::Set(cache.clone());
+        }
+        let matches = &mut route.matches;
+        matches.host.iter_mut().for_each(|host| host.make_ascii_lowercase());
+        let first = (matches.path.take().map(PathMatch::Exact))
+            .or(matches.path_prefix.take().map(PathMatch::Prefix))
+            .or(matches.path_regex.take().map(PathMatch::Regex));
+        let others = take(&mut matches.other_path_prefixes).into_iter().map(PathMatch::Prefix);
+        let [headers, query] = [take(&mut matches.headers), take(&mut matches.query)]
+            .map(|values| values.into_iter().map(|(name, value)| ValueMatch { name, value }).collect());
+        Self {
+            paths: first.into_iter().chain(others).collect(),
+            headers,
+            query,
+            action: Action::take_from(&mut route),
+            request_headers: edits(&take(&mut route.request_headers)),
+            response_headers: edits(&take(&mut route.response_headers)),
+            access: (access != AccessSettings::default()).then(|| Box::new(access)),
+            spec: route,
+        }
+    }
+
+    /// Returns a route that sends every request to the default pool.
+    pub(crate) fn catch_all(name: &str) -> Self {
+        Self {
+            spec: Route { name: name.to_owned(), ..Route::default() },
+            paths: Vec::new(),
+            headers: Vec::new(),
+            query: Vec::new(),
+            action: Action::Pool(DEFAULT_POOL.to_owned()),
+            request_headers: EditConfig::default(),
+            response_headers: EditConfig::default(),
+            access: None,
+        }
+    }
+
+    pub(crate) fn skips_app_access(&self) -> bool {
+        !self.spec.access.inherit
+    }
+
+    /// Returns the settings that override the app's. A new setting counts unless it is reset here.
+    fn overrides(&self) -> Route {
+        Route {
+            name: String::new(),
+            matches: Default::default(),
+            timeout: None,
+            rewrite: Default::default(),
+            mirror: None,
+            connect: false,
+            ..self.spec.clone()
+        }
+    }
+
+    pub(super) fn has_policy(&self) -> bool {
+        self.access.is_some() || self.overrides() != Route::default()
+    }
+
+    /// Whether a client could gain by making its request match another route, as with access rules, limits or CORS.
+    pub(crate) fn is_security_relevant(&self) -> bool {
+        let mut own = self.overrides();
+        (own.timeouts, own.retry, own.compression, own.share_cache, own.limits.buffer_requests) =
+            Default::default();
+        self.access.is_some() || own != Route::default()
+    }
+
+    /// The values that may name a secret: those that the route sets, and those that it matches exactly.
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut String> {
+        let edits = [&mut self.request_headers, &mut self.response_headers];
+        let edited = edits.into_iter().flat_map(|edits| edits.set.iter_mut().chain(&mut edits.add));
+        let fixed = match &mut self.action {
+            Action::Respond(response) => response.headers.as_mut_slice(),
+            Action::Pool(_) | Action::Split(_) | Action::Redirect(_) => &mut [],
+        };
+        let conditions = self.headers.iter_mut().chain(&mut self.query);
+        let matched = conditions.filter_map(|condition| match &mut condition.value {
+            StringMatch::Exact(value) => Some(value),
+            StringMatch::Present(_) | StringMatch::Regex(_) => None,
+        });
+        edited.chain(fixed).map(|(_, value)| value).chain(matched)
+    }
+}
+
+impl Action {
+    fn take_from(route: &mut Route) -> Self {
+        let (pool, split, mut sticky) = (route.pool.take(), take(&mut route.split), route.sticky.take());
+        match (route.respond.take(), route.redirect.take()) {
+            (Some(spec::Respond { status, headers, body }), _) => {
+                Self::Respond(RespondConfig { status, headers: pairs(&headers), body })
+            }
+            (None, Some(spec::Redirect { status, scheme, host, port, path })) => {
+                let scheme = scheme.map(|scheme| match scheme {
+                    Scheme::Http => "http".to_owned(),
+                    Scheme::Https => "https".to_owned(),
+                });
+                Self::Redirect(RedirectConfig { status, scheme, host, port, path })
+            }
+            (None, None) if split.is_empty() => Self::Pool(pool.unwrap_or_else(|| DEFAULT_POOL.to_owned())),
+            (None, None) => {
+                sticky.iter_mut().for_each(normalize_hash_key);
+                Self::Split(SplitConfig { pools: split.into_iter().collect(), sticky })
+            }
+        }
+    }
+}
+
+pub(super) fn edits(HeaderEdits { set, add, remove }: &HeaderEdits) -> EditConfig {
+    EditConfig { set: pairs(set), add: pairs(add), remove: remove.clone() }
+}
+
+pub(super) fn pairs(headers: &BTreeMap<String, String>) -> Vec<(String, String)> {
+    headers.clone().into_iter().collect()
+}

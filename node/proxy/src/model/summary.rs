@@ -1,0 +1,125 @@
+//! Facts about a whole app that requests need, worked out once from its settings and routes.
+
+use std::{
+    collections::BTreeSet,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    sync::Arc,
+};
+
+use flotilla_http::head::{Head, tokens};
+
+use super::{AccessSettings, AppSettings, CacheScope, RouteSettings};
+use crate::config::EditConfig;
+
+#[derive(Clone, Debug, Default, PartialEq, Hash)]
+pub(crate) struct Summary {
+    /// By index, the routes that override settings of the app; empty if none does.
+    pub(crate) route_policies: Arc<[Option<Box<RouteSettings>>]>,
+    /// The request headers that tell targets who the user is, on any route. No route accepts them from a client.
+    pub(crate) identity_headers: Vec<String>,
+    /// The claims that `request_headers` pass on, each after the path of the OpenID Connect client that supplies it.
+    pub(crate) login_claims: BTreeSet<(String, String)>,
+    /// Whether the app or any route has forward auth or `ext_authz`.
+    pub(crate) has_auth_service: bool,
+    /// Whether an allow or deny list, or the expression of a route, depends on the client's address.
+    pub(crate) has_address_rules: bool,
+    /// A hash of what decides who may use the app; `None` if it is open to all.
+    pub(crate) guards: Option<u64>,
+    pub(crate) cache_scope: CacheScope,
+}
+
+impl Summary {
+    pub(super) fn of(app: &AppSettings, routes: &[RouteSettings]) -> Self {
+        let policies = routes.iter().map(|route| route.has_policy().then(|| Box::new(route.clone())));
+        let policies = Some(policies.collect::<Arc<[_]>>()).filter(|all| all.iter().any(Option::is_some));
+        let of_routes = routes.iter().filter_map(|route| route.access.as_deref());
+        let access = Vec::from_iter(of_routes.chain([&*app.access]));
+        Self {
+            route_policies: policies.unwrap_or_default(),
+            identity_headers: identity_headers(&access, routes),
+            login_claims: login_claims(app, routes),
+            has_auth_service: access.iter().any(|it| it.pools().next().is_some()),
+            has_address_rules: access.iter().any(|it| !it.spec.allow.is_empty() || !it.spec.deny.is_empty())
+                || routes.iter().any(matches_on_address),
+            guards: hash_guards(app, routes),
+            cache_scope: CacheScope::of(app, routes),
+        }
+    }
+}
+
+impl AppSettings {
+    /// Whether a response varies on a header that a login, forward auth or a claim fills, or on one of `others`.
+    pub(crate) fn varies_on_identity(&self, response: &Head, others: &[String]) -> bool {
+        let is_identity = |name: &[u8]| {
+            let of_access = self.access_configs().flat_map(headers_set_by).chain(others);
+            let mut names = self.summary.identity_headers.iter().chain(of_access);
+            names.any(|it| it.as_bytes().eq_ignore_ascii_case(name))
+        };
+        response.get_all_named(b"vary").flat_map(tokens).any(is_identity)
+    }
+}
+
+fn matches_on_address(route: &RouteSettings) -> bool {
+    route.spec.matches.expr.as_ref().is_some_and(|expr| expr.contains("source.ip"))
+}
+
+/// Filters and layers count, because they may authenticate.
+fn hash_guards(app: &AppSettings, routes: &[RouteSettings]) -> Option<u64> {
+    let rules = |access: &AccessSettings| AccessSettings {
+        forward_headers: EditConfig::default(),
+        app_headers: Vec::new(),
+        ..access.clone()
+    };
+    let routes = Vec::from_iter(routes.iter().filter_map(|route| {
+        let own = (route.access.as_deref().map(rules), route.skips_app_access(), &route.spec.filter);
+        let conditions = (&route.spec.matches, &route.paths, &route.headers, &route.query);
+        (own != (None, false, &None) || matches_on_address(route)).then_some((conditions, own))
+    }));
+    let (AppSettings { access, filters, layers, .. }, mut hasher) = (app, DefaultHasher::new());
+    (rules(access), filters, layers, &routes).hash(&mut hasher);
+    (**access != AccessSettings::default() || !filters.is_empty() || !layers.is_empty() || !routes.is_empty())
+        .then(|| hasher.finish())
+}
+
+/// Returns the names of the headers that forward auth or a login sets, or that a route fills from a claim or a client
+/// certificate. Those that carry the client's own credentials are left out.
+fn identity_headers(access: &[&AccessSettings], routes: &[RouteSettings]) -> Vec<String> {
+    let of_access = access.iter().flat_map(|access| headers_set_by(access));
+    let edits =
+        routes.iter().flat_map(|route| route.request_headers.set.iter().chain(&route.request_headers.add));
+    let of_routes =
+        edits.filter(|(_, value)| flotilla_spec::has_identity_placeholder(value)).map(|(name, _)| name);
+    let mut names: BTreeSet<_> = of_access.chain(of_routes).map(|name| name.to_ascii_lowercase()).collect();
+    let tokens = access.iter().flat_map(|access| {
+        let of_keys = access.spec.api_key.iter().map(|key| &*key.header);
+        access.spec.jwt.iter().map(|jwt| &*jwt.header).chain(of_keys)
+    });
+    for credential in tokens.chain(["authorization", "cookie"]) {
+        names.remove(&credential.to_ascii_lowercase());
+    }
+    names.into_iter().collect()
+}
+
+fn headers_set_by(access: &AccessSettings) -> impl Iterator<Item = &String> {
+    let of_login = access.oidc.iter().flat_map(|oidc| oidc.headers.keys());
+    access.spec.forward.iter().flat_map(|forward| &forward.copy).chain(of_login)
+}
+
+fn login_claims(app: &AppSettings, routes: &[RouteSettings]) -> BTreeSet<(String, String)> {
+    let mut claims = BTreeSet::new();
+    let mut add = |access: &AccessSettings, edits: &EditConfig| {
+        let Some(oidc) = &access.oidc else { return };
+        let values = edits.set.iter().chain(&edits.add);
+        let placeholders = values.flat_map(|(_, value)| flotilla_spec::find_placeholders(value));
+        let names = placeholders.filter_map(|(_, written)| flotilla_spec::claim_name(written));
+        claims.extend(names.map(|name| (oidc.client.spec.path.clone(), name.to_owned())));
+    };
+    add(&app.access, &app.access.forward_headers);
+    for route in routes {
+        for access in app.access_on(Some(route)) {
+            add(access, &route.request_headers);
+            route.access.iter().for_each(|own| add(access, &own.forward_headers));
+        }
+    }
+    claims
+}
