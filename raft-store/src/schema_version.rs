@@ -460,6 +460,7 @@ mod tests {
     fn the_way_back_to_0_4_is_open_until_a_setting_of_0_5_is_used() {
         for fields in [
             "listen = ['http:80']\ncancel_on_half_close = true",
+            "listen = ['http:80']\nroute = [{ match.scheme = 'http' }]",
             "listen = ['udp:514']\nbalance = { policy = 'random', per_datagram = true }",
             "listen = ['udp:514']\npool.b = { targets = ['b:1'], balance = { policy = 'random', per_datagram = true } }",
             "listen = ['http:80']\nroute = [{ cache = {}, share_cache = true }]",

@@ -73,8 +73,8 @@ pub struct Explanation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SkippedRoute {
     pub name: String,
-    /// The conditions of the skipped route that the request does not meet: `host`, `path`, `methods`, `headers`,
-    /// `query` or `expr`.
+    /// The conditions of the skipped route that the request does not meet: `scheme`, `host`, `path`, `methods`,
+    /// `headers`, `query` or `expr`.
     pub unmet: Vec<&'static str>,
 }
 
@@ -437,6 +437,7 @@ fn skipped_routes(
     let explain_route = |route: &RouteSettings| {
         let RouteSettings { spec: Route { name, matches, .. }, paths, headers, query, .. } = route.clone();
         let conditions = [
+            ("scheme", matching(Match { scheme: matches.scheme, ..Match::default() })),
             ("host", matching(Match { host: matches.host, ..Match::default() })),
             ("path", RouteSettings { paths, ..any() }),
             ("methods", matching(Match { methods: matches.methods, ..Match::default() })),

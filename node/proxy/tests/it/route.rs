@@ -671,3 +671,18 @@ async fn a_method_with_lower_case_letters_is_rejected() {
         assert_eq!(status(&read_head(&mut client).await.unwrap()), expected, "{method}");
     }
 }
+
+#[tokio::test]
+async fn a_route_matches_the_scheme_that_only_a_trusted_proxy_can_report() {
+    for (trusted, expected) in [("127.0.0.0/8", [201, 202, 201]), ("192.0.2.0/24", [201; 3])] {
+        let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[free_addr()]));
+        app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
+        let routes = "route = [{ match.scheme = 'https', respond.status = 202 }, { match.scheme = 'http', respond.status = 201 }]";
+        serve_with_spec(&proxy, &app, routes).await;
+        let mut client = connect(listen).await;
+        for (header, expected) in ["", "x-forwarded-proto: https\r\n", ""].into_iter().zip(expected) {
+            send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{header}\r\n")).await;
+            assert_eq!(status(&read_response(&mut client).await.0), expected, "{trusted} {header}");
+        }
+    }
+}

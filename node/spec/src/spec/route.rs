@@ -152,6 +152,9 @@ pub struct Match {
     /// A request for which it cannot be evaluated does not match.
     #[setting(example = r#"'source.ip.startsWith("10.")'"#)]
     pub expr: Option<String>,
+    /// `"http"` or `"https"`: the client's, or the one that a trusted proxy reports.
+    #[setting(since = 4, example = r#""https""#)]
+    pub scheme: Option<Scheme>,
 }
 
 impl Match {

@@ -221,6 +221,7 @@ fn validate_match(path: &str, matches: &Match, findings: &mut Findings) -> usize
         headers,
         query,
         expr,
+        ..
     } = matches;
     for (index, host) in host.iter().enumerate() {
         if !is_host_pattern(host) {

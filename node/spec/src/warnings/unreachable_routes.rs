@@ -28,6 +28,7 @@ fn covers(earlier: &Route, later: &Route) -> bool {
         && wide.headers.iter().all(|(name, value)| narrow.headers.get(name) == Some(value))
         && wide.query.iter().all(|(name, value)| narrow.query.get(name) == Some(value))
         && (wide.expr.is_none() || wide.expr == narrow.expr)
+        && (wide.scheme.is_none() || wide.scheme == narrow.scheme)
         && (earlier.connect || !later.connect)
 }
 
@@ -71,6 +72,8 @@ mod tests {
             ("path = '/a'", "path_prefix = '/a'", false),
             ("host = ['*.a.test']", "host = ['a.test']", false),
             ("methods = ['GET']", "path = '/a'", false),
+            ("scheme = 'http'", "path = '/a'", false),
+            ("scheme = 'http'", "scheme = 'http', path = '/a'", true),
             ("query = { a = '1' }", "query = { a = '2' }", false),
         ] {
             let text = format!(

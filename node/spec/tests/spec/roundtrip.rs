@@ -301,17 +301,7 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
     let matches =
         (texts(), paths, texts(), conditions).prop_map(|(host, paths, methods, (headers, query, expr))| {
             let (path, path_prefix, path_regex) = paths;
-            Match {
-                host,
-                path,
-                path_prefix,
-                path_regex,
-                methods,
-                headers,
-                query,
-                expr,
-                other_path_prefixes: Vec::new(),
-            }
+            Match { host, path, path_prefix, path_regex, methods, headers, query, expr, ..Match::default() }
         });
     let respond = (any::<u16>(), map(), text());
     let respond = respond.prop_map(|(status, headers, body)| Respond { status, headers, body });

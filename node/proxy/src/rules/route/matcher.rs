@@ -6,6 +6,7 @@ use flotilla_http::{
     head::{Head, protected::is_same_variable},
     percent::form_decoded,
 };
+use flotilla_spec::Scheme;
 use http::Method;
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -43,6 +44,7 @@ pub(crate) struct RouteRequest<'a> {
     /// different path.
     pub(crate) sent_path: Option<&'a str>,
     pub(crate) method: &'a Method,
+    pub(crate) is_secure: bool,
     /// The client's address as text, for matching against route conditions.
     pub(crate) client: &'a [u8],
     /// The head of the request that is matched against the routes, as received; `None` if only a host name is known.
@@ -66,6 +68,7 @@ impl<'a> RouteRequest<'a> {
             is_encoded: false,
             sent_path: None,
             method,
+            is_secure: client_info.is_secure(),
             client: client_info.client_ascii(),
             head: Some(head),
             eval_failures: Some(eval_failures),
@@ -91,6 +94,7 @@ impl<'a> RouteRequest<'a> {
             is_encoded: false,
             sent_path: None,
             method: &Method::CONNECT,
+            is_secure: true,
             client: b"",
             head: None,
             eval_failures: None,
@@ -108,9 +112,10 @@ impl<'a> RouteRequest<'a> {
     }
 }
 
-/// The header, query and CEL conditions of a route, all of which must match.
+/// The scheme, header, query and CEL conditions of a route, all of which must match.
 #[derive(Debug)]
 pub(super) struct Matchers {
+    is_secure: Option<bool>,
     headers: Vec<ValueMatcher>,
     query: Vec<ValueMatcher>,
     expression: Option<Expression>,
@@ -218,10 +223,12 @@ impl Matchers {
             .map(|text| Expression::compile(route, text, form))
             .transpose()?;
         let (headers, query) = (compile_all(&route.headers)?, compile_all(&route.query)?);
-        let matchers = Matchers { headers, query, expression, on_failure: OnFailure::of(route), role };
+        let is_secure = route.spec.matches.scheme.map(|scheme| scheme == Scheme::Https);
+        let matchers =
+            Matchers { is_secure, headers, query, expression, on_failure: OnFailure::of(route), role };
         let is_none =
             matchers.headers.is_empty() && matchers.query.is_empty() && matchers.expression.is_none();
-        Ok((!is_none).then_some(matchers))
+        Ok((!is_none || is_secure.is_some()).then_some(matchers))
     }
 
     pub(super) fn matches(&self, request: &RouteRequest<'_>) -> bool {
@@ -237,7 +244,8 @@ impl Matchers {
 
     fn matches_as(&self, role: Role, request: &RouteRequest<'_>) -> bool {
         let Some(head) = request.head else { return false };
-        self.headers.iter().all(|matcher| matcher.matches_header(head, role))
+        self.is_secure.is_none_or(|is_secure| is_secure == request.is_secure)
+            && self.headers.iter().all(|matcher| matcher.matches_header(head, role))
             && self.query.iter().all(|matcher| {
                 let named =
                     query_parameters(head.query()).filter(|(name, _)| equals_decoded(name, &matcher.name));
