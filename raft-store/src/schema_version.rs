@@ -473,7 +473,10 @@ mod tests {
             let change = Change::ApplyApps {
                 apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }],
             };
-            assert!(Log::new(&["0.5.0", "0.4.0"]).0.check_supported(&change).is_err(), "{fields}");
+            for team in [None, Some("shop")] {
+                let change = change.clone().in_team(team, 0);
+                assert!(Log::new(&["0.5.0", "0.4.0"]).0.check_supported(&change).is_err(), "{fields}");
+            }
             let mut upgraded = Log::new(&["0.5.0"]);
             upgraded.check(&change, "");
             assert!(upgraded.0.is_readable_by("0.4.0"));

@@ -85,8 +85,7 @@ impl Change {
             Self::Coordinate { transition, .. } => of_transition(transition),
             Self::By { change, .. } => Properties { in_team: None, ..change.properties() }.since(V0_2, MTLS),
             Self::InTeam { change, .. } => {
-                let Properties { conflicts, supersedes, .. } = change.properties();
-                Properties { conflicts, supersedes, ..base }.since(V0_3, "teams")
+                Properties { in_team: None, ..change.properties() }.since(V0_3, "teams")
             }
         }
     }
