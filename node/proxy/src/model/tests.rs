@@ -706,7 +706,8 @@ fn only_the_routes_that_override_a_setting_are_kept() {
         ("share_cache = true", true, true),
         ("log = false", true, true),
     ] {
-        let base = "listen = ['http:80']\ntargets = ['a:1']\ncache = {}\naccess.allow = ['10.0.0.0/8']";
+        let base = "listen = ['http:80']\ntargets = ['a:1']\ncache = {}\naccess.allow = ['10.0.0.0/8']
+            limits.max_body_size = '1MiB'";
         let app = translated_toml(&format!("{base}\n[[app.route]]\nmatch.path = '/a'\n{setting}"));
         assert_eq!(app.settings.policies().eq(&app.routes), is_kept, "{setting}");
         assert_eq!(app.routes[0].is_security_relevant(), is_security_relevant, "{setting}");

@@ -152,8 +152,8 @@ pub struct Match {
     /// A request for which it cannot be evaluated does not match.
     #[setting(example = r#"'source.ip.startsWith("10.")'"#)]
     pub expr: Option<String>,
-    /// `"http"` or `"https"`: the client's, or the one that a trusted proxy reports.
-    #[setting(since = 4, example = r#""https""#)]
+    /// The client's scheme, or the one that a trusted proxy reports.
+    #[setting(since = 4, example = r#""https""#, or = r#""http""#)]
     pub scheme: Option<Scheme>,
 }
 
