@@ -98,7 +98,7 @@ const TESTS: &[(&str, &str, &str)] = &[
     ),
     ("sticky_cookie.max_age", "proxy/src/upstream/sticky.rs", "max_age_is_rounded_up"),
     ("cors.max_age", "proxy/src/rules/cors.rs", "max_age_is_rounded_up"),
-    ("response_headers.hsts", "controllers/src/agent/translate/route.rs", "hsts_is_rounded_up"),
+    ("response_headers.hsts", "proxy/src/model/app_headers.rs", "hsts_is_rounded_up"),
     (
         "backoff.base backoff.max",
         "proxy/src/upstream/retry.rs",
