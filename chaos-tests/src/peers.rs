@@ -40,6 +40,14 @@ pub fn node_with(name: &str) -> Option<(PathBuf, PathBuf)> {
     None
 }
 
+/// Like [`program`] for PostgreSQL's `initdb`, which Debian keeps out of `PATH`. The server is beside it.
+pub fn initdb() -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
+    let debian =
+        versions.map(|version| version.unwrap().path().join("bin/initdb")).find(|path| path.is_file());
+    debian.or_else(|| program("initdb"))
+}
+
 /// Returns the line that loads nginx's stream module, or nothing if it is built in. Distributions ship it apart.
 pub fn nginx_stream_module() -> String {
     let Some(nginx) = program("nginx") else { return String::new() };

@@ -189,6 +189,17 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
         let feature = format!("the JWT algorithm {}", algorithm.name());
         return Some(RequiredVersion { since: FormatLevel::V0_5, feature });
     }
+    let mut balances = spec.pool.values().flat_map(|pool| &pool.balance).chain([&spec.balance]);
+    if balances.any(|balance| balance.is_failover) {
+        return Some(RequiredVersion::new(FormatLevel::V0_5, "the policy `failover`"));
+    }
+    let mut checks = spec.pool.values().flat_map(|pool| &pool.check).chain([&spec.check]);
+    if let Some(protocol) = checks.find_map(|check| check.protocol) {
+        return Some(RequiredVersion::new(FormatLevel::V0_5, format!("the check `{}`", protocol.name())));
+    }
+    if let Some(feature) = flotilla_spec::template::use_since_0_5(spec) {
+        return Some(RequiredVersion::new(FormatLevel::V0_5, feature));
+    }
     spec_values::required_up_to_0_3(spec)
 }
 
@@ -460,6 +471,20 @@ mod tests {
     fn the_way_back_to_0_4_is_open_until_a_setting_of_0_5_is_used() {
         for fields in [
             "listen = ['http:80']\ncancel_on_half_close = true",
+            "listen = ['http:80']\nrequest_headers.set.a = '{uri}'",
+            "listen = ['http:80']\nresponse_headers.set.a = '{host}'",
+            "listen = ['http:80']\nroute = [{ redirect.path = '/a#b' }]",
+            "listen = ['http:80']\nroute = [{ rewrite.add_prefix = '/{host}' }]",
+            "listen = ['http:80']\nroute = [{ match.path_regex = '/(.*)', response_headers.set.a = '$1' }]",
+            "listen = ['http:80']\nroute = [{ cache.key.cookies = ['a'] }]",
+            "listen = ['http:80']\nroute = [{ error_page = [] }]",
+            "listen = ['https:443']\ntls.groups = ['x25519']",
+            "listen = [5432]\nbalance = 'failover'",
+            "listen = [5432]\ncheck = 'postgres'",
+            "listen = [5432]\ncheck.tls = false",
+            "listen = [5432]\ncheck.steps = [{ expect = 'a' }]",
+            "listen = [5432]\npool.b = { targets = ['b:1'], balance = 'failover' }",
+            "listen = [5432]\npool.b = { targets = ['b:1'], check = 'smtp' }",
             "listen = ['http:80']\nroute = [{ match.scheme = 'http' }]",
             "listen = ['udp:514']\nbalance = { policy = 'random', per_datagram = true }",
             "listen = ['udp:514']\npool.b = { targets = ['b:1'], balance = { policy = 'random', per_datagram = true } }",

@@ -27,6 +27,7 @@ mod format;
 mod record;
 mod sink;
 mod stdout;
+mod template;
 pub(crate) mod trace;
 pub(crate) mod writer;
 

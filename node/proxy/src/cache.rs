@@ -14,6 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_spec::{CacheRules, template::Placeholder};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
@@ -153,6 +154,9 @@ pub(crate) struct CachePolicy {
     pub(crate) id: u64,
     pub(crate) scope: CacheScope,
     pub(crate) config: CacheConfig,
+    pub(crate) rules: CacheRules,
+    /// The headers, cookies and other placeholders of `cache.key`.
+    pub(crate) key_parts: Vec<Placeholder>,
     pub(crate) credential_headers: Arc<vary::CredentialHeaders>,
     pub(crate) app: Arc<AppCache>,
 }
@@ -359,16 +363,20 @@ impl AppCache {
     pub(crate) fn policy(
         self: &Arc<Self>,
         scope: CacheScope,
-        config: &CacheConfig,
+        (config, rules): (&CacheConfig, &CacheRules),
         credential_headers: Arc<vary::CredentialHeaders>,
     ) -> Arc<CachePolicy> {
         let mut policies = self.policies.lock().unwrap_or_else(PoisonError::into_inner);
         policies.retain(|policy| policy.strong_count() > 0);
-        let same =
-            policies.iter().filter_map(Weak::upgrade).find(|it| it.scope == scope && it.config == *config);
+        let same = policies
+            .iter()
+            .filter_map(Weak::upgrade)
+            .find(|it| it.scope == scope && it.config == *config && it.rules == *rules);
         same.unwrap_or_else(|| {
             let (id, config, app) = (self.shared.next_id(), config.clone(), Arc::clone(self));
-            let policy = Arc::new(CachePolicy { id, scope, config, credential_headers, app });
+            let (rules, key_parts) = (rules.clone(), key::parts(&rules.key));
+            let policy =
+                Arc::new(CachePolicy { id, scope, config, rules, key_parts, credential_headers, app });
             policies.push(Arc::downgrade(&policy));
             policy
         })

@@ -182,6 +182,7 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
         policies: &policies,
         access_rules: access_rules.as_deref(),
         redirect: redirect.as_ref(),
+        client_ip_header: port.listen.client_ip_header.as_deref(),
         skips_route_address_rules: request.client.is_none(),
         has_other_login: false,
         verifies_client_certificates: config.verifies_client_certificates(),
@@ -192,6 +193,7 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
     client_info.apply_forwarded_headers(
         &head,
         request.client.and(Some(&Networks::new(&port.listen.trusted_proxies))),
+        rules.client_ip_header,
     );
     let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(app, port)).collect();
     phases::check_forwarded_host(config, &claims, &mut head);
@@ -287,8 +289,24 @@ impl Simulation<'_> {
         let action = action?;
         let route = matched.route.map(|index| &self.routes[index]);
         explain_login(rules.config, route, head)?;
+        let tls = port.tls.as_ref().map(|_| TlsSession {
+            alpn: None,
+            version: client_info.tls,
+            cipher: None,
+            name: Some(headers::without_port(headers::host_of(head)).to_owned()),
+            peer_certificate: None,
+        });
+        let values = TemplateInput {
+            request_id: b"{request_id}",
+            tls: tls.as_ref(),
+            ..TemplateInput::new(client_info)
+        };
         let pools = match (action, route.map(|route| &route.action)) {
-            (RouteAction::Respond(response), _) => return Err(response),
+            (RouteAction::Respond(response), _) => {
+                let values = TemplateInput { original_path: matched.original_path.as_deref(), ..values };
+                let direct = rules.router.response_with_templates(matched.route);
+                return Err(direct.map_or(response, |direct| direct.response_for(head, values)));
+            }
             (RouteAction::Split(split), Some(Action::Split(config))) => {
                 let pinned = pinned_pool(rules, split, client_info, head);
                 let pools = config.pools.iter().filter(|(pool, weight)| {
@@ -301,34 +319,26 @@ impl Simulation<'_> {
                 vec![(DEFAULT_POOL, None)]
             }
         };
-        let is_buffered = rules.policies.of(matched.route).buffers_requests
+        let policy = rules.policies.of(matched.route);
+        let is_buffered = policy.buffers_requests
             && parsed.body != Framing::Length(0)
-            && !is_grpc(head);
+            && (policy.drops_body || !is_grpc(head));
         let options =
             RequestOptions { upgrade: headers::is_upgrade(head), body: parsed.body, default_host: "" };
         phases::restrict_to_routed_host(rules.config, client_info, head);
         phases::add_hop(head, parsed.is_from_proxy, options)?;
         if is_buffered {
             phases::remove_streaming_headers(head);
-            if parsed.body == Framing::Chunked {
+            if policy.drops_body {
+                head.retain(|header| header.kind != KnownHeader::TransferEncoding);
+                head.set_content_length(0);
+            } else if parsed.body == Framing::Chunked {
                 head.retain(|header| header.kind != KnownHeader::TransferEncoding);
                 head.add("Content-Length", &[b"{length}"]);
             }
         }
         if let Some(route_filters) = matched.route.and_then(|route| rules.router.route_filters(route)) {
-            let tls = port.tls.as_ref().map(|_| TlsSession {
-                alpn: None,
-                version: client_info.tls,
-                cipher: None,
-                name: Some(headers::without_port(headers::host_of(head)).to_owned()),
-                peer_certificate: None,
-            });
-            let input = TemplateInput {
-                request_id: b"{request_id}",
-                tls: tls.as_ref(),
-                ..TemplateInput::new(client_info)
-            };
-            phases::rewrite(rules, route_filters, input, head, &mut matched.original_path)?;
+            phases::rewrite(rules, route_filters, values, head, &mut matched.original_path)?;
         }
         Ok(pools.into_iter().map(|(pool, weight)| self.pool_request(pool, weight)).collect())
     }
@@ -346,7 +356,14 @@ impl Simulation<'_> {
     }
 
     fn local_response(&self, error: &ProxyError) -> Outcome {
-        let page = error_page::for_proxy_error(&self.rules.config.error_pages, error, &self.head);
+        if let ProxyError::Closed(_) = error {
+            return response_outcome(&LocalResponse { header_lines: Vec::new(), ..error.to_response() });
+        }
+        let page = error_page::for_proxy_error(
+            &self.rules.policies.of(self.matched.route).error_pages,
+            error,
+            &self.head,
+        );
         let mut response = page.unwrap_or_else(|| error.to_response());
         let cors = self.rules.policies.of(self.matched.route).cors.as_ref();
         if let Some(cors) = cors.filter(|_| !self.matched.is_preflight) {

@@ -17,6 +17,7 @@ pub(crate) mod ip_host;
 pub(crate) mod path;
 pub(crate) mod phases;
 pub(crate) mod policy;
+pub(crate) mod query;
 pub(crate) mod rewrite;
 pub(crate) mod route;
 pub(crate) mod split;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::ClientAuth;
+use flotilla_spec::{ClientAuth, tls_algorithms::Algorithms};
 use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
 use sha2::{Digest as _, Sha256};
 
@@ -190,6 +190,17 @@ impl Tls {
 }
 
 impl Settings {
+    /// Returns the cipher suites and groups that a handshake of TLS 1.3 may choose from.
+    pub(crate) fn tls13_algorithms(&self) -> Algorithms {
+        let provider = self.server.crypto_provider();
+        let suites = provider
+            .cipher_suites
+            .iter()
+            .filter(|suite| suite.tls13().is_some())
+            .map(|suite| suite.suite().into());
+        Algorithms::of(suites.chain(provider.kx_groups.iter().map(|group| group.name().into())))
+    }
+
     pub(crate) fn directory(&self) -> &load::DirectoryFiles {
         &self.resolver.directory
     }
@@ -211,7 +222,11 @@ impl Settings {
         policy: Arc<Policy>,
         previous: Option<&Settings>,
     ) -> Result<Settings, String> {
-        let builder = ServerConfig::builder_with_provider(provider())
+        let (allowed, mut provider) =
+            (Algorithms::allowed_by(&config.spec), Arc::unwrap_or_clone(provider()));
+        provider.cipher_suites.retain(|suite| allowed.includes(Algorithms::of([suite.suite().into()])));
+        provider.kx_groups.retain(|group| allowed.includes(Algorithms::of([group.name().into()])));
+        let builder = ServerConfig::builder_with_provider(provider.into())
             .with_protocol_versions(versions(config.spec.min_version))
             .map_err(|error| error.to_string())?;
         let builder = match &policy.verifier {

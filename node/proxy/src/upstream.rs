@@ -61,6 +61,7 @@ pub(crate) mod sticky;
 mod weighted_index;
 pub(crate) mod worker_apps;
 
+pub(crate) use pool_task::health_check_transport;
 pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from, resolve_host};
 pub(crate) use weighted_index::{scale, scale_to};
@@ -451,9 +452,12 @@ impl Upstream {
         changed: Arc<dyn Fn() + Send + Sync>,
     ) -> Arc<Self> {
         let (weights, exclusions) = (Arc::default(), Exclusions::default());
+        let pool = pool.clone().into();
         Self::start_with(
             PoolServices::new(Resolver::system()),
-            &pool.clone().into(),
+            &pool,
+            // The released signature has no way to report invalid TLS files.
+            health_check_transport(&pool).ok().flatten(),
             TransportProtocol::Tcp,
             exclusions,
             &weights,
@@ -472,6 +476,7 @@ impl Upstream {
     pub(crate) fn start_with(
         services: PoolServices,
         pool: &PoolSettings,
+        transport: Option<Arc<UpstreamTransport>>,
         protocol: TransportProtocol,
         exclusions: Exclusions,
         weights: &Arc<Weights>,
@@ -482,7 +487,6 @@ impl Upstream {
         stop: CancellationToken,
         changed: Arc<OnChange>,
     ) -> Arc<Self> {
-        let transport = pool_task::health_check_transport(pool);
         let upstream = Arc::new(Self {
             set: ArcSwap::default(),
             status: ArcSwap::default(),

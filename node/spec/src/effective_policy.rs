@@ -29,8 +29,8 @@ pub enum Level {
 
 /// The settings of a request in the order of the pipeline. Any others that a route can override follow.
 const REQUEST_ORDER: &str = "tls.client_ca access limits.rate limits.max_body_size limits.buffer_requests \
-    limits.max_in_flight cors filter request_headers rewrite cache share_cache mirror timeout timeouts \
-    cancel_on_half_close retry response_headers compression log";
+    limits.max_in_flight cors filter request_headers rewrite forward_body cache share_cache mirror timeout timeouts \
+    cancel_on_half_close retry response_headers response_rule error_page compression log";
 
 impl AppSpec {
     /// Returns the effective settings for requests that match the route at the given index, or that match no route if

@@ -12,6 +12,10 @@ mod name;
 mod resource;
 mod spec;
 mod table;
+#[doc(hidden)]
+pub mod template;
+#[doc(hidden)]
+pub mod tls_algorithms;
 mod units;
 mod wasm;
 

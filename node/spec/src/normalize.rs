@@ -87,15 +87,19 @@ fn expand_same_port_targets(spec: &mut AppSpec) {
 
 /// Normalizes the kind and the host name of a health check. `is_udp` is true if every port of the app is UDP.
 fn normalize_check(check: &mut Check, is_udp: bool) {
+    check.method.make_ascii_uppercase();
     check.kind = match check.kind {
         CheckKind::Auto if check.http_fields().next().is_some() || !is_udp && !check.body.is_empty() => {
             CheckKind::Http
         }
         // Unless every port is UDP, `auto` already means a TCP check.
-        CheckKind::Tcp if !is_udp => CheckKind::Auto,
+        CheckKind::Tcp if !is_udp && check.protocol.is_none() => CheckKind::Auto,
         kind => kind,
     };
     check.host.iter_mut().for_each(normalize_host);
+    if let Override::Set(tls) = &mut check.tls {
+        tls.server_name.iter_mut().for_each(normalize_host);
+    }
 }
 
 /// Normalizes the allowed CORS origins to the form that browsers send (RFC 6454 §6.2): lower case, without a default

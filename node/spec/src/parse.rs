@@ -211,7 +211,16 @@ fn load_referenced_files(
     read: &dyn Fn(&str, usize) -> FileRead,
 ) -> Vec<Violation> {
     let mut violations = Vec::new();
-    for (index, page) in app.error_page.iter_mut().enumerate() {
+    let of_routes = app.route.iter_mut().enumerate().flat_map(|(route, own)| {
+        let pages = own.error_page.iter_mut().flatten().enumerate();
+        pages.map(move |(index, page)| (format!("route[{route}].error_page[{index}].file"), page))
+    });
+    let of_app = app
+        .error_page
+        .iter_mut()
+        .enumerate()
+        .map(|(index, page)| (format!("error_page[{index}].file"), page));
+    for (path, page) in of_app.chain(of_routes) {
         let Some(file) = page.file.take() else { continue };
         let text = read(&file, MAX_PAGE_BYTES)
             .and_then(|bytes| String::from_utf8(bytes).map_err(|_| format!("`{file}` is not valid UTF-8")));
@@ -228,7 +237,6 @@ fn load_referenced_files(
         };
         // Use a placeholder body, so that validation does not report a second error.
         page.body = "?".to_owned();
-        let path = format!("error_page[{index}].file");
         violations.push(Violation { path, code: WRONG_VALUE, message: reason, help: None });
     }
     for (index, filter) in app.filter.iter_mut().enumerate() {

@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, fmt};
 use crate::{
     ANY_HOST, Access, ApiKey, AppSpec, Basic, Certificate, CertificateFiles, Check, ConsulService, ErrorPage,
     ExtAuthz, Filter, ForwardAuth, HeaderEdits, Jwt, Listen, Log, LogOutput, Match, ModuleDigest, Oidc,
-    Placement, Pool, PoolUpstream, Probe, Respond, ResponseHeaders, Route, Target, Tls, UpstreamOptions,
-    UpstreamTls, ValueMatch, Wasm, claims,
+    Placement, Pool, PoolUpstream, Probe, Respond, ResponseHeaders, ResponseRule, Route, Target, Tls,
+    UpstreamOptions, UpstreamTls, ValueMatch, Wasm, claims,
 };
 
 /// Starts the name of a secret wherever a spec takes a file or a header value.
@@ -130,7 +130,8 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     let ResponseHeaders { set, add, .. } = response_headers;
     list.header_values("response_headers", set.values().chain(add.values()));
     list.header_edits("request_headers", request_headers);
-    list.check("check.headers", check);
+    list.response_rules("response_rule", &spec.response_rule);
+    list.check(["check.headers", "check", "check.tls"], check);
     list.0
 }
 
@@ -204,15 +205,18 @@ impl<'a> Collector<'a> {
         // `resolve`, `balance`, `outlier` and `breaker` have the app's types, which refer to no resource.
         let Pool { targets, check, upstream, .. } = pool;
         self.targets("pool.targets", targets);
-        check.iter().for_each(|check| self.check("pool.check.headers", check));
+        check
+            .iter()
+            .for_each(|check| self.check(["pool.check.headers", "pool.check", "pool.check.tls"], check));
         let PoolUpstream { tls, .. } = upstream;
         self.upstream_tls("pool.upstream.tls", tls.as_ref());
     }
 
-    fn check(&mut self, field: &'static str, check: &'a Check) {
+    fn check(&mut self, [headers, values, tls]: [&'static str; 3], check: &'a Check) {
         // Checks connect to the addresses of the targets.
-        let Check { headers, .. } = check;
-        self.header_values(field, headers.values());
+        self.header_values(headers, check.headers.values());
+        self.header_values(values, check.secret_values());
+        self.upstream_tls(tls, check.tls.resolve(None));
     }
 
     fn upstream(&mut self, upstream: &'a UpstreamOptions) {
@@ -280,6 +284,8 @@ impl<'a> Collector<'a> {
         self.header_values("route.match", exact);
         self.header_edits("route.request_headers", request_headers);
         self.header_edits("route.response_headers", response_headers);
+        self.response_rules("route.response_rule", &route.response_rule);
+        route.error_page.iter().flatten().for_each(|page| self.error_page(page));
         if let Some(Respond { headers, .. }) = respond {
             self.header_values("route.respond.headers", headers.values());
         }
@@ -326,6 +332,10 @@ impl<'a> Collector<'a> {
     fn header_edits(&mut self, field: &'static str, edits: &'a HeaderEdits) {
         let HeaderEdits { set, add, .. } = edits;
         self.header_values(field, set.values().chain(add.values()));
+    }
+
+    fn response_rules(&mut self, field: &'static str, rules: &'a [ResponseRule]) {
+        self.header_values(field, rules.iter().flat_map(|rule| rule.set.values().chain(rule.add.values())));
     }
 
     fn header_values(&mut self, field: &'static str, values: impl Iterator<Item = &'a String>) {
@@ -437,7 +447,7 @@ mod tests {
         const INERT_TYPES: &str = "bool u8 u16 u32 u64 f64 Duration IpAddr IpNet AppName CheckKind ChallengeKind ClientAuth \
             ContentCoding Family FilterFailure HashOn JwtAlgorithm LimitScope LogField LogFormat MetricsDetail Policy ProbeKind \
             ProbeType Protocol ProxyMode RateKey RedirectHttps Replicas ResolveMode RetryMethods RetryOn RolloutStrategy \
-            SameSite Scheme SendProxy Spread TlsVersion UpstreamHost UpstreamProtocol Option Vec";
+            ReplicationRole SameSite Scheme SendProxy Spread TlsVersion UpstreamHost UpstreamProtocol Option Vec";
         let is_inert = |ty: &str| {
             let mut words = ty.split(|c: char| !c.is_alphanumeric());
             words.all(|word| word.is_empty() || INERT_TYPES.split(' ').any(|inert| inert == word))

@@ -12,6 +12,7 @@ mod redact;
 mod references;
 
 pub use redact::redact;
+pub(crate) use references::is_reference;
 pub use references::{header_secrets, secrets};
 
 /// Matches a private key in PEM (RFC 7468), complete or truncated, or as bare base64. A bare key is recognised by its

@@ -12,6 +12,8 @@ use serde::{
 
 use crate::{decode::STRING_NEWTYPE, spec::*, wasm};
 
+pub(crate) mod balance;
+pub(crate) mod check;
 pub(crate) mod jwt;
 mod listen;
 mod log;
@@ -217,35 +219,6 @@ impl<'de> Deserialize<'de> for Target {
     }
 }
 
-impl Serialize for Balance {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match *self == (Self { policy: self.policy.clone(), ..Self::default() }) {
-            true => self.policy.serialize(serializer),
-            false => self.serialize_table(serializer),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Balance {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct BalanceVisitor;
-        impl<'de> Visitor<'de> for BalanceVisitor {
-            type Value = Balance;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a policy such as \"p2c\" or a table")
-            }
-            fn visit_str<E: de::Error>(self, policy: &str) -> Result<Balance, E> {
-                let policy = Policy::deserialize(de::value::StrDeserializer::new(policy))?;
-                Ok(Balance { policy, ..Balance::default() })
-            }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Balance, A::Error> {
-                Balance::deserialize(MapAccessDeserializer::new(map))
-            }
-        }
-        deserializer.deserialize_any(BalanceVisitor)
-    }
-}
-
 impl Serialize for StickyCookie {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match *self == Self::new(self.name.as_str()) {
@@ -271,31 +244,6 @@ impl<'de> Deserialize<'de> for StickyCookie {
             }
         }
         deserializer.deserialize_any(CookieVisitor)
-    }
-}
-
-impl Serialize for Policy {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        match self {
-            Self::Custom(name) => serializer.collect_str(&format_args!("custom:{name}")),
-            policy => serializer.serialize_str(policy.name()),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Policy {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct PolicyVisitor;
-        impl Visitor<'_> for PolicyVisitor {
-            type Value = Policy;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a policy such as \"p2c\"")
-            }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Policy, E> {
-                Policy::parse(text).ok_or_else(|| E::unknown_variant(text, &Policy::WORDS))
-            }
-        }
-        deserializer.deserialize_any(PolicyVisitor)
     }
 }
 
@@ -402,60 +350,6 @@ impl<'de> Deserialize<'de> for HashOn {
             }
         }
         deserializer.deserialize_any(HashOnVisitor)
-    }
-}
-
-impl Serialize for Check {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let short = Self { kind: self.kind, ..Self::default() };
-        let short_path = Self { kind: CheckKind::Http, path: self.path.clone(), ..Self::default() };
-        match self.kind {
-            CheckKind::Http if *self == short_path && self.path.starts_with('/') => {
-                serializer.serialize_str(&self.path)
-            }
-            CheckKind::Auto if *self == short => serializer.serialize_str("auto"),
-            CheckKind::Tcp if *self == short => serializer.serialize_str("tcp"),
-            CheckKind::Udp if *self == short => serializer.serialize_str("udp"),
-            CheckKind::Grpc if *self == short => serializer.serialize_str("grpc"),
-            CheckKind::None if *self == short => serializer.serialize_str("none"),
-            CheckKind::Auto
-            | CheckKind::Http
-            | CheckKind::Tcp
-            | CheckKind::Udp
-            | CheckKind::Grpc
-            | CheckKind::None => self.serialize_table(serializer),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Check {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct CheckVisitor;
-        impl<'de> Visitor<'de> for CheckVisitor {
-            type Value = Check;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("\"/path\", \"tcp\", \"udp\", \"grpc\", \"none\" or a table")
-            }
-            fn visit_str<E: de::Error>(self, text: &str) -> Result<Check, E> {
-                let kind = match text {
-                    path if path.starts_with('/') => {
-                        let path = path.to_owned();
-                        return Ok(Check { kind: CheckKind::Http, path, ..Check::default() });
-                    }
-                    "auto" => CheckKind::Auto,
-                    "tcp" => CheckKind::Tcp,
-                    "udp" => CheckKind::Udp,
-                    "grpc" => CheckKind::Grpc,
-                    "none" => CheckKind::None,
-                    _ => return Err(E::unknown_variant(text, &["/path", "tcp", "udp", "grpc", "none"])),
-                };
-                Ok(Check { kind, ..Check::default() })
-            }
-            fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Check, A::Error> {
-                Check::deserialize(MapAccessDeserializer::new(map))
-            }
-        }
-        deserializer.deserialize_any(CheckVisitor)
     }
 }
 

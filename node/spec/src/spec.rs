@@ -94,6 +94,9 @@ pub struct AppSpec {
     /// Headers of all responses from targets; set and add also apply to respond routes.
     #[setting(table, on = Http)]
     pub response_headers: ResponseHeaders,
+    /// Headers of the responses from targets that have a certain status or content type; every match applies.
+    #[setting(table, only_on = Http, since = 4)]
+    pub response_rule: Vec<ResponseRule>,
     /// Targets of the default pool; at least one unless every route names a pool.
     #[setting(alias = "Targets", table, on = All, required)]
     #[setting(
@@ -151,8 +154,10 @@ pub struct AppSpec {
     #[setting(table, only_on = Http)]
     pub cors: Option<Cors>,
     /// HTTP cache in each node's memory; off without this table.
-    #[setting(table, only_on = Http)]
+    #[setting(table = CacheTable, only_on = Http, read = CacheTable::read_option, write = CacheTable::write_option)]
     pub cache: Option<Cache>,
+    #[setting(rest)]
+    pub cache_rules: CacheRules,
     /// Response compression; off without this table.
     #[setting(table, on = Http)]
     pub compression: Option<Compression>,

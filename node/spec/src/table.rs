@@ -16,7 +16,7 @@
 //! | `no_default` | The parser requires the key |
 //! | `always_written` | The key is stored even with its default |
 //! | `range = MIN..=MAX` | For [`Table::check_ranges`] |
-//! | `table` | The field's type is a table, or an option, list or map of one |
+//! | `table` | The field's type is a table, or an option, list or map of one. `table = TYPE` names another that declares its keys |
 //! | `route`, `pool` | The key may also stand there |
 //! | `key`, `alias` | The name in a spec if it is not the field's, and another that is accepted |
 //! | `read`, `write` | Functions for serde, if the type does not determine the written form |

@@ -14,7 +14,7 @@ mod fleet_limits;
 mod listen;
 mod log;
 mod oidc;
-mod placeholder;
+pub(crate) mod placeholder;
 mod probe;
 mod resilience;
 mod rollout;
@@ -27,6 +27,7 @@ use std::{collections::BTreeSet, time::Duration};
 pub use self::placeholder::unknown_placeholders;
 pub(crate) use self::{
     address::is_host,
+    balance::is_header_name,
     findings::{Bounded, Findings},
     listen::missing_client_ca,
     route::compile_pattern,
@@ -132,7 +133,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         validate_compression(compression, &mut findings);
     }
     cache::validate(spec, &mut findings);
-    error_page::validate(spec, &mut findings);
+    error_page::validate(&spec.error_page, &mut findings);
     filter::validate(spec, &mut findings);
     if let Some(log) = log {
         log::validate(log, &mut findings);
@@ -209,6 +210,7 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
 
 fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
     balance::validate(pool.balance, findings);
+    balance::validate_failover(pool, findings);
     balance::validate_sticky_cookie(pool.balance.sticky_cookie.as_ref(), findings);
     if pool.limits != PoolLimits::default() {
         let soft = pool.limits.target_soft.unwrap_or(0);
@@ -343,17 +345,17 @@ fn validate_compression(compression: &Compression, findings: &mut Findings) {
     if types.is_empty() || types.len() > MAX_TYPES {
         findings.check_range("compression.types", types.len(), 1..=MAX_TYPES);
     }
+    validate_media_types("compression.types", types, findings);
+}
+
+fn validate_media_types(path: &str, types: &[String], findings: &mut Findings) {
     for (index, media_type) in types.iter().enumerate() {
         let is_type = media_type.split_once('/').is_some_and(|(family, kind)| {
             balance::is_header_name(family) && (kind == "*" || balance::is_header_name(kind))
         });
         if !is_type {
             findings
-                .add(
-                    &format!("compression.types[{index}]"),
-                    WRONG_VALUE,
-                    format!("`{media_type}` is not a media type"),
-                )
+                .add(&format!("{path}[{index}]"), WRONG_VALUE, format!("`{media_type}` is not a media type"))
                 .help("write \"text/html\", or \"text/*\" for all subtypes");
         }
     }

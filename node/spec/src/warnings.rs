@@ -30,6 +30,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         })
         .chain(unencrypted_issuers(spec))
         .chain(unused_settings(spec))
+        .chain(crate::validate::placeholder::warnings(spec))
         .chain(retries_without_attempts(spec))
         .chain(identity_headers::warnings(spec))
         .chain(other_proxies::warnings(spec))

@@ -84,7 +84,7 @@ impl Site {
             peers::program(program)?;
         }
         peers::node_with("oidc-provider")?;
-        let postgres = postgres_directory()?;
+        let postgres = peers::initdb()?.parent()?.to_owned();
         let build = format!("build --locked --release --target {}", filters::TARGET);
         let filter = filters::build(&shipped().join("filter"), &build)?.join("block_debug.wasm");
         if !network::enter_namespace(NETWORK) {
@@ -180,12 +180,4 @@ fn released(release: &str) -> Option<PathBuf> {
     let program = PathBuf::from(env::var_os("FLOTILLA_RELEASED")?);
     let version = Command::new(&program).arg("--version").output().unwrap().stdout;
     String::from_utf8_lossy(&version).contains(&format!(" {release}.")).then_some(program)
-}
-
-/// Finds the directory with PostgreSQL's server programs, which Debian keeps out of `PATH`.
-fn postgres_directory() -> Option<PathBuf> {
-    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten();
-    let debian =
-        versions.map(|version| version.unwrap().path().join("bin/initdb")).find(|path| path.is_file());
-    Some(debian.or_else(|| peers::program("initdb"))?.parent()?.to_owned())
 }

@@ -193,11 +193,11 @@ async fn postgres(site: &Site) -> Child {
     sh(&format!(
         "install -d -o nobody {data}; cd {data}
          {user} {programs}/initdb --no-sync --no-locale --auth=trust --username=shop .
-         echo 'host all all 10.0.0.0/24 trust' >> pg_hba.conf"
+         echo 'host all all 10.0.0.0/16 trust' >> pg_hba.conf"
     ))
     .await;
     let server = format!(
-        "cd {data}; exec {user} {programs}/postgres -D . -h 10.0.1.71 -k '' -c dynamic_shared_memory_type=mmap"
+        "cd {data}; exec {user} {programs}/postgres -D . -h 10.0.1.71,10.0.1.72 -k '' -c dynamic_shared_memory_type=mmap"
     );
     shell::spawn(&server, &site.log("postgres"))
 }

@@ -70,7 +70,8 @@ pub fn host_groups(spec: &AppSpec) -> impl Iterator<Item = (Vec<String>, Origin)
 }
 
 pub fn targets_need_identity(spec: &AppSpec) -> bool {
-    spec.pools().filter_map(|pool| pool.upstream.tls).any(|tls| presents_identity(&tls))
+    spec.pools()
+        .any(|pool| pool.upstream.tls.iter().chain(pool.check.tls.resolve(None)).any(presents_identity))
 }
 
 fn presents_identity(tls: &UpstreamTls) -> bool {

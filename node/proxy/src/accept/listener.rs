@@ -438,7 +438,7 @@ fn spawn_connection(
         }
         Protocol::Http | Protocol::Http3 => {
             let client_info = ClientInfo::with_address_kind(peer, split_key.kind, port.listener.port, false);
-            let info = worker_config.shared.has_filters().then(|| {
+            let info = worker_config.shared.needs_connection_info().then(|| {
                 connection_info::DownstreamInfo::new(peer)
                     .connection_info(&port.listener, || stream.local_addr().ok())
             });

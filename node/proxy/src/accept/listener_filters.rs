@@ -310,7 +310,7 @@ fn session_future(
         Protocol::Http | Protocol::Http3 => {
             let client_info = client.client_info(&worker, &worker_config, listener.port.listener.port);
             listener.shared = guard.shared().cloned();
-            if client.tls.is_some() || worker_config.shared.has_filters() {
+            if client.tls.is_some() || worker_config.shared.needs_connection_info() {
                 listener.info =
                     Some(client.connection_info(&listener.port.listener, || stream.tcp().local_addr().ok()));
             }

@@ -377,7 +377,13 @@ async fn establish(
         return None;
     };
     let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
-    let tls_client = TlsClient::register(&worker, &binding.shared, &settings.policy, TlsVersion::V13, chain);
+    let tls_client = TlsClient::register(
+        &worker,
+        &binding.shared,
+        &settings.policy,
+        (TlsVersion::V13, settings.tls13_algorithms()),
+        chain,
+    );
     tls_client.set_abort_timer(&timer);
     if let Some(metrics) = &worker_config.tls {
         metrics.ok_v13.inc();

@@ -5,7 +5,7 @@ use std::{
     time::Instant,
 };
 
-use super::SpanId;
+use super::{SpanId, template::UpstreamTimes};
 use crate::{metrics::Outcome, net::address::Address};
 
 /// A record of the attempts to reach an upstream target for one request or session.
@@ -20,6 +20,8 @@ pub(crate) struct AttemptLog {
     attempts: RefCell<Option<Vec<AttemptRecord>>>,
     /// The id of the traced request's server span, which is the parent of the spans of its attempts.
     server_span_id: Cell<SpanId>,
+    /// `None` unless a log template may show them.
+    times: RefCell<Option<Box<UpstreamTimes>>>,
 }
 
 /// One upstream attempt of a traced request.
@@ -45,6 +47,19 @@ impl AttemptLog {
     pub(super) fn enable_tracing(&self, server_span_id: SpanId) {
         *self.attempts.borrow_mut() = Some(Vec::new());
         self.server_span_id.set(server_span_id);
+    }
+
+    pub(super) fn enable_timing(&self) {
+        *self.times.borrow_mut() = Some(Box::default());
+    }
+
+    pub(super) fn times(&self) -> UpstreamTimes {
+        self.times.take().map(|times| *times).unwrap_or_default()
+    }
+
+    #[inline]
+    pub(crate) fn record_connected(&self) {
+        self.times.borrow_mut().iter_mut().for_each(|times| times.connect = Some(now()));
     }
 
     #[inline]
@@ -86,6 +101,10 @@ impl AttemptLog {
     pub(crate) fn record_attempt(&self, target: &Address) {
         self.tries.set(self.tries.get() + 1);
         self.set_last_target(target);
+        self.times
+            .borrow_mut()
+            .iter_mut()
+            .for_each(|times| times.start = times.start.or_else(|| Some(now())));
         if let Some(attempts) = &mut *self.attempts.borrow_mut() {
             let selected_at = now();
             let selection_started_at = self.selection_started_at.take().unwrap_or(selected_at);
@@ -107,6 +126,7 @@ impl AttemptLog {
 
     /// Records the response status of a traced request's latest unfinished attempt at the upstream address `target`.
     pub(crate) fn record_status(&self, target: &Address, status: u16) {
+        self.times.borrow_mut().iter_mut().for_each(|times| times.header = Some(now()));
         let mut attempts = self.attempts.borrow_mut();
         let is_pending = |attempt: &&mut AttemptRecord| attempt.ended.is_none() && attempt.target == *target;
         if let Some(attempt) = attempts.iter_mut().flatten().rev().find(is_pending) {

@@ -18,11 +18,14 @@ use tokio::time::Instant;
 use super::{
     AccessLog, AttemptLog, Batch, Kind, LogSource, Reason, TextField, WriterMessage,
     record::{Entry, TEXT_FIELDS, split_header_values},
+    template::TemplateValues,
     trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
 };
 use crate::{
+    auth::Claims,
     config::{Protocol, TlsVersion},
     model::PoolSettings,
+    rules::rewrite::TemplateInput,
     worker_services::Services,
 };
 
@@ -241,6 +244,31 @@ impl RecordBuilder {
         }
     }
 
+    #[inline]
+    pub(crate) fn has_template(&self) -> bool {
+        self.source.as_ref().is_some_and(|source| !source.template.is_empty())
+    }
+
+    #[cold]
+    pub(crate) fn capture_for_template(
+        &mut self,
+        request: &Head,
+        input: TemplateInput<'_>,
+        connection: u64,
+        connection_requests: u32,
+    ) {
+        let Some(source) = &self.source else { return };
+        let values = TemplateValues { connection, connection_requests, ..TemplateValues::default() };
+        self.entry.values.insert(Box::new(values)).capture_request(source, request, input);
+        self.attempt_log.enable_timing();
+    }
+
+    pub(crate) fn capture_user(&mut self, name: Option<String>, claims: Option<&Claims>) {
+        if let (Some(values), Some(source)) = (&mut self.entry.values, &self.source) {
+            values.capture_user(source, name, claims);
+        }
+    }
+
     /// Stops tracing a request whose route is not logged. Its target must not get the id of a span that is never exported.
     pub(crate) fn set_routed(&mut self, is_logged: bool) {
         self.is_routed = true;
@@ -255,6 +283,7 @@ impl RecordBuilder {
         let Some(source) = self.source.as_ref().filter(|it| !it.identity_headers.is_empty()).cloned() else {
             return;
         };
+        self.entry.values.iter_mut().for_each(|values| values.capture_identity(&source, request));
         let captured = self.text.split_off(self.entry.text_lengths.iter().copied().map(usize::from).sum());
         for (name, earlier) in source.headers.iter().zip(split_header_values(&captured)) {
             let value = request.get_all_named(name.as_bytes()).next();
@@ -397,6 +426,7 @@ impl RecordBuilder {
     fn commit(mut self: Box<Self>) {
         let (Some(log), Some(source)) = (self.log.take(), self.source.take()) else { return };
         let mut entry = mem::take(&mut self.entry);
+        entry.values.iter_mut().for_each(|values| values.upstream = self.attempt_log.times());
         let attempts;
         (entry.tries, entry.target, attempts) = self.attempt_log.take();
         entry.span = self.span.take().map(|mut span| {

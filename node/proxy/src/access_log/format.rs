@@ -8,7 +8,10 @@ use std::{
 };
 
 use flotilla_http::byte_set::ByteSet;
-use flotilla_spec::{LogField, LogValue};
+use flotilla_spec::{
+    LogField, LogValue,
+    template::{Interval, LogPart, Unit},
+};
 
 use super::{Kind, Record, record::micros};
 use crate::{config::LogFormat, model::LogSettings, net::address::Address};
@@ -19,6 +22,7 @@ static UNESCAPED: ByteSet = ByteSet::range(b' '..=b'~').without(b"\"\\");
 /// Writes the log line for a record, without the trailing newline.
 pub(super) fn write(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
     match config.spec.format {
+        _ if config.spec.template.is_some() => write_template(record, config, out),
         LogFormat::Json => write_json(record, config, out),
         LogFormat::Logfmt => write_logfmt(record, config, out),
         LogFormat::Common => write_common(record, out),
@@ -42,6 +46,7 @@ enum FieldValue<'a> {
     Number(u64),
     Time(u64),
     Millis(Duration),
+    Seconds(Duration),
     Client(IpAddr),
     Target(&'a Address),
 }
@@ -100,14 +105,7 @@ fn write_json(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
     };
     for (name, value) in fields(record, config) {
         key(name, out);
-        match value {
-            FieldValue::Number(_) | FieldValue::Millis(_) => write_unquoted(&value, out),
-            _ => {
-                out.push(b'"');
-                write_unquoted(&value, out);
-                out.push(b'"');
-            }
-        }
+        write_json_value(&value, out);
     }
     let mut headers = record.headers().filter(|(_, value)| !value.is_empty()).peekable();
     if headers.peek().is_some() {
@@ -160,20 +158,8 @@ fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
         None => out.push(b'-'),
     }
     out.extend_from_slice(b" - - [");
-    let UtcDateTime { year, month, day, hour, minute, second } =
-        UtcDateTime::from_unix_seconds(record.time_micros() / 1_000_000);
-    let months = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
-    let month = months[usize::try_from(month).map_or(0, |month| month - 1)];
-    write_padded::<2>(day, out);
-    out.push(b'/');
-    out.extend_from_slice(month.as_bytes());
-    out.push(b'/');
-    write_padded::<4>(year, out);
-    for value in [hour, minute, second] {
-        out.push(b':');
-        write_padded::<2>(value, out);
-    }
-    out.extend_from_slice(b" +0000] \"");
+    write_common_time(record, out);
+    out.extend_from_slice(b"] \"");
     match record.kind() {
         Kind::Session => write_args(out, format_args!("{} :{}\" - ", record.protocol(), record.port())),
         Kind::Request | Kind::Note if record.method().is_empty() => {
@@ -193,6 +179,85 @@ fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
     write_number(record.sent(), out);
 }
 
+fn write_common_time(record: Record<'_>, out: &mut Vec<u8>) {
+    let UtcDateTime { year, month, day, hour, minute, second } =
+        UtcDateTime::from_unix_seconds(record.time_micros() / 1_000_000);
+    let months = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
+    let month = months[usize::try_from(month).map_or(0, |month| month - 1)];
+    write_padded::<2>(day, out);
+    out.push(b'/');
+    out.extend_from_slice(month.as_bytes());
+    out.push(b'/');
+    write_padded::<4>(year, out);
+    for value in [hour, minute, second] {
+        out.push(b':');
+        write_padded::<2>(value, out);
+    }
+    out.extend_from_slice(b" +0000");
+}
+
+/// A template that is a JSON object gets JSON's escapes. Any other gets those of the Common Log Format, and its `-`.
+fn write_template(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
+    let template = config.spec.template.as_deref().unwrap_or_default();
+    let is_json = template.strip_prefix('{').is_some_and(|rest| rest.trim_start().starts_with('"'));
+    let values = record.entry.values.as_deref();
+    let mut of_request = values.iter().flat_map(|values| &values.request);
+    let mut is_in_string = false;
+    for part in &record.source().template {
+        let value = match part {
+            LogPart::Text(text) => {
+                is_in_string ^= (text.matches('"').count() - text.matches("\\\"").count()) % 2 == 1;
+                out.extend_from_slice(text.as_bytes());
+                continue;
+            }
+            LogPart::TimeLocal => {
+                write_common_time(record, out);
+                continue;
+            }
+            LogPart::Field(field) => Some(field_value(record, config, *field)),
+            LogPart::Request(_) => of_request.next().map(|value| FieldValue::Text(value)),
+            LogPart::User => values.map(|values| FieldValue::Text(&values.user)),
+            LogPart::Connection => values.map(|values| FieldValue::Number(values.connection)),
+            LogPart::ConnectionRequests => {
+                values.map(|values| FieldValue::Number(values.connection_requests.into()))
+            }
+            LogPart::Time(interval, Unit::Millis) => elapsed(record, *interval).map(FieldValue::Millis),
+            LogPart::Time(interval, Unit::Seconds) => elapsed(record, *interval).map(FieldValue::Seconds),
+        };
+        match value.unwrap_or(FieldValue::None) {
+            FieldValue::None | FieldValue::Text([]) if !is_json => out.push(b'-'),
+            FieldValue::Text(text) if !is_json => write_hex_escaped(text, out),
+            // Outside of quotes, a client's text could add members.
+            value if is_json && !is_in_string => write_json_value(&value, out),
+            value => write_unquoted(&value, out),
+        }
+    }
+}
+
+fn elapsed(record: Record<'_>, interval: Interval) -> Option<Duration> {
+    let upstream = record.entry.values.as_ref().map(|values| values.upstream).unwrap_or_default();
+    let end = match interval {
+        Interval::Duration => return Some(record.took()),
+        Interval::FirstByte => return record.first_byte(),
+        Interval::UpstreamConnect => upstream.connect,
+        Interval::UpstreamHeader => upstream.header,
+        Interval::UpstreamResponse => record.entry.ended_at,
+    };
+    Some(end?.saturating_duration_since(upstream.start?))
+}
+
+fn write_json_value(value: &FieldValue<'_>, out: &mut Vec<u8>) {
+    match value {
+        FieldValue::None => out.extend_from_slice(b"null"),
+        FieldValue::Number(_) | FieldValue::Millis(_) | FieldValue::Seconds(_) => write_unquoted(value, out),
+        _ => {
+            out.push(b'"');
+            write_unquoted(value, out);
+            out.push(b'"');
+        }
+    }
+}
+
 /// Writes the value of an access log field without surrounding quotes.
 fn write_unquoted(value: &FieldValue<'_>, out: &mut Vec<u8>) {
     match value {
@@ -208,6 +273,11 @@ fn write_unquoted(value: &FieldValue<'_>, out: &mut Vec<u8>) {
                 out.push(b'.');
                 write_padded::<3>(micros % 1000, out);
             }
+        }
+        FieldValue::Seconds(time) => {
+            write_number(time.as_secs(), out);
+            out.push(b'.');
+            write_padded::<3>(time.subsec_millis().into(), out);
         }
         FieldValue::Client(client) => write_ip(*client, out),
         FieldValue::Target(Address::Inet(SocketAddr::V4(target))) => {
@@ -375,6 +445,7 @@ mod tests {
             config: Some(config),
             headers: headers.iter().map(|(name, _)| (*name).to_owned()).collect(),
             identity_headers: Vec::new(),
+            template: Vec::new(),
             generates_trace_ids: false,
             samples_traces: false,
             routes: vec!["all".into()],

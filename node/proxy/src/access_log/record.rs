@@ -7,9 +7,12 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-use flotilla_spec::LogValue;
+use flotilla_spec::{
+    LogValue,
+    template::{self, LogPart, Placeholder},
+};
 
-use super::trace::Span;
+use super::{template::TemplateValues, trace::Span};
 use crate::{
     config::{LogFormat, LogTo, TlsVersion},
     model::{AppSettings, LogSettings},
@@ -186,7 +189,9 @@ pub(crate) struct LogSource {
     pub(super) config: Option<LogSettings>,
     /// The lower-case names of the headers whose values are recorded in the access log.
     pub(super) headers: Vec<String>,
-    /// Those of `headers` that tell the target who the user is. They are logged as the proxy sets them.
+    /// Empty without `log.template`.
+    pub(super) template: Vec<LogPart>,
+    /// Those of `headers` and of the template that tell the target who the user is. They are logged as the proxy sets them.
     pub(super) identity_headers: Vec<String>,
     pub(super) generates_trace_ids: bool,
     /// Whether distributed tracing is configured for the app, in which case the proxy decides which requests are
@@ -208,15 +213,26 @@ impl LogSource {
         };
         let is_identity =
             |name: &&String| app.summary.identity_headers.iter().any(|it| it.eq_ignore_ascii_case(name));
+        let template =
+            config.iter().flat_map(|log| &log.spec.template).flat_map(|text| template::parse_log(text));
+        let template = Vec::from_iter(template);
+        let (mut of_template, mut fields) =
+            (Vec::new(), Vec::from_iter(config.iter().flat_map(|log| &log.spec.fields)));
+        for part in &template {
+            match part {
+                LogPart::Request(Placeholder::Header(name)) => of_template.push(name),
+                LogPart::Field(field) => fields.push(field),
+                _ => {}
+            }
+        }
         LogSource {
             app: Arc::clone(&app.app),
             generation: app.generation,
             version: app.version,
-            identity_headers: headers.iter().filter(is_identity).cloned().collect(),
+            identity_headers: headers.iter().chain(of_template).filter(is_identity).cloned().collect(),
             headers,
-            generates_trace_ids: config
-                .as_ref()
-                .is_some_and(|log| log.spec.fields.iter().any(|it| it.value() == LogValue::TraceId)),
+            generates_trace_ids: fields.iter().any(|field| field.value() == LogValue::TraceId),
+            template,
             samples_traces: app.trace.is_some(),
             config,
             routes: routes.map(Into::into).collect(),
@@ -259,6 +275,8 @@ pub(super) struct Entry {
     pub(super) is_for_readers: bool,
     /// The span of the request; `None` if it is not traced.
     pub(super) span: Option<Box<Span>>,
+    /// `None` for a session, and without `log.template`.
+    pub(super) values: Option<Box<TemplateValues>>,
     /// Length of each text field of the access log record, in bytes.
     pub(super) text_lengths: [u16; TEXT_FIELDS],
     /// The byte range of this access log record's text fields, within the buffer that holds the text of all records in
@@ -293,6 +311,7 @@ impl Batch {
             config: None,
             headers: Vec::new(),
             identity_headers: Vec::new(),
+            template: Vec::new(),
             generates_trace_ids: false,
             samples_traces: false,
             routes: Vec::new(),
@@ -320,7 +339,9 @@ impl Batch {
     pub(super) fn size(&self) -> usize {
         let spans = self.entries.iter().filter_map(|entry| entry.span.as_ref()).map(|span| span.size());
         let entries = self.entries.capacity() * size_of::<Entry>();
-        self.text.capacity() + entries + size_of::<Batch>() + spans.sum::<usize>()
+        let values =
+            self.entries.iter().filter_map(|entry| entry.values.as_ref()).map(|values| values.size());
+        self.text.capacity() + entries + size_of::<Batch>() + spans.chain(values).sum::<usize>()
     }
 
     pub fn records(&self) -> impl Iterator<Item = Record<'_>> {

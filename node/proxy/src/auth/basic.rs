@@ -302,6 +302,11 @@ fn parse_credentials(authorization: &[u8]) -> Option<(String, Vec<u8>)> {
     Some((String::from_utf8(decoded).ok()?, password))
 }
 
+/// Returns the name in a request's credentials, without verifying them.
+pub(crate) fn user_name(request: &flotilla_http::head::Head) -> Option<String> {
+    Some(parse_credentials(request.get_all_named(b"authorization").next()?)?.0)
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::{

@@ -7,6 +7,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_http::head::{Head, protected::matches_pattern};
+use flotilla_spec::StatusLifetime;
 
 use super::{
     directives::{self, Directives},
@@ -134,7 +135,7 @@ impl RequestTraits {
 /// Computes how long a complete response to a GET request may be served from the cache. Returns `None` if the response
 /// must not be stored, or could never be served.
 pub(crate) fn evaluate(
-    config: &CacheConfig,
+    (config, lifetimes): (&CacheConfig, &[StatusLifetime]),
     credential_headers: &CredentialHeaders,
     request: RequestTraits,
     response: &Head,
@@ -144,11 +145,14 @@ pub(crate) fn evaluate(
     if request.forbids_storing || is_forbidden(&directives, response) {
         return None;
     }
+    let has_status = |(from, to): &(u16, u16)| (*from..=*to).contains(&response.status());
+    let status_ttl =
+        lifetimes.iter().find(|one| one.status.iter().any(has_status)).map(|one| millis(one.ttl));
     let date = first_date(response, b"date").unwrap_or(arrival.unix_seconds);
     let explicit = if directives.no_cache { Some(0) } else { explicit_lifetime(&directives, response, date) };
     let lifetime = match explicit {
         Some(seconds) => seconds * 1000,
-        None => implicit_lifetime(config, request, &directives, response, date)?,
+        None => implicit_lifetime(config, status_ttl, request, &directives, response, date)?,
     };
     // `Expires: <now>` is no lifetime, even from a server whose cached `Date` lags behind.
     let remaining =
@@ -175,7 +179,8 @@ pub(crate) fn evaluate(
     // Unlike in RFC 9111 §4.2.3, the target's delay is no part of the age: a short lifetime would stop shielding it as
     // soon as it becomes slow. Some servers take the `Date` when the request arrives.
     let apparent_age = (arrival.unix_seconds.saturating_sub(date) * 1000).saturating_sub(arrival.delay);
-    let initial_age = match explicit.is_none() && lifetime == millis(config.default_ttl) {
+    let initial_age = match explicit.is_none() && lifetime == status_ttl.unwrap_or(millis(config.default_ttl))
+    {
         true => stated_age * 1000,
         false => apparent_age.max(stated_age * 1000),
     };
@@ -231,6 +236,7 @@ fn explicit_lifetime(directives: &Directives, response: &Head, date: u64) -> Opt
 /// default or heuristic lifetime applies.
 fn implicit_lifetime(
     config: &CacheConfig,
+    status_ttl: Option<u64>,
     request: RequestTraits,
     directives: &Directives,
     response: &Head,
@@ -243,6 +249,9 @@ fn implicit_lifetime(
         && directives::list(response, b"pragma").any(|it| it.eq_ignore_ascii_case(b"no-cache"))
     {
         return None;
+    }
+    if let Some(ttl) = status_ttl.filter(|_| !request.has_signed_query) {
+        return Some(ttl).filter(|ttl| *ttl > 0);
     }
     let modified = first_date(response, b"last-modified").filter(|_| !request.has_query);
     let unchanged_for = date.saturating_sub(modified.unwrap_or(date));
@@ -295,7 +304,7 @@ mod tests {
             (Head::default(), format!("HTTP/1.1 {}\r\n\r\n", response.replace('|', "\r\n")));
         head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
         let arrival = Arrival { unix_seconds: parse_date(DATE.as_bytes()).unwrap(), delay: 0 };
-        evaluate(&CacheConfig::default(), &CredentialHeaders::default(), request, &head, arrival)
+        evaluate((&CacheConfig::default(), &[]), &CredentialHeaders::default(), request, &head, arrival)
     }
 
     #[track_caller]
@@ -403,7 +412,8 @@ mod tests {
         for (since_date, delay, age) in [(0, 9_000, Some(1_000)), (9, 9_000, Some(1_000)), (9, 0, None)] {
             let (config, arrival) =
                 (CacheConfig::default(), Arrival { unix_seconds: date + since_date, delay });
-            let freshness = evaluate(&config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival);
+            let freshness =
+                evaluate((&config, &[]), &CredentialHeaders::default(), ANONYMOUS, &head, arrival);
             assert_eq!(freshness.map(|it| it.initial_age), age, "{since_date} {delay}");
         }
     }
@@ -420,7 +430,8 @@ mod tests {
             for (unix_seconds, delay) in [(date, 0), (date, 999), (date + 1, 1)] {
                 let arrival = Arrival { unix_seconds, delay };
                 let with = |config: CacheConfig| {
-                    evaluate(&config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival).unwrap()
+                    evaluate((&config, &[]), &CredentialHeaders::default(), ANONYMOUS, &head, arrival)
+                        .unwrap()
                 };
                 let fixed = with(CacheConfig {
                     default_ttl: setting,
@@ -428,8 +439,14 @@ mod tests {
                     ..CacheConfig::default()
                 });
                 let derived = with(CacheConfig { heuristic_max: setting, ..CacheConfig::default() });
-                let times = [fixed.lifetime - fixed.initial_age, fixed.if_unreachable, derived.lifetime];
-                assert_eq!(times.map(Duration::from_millis), [setting; 3]);
+                let mut lifetime: StatusLifetime =
+                    serde_json::from_str(r#"{"status":[200],"ttl":"1s"}"#).unwrap();
+                lifetime.ttl = setting;
+                let config = (&CacheConfig::default(), &[lifetime][..]);
+                let own = evaluate(config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival).unwrap();
+                let [fixed_ttl, own_ttl] = [&fixed, &own].map(|it| it.lifetime - it.initial_age);
+                let times = [fixed_ttl, own_ttl, fixed.if_unreachable, derived.lifetime];
+                assert_eq!(times.map(Duration::from_millis), [setting; 4]);
             }
         }
     }

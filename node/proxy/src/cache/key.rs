@@ -10,6 +10,12 @@ use flotilla_http::{
     head::{Head, KnownHeader},
     percent::decoded_bytes,
 };
+use flotilla_spec::{
+    CacheKey,
+    template::{self, Part, Placeholder},
+};
+
+use crate::rules::{query, rewrite::TemplateInput};
 
 /// Number of bytes at the start of a cache key that identify the app.
 const APP_BYTES: usize = size_of::<u64>();
@@ -34,6 +40,58 @@ pub(crate) fn write_key(app: u64, authority: &str, url: [&str; 2], out: &mut Vec
     // No host contains a space.
     out.push(b' ');
     canonical(url).iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
+}
+
+/// Returns the query of a request with its `?`, without the parameters that do not count.
+#[inline]
+pub(crate) fn keyed_query<'a>(request: &'a Head, key: &CacheKey) -> Cow<'a, str> {
+    if key.keep_query.is_none() && key.drop_query.is_empty() {
+        return request.path_and_query()[request.path_bytes().len()..].into();
+    }
+    let counts = |part: &str| match &key.keep_query {
+        Some(names) => query::is_named(part, names),
+        None => !query::is_named(part, &key.drop_query),
+    };
+    // Some servers also split at `;`, so a parameter that does not count could hide one that does.
+    let kept = Vec::from_iter(query::pairs(request.query()).filter(|pair| pair.split(';').any(counts)));
+    if kept.is_empty() { "".into() } else { format!("?{}", kept.join("&")).into() }
+}
+
+pub(super) fn parts(key: &CacheKey) -> Vec<Placeholder> {
+    let of_template = template::parse(&key.template, None).into_iter().filter_map(|part| match part {
+        Part::Placeholder(placeholder) => Some(placeholder),
+        Part::Text(_) | Part::Group(_) => None,
+    });
+    let headers = key.headers.iter().map(|name| Placeholder::Header(name.to_ascii_lowercase()));
+    headers.chain(key.cookies.iter().cloned().map(Placeholder::Cookie)).chain(of_template).collect()
+}
+
+/// Appends the values of `parts`, with every repetition and alias that a target might read instead.
+pub(crate) fn write_parts(
+    parts: &[Placeholder],
+    request: &Head,
+    input: TemplateInput<'_>,
+    out: &mut Vec<u8>,
+) {
+    for part in parts {
+        let value = match part {
+            Placeholder::Header(name) => super::vary::normalized(request, name.as_bytes()),
+            Placeholder::Cookie(name) => {
+                let pairs =
+                    request.get_all_named(b"cookie").flat_map(|line| line.split(|byte| *byte == b';'));
+                // Lenient parsers decode names, ignore their case, or also split at spaces and commas.
+                let has_name = |pair: &&[u8]| {
+                    let pair = Vec::from_iter(flotilla_http::percent::form_decoded(pair));
+                    let mut words = pair.split(|byte| b" \t,=[".contains(byte));
+                    words.any(|word| flotilla_http::head::protected::is_same_variable(word, name.as_bytes()))
+                };
+                Some(Vec::from_iter(pairs.map(<[u8]>::trim_ascii).filter(has_name)).join(&b';'))
+            }
+            other => Some(input.value(other, request).into_owned()),
+        };
+        out.extend(value.as_ref().map_or(usize::MAX, Vec::len).to_le_bytes());
+        out.extend(value.unwrap_or_default());
+    }
 }
 
 /// Maps all percent-encoded spellings of a path and a query to one, so that a purge finds them all.
@@ -79,12 +137,15 @@ impl Selector {
     /// upstream. The key includes the exact path, query, `Host` and the forwarded headers other than their
     /// addresses. The upstream response may depend on any of them, so a client could otherwise poison the cache
     /// by varying them.
-    pub(crate) fn write(self, request: &Head, out: &mut Vec<u8>) {
+    pub(crate) fn write(self, request: &Head, key: &CacheKey, out: &mut Vec<u8>) {
         for number in [self.policy, self.route.map_or(0, |route| route as u64 + 1), self.pool as u64] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.push(self.is_secure.into());
-        out.extend_from_slice(request.path_and_query_bytes());
+        match key.keep_query.is_none() && key.drop_query.is_empty() {
+            true => out.extend_from_slice(request.path_and_query_bytes()),
+            false => out.extend(request.path_bytes().iter().chain(keyed_query(request, key).as_bytes())),
+        }
         for header in request.iter() {
             let is_part_of_url = header.kind == KnownHeader::Host
                 || header.kind == KnownHeader::XForwarded

@@ -324,7 +324,7 @@ mod tests {
     fn a_response_is_not_revalidated_while_a_hard_purge_scans_for_it() {
         let app = Caches::new(None, None).of_app(&"web".into());
         let (policy, request, mut key) = (
-            app.policy(Default::default(), &CacheConfig::default(), Arc::default()),
+            app.policy(Default::default(), (&CacheConfig::default(), &Default::default()), Arc::default()),
             Head::default(),
             Vec::new(),
         );

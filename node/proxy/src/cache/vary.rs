@@ -140,7 +140,7 @@ pub(crate) fn add_vary(response: &mut Head, names: &[u8]) {
 ///
 /// An alias such as `Accept_Language` is included with its spelling and its position, because a target may read it
 /// instead of the header, merge the two, or ignore it.
-fn normalized(request: &Head, name: &[u8]) -> Option<Vec<u8>> {
+pub(super) fn normalized(request: &Head, name: &[u8]) -> Option<Vec<u8>> {
     let mut lines = request.iter().filter(|header| is_same_variable(header.name, name)).map(|header| {
         match header.name.eq_ignore_ascii_case(name) {
             true => header.value.to_vec(),

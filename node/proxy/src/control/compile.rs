@@ -259,6 +259,8 @@ fn start_pool(
     let has_http = config.ports.iter().any(|port| port.protocol.is_http());
     let transport =
         UpstreamTransport::compile(pool, has_http).map_err(|error| format!("pool `{name}`: {error}"))?;
+    let check_transport = crate::upstream::health_check_transport(pool)
+        .map_err(|error| format!("the health check of pool `{name}`: {error}"))?;
     let stop = CancellationToken::new();
     let upstream = {
         let _runtime_guard = compiler.runtime.enter();
@@ -269,6 +271,7 @@ fn start_pool(
         Upstream::start_with(
             compiler.pool_services.clone(),
             pool,
+            check_transport,
             upstream_protocol(config, name),
             exclusions,
             weights,

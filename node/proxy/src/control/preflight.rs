@@ -19,7 +19,7 @@ pub(crate) fn preflight(config: &AppSettings) -> Result<(), String> {
         tls.certificates.iter().for_each(|source| add_paths(source, &mut paths));
         paths.extend([&tls.client_ca, &tls.client_crl].into_iter().filter_map(Option::as_deref));
     }
-    for tls in config.pools.values().filter_map(|pool| pool.tls.as_ref()) {
+    for tls in config.pools.values().flat_map(|pool| pool.tls_settings()) {
         tls.identity.iter().for_each(|source| add_paths(source, &mut paths));
         paths.push(&tls.ca);
     }

@@ -21,7 +21,8 @@ impl App {
     /// Like [`public_keys()`].
     pub fn public_keys(&self) -> Vec<(&Path, Vec<u8>)> {
         let served = self.settings.ports.iter().flat_map(|port| &port.tls).flat_map(|tls| &tls.certificates);
-        let presented = self.settings.pools.values().filter_map(|pool| pool.tls.as_ref()?.identity.as_ref());
+        let presented =
+            self.settings.pools.values().flat_map(|pool| pool.tls_settings()).flat_map(|tls| &tls.identity);
         keys_in(served.chain(presented).collect())
     }
 }

@@ -39,7 +39,12 @@ impl App {
         let headers = edits.flat_map(|edits| edits.set.iter().chain(&edits.add));
         let headers = headers.chain(config.pools.values().flat_map(|pool| &pool.check_headers));
         let of_routes = routes.iter_mut().flat_map(RouteSettings::values_mut).map(|value| &*value);
-        match of_routes.chain(headers.map(|(_, value)| value)).find(|value| Path::new(value) == file) {
+        let of_checks = config.pools.values().flat_map(|pool| pool.check.secret_values());
+        match of_routes
+            .chain(headers.map(|(_, value)| value))
+            .chain(of_checks)
+            .find(|value| Path::new(value) == file)
+        {
             Some(value) => {
                 SecretValue::resolve(value).map(drop).map_err(|error| format!("as a header value: {error}"))
             }
@@ -70,7 +75,7 @@ fn validate_tables(config: &AppSettings, file: &Path) -> Result<(), String> {
             client_auth::Policy::load(tls, None).map_err(role(used_as))?;
         }
     }
-    for tls in config.pools.values().filter_map(|pool| pool.tls.as_ref()) {
+    for tls in config.pools.values().flat_map(|pool| pool.tls_settings()) {
         let UpstreamTlsSettings { spec: _, ca: roots, identity } = tls;
         ca(Some(roots)).map_err(role("the CA of upstream servers"))?;
         if let Some(source) = identity {

@@ -24,6 +24,7 @@ pub(crate) struct ListenerFilters {
     pub(crate) proxy_protocol: ProxyProtocol,
     /// Proxies that are trusted to report the client address, in a PROXY header or in request headers.
     pub(crate) trusted_proxies: Networks,
+    pub(crate) client_ip_header: Option<String>,
     /// Whether routes match on SNI, so that the ClientHello must be read even if the proxy does not terminate TLS.
     pub(crate) routes_by_sni: bool,
     created_at: Instant,
@@ -58,6 +59,7 @@ impl ListenerFilters {
                 tls,
                 proxy_protocol,
                 trusted_proxies,
+                client_ip_header: port.listen.client_ip_header.clone(),
                 routes_by_sni,
                 created_at: Instant::now(),
                 header_recent_until: AtomicU64::new(0),

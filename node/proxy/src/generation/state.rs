@@ -271,10 +271,16 @@ impl ActiveConfig {
             policies: &generation.policies,
             access_rules: self.access_rules.as_deref(),
             redirect: self.redirect.as_deref(),
+            client_ip_header: self.client_ip_header(),
             skips_route_address_rules: self.is_probe_listener,
             has_other_login: generation.other_logins.get().is_some_and(|it| !it.load().is_empty()),
             verifies_client_certificates: generation.verifies_client_certificates,
         }
+    }
+
+    #[inline(always)]
+    fn client_ip_header(&self) -> Option<&str> {
+        self.listener_filters.as_ref()?.client_ip_header.as_deref()
     }
 
     /// Returns the TLS settings, if the port terminates TLS.
@@ -308,7 +314,7 @@ impl ActiveConfig {
             .map(|filters| &filters.trusted_proxies)
             .filter(|trusted| !trusted.is_empty() && !self.lacks_proxy_header);
         if trusted.is_some() || client_info.is_peer_trusted() {
-            client_info.apply_forwarded_headers(request, trusted);
+            client_info.apply_forwarded_headers(request, trusted, self.client_ip_header());
         }
     }
 
@@ -323,11 +329,11 @@ impl ActiveConfig {
         self.listener_filters.as_ref().is_some_and(|filters| filters.trusted_proxies.contains(peer))
     }
 
-    /// Whether this config generation, or the older one with which it splits traffic during a rollout, has WebAssembly
-    /// filters.
-    pub(crate) fn has_filters(&self) -> bool {
+    /// Whether filters or a log template of either generation read the details of a connection.
+    pub(crate) fn needs_connection_info(&self) -> bool {
         !self.generation.filters.is_empty()
-            || self.split.as_ref().is_some_and(|split| split.older.has_filters())
+            || self.generation.config.log.as_ref().is_some_and(|log| log.spec.template.is_some())
+            || self.split.as_ref().is_some_and(|split| split.older.needs_connection_info())
     }
 
     /// Whether the port routes any of its clients to the given config generation.

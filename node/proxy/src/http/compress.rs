@@ -108,14 +108,15 @@ pub(crate) fn choose(
         // RFC 9110 §15.4.5: a 304 carries the `Vary` of the full response. Most 304s omit its `Content-Type`.
         let may_be_compressible = !depends_on_bytes
             && may_transform
-            && (!has_content_type(response) || has_compressible_type(config, response));
+            && (!has_content_type(response)
+                || crate::rules::headers::has_media_type(response, &config.types));
         return if may_be_compressible { CodingChoice::VaryOnly } else { CodingChoice::Identity };
     }
     let is_compressible = is_large_enough
         && has_full_body
         && !depends_on_bytes
         && may_transform
-        && has_compressible_type(config, response);
+        && crate::rules::headers::has_media_type(response, &config.types);
     match (is_compressible, accepted) {
         (false, _) => CodingChoice::Identity,
         (true, None) => CodingChoice::VaryOnly,
@@ -125,18 +126,6 @@ pub(crate) fn choose(
 
 fn has_content_type(response: &Head) -> bool {
     header_values(response, b"content-type").next().is_some()
-}
-
-/// Whether the response's media type, without parameters, matches a configured one, such as `text/html` or `text/*`.
-fn has_compressible_type(config: &Compression, response: &Head) -> bool {
-    let Some(media_type) = header_values(response, b"content-type").next() else { return false };
-    let media_type = media_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
-    config.types.iter().any(|pattern| match pattern.strip_suffix('*') {
-        Some(family) => media_type
-            .get(..family.len())
-            .is_some_and(|media_type| media_type.eq_ignore_ascii_case(family.as_bytes())),
-        None => media_type.eq_ignore_ascii_case(pattern.as_bytes()),
-    })
 }
 
 /// Updates the response headers for the chosen content coding (compression): `Vary`, `Content-Encoding`, `ETag` and

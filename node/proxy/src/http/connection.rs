@@ -67,6 +67,10 @@ pub(crate) trait Downstream: BodyIo {
     fn is_first_stream(&self) -> bool {
         true
     }
+    /// Returns the number of the stream on its connection, from 1; `None` in HTTP/1.
+    fn stream_number(&self) -> Option<u32> {
+        None
+    }
     /// Sends a response head. The second argument is `true` if the response has no body.
     fn send_head(&mut self, _: &Head, _: bool) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use self::{
     admit::{
-        Destination, RoutedRequest, authorize, limit_forwarded_client, match_route, parse, proxy_headers,
-        request_filters, rewrite,
+        Destination, RoutedRequest, authorize, limit_forwarded_client, local_response, match_route, parse,
+        proxy_headers, request_filters, rewrite,
     },
     buffer::buffer_body,
     cache::CacheExchange,
@@ -47,7 +47,7 @@ use crate::{
         path::OriginalPath,
         phases,
         policy::Policy,
-        route::{PoolCookie, RouteFilters},
+        route::{PoolCookie, RouteFilters, response_edits::ResponseValues},
     },
     upstream::concurrency_limit::Permit,
     worker::{
@@ -113,6 +113,11 @@ pub(super) struct RequestPolicyState {
     rate_limit_headers: RateLimitHeaders,
     /// The `Host` of a mirrored request, if the route's own pool has replaced it.
     mirror_host: Option<String>,
+    response_values: ResponseValues,
+}
+
+fn response_values(state: Option<&RequestPolicyState>) -> &[Option<Vec<u8>>] {
+    state.map_or(&[], |state| &state.response_values)
 }
 
 impl Recycle for RequestBuffers {
@@ -302,8 +307,9 @@ impl Exchange {
         response.status() == 101 || self.is_connect && matches!(response.status(), 200..300)
     }
 
-    fn sets_content_encoding(&self) -> bool {
-        self.route_filters().is_some_and(|route_filters| route_filters.response.modifies("content-encoding"))
+    fn sets_content_encoding(&self, response: &Head) -> bool {
+        self.route_filters()
+            .is_some_and(|route_filters| route_filters.response.modifies("content-encoding", response))
     }
 
     /// Returns the matched route's settings for timeout, path rewrite, header changes and mirroring; `None` if it has
@@ -418,7 +424,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         }
         let routed = match destination {
             Destination::Upstream(routed) => routed,
-            Destination::Local(response) => return Err(response),
+            Destination::Local(response) => return Err(local_response(connection, exchange, bufs, response)),
         };
         // Rewrite.
         rewrite(connection, exchange, bufs)?;

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem::take};
 
-use flotilla_spec::{AppSpec, HeaderEdits, Protocol, ResponseHeaders, SECRET_PREFIX};
+use flotilla_spec::{AppSpec, HeaderEdits, Protocol, ResponseHeaders, SECRET_PREFIX, template};
 
 use super::{
     Action, DEFAULT_POOL, RouteSettings,
@@ -25,7 +25,9 @@ pub(super) fn host_headers(app: &AppSpec) -> Vec<(String, String)> {
     let mut headers = app_header_edits(&app.response_headers).set;
     headers.retain(|(name, value)| {
         let is_for_host = name == HSTS || SECURITY_HEADERS.iter().any(|(security, _)| name == security);
-        is_for_host && !value.starts_with(SECRET_PREFIX) && has_http(app)
+        let is_fixed = !value.starts_with(SECRET_PREFIX)
+            && !template::is_response_template(&template::parse(value, None));
+        is_for_host && is_fixed && has_http(app)
     });
     headers
 }
@@ -35,8 +37,9 @@ fn has_http(app: &AppSpec) -> bool {
 }
 
 pub(super) fn add_to(routes: &mut Vec<RouteSettings>, app: &AppSpec) {
-    let has_edits =
-        app.response_headers != ResponseHeaders::default() || app.request_headers != HeaderEdits::default();
+    let has_edits = app.response_headers != ResponseHeaders::default()
+        || app.request_headers != HeaderEdits::default()
+        || !app.response_rule.is_empty();
     if !has_edits || !has_http(app) {
         return;
     }
@@ -57,6 +60,7 @@ pub(super) fn add_to(routes: &mut Vec<RouteSettings>, app: &AppSpec) {
             Action::Redirect(_) => continue,
         }
         route.request_headers = merge(edits(&app.request_headers), take(&mut route.request_headers));
+        route.response_rules.splice(..0, app.response_rule.iter().cloned());
         let own = take(&mut route.response_headers);
         route.response_headers = merge(app_edits.clone(), own.clone());
         // A target's own policy may be stricter than that of `security`.

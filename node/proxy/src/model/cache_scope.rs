@@ -35,6 +35,7 @@ impl CacheScope {
             retry: Default::default(),
             cors: None,
             cache: None,
+            cache_rules: Default::default(),
             compression: None,
             error_pages: Vec::new(),
             trace: None,
@@ -53,11 +54,13 @@ fn of_route(route: &RouteSettings) -> RouteSettings {
         retry: None,
         cors: Override::Inherit,
         cache: Override::Inherit,
+        cache_rules: Default::default(),
+        error_page: None,
         compression: Override::Inherit,
         log: None,
         ..route.spec.clone()
     };
-    RouteSettings { spec, response_headers: Default::default(), ..route.clone() }
+    RouteSettings { spec, response_headers: Default::default(), response_rules: Vec::new(), ..route.clone() }
 }
 
 fn of_pool(pool: &PoolSettings) -> PoolSettings {
@@ -74,6 +77,7 @@ fn of_pool(pool: &PoolSettings) -> PoolSettings {
         breaker: None,
         check: Default::default(),
         check_headers: Vec::new(),
+        own_check_tls: None,
         upstream,
         limits: Default::default(),
         ..pool.clone()

@@ -153,6 +153,7 @@ impl From<config::PoolConfig> for PoolSettings {
             breaker: pool.breaker,
             check,
             check_headers: headers,
+            own_check_tls: None,
             upstream: spec::UpstreamOptions {
                 max_idle: count(pool.max_idle),
                 warm: count(pool.warm),
@@ -236,6 +237,8 @@ impl From<RouteConfig> for RouteSettings {
                 RouteTo::Respond(response) => Action::Respond(response),
                 RouteTo::Redirect(redirect) => Action::Redirect(redirect),
             },
+            closes: false,
+            response_rules: Vec::new(),
             request_headers: route.request_headers,
             response_headers: route.response_headers,
             access: (own.access != config::AccessConfig::default()).then(|| Box::new(access(own.access))),

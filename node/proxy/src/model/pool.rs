@@ -3,7 +3,7 @@
 use std::{mem::take, path::PathBuf};
 
 use flotilla_spec::{
-    self as spec, AppSpec, Balance, Breaker, Check, CheckKind, HashOn, LimitScope, Limits, Outlier,
+    self as spec, AppSpec, Balance, Breaker, Check, CheckKind, HashOn, LimitScope, Limits, Outlier, Override,
     PoolLimits, Resolve, SendProxy, Target, UpstreamHost, UpstreamOptions, UpstreamProtocol,
 };
 
@@ -24,6 +24,8 @@ pub(crate) struct PoolSettings {
     /// Its `kind` is never `Auto`.
     pub(crate) check: Check,
     pub(crate) check_headers: Vec<(String, String)>,
+    /// Resolves `check.tls`, if that is a table.
+    pub(crate) own_check_tls: Option<UpstreamTlsSettings>,
     /// Its `host` is `Target` only if that differs between the targets.
     pub(crate) upstream: UpstreamOptions,
     pub(crate) tls: Option<UpstreamTlsSettings>,
@@ -50,6 +52,7 @@ impl Default for PoolSettings {
             breaker: None,
             check: Check { kind: CheckKind::Tcp, ..Check::default() },
             check_headers: Vec::new(),
+            own_check_tls: None,
             upstream: UpstreamOptions::default(),
             tls: None,
             limits: PoolLimits::default(),
@@ -69,6 +72,14 @@ impl PoolSettings {
         }
         let mut check_headers = Vec::from_iter(take(&mut check.headers));
         check_headers.iter_mut().for_each(|(_, value)| node.resolve_secret(value));
+        let sent = check.steps.iter_mut().flat_map(|step| &mut step.send);
+        check.password.iter_mut().chain(sent).for_each(|value| node.resolve_secret(value));
+        let own_check_tls =
+            check.tls.resolve(None).and_then(|tls| UpstreamTlsSettings::new(app, tls.clone(), node));
+        let mut outlier = pool.outlier.clone();
+        if pool.balance.is_failover {
+            outlier.consecutive_failures = 0;
+        }
         if !pool.has_host_per_target() {
             upstream.host = host.map_or(UpstreamHost::Client, UpstreamHost::Literal);
         }
@@ -84,10 +95,11 @@ impl PoolSettings {
             resolve: pool.resolve.clone(),
             balance,
             sticky_cookie: sticky_cookie(app, pool, node),
-            outlier: pool.outlier.clone(),
+            outlier,
             breaker: pool.breaker.cloned(),
             check,
             check_headers,
+            own_check_tls,
             upstream,
             tls,
             limits: pool.limits.clone(),
@@ -109,11 +121,20 @@ impl PoolSettings {
     }
 
     pub(crate) fn send_proxy(&self) -> Option<ProxyVersion> {
-        match self.upstream.send_proxy {
-            SendProxy::Off => None,
-            SendProxy::V1 => Some(ProxyVersion::V1),
-            SendProxy::V2 => Some(ProxyVersion::V2),
-        }
+        proxy_version(self.upstream.send_proxy)
+    }
+
+    pub(crate) fn check_send_proxy(&self) -> Option<ProxyVersion> {
+        proxy_version(self.check.send_proxy.unwrap_or(self.upstream.send_proxy))
+    }
+
+    pub(crate) fn check_tls(&self) -> Option<&UpstreamTlsSettings> {
+        if self.check.tls == Override::Inherit { self.tls.as_ref() } else { self.own_check_tls.as_ref() }
+    }
+
+    /// Returns the TLS settings of the traffic and of the health check.
+    pub(crate) fn tls_settings(&self) -> impl Iterator<Item = &UpstreamTlsSettings> {
+        self.tls.iter().chain(&self.own_check_tls)
     }
 
     /// Whether requests other than gRPC calls may be sent in HTTP/2.
@@ -146,6 +167,14 @@ impl UpstreamTlsSettings {
         let identity = tls.certificate.take().map(|it| node.certificate(&it)).or(internal);
         let ca = tls.ca.take().map(|ca| node.pem_file(&ca)).unwrap_or_default();
         tls.enabled.then_some(Self { spec: tls, ca, identity })
+    }
+}
+
+fn proxy_version(setting: SendProxy) -> Option<ProxyVersion> {
+    match setting {
+        SendProxy::Off => None,
+        SendProxy::V1 => Some(ProxyVersion::V1),
+        SendProxy::V2 => Some(ProxyVersion::V2),
     }
 }
 

@@ -21,9 +21,12 @@ pub(crate) struct RouteSettings {
     pub(crate) headers: Vec<ValueMatch>,
     pub(crate) query: Vec<ValueMatch>,
     pub(crate) action: Action,
+    /// Whether the response of `action` is only recorded, and the connection is closed.
+    pub(crate) closes: bool,
     /// With the app's edits.
     pub(crate) request_headers: EditConfig,
     pub(crate) response_headers: EditConfig,
+    pub(crate) response_rules: Vec<spec::ResponseRule>,
     /// Applied after the app's.
     pub(crate) access: Option<Box<AccessSettings>>,
 }
@@ -60,7 +63,7 @@ impl RouteSettings {
         route.limits.rate.iter_mut().for_each(normalize_rate);
         // With a cache policy of its own, no ambiguous path can reach another route's pages through it.
         if let (true, Override::Inherit, Some(cache)) = (route.share_cache, &route.cache, &app.cache) {
-            route.cache = Override::Set(cache.clone());
+            (route.cache, route.cache_rules) = (Override::Set(cache.clone()), app.cache_rules.clone());
         }
         let matches = &mut route.matches;
         matches.host.iter_mut().for_each(|host| host.make_ascii_lowercase());
@@ -74,7 +77,9 @@ impl RouteSettings {
             paths: first.into_iter().chain(others).collect(),
             headers,
             query,
+            closes: route.respond.as_ref().is_some_and(|respond| respond.close),
             action: Action::take_from(&mut route),
+            response_rules: take(&mut route.response_rule),
             request_headers: edits(&take(&mut route.request_headers)),
             response_headers: edits(&take(&mut route.response_headers)),
             access: (access != AccessSettings::default()).then(|| Box::new(access)),
@@ -90,6 +95,8 @@ impl RouteSettings {
             headers: Vec::new(),
             query: Vec::new(),
             action: Action::Pool(DEFAULT_POOL.to_owned()),
+            closes: false,
+            response_rules: Vec::new(),
             request_headers: EditConfig::default(),
             response_headers: EditConfig::default(),
             access: None,
@@ -120,8 +127,14 @@ impl RouteSettings {
     /// Whether a client could gain by making its request match another route, as with access rules, limits or CORS.
     pub(crate) fn is_security_relevant(&self) -> bool {
         let mut own = self.overrides();
-        (own.timeouts, own.retry, own.compression, own.share_cache, own.limits.buffer_requests) =
-            Default::default();
+        (
+            own.timeouts,
+            own.retry,
+            own.compression,
+            own.share_cache,
+            own.limits.buffer_requests,
+            own.error_page,
+        ) = Default::default();
         self.access.is_some() || own != Route::default()
     }
 
@@ -138,7 +151,31 @@ impl RouteSettings {
             StringMatch::Exact(value) => Some(value),
             StringMatch::Present(_) | StringMatch::Regex(_) => None,
         });
-        edited.chain(fixed).map(|(_, value)| value).chain(matched)
+        let of_rules = self
+            .response_rules
+            .iter_mut()
+            .flat_map(|rule| rule.set.values_mut().chain(rule.add.values_mut()));
+        edited.chain(fixed).map(|(_, value)| value).chain(matched).chain(of_rules)
+    }
+
+    /// The texts that may have placeholders.
+    pub(super) fn templates(&self) -> impl Iterator<Item = &String> {
+        let edits = [&self.request_headers, &self.response_headers];
+        let (fixed, redirect) = match &self.action {
+            Action::Respond(response) => (&response.headers[..], None),
+            Action::Redirect(redirect) => (&[][..], redirect.path.as_ref()),
+            Action::Pool(_) | Action::Split(_) => (&[][..], None),
+        };
+        let headers = edits.into_iter().flat_map(|edits| edits.set.iter().chain(&edits.add)).chain(fixed);
+        let spec::Rewrite { add_prefix, replace, query, .. } = &self.spec.rewrite;
+        let maps = self
+            .response_rules
+            .iter()
+            .flat_map(|rule| [&rule.set, &rule.add])
+            .chain([&query.set, &query.add]);
+        (headers.map(|(_, value)| value).chain(maps.flat_map(BTreeMap::values))).chain(
+            redirect.into_iter().chain(add_prefix).chain([replace, &self.spec.cache_rules.key.template]),
+        )
     }
 }
 
@@ -146,7 +183,7 @@ impl Action {
     fn take_from(route: &mut Route) -> Self {
         let (pool, split, mut sticky) = (route.pool.take(), take(&mut route.split), route.sticky.take());
         match (route.respond.take(), route.redirect.take()) {
-            (Some(spec::Respond { status, headers, body }), _) => {
+            (Some(spec::Respond { status, headers, body, close: _ }), _) => {
                 Self::Respond(RespondConfig { status, headers: pairs(&headers), body })
             }
             (None, Some(spec::Redirect { status, scheme, host, port, path })) => {
@@ -165,7 +202,7 @@ impl Action {
     }
 }
 
-pub(super) fn edits(HeaderEdits { set, add, remove }: &HeaderEdits) -> EditConfig {
+pub(crate) fn edits(HeaderEdits { set, add, remove }: &HeaderEdits) -> EditConfig {
     EditConfig { set: pairs(set), add: pairs(add), remove: remove.clone() }
 }
 

@@ -17,7 +17,7 @@ pub(crate) struct Summary {
     pub(crate) route_policies: Arc<[Option<Box<RouteSettings>>]>,
     /// The request headers that tell targets who the user is, on any route. No route accepts them from a client.
     pub(crate) identity_headers: Vec<String>,
-    /// The claims that `request_headers` pass on, each after the path of the OpenID Connect client that supplies it.
+    /// The claims that placeholders name, each after the path of the OpenID Connect client that supplies it.
     pub(crate) login_claims: BTreeSet<(String, String)>,
     /// Whether the app or any route has forward auth or `ext_authz`.
     pub(crate) has_auth_service: bool,
@@ -107,19 +107,23 @@ fn headers_set_by(access: &AccessSettings) -> impl Iterator<Item = &String> {
 
 fn login_claims(app: &AppSettings, routes: &[RouteSettings]) -> BTreeSet<(String, String)> {
     let mut claims = BTreeSet::new();
-    let mut add = |access: &AccessSettings, edits: &EditConfig| {
+    let of_app = || app.log.iter().flat_map(|log| &log.spec.template).chain([&app.cache_rules.key.template]);
+    let mut add = |access: &AccessSettings, texts: &mut dyn Iterator<Item = &String>| {
         let Some(oidc) = &access.oidc else { return };
-        let values = edits.set.iter().chain(&edits.add);
-        let placeholders = values.flat_map(|(_, value)| flotilla_spec::find_placeholders(value));
+        let placeholders = texts.flat_map(|text| flotilla_spec::find_placeholders(text));
         let names = placeholders.filter_map(|(_, written)| flotilla_spec::claim_name(written));
         claims.extend(names.map(|name| (oidc.client.spec.path.clone(), name.to_owned())));
     };
-    add(&app.access, &app.access.forward_headers);
+    add(&app.access, &mut values(&app.access.forward_headers).chain(of_app()));
     for route in routes {
         for access in app.access_on(Some(route)) {
-            add(access, &route.request_headers);
-            route.access.iter().for_each(|own| add(access, &own.forward_headers));
+            add(access, &mut route.templates().chain(of_app()));
+            route.access.iter().for_each(|own| add(access, &mut values(&own.forward_headers)));
         }
     }
     claims
+}
+
+fn values(edits: &EditConfig) -> impl Iterator<Item = &String> {
+    edits.set.iter().chain(&edits.add).map(|(_, value)| value)
 }

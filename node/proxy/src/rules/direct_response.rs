@@ -8,7 +8,8 @@ use http::StatusCode;
 use regex::bytes::Regex;
 
 use super::{
-    headers::{self, ClientInfo},
+    error::ProxyError,
+    headers::{self, BadRequest, ClientInfo},
     rewrite::{EditError, SecretHeaders, Template, TemplateInput, is_path, validate_header},
 };
 use crate::{
@@ -20,10 +21,11 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum DirectResponse {
     Fixed(Arc<LocalResponse>),
-    /// A fixed HTTP response that the proxy sends itself, with additional headers whose values are read from stored
-    /// secrets.
-    WithSecrets(LocalResponse, SecretHeaders),
+    /// A fixed response with further headers, whose values come from secrets or placeholders.
+    WithValues(LocalResponse, SecretHeaders, Vec<(Box<str>, Template)>),
     Redirect(Redirect),
+    /// No response is sent. The status is for logs and metrics.
+    Close(u16),
 }
 
 /// An HTTP response that the proxy generates itself instead of forwarding the request. It excludes framing headers such
@@ -40,13 +42,15 @@ pub(crate) struct LocalResponse {
 #[derive(Debug)]
 pub(crate) struct Redirect {
     config: RedirectConfig,
-    /// The redirect's configured path, parsed as a template; `None` unless it refers to capture groups of the route's
-    /// path regex.
+    /// The redirect's configured path, if it has placeholders.
     path: Option<Template>,
 }
 
 impl DirectResponse {
-    pub(crate) fn fixed(config: &RespondConfig) -> Result<DirectResponse, EditError> {
+    pub(crate) fn fixed(
+        config: &RespondConfig,
+        pattern: Option<&Regex>,
+    ) -> Result<DirectResponse, EditError> {
         let RespondConfig { status, headers, body } = config;
         if !(200..600).contains(status) {
             return Err(EditError::Status(*status, "response"));
@@ -54,10 +58,13 @@ impl DirectResponse {
         if is_bodiless(*status) && !body.is_empty() {
             return Err(EditError::Body(*status));
         }
-        let mut header_lines = Vec::new();
+        let (mut header_lines, mut templates) = (Vec::new(), Vec::new());
         for (name, value) in headers.iter().filter(|(_, value)| !SecretValue::is_reference(value)) {
             let (name, value) = validate_header(name, value)?;
-            push_header(&mut header_lines, &name, &value);
+            match Template::for_response_header(&name, &value, pattern) {
+                Some(template) => templates.push((name, template)),
+                None => push_header(&mut header_lines, &name, &value),
+            }
         }
         let has_type = headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("content-type"));
         if !has_type && !body.is_empty() {
@@ -66,10 +73,10 @@ impl DirectResponse {
         let response =
             LocalResponse { status: *status, header_lines, body: Bytes::copy_from_slice(body.as_bytes()) };
         let secrets = SecretHeaders::compile(headers.iter())?;
-        Ok(if secrets.is_empty() {
+        Ok(if secrets.is_empty() && templates.is_empty() {
             DirectResponse::Fixed(Arc::new(response))
         } else {
-            DirectResponse::WithSecrets(response, secrets)
+            DirectResponse::WithValues(response, secrets, templates)
         })
     }
 
@@ -94,35 +101,44 @@ impl DirectResponse {
         if let Some(host) = host.as_ref().filter(|host| !is_bare(host)) {
             return Err(EditError::Host(host.clone()));
         }
-        if let Some(path) = path.as_ref().filter(|path| !is_path(path)) {
+        if let Some(path) = path.as_ref().filter(|path| !is_redirect_path(path)) {
             return Err(EditError::Path(path.clone()));
         }
-        let path = path.as_ref().and_then(|path| Template::for_path(path, pattern));
+        let path = path.as_ref().and_then(|path| Template::for_url(path, pattern));
         Ok(DirectResponse::Redirect(Redirect { config: config.clone(), path }))
     }
 
-    /// Builds a route's fixed response or redirect for a request. Returns `None` if a redirect needs the request's host
-    /// and the request has none. `sent_path` is the path as the client sent it, which a redirect preserves; if it is
-    /// `None`, the path in `request` is used.
-    pub(crate) fn response_for(
-        &self,
-        request: &Head,
-        sent_path: Option<&str>,
-        client_info: &ClientInfo,
-    ) -> Option<Arc<LocalResponse>> {
+    pub(crate) fn has_templates(&self) -> bool {
         match self {
-            DirectResponse::Fixed(fixed) => Some(Arc::clone(fixed)),
-            DirectResponse::WithSecrets(response, secrets) => {
-                let mut response = response.clone();
-                secrets
-                    .for_each(|name, value| write_line(name.as_bytes(), value, &mut response.header_lines));
-                Some(Arc::new(response))
-            }
-            DirectResponse::Redirect(redirect) => {
-                redirect.response_for(request, sent_path, client_info).map(Arc::new)
-            }
+            DirectResponse::Fixed(_) | DirectResponse::Close(_) => false,
+            DirectResponse::WithValues(_, _, templates) => !templates.is_empty(),
+            DirectResponse::Redirect(redirect) => redirect.path.is_some(),
         }
     }
+
+    /// Returns what ends the request.
+    pub(crate) fn response_for(&self, request: &Head, input: TemplateInput<'_>) -> ProxyError {
+        match self {
+            DirectResponse::Fixed(fixed) => ProxyError::LocalResponse(Arc::clone(fixed)),
+            DirectResponse::WithValues(response, secrets, templates) => {
+                let mut response = response.clone();
+                let mut add =
+                    |name: &str, value: &[u8]| write_line(name.as_bytes(), value, &mut response.header_lines);
+                for (name, template) in templates {
+                    template.response_value(request, input).inspect(|value| add(name, value));
+                }
+                secrets.for_each(add);
+                ProxyError::from_response(response)
+            }
+            DirectResponse::Redirect(redirect) => redirect.response_for(request, input),
+            DirectResponse::Close(status) => ProxyError::Closed(*status),
+        }
+    }
+}
+
+fn is_redirect_path(path: &str) -> bool {
+    let slash = if path.starts_with("{uri}") || path.starts_with("{path}") { "/" } else { "" };
+    is_path(&format!("{slash}{}", path.replacen('#', "?", 1)))
 }
 
 impl Redirect {
@@ -137,19 +153,15 @@ impl Redirect {
         Redirect { config, path: None }
     }
 
-    /// Builds the redirect for a request; `None` if no host is known. Header injection is not possible: the host and
-    /// the target were validated when the request was parsed.
-    pub(crate) fn response_for(
-        &self,
-        request: &Head,
-        sent_path: Option<&str>,
-        client_info: &ClientInfo,
-    ) -> Option<LocalResponse> {
+    /// Header injection is not possible: the host and the target were validated when the request was parsed, and other
+    /// values are encoded. The path begins with `/`, so none of them is a part of the host.
+    pub(crate) fn response_for(&self, request: &Head, input: TemplateInput<'_>) -> ProxyError {
+        let client_info = input.client_info;
         let RedirectConfig { status, scheme, host, port, path } = &self.config;
         let original_host = headers::original_host(request, client_info);
         let name = host.as_deref().unwrap_or_else(|| headers::without_port(original_host));
         if name.is_empty() {
-            return None;
+            return ProxyError::BadRequest(BadRequest::MissingHost);
         }
         let request_scheme = if client_info.is_secure() { "https" } else { "http" };
         let scheme = scheme.as_deref().unwrap_or(request_scheme);
@@ -162,19 +174,23 @@ impl Redirect {
         let target = request.path_and_query();
         let (request_path, query) = match target.find('?') {
             _ if !target.starts_with('/') => ("/", ""),
-            Some(at) => target.split_at(at),
-            None => (target, ""),
+            at => (input.sent_path(request), &target[at.unwrap_or(target.len())..]),
         };
         let expanded = self.path.as_ref().map(|template| {
             let mut path = Vec::new();
-            template.expand(request, TemplateInput::new(client_info), &mut path);
+            template.expand(request, input, &mut path);
             String::from_utf8_lossy(&path).into_owned()
         });
-        let path = expanded.as_deref().or(path.as_deref()).or(sent_path).unwrap_or(request_path);
+        let path = expanded.as_deref().or(path.as_deref()).unwrap_or(request_path);
+        let (path, fragment) = path.split_at(path.find('#').unwrap_or(path.len()));
         let query = if path.contains('?') { "" } else { query };
         let mut header_lines = Vec::new();
-        push_header(&mut header_lines, "Location", &format!("{scheme}://{name}{port}{path}{query}"));
-        Some(LocalResponse { status: *status, header_lines, body: Bytes::new() })
+        push_header(
+            &mut header_lines,
+            "Location",
+            &format!("{scheme}://{name}{port}{path}{query}{fragment}"),
+        );
+        ProxyError::from_response(LocalResponse { status: *status, header_lines, body: Bytes::new() })
     }
 }
 

@@ -59,6 +59,8 @@ pub(crate) enum ProxyError {
     /// Not a failure: a route, an auth provider or a tower middleware layer responds to the request itself, so it is
     /// not sent upstream.
     LocalResponse(Arc<LocalResponse>),
+    /// A route closes the connection without a response, and records this status.
+    Closed(u16),
 }
 
 impl ProxyError {
@@ -94,6 +96,7 @@ impl ProxyError {
             ProxyError::FilterFailed => (500, "a filter failed\n"),
             ProxyError::FilterTimeout => (504, "a filter did not respond in time\n"),
             ProxyError::LocalResponse(ref response) => (response.status, ""),
+            ProxyError::Closed(status) => (status, "the proxy closes the connection without a response\n"),
         };
         (status, text.into())
     }
@@ -108,6 +111,7 @@ impl ProxyError {
             | ProxyError::UploadTimeout
             | ProxyError::AddressDenied
             | ProxyError::ClientDisconnected
+            | ProxyError::Closed(_)
             | ProxyError::Aborted => true,
             ProxyError::NoRoute
             | ProxyError::NoTarget
@@ -156,7 +160,7 @@ impl ProxyError {
             ProxyError::LayerFailed => Reason::LayerFailed,
             ProxyError::FilterFailed | ProxyError::FilterTimeout => Reason::FilterFailed,
             ProxyError::AuthUnavailable => Reason::Unverified,
-            ProxyError::LocalResponse(_) => Reason::Answered,
+            ProxyError::LocalResponse(_) | ProxyError::Closed(_) => Reason::Answered,
         }
     }
 
@@ -203,6 +207,7 @@ impl ProxyError {
             | ProxyError::LayerFailed
             | ProxyError::FilterFailed
             | ProxyError::FilterTimeout
+            | ProxyError::Closed(_)
             | ProxyError::LocalResponse(_) => None,
         }
     }

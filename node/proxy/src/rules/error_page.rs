@@ -37,7 +37,7 @@ pub(crate) fn for_proxy_error(
     error: &ProxyError,
     request: &Head,
 ) -> Option<LocalResponse> {
-    if pages.is_empty() || is_grpc(request) {
+    if pages.is_empty() || is_grpc(request) || matches!(error, ProxyError::Closed(_)) {
         return None;
     }
     let (status, headers) = match error {

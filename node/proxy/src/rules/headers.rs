@@ -67,6 +67,8 @@ pub(crate) enum BadRequest {
     AmbiguousPath,
     #[error("the path escapes the prefix of its route")]
     PathEscapesPrefix,
+    #[error("a value that the route puts into the path is missing, or is not one segment")]
+    PathSegment,
     #[error("multiple headers with credentials")]
     RepeatedCredentials,
     #[error("the condition of a route cannot be evaluated for this request, or is ambiguous")]
@@ -93,6 +95,7 @@ impl BadRequest {
             | Self::TraceBody
             | Self::AmbiguousPath
             | Self::PathEscapesPrefix
+            | Self::PathSegment
             | Self::Expression
             | Self::RepeatedCredentials => 400,
         }
@@ -493,6 +496,27 @@ pub(crate) fn is_grpc(request: &Head) -> bool {
     content_type.and_then(|header| header.value.split_at_checked(GRPC.len())).is_some_and(|(kind, rest)| {
         kind.eq_ignore_ascii_case(GRPC) && matches!(rest.trim_ascii_start().first(), None | Some(b'+' | b';'))
     })
+}
+
+/// Whether the media type of a response, without parameters, matches a pattern such as `text/html` or `text/*`.
+pub(crate) fn has_media_type(response: &Head, patterns: &[String]) -> bool {
+    let Some(media_type) = response.get_all_named(b"content-type").next() else { return false };
+    let media_type = media_type.split(|byte| *byte == b';').next().unwrap_or_default().trim_ascii();
+    patterns.iter().any(|pattern| match pattern.strip_suffix('*') {
+        Some(family) => media_type
+            .get(..family.len())
+            .is_some_and(|media_type| media_type.eq_ignore_ascii_case(family.as_bytes())),
+        None => media_type.eq_ignore_ascii_case(pattern.as_bytes()),
+    })
+}
+
+/// Removes what a client may have written of its address, on a port whose trusted proxies report it in the header `name`.
+#[cold]
+pub(crate) fn keep_only_client_ip_header(head: &mut Head, name: &str, client_info: &ClientInfo) {
+    [name, "x-forwarded-for", "forwarded"].iter().for_each(|name| head.remove(name.as_bytes()));
+    if client_info.is_peer_trusted() && client_info.client_address().is_some() {
+        head.add(name, &[client_info.client_ascii()]);
+    }
 }
 
 /// Returns a call's `grpc-status`, from the trailers, or from the headers if the response has no body.

@@ -5,7 +5,7 @@
 //!
 //! The functions that run for every request are always inlined, so that [`Rules`] is never built in memory.
 
-use std::{cell::Cell, sync::Arc};
+use std::cell::Cell;
 
 use flotilla_http::{
     h1::Framing,
@@ -16,13 +16,15 @@ use http::Method;
 use super::{
     access::AccessRules,
     cors,
-    direct_response::{LocalResponse, Redirect},
+    direct_response::Redirect,
     error::ProxyError,
     headers::{self, BadRequest, ClientInfo, RequestOptions, loop_detection},
     path::{self, OriginalPath},
     policy::Policies,
     rewrite::TemplateInput,
-    route::{RouteDestination, RouteFilters, RouteRequest, Router, SafePath, Split},
+    route::{
+        RouteDestination, RouteFilters, RouteRequest, Router, SafePath, Split, response_edits::ResponseValues,
+    },
     virtual_hosts::HostClaims,
 };
 use crate::{
@@ -43,6 +45,7 @@ pub(crate) struct Rules<'a> {
     pub(crate) access_rules: Option<&'a AccessRules>,
     /// The HTTPS redirect that all requests on the port receive, if one is configured.
     pub(crate) redirect: Option<&'a Redirect>,
+    pub(crate) client_ip_header: Option<&'a str>,
     /// Whether the IP allow and deny lists of the matched route's policy are skipped, as for the node's own probes.
     pub(crate) skips_route_address_rules: bool,
     /// Whether login cookies stay until the login of another generation has seen the request.
@@ -135,9 +138,7 @@ pub(crate) fn check_before_routing(
     // Redirect before authentication requests a password or a token, which must not travel unencrypted. A client that
     // reached a proxy in front over HTTPS is not redirected, since that would cause a redirect loop.
     match rules.redirect.filter(|_| !client_info.is_secure()) {
-        Some(redirect) => {
-            Err(direct_response(redirect.response_for(request, None, client_info).map(Into::into)))
-        }
+        Some(redirect) => Err(redirect.response_for(request, TemplateInput::new(client_info))),
         None => Ok(()),
     }
 }
@@ -157,6 +158,9 @@ pub(crate) fn replace_untrusted_headers(
     rules.config.summary.identity_headers.iter().for_each(|name| request.remove(name.as_bytes()));
     if rules.policies.gets_foreign_logins && !rules.has_other_login {
         headers::remove_login_cookies(request);
+    }
+    if let Some(name) = rules.client_ip_header {
+        headers::keep_only_client_ip_header(request, name, client_info);
     }
     headers::set_forwarding_headers(request, client_info);
     if request.has(KnownHeader::ClientCert)
@@ -229,8 +233,9 @@ pub(crate) fn route<'a>(
                 RouteDestination::Pool(pool) => RouteAction::Pool(pool),
                 RouteDestination::Split(split) => RouteAction::Split(split),
                 RouteDestination::DirectResponse(direct) => {
-                    let sent = matched.original_path.as_ref().map(|original| original.sent.as_str());
-                    RouteAction::Respond(direct_response(direct.response_for(request, sent, client_info)))
+                    let original_path = matched.original_path.as_deref();
+                    let input = TemplateInput { original_path, ..TemplateInput::new(client_info) };
+                    RouteAction::Respond(direct.response_for(request, input))
                 }
             }
         }
@@ -290,7 +295,8 @@ pub(crate) fn add_hop(
     Ok(())
 }
 
-/// Applies a route's header changes (`request_headers`) and path rewrite (`rewrite`) to the request.
+/// Applies a route's header changes (`request_headers`) and rewrite (`rewrite`) to the request. Returns the values for its
+/// response headers. All placeholders stand for the request as it was before.
 #[inline(always)]
 pub(crate) fn rewrite(
     rules: Rules<'_>,
@@ -298,17 +304,26 @@ pub(crate) fn rewrite(
     input: TemplateInput<'_>,
     request: &mut Head,
     original_path: &mut Option<Box<OriginalPath>>,
-) -> Result<(), ProxyError> {
+) -> Result<ResponseValues, ProxyError> {
+    let input = TemplateInput { original_path: original_path.as_deref(), ..input };
+    let values = route_filters.response.expand(request, input);
+    if route_filters.rewrite.is_empty() {
+        route_filters.request.apply_to_request(request, input);
+        return Ok(values);
+    }
+    let expanded = route_filters.rewrite.expand(request, input).map_err(ProxyError::BadRequest)?;
+    let query = route_filters.rewrite.new_query(request, input);
     route_filters.request.apply_to_request(request, input);
     // The target of a CONNECT is not a path, and both functions leave it unchanged.
-    if route_filters.rewrite.is_empty() {
-        return Ok(());
+    match expanded.as_deref().unwrap_or(&route_filters.rewrite) {
+        rewrite if !rewrite.changes_path() => {}
+        rewrite if rules.config.raw_paths => rewrite.apply(request),
+        rewrite => rewrite.apply_normalized(request, original_path).map_err(ProxyError::BadRequest)?,
     }
-    if rules.config.raw_paths {
-        route_filters.rewrite.apply(request);
-        return Ok(());
+    if let Some(query) = query {
+        request.set_path(&[request.path(), &query].concat());
     }
-    route_filters.rewrite.apply_normalized(request, original_path).map_err(ProxyError::BadRequest)
+    Ok(values)
 }
 
 /// Prepares a request for the targets of an upstream pool: restores the path as the client sent it, if `original_path`
@@ -337,13 +352,6 @@ fn check_body_size(body: Framing, max: u64) -> Result<(), ProxyError> {
 fn check_address(rules: Rules<'_>, client_info: &ClientInfo, route: Option<usize>) -> Result<(), ProxyError> {
     let is_allowed = rules.policies.of(route).address_rules.iter().all(|list| list.allows(client_info.ip));
     if is_allowed || rules.skips_route_address_rules { Ok(()) } else { Err(ProxyError::AddressDenied) }
-}
-
-/// Wraps a route's direct response or redirect in a `ProxyError`, which ends request processing and sends that response
-/// to the client. `response` is `None` if it could not be built because the request has no host; the client then gets a
-/// 400.
-fn direct_response(response: Option<Arc<LocalResponse>>) -> ProxyError {
-    response.map_or(ProxyError::BadRequest(BadRequest::MissingHost), ProxyError::LocalResponse)
 }
 
 /// Hashes the configured part of the request, for consistent hashing and sticky sessions.

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_spec::{Compression, Rate, Retry, Timeouts};
+use flotilla_spec::{CacheRules, Compression, ErrorPage, Rate, Retry, Timeouts};
 
 use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
 use crate::{
@@ -38,7 +38,11 @@ pub(crate) struct Policy {
     pub(crate) needs_access_phase: bool,
     /// Maximum size of a request body, in bytes; 0 = no limit.
     pub(crate) max_body_bytes: u64,
+    /// Whether the whole request body is read before a target is picked.
     pub(crate) buffers_requests: bool,
+    /// Whether a body that was read in this way is discarded.
+    pub(crate) drops_body: bool,
+    pub(crate) error_pages: Arc<[ErrorPage]>,
     /// The indexes of the app's WebAssembly filters that apply to the request, in ascending order.
     pub(crate) filters: Vec<usize>,
     /// Whether the request path is used only for route matching, or also by an authorization service, a WebAssembly
@@ -145,12 +149,14 @@ impl Policies {
             needs_access_phase: false,
             max_body_bytes: config.limits.max_body_size,
             buffers_requests: config.limits.buffer_requests,
+            drops_body: false,
+            error_pages: config.error_pages.as_slice().into(),
             filters: filter_indexes(config, None),
             path_consumers: path_consumers(config, None),
             timeouts: config.timeouts.clone(),
             retry: config.retry.clone(),
             cors: config.cors.as_ref().map(Cors::compile).transpose()?.map(Arc::new),
-            cache: builder.cache(config.cache.as_ref()),
+            cache: builder.cache(config.cache.as_ref(), &config.cache_rules),
             shares_cache: false,
             compression: config.compression.clone(),
             is_logged: true,
@@ -254,7 +260,9 @@ impl Builder<'_> {
             auth,
             needs_access_phase: false,
             max_body_bytes: own.limits.max_body_size.unwrap_or(app.max_body_bytes),
-            buffers_requests: own.limits.buffer_requests.unwrap_or(app.buffers_requests),
+            buffers_requests: own.limits.buffer_requests.unwrap_or(app.buffers_requests) || !own.forward_body,
+            drops_body: !own.forward_body,
+            error_pages: own.error_page.as_deref().map_or_else(|| Arc::clone(&app.error_pages), Into::into),
             filters: filter_indexes(self.config, own.filter.as_deref()),
             path_consumers: path_consumers(self.config, Some(route)),
             timeouts: own.timeouts.resolve(&app.timeouts),
@@ -264,17 +272,20 @@ impl Builder<'_> {
                 Override::Off => None,
                 Override::Set(own) => Some(Arc::new(Cors::compile(own)?)),
             },
-            cache: self.cache(own.cache.resolve(self.config.cache.as_ref())),
+            cache: match &own.cache {
+                Override::Inherit => app.cache.clone(),
+                cache => self.cache(cache.resolve(None), &own.cache_rules),
+            },
             shares_cache: own.share_cache,
             compression: own.compression.resolve(app.compression.as_ref()).cloned(),
             is_logged: own.log != Some(false),
         })
     }
 
-    fn cache(&self, config: Option<&flotilla_spec::Cache>) -> Option<Arc<CachePolicy>> {
+    fn cache(&self, config: Option<&flotilla_spec::Cache>, rules: &CacheRules) -> Option<Arc<CachePolicy>> {
         Some(self.app_cache.as_ref()?.policy(
             self.config.summary.cache_scope,
-            config?,
+            (config?, rules),
             Arc::clone(&self.credential_headers),
         ))
     }

@@ -3,6 +3,8 @@
 //! Anything that could make two parsers disagree about a message is rejected when the route is compiled: framing
 //! headers, hop-by-hop headers, and multi-line values. Pure.
 
+use std::sync::Arc;
+
 use flotilla_http::head::{self, Head, protected::matches_pattern};
 use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
@@ -14,9 +16,11 @@ use super::{
 };
 use crate::{config::EditConfig, filesystem::SecretValue};
 
+mod query_edits;
 mod reverse;
 mod template;
 
+use query_edits::QueryEdits;
 pub(crate) use template::{Template, TemplateInput};
 
 /// Maximum length of a header value that a route sets, in bytes. Servers accept 8 KiB for all headers together (Apache,
@@ -101,13 +105,13 @@ pub(crate) struct HeaderEdits {
     to_add: Vec<(Box<str>, Box<str>)>,
     /// Headers to add whose values come from secrets. They are added after the headers with plain values.
     secrets: SecretHeaders,
-    /// The parsed template of each header value that is added to the request; `None` for a value without placeholders
-    /// such as `{client_ip}`.
+    /// The template of each value in `to_add`; `None` for one without placeholders.
     templates: Vec<Option<Template>>,
+    /// Whether a template reads a header, which these edits may change.
+    reads_headers: bool,
     /// The distinct names of all request headers that the configured header edits remove or add, including those with
     /// secret values.
     protected: Vec<Box<str>>,
-    /// Whether any value in the configured request header changes contains the placeholder `{request_id}`.
     pub(crate) uses_request_id: bool,
 }
 
@@ -132,10 +136,25 @@ impl HeaderEdits {
             }
         }
         let uses_request_id = templates.iter().flatten().any(Template::uses_request_id);
-        Ok(HeaderEdits { templates, protected, uses_request_id, ..edits })
+        let reads_headers = templates.iter().flatten().any(Template::reads_headers);
+        Ok(HeaderEdits { templates, reads_headers, protected, uses_request_id, ..edits })
     }
 
-    pub(crate) fn compile(config: &EditConfig) -> Result<HeaderEdits, EditError> {
+    pub(crate) fn compile_for_responses(
+        config: &EditConfig,
+        pattern: Option<&Regex>,
+    ) -> Result<HeaderEdits, EditError> {
+        let edits = HeaderEdits::compile(config)?;
+        let templates =
+            edits.to_add.iter().map(|(name, value)| Template::for_response_header(name, value, pattern));
+        Ok(HeaderEdits { templates: templates.collect(), ..edits })
+    }
+
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &Template> {
+        self.templates.iter().flatten()
+    }
+
+    fn compile(config: &EditConfig) -> Result<HeaderEdits, EditError> {
         let EditConfig { set, add, remove } = config;
         let count = set.len() + add.len() + remove.len();
         if count > EDITS_MAX {
@@ -202,10 +221,20 @@ impl HeaderEdits {
             && other.secrets.0.iter().all(|header| self.secrets.0.contains(header))
     }
 
-    pub(crate) fn apply(&self, head: &mut Head) {
+    /// Takes from `values` the expansion of each of [`Self::templates`].
+    pub(crate) fn apply_to_response(
+        &self,
+        head: &mut Head,
+        values: &mut std::slice::Iter<'_, Option<Vec<u8>>>,
+    ) {
         self.remove_headers(head);
-        for (name, value) in &self.to_add {
-            head.add(name, &[value.as_bytes()]);
+        for ((name, text), template) in self.to_add.iter().zip(&self.templates) {
+            let value = if template.is_some() {
+                values.next().and_then(Option::as_deref)
+            } else {
+                Some(text.as_bytes())
+            };
+            value.into_iter().for_each(|value| head.add(name, &[value]));
         }
         self.secrets.for_each(|name, value| head.add(name, &[value]));
     }
@@ -213,7 +242,10 @@ impl HeaderEdits {
     /// Applies a route's header changes to a request. As in nginx, a header that is empty after placeholder expansion
     /// is not sent. Nor is one that lacks a part of an identity, because different users would get the same value.
     pub(crate) fn apply_to_request(&self, request: &mut Head, input: TemplateInput<'_>) {
-        self.apply_to_subrequest(request, None, input);
+        match self.reads_headers {
+            false => self.apply_to_subrequest(request, None, input),
+            true => self.apply_to_subrequest(request, Some(&request.clone()), input),
+        }
     }
 
     /// Like [`Self::apply_to_request`], but placeholders stand for the parts of `original`, if there is one.
@@ -224,7 +256,6 @@ impl HeaderEdits {
         input: TemplateInput<'_>,
     ) {
         self.protected.iter().for_each(|name| request.protect(name.as_bytes()));
-        // No placeholder stands for a header that a route may change, so the order of the changes does not matter.
         self.remove_headers(request);
         let mut value = Vec::new();
         for ((name, text), template) in self.to_add.iter().zip(&self.templates) {
@@ -277,7 +308,7 @@ pub(crate) fn is_editable(name: &HeaderName) -> bool {
     head::header_kind(name).is_editable(name)
 }
 
-/// A rewrite of the request path.
+/// A rewrite of the request path and query.
 #[derive(Debug, Default)]
 pub(crate) struct Rewrite {
     /// The prefix to remove from the request path, without a trailing `/`.
@@ -285,7 +316,10 @@ pub(crate) struct Rewrite {
     /// The prefix to prepend to the request path, without a trailing `/`.
     add: Option<Box<str>>,
     /// A regex to match in the request path, and the text that replaces the match.
-    replace: Option<(Regex, Box<[u8]>)>,
+    replace: Option<(Arc<Regex>, Box<[u8]>)>,
+    /// The templates of the added prefix and of the replacement, if they have placeholders.
+    templates: [Option<Template>; 2],
+    query: Option<QueryEdits>,
     /// Whether the path rewrite is reversed in the `Location` and `Set-Cookie` headers of responses, so that they refer
     /// to the paths that the client uses.
     pub(crate) is_reversed: bool,
@@ -313,14 +347,71 @@ impl Rewrite {
             }
             let pattern =
                 compile_pattern(pattern).map_err(|error| EditError::Pattern(pattern.clone(), error))?;
-            Ok((pattern, text.as_bytes().into()))
+            Ok((Arc::new(pattern), text.as_bytes().into()))
         });
         let (strip, add) = (prefix(&config.strip_prefix)?, prefix(&config.add_prefix)?);
-        Ok(Rewrite { strip, add, replace: replace.transpose()?, is_reversed: config.reverse })
+        // A group that does not exist is empty, and keeps a value from continuing the name in `$1`.
+        let replacement = config.regex.as_ref().and_then(|_| Template::for_path(&config.replace, "${-}"));
+        let templates = [add.as_deref().and_then(|add| Template::for_path(add, "")), replacement];
+        Ok(Rewrite {
+            strip,
+            add,
+            replace: replace.transpose()?,
+            templates,
+            query: None,
+            is_reversed: config.reverse,
+        })
+    }
+
+    /// `pattern` is the route's path regex.
+    pub(crate) fn with_query(self, config: &flotilla_spec::QueryEdits, pattern: Option<&Regex>) -> Rewrite {
+        Rewrite { query: QueryEdits::compile(config, pattern), ..self }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.strip.is_none() && self.add.is_none() && self.replace.is_none()
+        !self.changes_path() && self.query.is_none()
+    }
+
+    pub(crate) fn changes_path(&self) -> bool {
+        self.strip.is_some() || self.add.is_some() || self.replace.is_some()
+    }
+
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &Template> {
+        self.templates.iter().flatten().chain(self.query.iter().flat_map(QueryEdits::templates))
+    }
+
+    /// Returns the rewrite of the path for one request, if that depends on the request.
+    #[inline]
+    pub(crate) fn expand(
+        &self,
+        request: &Head,
+        input: TemplateInput<'_>,
+    ) -> Result<Option<Box<Rewrite>>, BadRequest> {
+        if self.templates.iter().all(Option::is_none) {
+            return Ok(None);
+        }
+        let [add, replacement] = self.templates.each_ref().map(|template| {
+            let (template, mut text) = (template.as_ref()?, Vec::new());
+            Some(if template.expand(request, input, &mut text) {
+                Ok(text)
+            } else {
+                Err(BadRequest::PathSegment)
+            })
+        });
+        let add =
+            add.transpose()?.map(|text| String::from_utf8_lossy(&text).into()).or_else(|| self.add.clone());
+        let mut replace = self.replace.clone();
+        if let (Some((_, text)), Some(expanded)) = (&mut replace, replacement.transpose()?) {
+            *text = expanded.into();
+        }
+        Ok(Some(Box::new(Rewrite { strip: self.strip.clone(), add, replace, ..Rewrite::default() })))
+    }
+
+    /// Returns the new query with its `?`, if the route changes it.
+    #[inline]
+    pub(crate) fn new_query(&self, request: &Head, input: TemplateInput<'_>) -> Option<String> {
+        let edits = self.query.as_ref().filter(|_| request.path_bytes().starts_with(b"/"))?;
+        Some(edits.apply(request, input))
     }
 
     /// Applies a route's path rewrite to both forms of the request path: the normalised one in `head`, and `original`,

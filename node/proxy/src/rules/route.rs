@@ -19,7 +19,7 @@ mod split;
 use super::{
     direct_response::DirectResponse,
     path,
-    rewrite::{EditError, HeaderEdits, Rewrite},
+    rewrite::{EditError, HeaderEdits, Rewrite, Template},
 };
 pub(crate) use crate::model::DEFAULT_POOL;
 use crate::{
@@ -93,6 +93,7 @@ pub(crate) struct RouteFilters {
     pub(crate) request: HeaderEdits,
     pub(crate) response: response_edits::ResponseEdits,
     pub(crate) mirror: Option<Mirror>,
+    pub(crate) uses_request_id: bool,
     /// Whether the route has its own access control, limits or CORS policy. If so, the check for ambiguous request
     /// paths never treats this route as equivalent to another. A path is ambiguous if upstream servers could interpret
     /// it as belonging to a different route.
@@ -284,6 +285,12 @@ impl Router {
         self.rules.get(index)?.route_filters.as_deref()
     }
 
+    /// Returns the direct response of a route if it has placeholders, which are complete only after authentication.
+    pub(crate) fn response_with_templates(&self, route: Option<usize>) -> Option<&DirectResponse> {
+        let RuleAction::DirectResponse(response) = &self.rules.get(route?)?.action else { return None };
+        response.has_templates().then_some(&**response)
+    }
+
     /// Returns the index of the first routing rule that matches the request, applying [`Router::first_match`] to each
     /// rule list whose host condition matches.
     fn first_match_by_host(&self, mut first: usize, request: &RouteRequest<'_>) -> usize {
@@ -358,8 +365,11 @@ impl Rule {
         let action = match &route.action {
             Action::Pool(name) => RuleAction::Pool(pool(name)?),
             Action::Split(config) => RuleAction::Split(Box::new(Split::compile(route, config, pool)?)),
+            Action::Respond(config) if route.closes => {
+                RuleAction::DirectResponse(Box::new(DirectResponse::Close(config.status)))
+            }
             Action::Respond(config) => RuleAction::DirectResponse(Box::new(
-                DirectResponse::fixed(config).map_err(edit_error(route))?,
+                DirectResponse::fixed(config, pattern).map_err(edit_error(route))?,
             )),
             Action::Redirect(config) => RuleAction::DirectResponse(Box::new(
                 DirectResponse::redirect(config, pattern).map_err(edit_error(route))?,
@@ -444,11 +454,18 @@ impl RouteFilters {
         pattern: Option<&Regex>,
         mirror: Option<Mirror>,
     ) -> Result<Option<RouteFilters>, EditError> {
+        let rewrite = Rewrite::compile(&route.spec.rewrite)?.with_query(&route.spec.rewrite.query, pattern);
+        let request = HeaderEdits::compile_for_requests(&route.request_headers, pattern)?;
+        let response =
+            response_edits::ResponseEdits::compile(&route.response_headers, &route.response_rules, pattern)?;
+        let uses_request_id = request.uses_request_id
+            || rewrite.templates().chain(response.templates()).any(Template::uses_request_id);
         let route_filters = RouteFilters {
             timeout: route.spec.timeout,
-            rewrite: Rewrite::compile(&route.spec.rewrite)?,
-            request: HeaderEdits::compile_for_requests(&route.request_headers, pattern)?,
-            response: response_edits::ResponseEdits::compile(&route.response_headers)?,
+            rewrite,
+            request,
+            response,
+            uses_request_id,
             mirror,
             has_security_policy: route.is_security_relevant(),
         };
@@ -456,7 +473,15 @@ impl RouteFilters {
     }
 
     fn is_timeout_only(&self) -> bool {
-        let RouteFilters { timeout: _, rewrite, request, response, mirror, has_security_policy } = self;
+        let RouteFilters {
+            timeout: _,
+            uses_request_id: _,
+            rewrite,
+            request,
+            response,
+            mirror,
+            has_security_policy,
+        } = self;
         !has_security_policy
             && !rewrite.is_reversed
             && rewrite.is_empty()

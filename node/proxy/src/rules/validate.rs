@@ -102,7 +102,9 @@ fn check_settings(App { settings: config, routes, .. }: &App) -> Result<(), Stri
     if !config.filters.is_empty() && has_tcp {
         return Err("filters require all ports to be HTTP".to_owned());
     }
-    for page in &config.error_pages {
+    for page in
+        config.policies().flat_map(|route| route.spec.error_page.iter().flatten()).chain(&config.error_pages)
+    {
         error_page::validate(page)?;
     }
     for access in config.access_configs() {

@@ -147,8 +147,9 @@ impl SharedSettings<'_> {
             pool: _,
             answers: _,
             socket,
-            // This may differ between apps, because the request's host already identifies the app.
+            // These may differ between apps, because the request's host already identifies the app.
             redirect_https: _,
+            client_ip_header: _,
         } = &port.listen;
         SharedSettings {
             protocol: port.protocol,

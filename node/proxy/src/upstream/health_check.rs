@@ -10,7 +10,10 @@ use std::{
 };
 
 use flotilla_spec::{Check, CheckKind};
-use tokio::net::{TcpSocket, TcpStream, UdpSocket};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::{TcpSocket, TcpStream, UdpSocket},
+};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
@@ -30,7 +33,9 @@ use crate::{
     },
 };
 
+mod dialogue;
 mod http;
+mod protocols;
 
 use self::http::HttpCheck;
 
@@ -64,6 +69,21 @@ pub(super) struct Probe {
     pub(super) transport: Option<Arc<UpstreamTransport>>,
 }
 
+/// How far a check has come, for the reason of a timeout.
+#[derive(Clone, Copy)]
+enum Stage {
+    Connecting,
+    /// Counted from 1.
+    Step(usize),
+    Other,
+}
+
+impl Probe {
+    fn has_dialogue(&self) -> bool {
+        self.check.protocol.is_some() || !self.check.steps.is_empty()
+    }
+}
+
 /// Keeps only what a single result depends on, so that pools with the same check can share it.
 pub(super) fn without_timing(check: &Check) -> Check {
     let Check { port, interval, timeout, rise, fall, close_sessions, .. } = Check::default();
@@ -74,23 +94,29 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
     let may_be_silent = probe.check.kind == CheckKind::Udp && probe.check.body.is_empty();
     let limit = if may_be_silent { Duration::MAX } else { probe.timeout };
     loop {
-        let mut is_connecting = false;
-        let result = tokio::time::timeout(limit, run_without_timeout(probe, &mut is_connecting)).await;
-        match result {
+        let mut stage = Stage::Other;
+        let result = tokio::time::timeout(limit, run_without_timeout(probe, &mut stage)).await;
+        match (result, stage) {
             // The endpoint keeps its state until it can be checked.
-            Ok(Err(error)) if error.reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
-            Ok(result) => return result,
-            Err(_) if is_connecting => {
+            (Ok(Err(error)), _) if error.reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
+            (Ok(Err(error)), Stage::Step(step)) => {
+                return Err(format!("step {step}: {}", error.reason).into());
+            }
+            (Ok(result), _) => return result,
+            (Err(_), Stage::Step(step)) => {
+                return Err(format!("step {step}: timed out after {:?}", probe.timeout).into());
+            }
+            (Err(_), Stage::Connecting) => {
                 let reason = format!("timed out after {:?} while connecting", probe.timeout);
                 return Err(CheckError { kind: FailureKind::Unreachable, reason });
             }
-            Err(_) => return Err(format!("timed out after {:?}", probe.timeout).into()),
+            (Err(_), Stage::Other) => return Err(format!("timed out after {:?}", probe.timeout).into()),
         }
     }
 }
 
-async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckResult {
-    let Check { kind, path, host, expect, service, send, body, .. } = &probe.check;
+async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
+    let Check { kind, method, path, host, expect, service, send, body, .. } = &probe.check;
     if *kind == CheckKind::None {
         return Ok(());
     }
@@ -103,7 +129,7 @@ async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckRe
             .await
             .map_err(|err| connect_error(&err));
     }
-    *is_connecting = true;
+    *stage = Stage::Connecting;
     let stream = match &probe.address {
         Address::Inet(address) => connect(*address, probe)
             .await
@@ -111,13 +137,13 @@ async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckRe
             .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
         Address::Unix(path) => dial_unix(path, Ceiling::NONE).await,
     };
-    *is_connecting = false;
+    *stage = Stage::Other;
     let stream = stream.map_err(|err| connect_error(&err))?;
     // Checks repeat for as long as the endpoint exists. Closing with a reset leaves no TIME_WAIT socket on either side,
     // where an orderly close would leave thousands. Nothing is lost: any data in flight was only for the check.
     // After a LOCAL header, however, the server reads the peer address from the socket, which fails once it is reset.
-    // Postfix 3.7 then exits.
-    if probe.send_proxy != Some(ProxyVersion::V2) {
+    // Postfix 3.7 then exits. And databases log a reset in the middle of their protocol.
+    if probe.send_proxy != Some(ProxyVersion::V2) && !probe.has_dialogue() {
         stream.set_zero_linger().map_err(|err| describe_io_error(&err))?;
     }
     if let Some(version) = probe.send_proxy {
@@ -131,6 +157,7 @@ async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckRe
     }
     let result = match kind {
         CheckKind::None | CheckKind::Udp => Ok(()),
+        CheckKind::Auto | CheckKind::Tcp if probe.has_dialogue() => dialogue::run(probe, stream, stage).await,
         // An endpoint whose certificate fails verification accepts connections but cannot serve traffic.
         CheckKind::Auto | CheckKind::Tcp => match tls_params(probe)? {
             None => Ok(()),
@@ -138,7 +165,8 @@ async fn run_without_timeout(probe: &Probe, is_connecting: &mut bool) -> CheckRe
         },
         CheckKind::Http => {
             let host = host.clone().unwrap_or_else(|| authority(probe));
-            let check = HttpCheck { path, host: &host, headers: &probe.headers, statuses: expect, body };
+            let check =
+                HttpCheck { method, path, host: &host, headers: &probe.headers, statuses: expect, body };
             match tls_params(probe)? {
                 None => check.run(stream).await,
                 Some(tls) => check.run(tls_handshake(tls, stream).await?).await,
@@ -174,7 +202,7 @@ fn connect_error(err: &io::Error) -> CheckError {
 /// reset. MySQL blocks a host after 100 connections without a login.
 async fn connect(address: SocketAddr, probe: &Probe) -> io::Result<TcpStream> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    if probe.check.kind == CheckKind::Tcp {
+    if probe.check.kind == CheckKind::Tcp && !probe.has_dialogue() {
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&socket).set_tcp_quickack(false)?;
     }
@@ -232,7 +260,10 @@ fn tls_params(probe: &Probe) -> Result<Option<TlsParams>, String> {
     transport.tls(&authority(probe))
 }
 
-async fn tls_handshake((config, name): TlsParams, stream: TcpStream) -> Result<TlsStream<TcpStream>, String> {
+async fn tls_handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    (config, name): TlsParams,
+    stream: S,
+) -> Result<TlsStream<S>, String> {
     TlsConnector::from(config)
         .connect(name, stream)
         .await

@@ -19,8 +19,18 @@ pub(crate) struct HealthyGuard(Arc<KnownHealthy>, u64);
 /// starts with unchecked endpoints.
 pub(super) fn id(app: &str, pool: &PoolSettings, host: &str, address: &Address) -> u64 {
     let check = (without_timing(&pool.check), &pool.check_headers);
-    let connection = (address, pool.check.port, &pool.tls, pool.upstream.send_proxy);
+    let connection = (
+        address,
+        pool.check.port,
+        pool.check_tls(),
+        pool.check.send_proxy.unwrap_or(pool.upstream.send_proxy),
+    );
     BuildHasherDefault::<DefaultHasher>::new().hash_one((app, host, check, connection))
+}
+
+/// Identifies the choice of a failover pool, which is passed on in the same way.
+pub(super) fn active_id(app: &str, pool: &str, server: &Address) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(("active", app, pool, server.to_string()))
 }
 
 impl KnownHealthy {

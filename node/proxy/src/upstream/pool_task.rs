@@ -47,6 +47,7 @@ use crate::{
 };
 
 mod extra_checks;
+mod failover;
 mod publish;
 mod target;
 #[cfg(test)]
@@ -94,6 +95,8 @@ pub(super) struct PoolTask {
     /// pool must resume.
     suspended: FuturesUnordered<BoxFuture<'static, (Instant, NamedAddress)>>,
     rounds: Rounds,
+    /// The last choice of a failover pool.
+    active: Option<failover::Active>,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
@@ -182,6 +185,7 @@ impl PoolTask {
             checking: HashSet::new(),
             suspended: FuturesUnordered::new(),
             rounds: Rounds::default(),
+            active: None,
             published: None,
             weights: Arc::default(),
             log_messages: Vec::new(),
@@ -286,8 +290,9 @@ impl PoolTask {
                 // An endpoint that has become usable may allow the ejection of another one.
                 self.evaluate_outcomes();
             }
+            let is_published = has_changed && self.publish();
             let log_messages = std::mem::take(&mut self.log_messages);
-            if has_changed && self.publish() || !log_messages.is_empty() {
+            if is_published || !log_messages.is_empty() {
                 changed(&log_messages);
             }
             // Only now, because held clients are released on it.
@@ -514,7 +519,7 @@ impl PoolTask {
             address: address.inet().map_or_else(|| address.address.clone(), |at| with_port(at, *port).into()),
             host: state.host.clone(),
             timeout: *timeout,
-            send_proxy: self.config.send_proxy(),
+            send_proxy: self.config.check_send_proxy(),
             transport: self.upstream.transport.clone(),
         }
     }
@@ -787,10 +792,10 @@ async fn next_name_update(mut name: watch::Receiver<NameState>) -> watch::Receiv
 }
 
 /// Builds the connection settings (HTTP version and TLS) for a pool's health checks. Checks use HTTP/1.1, or HTTP/2 for
-/// gRPC, over TLS if the pool uses it. A check that only connects offers no ALPN protocol, because the server might not
-/// support it. Invalid TLS files are not reported here, because that already happened when the config generation was
-/// loaded.
-pub(super) fn health_check_transport(config: &PoolSettings) -> Option<Arc<UpstreamTransport>> {
+/// gRPC. A TCP check offers no ALPN protocol, because the server might not support it.
+pub(crate) fn health_check_transport(
+    config: &PoolSettings,
+) -> Result<Option<Arc<UpstreamTransport>>, String> {
     let (protocol, is_http) = match config.check.kind {
         CheckKind::Grpc => (UpstreamProtocol::Http2, true),
         CheckKind::Http => (UpstreamProtocol::Http1, true),
@@ -798,7 +803,7 @@ pub(super) fn health_check_transport(config: &PoolSettings) -> Option<Arc<Upstre
             (UpstreamProtocol::Http1, false)
         }
     };
-    let mut config = config.clone();
+    let mut config = PoolSettings { tls: config.check_tls().cloned(), ..config.clone() };
     config.upstream.protocol = protocol;
-    UpstreamTransport::compile(&config, is_http).ok().flatten()
+    UpstreamTransport::compile(&config, is_http)
 }

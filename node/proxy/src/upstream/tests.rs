@@ -27,6 +27,7 @@ impl Fixture {
         let upstream = Upstream::start_with(
             PoolServices::new(resolver.unwrap_or_else(Resolver::system)),
             &pool.clone().into(),
+            super::health_check_transport(&pool.clone().into()).unwrap(),
             crate::config::TransportProtocol::Tcp,
             super::Exclusions::default(),
             &Arc::default(),

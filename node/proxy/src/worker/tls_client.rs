@@ -13,6 +13,7 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_spec::tls_algorithms::Algorithms;
 use rustls::pki_types::CertificateDer;
 
 use crate::{
@@ -26,6 +27,8 @@ use crate::{
 
 pub(crate) struct TlsClient {
     version: TlsVersion,
+    /// The cipher suite and the group; with QUIC, which does not report them, all that the handshake could use.
+    algorithms: Algorithms,
     /// The certificate chain that the client presented, leaf first.
     chain: Box<[CertificateDer<'static>]>,
     /// Whether the server requested a client certificate in the handshake.
@@ -63,12 +66,13 @@ impl TlsClient {
         worker: &Worker,
         binding: &Arc<PortBinding>,
         policy: &Policy,
-        version: TlsVersion,
+        (version, algorithms): (TlsVersion, Algorithms),
         chain: Vec<CertificateDer<'static>>,
     ) -> Rc<TlsClient> {
         let admission = Admission::new(binding, policy);
         let client = Rc::new(TlsClient {
             version,
+            algorithms,
             chain: chain.into(),
             certificate_requested: policy.requests_certificate(),
             last: Cell::new(admission),
@@ -111,8 +115,9 @@ impl TlsClient {
         let policy = &tls.current().policy;
         let mut apps = self.apps.borrow_mut();
         let known = apps.iter().position(|(app, _)| Arc::ptr_eq(app, binding));
-        // A separate handshake with this app would enforce its minimum TLS version and request a certificate.
+        // A separate handshake with this app would enforce its TLS version and algorithms, and request a certificate.
         let needs_own_handshake = self.version < tls.config.spec.min_version
+            || !Algorithms::allowed_by(&tls.config.spec).includes(self.algorithms)
             || policy.requests_certificate() && !self.certificate_requested;
         match known {
             Some(index) if apps[index].1.policy == policy.id || policy.admits(&self.chain) => {

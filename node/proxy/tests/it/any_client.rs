@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::{Buf as _, Bytes};
-use flotilla_proxy::{AppConfig, Proxy, config::Protocol};
+use flotilla_proxy::{AppConfig, NodeSettings, Proxy, config::Protocol};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -35,8 +35,8 @@ pub(crate) const VERSIONS: [Version; 3] = [Version::Http1, Version::Http2, Versi
 pub(crate) struct Site {
     pub(crate) proxy: Proxy,
     pub(crate) app: AppConfig,
-    listen: SocketAddr,
-    ca: TestCa,
+    pub(crate) listen: SocketAddr,
+    pub(crate) ca: TestCa,
 }
 
 impl Site {
@@ -50,6 +50,26 @@ impl Site {
         change(&mut app);
         let (proxy, app) = (proxy_with(|config| config.workers = 1), h3::with_http3(app, ca.tls(&["web"])));
         serve(&proxy, &app).await;
+        Site { proxy, app, listen, ca }
+    }
+
+    /// Serves a spec with the lines `settings`, whose listener has the lines `listener`. Logs are in the CA's directory.
+    pub(crate) async fn with_spec(target: &Origin, listener: &str, settings: &str) -> Site {
+        let ca = TestCa::new();
+        ca.issue("web", &["web.test"]);
+        let ((app, listen), directory) = (app(Protocol::Http, &[]), ca.directory.path());
+        let spec = format!(
+            "[[app]]\nname = 'web'\ntargets = ['{}']\ncheck = 'none'\n{settings}
+            [[app.listen]]\naddress = '{}'\nport = {}\nprotocol = 'http'
+            tls.certificate = 'web'\ntls.http3 = true\n{listener}",
+            target.address,
+            listen.ip(),
+            listen.port()
+        );
+        let mut node = NodeSettings::default();
+        (node.certificates, node.logs) = (directory.into(), directory.into());
+        let proxy = proxy_with(|config| config.workers = 1);
+        serve_resolved(&proxy, &spec, 1, &node).await;
         Site { proxy, app, listen, ca }
     }
 
@@ -123,6 +143,17 @@ pub(crate) struct Response {
     pub(crate) status: u16,
     pub(crate) headers: HeaderMap,
     pub(crate) body: String,
+}
+
+impl Response {
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.headers.get(name).map(|value| value.to_str().unwrap())
+    }
+
+    /// The request target that [`Origin::mirror`] has received.
+    pub(crate) fn target(&self) -> &str {
+        self.body.split(' ').nth(1).unwrap_or_else(|| panic!("{self:?}"))
+    }
 }
 
 impl Drop for Client {

@@ -32,6 +32,7 @@ use crate::{
     support::*,
 };
 
+mod key;
 mod refresh;
 mod sharing;
 mod transparency;

@@ -15,7 +15,7 @@ use std::{
 
 pub(crate) use flotilla_panics::{free_addr, free_addr_at};
 use flotilla_proxy::{
-    AppConfig, Proxy, ProxyConfig,
+    AppConfig, NodeSettings, Proxy, ProxyConfig,
     config::{CheckConfig, CheckKind, PoolConfig, Protocol},
 };
 use socket2::SockRef;
@@ -81,10 +81,21 @@ pub(crate) async fn serve_with_spec(proxy: &Proxy, app: &AppConfig, settings: &s
         "[[app]]\nname = 'web'\nlisten = [{}]\ntargets = {targets:?}\ncheck = 'none'\n{settings}",
         listen.join(", ")
     );
-    let spec = flotilla_spec::parse(&text, flotilla_spec::Format::Toml).unwrap().remove(0);
-    let resolved = flotilla_proxy::App::from_spec(&spec, app.generation, &Default::default());
+    serve_resolved(proxy, &text, app.generation, &NodeSettings::default()).await;
+}
+
+/// Serves a spec whose app is named `web`.
+pub(crate) async fn serve_resolved(proxy: &Proxy, text: &str, generation: u64, node: &NodeSettings) {
+    let spec = flotilla_spec::parse(text, flotilla_spec::Format::Toml).unwrap().remove(0);
+    let resolved = flotilla_proxy::App::from_spec(&spec, generation, node);
     proxy.prepare_compiled(proxy.compile_app(resolved).unwrap()).await.unwrap();
-    proxy.serve(&app.app, app.generation).unwrap();
+    proxy.serve("web", generation).unwrap();
+}
+
+/// Returns the spec of a TCP app.
+pub(crate) fn tcp_spec(listen: SocketAddr, targets: &[SocketAddr], settings: &str) -> String {
+    let targets = Vec::from_iter(targets.iter().map(ToString::to_string));
+    format!("[[app]]\nname = 'web'\nlisten = ['tcp:{listen}']\ntargets = {targets:?}\n{settings}")
 }
 
 /// Starts a proxy in front of `targets`, and returns it with its listen address.
@@ -211,6 +222,21 @@ impl Origin {
                     stream.read_exact(&mut sent).await.unwrap();
                     let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
                     stream.write_all(response.as_bytes()).await.unwrap();
+                }
+            })
+        })
+        .await
+    }
+
+    /// Responds with the head of the request, and with the status and type in its `x-status` and `x-type`.
+    pub(crate) async fn mirror() -> Origin {
+        Origin::new(|mut stream| {
+            Box::pin(async move {
+                while let Ok(head) = read_head(&mut stream).await {
+                    let status = header_value(&head, "x-status").unwrap_or("200");
+                    let kind = header_value(&head, "x-type").unwrap_or("text/plain");
+                    let fields = format!("content-type: {kind}\r\ncontent-length: {}", head.len());
+                    send(&mut stream, format!("HTTP/1.1 {status} S\r\n{fields}\r\n\r\n{head}")).await;
                 }
             })
         })

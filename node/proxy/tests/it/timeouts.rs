@@ -130,7 +130,7 @@ const TESTS: &[(&str, &str, &str)] = &[
         "a_session_never_ends_early_and_at_most_two_seconds_late",
     ),
     (
-        "cache.default_ttl cache.heuristic_max cache.stale_if_unreachable",
+        "cache.default_ttl cache.heuristic_max cache.stale_if_unreachable lifetime.ttl",
         "proxy/src/cache/freshness.rs",
         "configured_lifetimes_keep_their_milliseconds",
     ),

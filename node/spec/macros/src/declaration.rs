@@ -95,6 +95,7 @@ impl Setting {
                 ("write", Some(write)) => setting.write = write,
                 ("range", range) => setting.range = range,
                 ("table", None) => setting.table = innermost_type(&setting.ty),
+                ("table", Some(name)) => setting.table = syn::parse2(name).ok(),
                 ("route" | "pool", None) => setting.levels.push(option),
                 (_, value) => setting.options.push((option, value)),
             }

@@ -61,7 +61,7 @@ pub(super) fn warnings(spec: &AppSpec, app: &Node) -> Vec<String> {
     let hash_on = unused.map(|balance| {
         format!(
             "`{}` does not hash, so `hash_on` has no effect: add `policy = \"maglev\"`",
-            balance.policy.name()
+            balance.policy_name()
         )
     });
     replaced_tls(spec, app).into_iter().chain(hash_on).collect()

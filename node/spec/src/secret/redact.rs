@@ -10,10 +10,11 @@ const REDACTED: &str = "***";
 /// Names of the spec fields to redact because their values may be credentials. These values are sent to other programs
 /// or are compared with what other programs send, as header values are. Everything nested in such a field is redacted,
 /// except lists of header names.
-const OPAQUE: [&str; 12] = [
+const OPAQUE: [&str; 15] = [
     "headers",
     "request_headers",
     "response_headers",
+    "response_rule",
     "query",
     "params",
     "expr",
@@ -23,6 +24,8 @@ const OPAQUE: [&str; 12] = [
     "body",
     "command",
     "users",
+    "password",
+    "steps",
 ];
 
 /// Redacts possible credentials from an app spec in its canonical JSON form. The removed values are added to the set
@@ -113,6 +116,7 @@ mod tests {
         let mut spec: Value = serde_json::from_slice(&spec.to_json()).unwrap();
         spec["filter"] = json!([{ "name": "f", "config": "MARK", "vm_config": "MARK" }]);
         spec["probe"] = json!([{ "send": "AUTH MARK", "command": ["check", "--password=MARK"] }]);
+        spec["pool"]["body"]["check"] = json!({ "password": "MARK", "steps": [{ "send_hex": "MARK" }] });
         let mut removed = BTreeSet::new();
         redact(&mut spec, &mut removed);
         let redacted = spec.to_string();

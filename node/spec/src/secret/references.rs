@@ -22,7 +22,7 @@ fn with_usage(spec: &AppSpec) -> impl Iterator<Item = (&str, Usage)> {
 }
 
 /// Whether a value in an app spec consists only of a reference to a secret, `secret:NAME`.
-pub(super) fn is_reference(value: &str) -> bool {
+pub(crate) fn is_reference(value: &str) -> bool {
     let is_name =
         |name: &str| name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     value.strip_prefix(SECRET_PREFIX).is_some_and(is_name)

@@ -2,23 +2,158 @@
 
 use std::time::Duration;
 
-use crate::table::{Table, secs};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The cache settings of an app or a route. A response's own cache headers take precedence over the durations.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
-pub struct Cache {
+use crate::{
+    Override,
+    table::{OFF, Table, days, secs},
+};
+
+/// The `cache` table as it is written. [`Cache`] is released and cannot grow, so [`CacheRules`] holds the newer keys.
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+pub(crate) struct CacheTable {
     /// Larger responses are forwarded without being stored.
     #[setting(default = 8 << 20)]
-    pub max_object_size: u64,
+    max_object_size: u64,
     /// Lifetime of a response that states none; 0s = a tenth of the time since its Last-Modified.
-    pub default_ttl: Duration,
+    default_ttl: Duration,
     /// Longest lifetime that is derived from Last-Modified; 0s = such responses are not stored.
     #[setting(default = secs(600))]
-    pub heuristic_max: Duration,
+    heuristic_max: Duration,
     /// How long a stale response is served while no target responds, unless it forbids that.
     #[setting(default = secs(60))]
-    pub stale_if_unreachable: Duration,
+    stale_if_unreachable: Duration,
     /// How long a request waits for a concurrent one with the same URL, before it goes to a target itself.
     #[setting(default = secs(5))]
+    lock_timeout: Duration,
+    /// What tells stored responses apart, besides the URL and Vary.
+    #[setting(table, since = 4)]
+    key: CacheKey,
+    /// Lifetimes by status, for responses that state none; the first match applies before default_ttl.
+    #[setting(table, since = 4)]
+    lifetime: Vec<StatusLifetime>,
+}
+
+/// The cache settings of an app or a route. A response's own cache headers take precedence over the durations.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Cache {
+    pub max_object_size: u64,
+    pub default_ttl: Duration,
+    pub heuristic_max: Duration,
+    pub stale_if_unreachable: Duration,
     pub lock_timeout: Duration,
+}
+
+/// The rest of a `cache` table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct CacheRules {
+    pub key: CacheKey,
+    pub lifetime: Vec<StatusLifetime>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[non_exhaustive]
+pub struct CacheKey {
+    /// The only query parameters that count; one `*` stands for any text; default: all.
+    #[setting(example = r#"["page", "sort"]"#)]
+    pub keep_query: Option<Vec<String>>,
+    /// Query parameters that do not count.
+    #[setting(example = r#"["utm_*", "gclid"]"#)]
+    pub drop_query: Vec<String>,
+    /// Request headers that count.
+    #[setting(example = r#"["accept-language"]"#)]
+    pub headers: Vec<String>,
+    /// Cookies that count.
+    #[setting(example = r#"["currency"]"#)]
+    pub cookies: Vec<String>,
+    /// Any other placeholders that count.
+    #[setting(example = r#""{protocol} {port}""#)]
+    pub template: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[non_exhaustive]
+pub struct StatusLifetime {
+    /// Status codes.
+    #[setting(no_default, example = "[404]")]
+    pub status: Vec<(u16, u16)>,
+    /// How long such a response is fresh; 0s = it is not stored.
+    #[setting(no_default, range = OFF..=days(3650), example = r#""1m""#)]
+    pub ttl: Duration,
+}
+
+impl CacheTable {
+    fn new(cache: &Cache, rules: &CacheRules) -> Self {
+        let Cache { max_object_size, default_ttl, heuristic_max, stale_if_unreachable, lock_timeout } =
+            *cache;
+        let CacheRules { key, lifetime } = rules.clone();
+        Self {
+            max_object_size,
+            default_ttl,
+            heuristic_max,
+            stale_if_unreachable,
+            lock_timeout,
+            key,
+            lifetime,
+        }
+    }
+
+    fn split(self) -> (Cache, CacheRules) {
+        let Self {
+            max_object_size,
+            default_ttl,
+            heuristic_max,
+            stale_if_unreachable,
+            lock_timeout,
+            key,
+            lifetime,
+        } = self;
+        let cache = Cache { max_object_size, default_ttl, heuristic_max, stale_if_unreachable, lock_timeout };
+        (cache, CacheRules { key, lifetime })
+    }
+
+    pub(crate) fn read_option<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<(Option<Cache>, CacheRules), D::Error> {
+        let (cache, rules) = Option::deserialize(deserializer)?.map(Self::split).unzip();
+        Ok((cache, rules.unwrap_or_default()))
+    }
+
+    pub(crate) fn read_override<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<(Override<Cache>, CacheRules), D::Error> {
+        let table = Override::<Self>::deserialize(deserializer)?;
+        let rules = table.resolve(None).map(|table| table.clone().split().1);
+        Ok((table.map(|table| table.clone().split().0), rules.unwrap_or_default()))
+    }
+
+    pub(crate) fn write_option(cache: &Option<Cache>, rules: &CacheRules) -> Option<Self> {
+        cache.as_ref().map(|cache| Self::new(cache, rules))
+    }
+
+    pub(crate) fn write_override(cache: &Override<Cache>, rules: &CacheRules) -> Override<Self> {
+        cache.map(|cache| Self::new(cache, rules))
+    }
+}
+
+impl Default for Cache {
+    fn default() -> Self {
+        CacheTable::default().split().0
+    }
+}
+
+impl Serialize for Cache {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        CacheTable::new(self, &CacheRules::default()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Cache {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match CacheTable::deserialize(deserializer)?.split() {
+            (cache, rules) if rules == CacheRules::default() => Ok(cache),
+            _ => Err(serde::de::Error::custom("a `Cache` cannot hold `key` or `lifetime`")),
+        }
+    }
 }

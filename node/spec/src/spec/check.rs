@@ -5,15 +5,23 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::table::{Table, millis, secs};
+use crate::{
+    Override, SendProxy, UpstreamTls,
+    serde_impls::check::{read_type, write_type},
+    table::{Table, millis, secs},
+};
 
-/// Health check of a target, written as `"/path"`, `"tcp"`, `"udp"`, `"grpc"`, `"none"` or a table.
+/// Health check of a target, written as `"/path"`, its type or a table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[table(short_form)]
 pub struct Check {
     /// Kind of check; auto is http if a path is set, udp if every port is UDP, else tcp.
-    #[setting(key = "type", or = r#""tcp", "udp", "http", "grpc", "none""#)]
+    #[setting(key = "type", read = read_type, write = write_type)]
+    #[setting(or = r#""tcp", "udp", "http", "grpc", "postgres", "mysql", "redis", "smtp", "none""#)]
     pub kind: CheckKind,
+    /// What a TCP check speaks, if its `type` names that.
+    #[setting(rest)]
+    pub protocol: Option<CheckProtocol>,
     /// Path to request, for http.
     #[setting(default = "/".into())]
     pub path: String,
@@ -51,6 +59,70 @@ pub struct Check {
     /// Additional request headers, for http; a value may be "secret:NAME".
     #[setting(example = r#"{ x-probe = "1" }"#)]
     pub headers: BTreeMap<String, String>,
+    /// Request method, for http.
+    #[setting(default = "GET".into(), since = 4)]
+    pub method: String,
+    /// User name, for mysql (required), postgres (default: postgres) and redis.
+    #[setting(since = 4, example = r#""flotilla""#)]
+    pub user: Option<String>,
+    /// Password, for redis; may be "secret:NAME".
+    #[setting(since = 4, example = r#""secret:redis""#)]
+    pub password: Option<String>,
+    /// Database name, for postgres; default: postgres.
+    #[setting(since = 4, example = r#""shop""#)]
+    pub database: Option<String>,
+    /// The replication role that passes, for redis; default: any.
+    #[setting(since = 4, example = r#""primary""#, or = r#""replica""#)]
+    pub role: Option<ReplicationRole>,
+    /// PROXY protocol header of the check; default: upstream.send_proxy.
+    #[setting(since = 4, example = r#""off""#, or = r#""v1", "v2""#)]
+    pub send_proxy: Option<SendProxy>,
+    /// TLS of the check; false = off; default: the traffic's.
+    #[setting(table, since = 4, same_as = "upstream.tls")]
+    pub tls: Override<UpstreamTls>,
+    /// What a tcp check sends and expects, in order.
+    #[setting(table, since = 4)]
+    pub steps: Vec<CheckStep>,
+}
+
+/// A protocol for which there is a ready-made health check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum CheckProtocol {
+    Postgres,
+    Mysql,
+    Redis,
+    Smtp,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum ReplicationRole {
+    #[serde(alias = "master")]
+    Primary,
+    Replica,
+}
+
+/// One step of a TCP health check. It sends, and then waits for what it expects; either part may be missing.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[non_exhaustive]
+pub struct CheckStep {
+    /// Text to send, or "secret:NAME".
+    #[setting(example = r#""PING\r\n""#)]
+    pub send: Option<String>,
+    /// Bytes to send, in hexadecimal.
+    #[setting(example = r#""00 00 00 08""#)]
+    pub send_hex: Option<String>,
+    /// Text to wait for, after what the previous step has matched.
+    #[setting(example = r#""+PONG""#)]
+    pub expect: Option<String>,
+    /// A regular expression to wait for.
+    #[setting(example = r#""role:(master|primary)""#)]
+    pub expect_regex: Option<String>,
+    /// Bytes to wait for, in hexadecimal.
+    #[setting(example = r#""52""#)]
+    pub expect_hex: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -141,7 +213,24 @@ pub enum ProbeType {
     Command,
 }
 
+impl CheckProtocol {
+    /// Returns the `type` of its check.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Postgres => "postgres",
+            Self::Mysql => "mysql",
+            Self::Redis => "redis",
+            Self::Smtp => "smtp",
+        }
+    }
+}
+
 impl Check {
+    /// Returns the values of `password` and `steps` that may name a secret.
+    pub fn secret_values(&self) -> impl Iterator<Item = &String> {
+        self.password.iter().chain(self.steps.iter().flat_map(|step| &step.send))
+    }
+
     /// Returns the names of the health check's fields that are set and apply only to HTTP health checks.
     pub(crate) fn http_fields(&self) -> impl Iterator<Item = &'static str> {
         let default = Check::default();
@@ -150,6 +239,7 @@ impl Check {
             ("host", self.host.is_some()),
             ("expect", self.expect != default.expect),
             ("headers", !self.headers.is_empty()),
+            ("method", self.method != default.method),
         ]
         .into_iter()
         .filter_map(|(name, is_set)| is_set.then_some(name))

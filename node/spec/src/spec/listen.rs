@@ -57,6 +57,9 @@ pub struct Listen {
     /// Pool for the sessions of a tcp or udp port; default: the app's targets.
     #[setting(example = r#""canary""#)]
     pub pool: Option<String>,
+    /// The header in which trusted_proxies report the client's address, instead of X-Forwarded-For.
+    #[setting(since = 4, example = r#""cf-connecting-ip""#)]
+    pub client_ip_header: Option<String>,
 }
 
 /// Options of a port's listening sockets, which accepted connections inherit. Changes are applied without reopening the
@@ -112,6 +115,12 @@ pub struct Tls {
     pub acme: bool,
     /// `true`: issue certificates from the fleet's internal CA, which `flotilla cert ca` prints.
     pub internal: bool,
+    /// Cipher suites, by IANA or OpenSSL names; a TLS version of which none is listed keeps all of its own.
+    #[setting(since = 4, example = r#"["ECDHE-ECDSA-AES256-GCM-SHA384"]"#)]
+    pub ciphers: Vec<String>,
+    /// Key exchange groups; default: X25519MLKEM768, x25519, secp256r1 and secp384r1.
+    #[setting(since = 4, example = r#"["secp384r1"]"#)]
+    pub groups: Vec<String>,
 }
 
 /// A TLS certificate with its private key, given as a name in the node's certificate directory, or as the paths of a

@@ -28,6 +28,9 @@ pub struct Log {
     /// `false`: strip the query string from logged paths.
     #[setting(default = true, on = Http)]
     pub query: bool,
+    /// The line, with placeholders; instead of format, fields and headers.
+    #[setting(on = All, since = 4, example = r#""{client_ip} {user} {method} {uri} {status} {duration_s}""#)]
+    pub template: Option<String>,
 }
 
 /// Line format of an access log.
@@ -65,8 +68,8 @@ pub enum LogOutput {
 
 impl std::hash::Hash for Log {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        let Self { format, output, fields, headers, sample, query } = self;
-        (format, output, fields, headers, sample.to_bits(), query).hash(state);
+        let Self { format, output, fields, headers, sample, query, template } = self;
+        (format, output, fields, headers, sample.to_bits(), query, template).hash(state);
     }
 }
 

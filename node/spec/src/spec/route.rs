@@ -5,8 +5,10 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Access, Cache, Compression, Cors, HashOn, Override, Retry, RouteLimits, RouteTimeouts, TextPart,
+    Access, Cache, CacheRules, Compression, Cors, ErrorPage, HashOn, Override, Retry, RouteLimits,
+    RouteTimeouts, TextPart,
     serde_impls::{as_one_list, first_and_rest},
+    spec::cache::CacheTable,
     split_at_groups,
     table::Table,
 };
@@ -44,8 +46,7 @@ pub struct Route {
     /// Changes the path before the request goes to a target.
     #[setting(table, inherit = Replaces)]
     pub rewrite: Rewrite,
-    /// Headers of requests to targets; values may have {client_ip}, {host}, {method}, {path}, {scheme}, {request_id},
-    /// {tls_version}, {client_cert_subject}, {claim.NAME}, $1.
+    /// Headers of requests to targets; values may have placeholders such as {client_ip}, {uri}, {header.NAME} and $1.
     #[setting(table, inherit = Adds)]
     pub request_headers: HeaderEdits,
     /// Headers of responses from targets.
@@ -72,8 +73,11 @@ pub struct Route {
     #[setting(table, inherit = Replaces, same_as = "cors")]
     pub cors: Override<Cors>,
     /// Replaces the app's table; false = off.
-    #[setting(table, inherit = Replaces, same_as = "cache")]
+    #[setting(table = CacheTable, inherit = Replaces, same_as = "cache")]
+    #[setting(read = CacheTable::read_override, write = CacheTable::write_override)]
     pub cache: Override<Cache>,
+    #[setting(rest)]
+    pub cache_rules: CacheRules,
     /// `true`: responses are the same for every user, so the cache may share them.
     #[setting(inherit = Replaces, since = 4)]
     pub share_cache: bool,
@@ -86,6 +90,15 @@ pub struct Route {
     /// The filters of the app that apply; default: all that are enabled.
     #[setting(inherit = Replaces, example = r#"["guard"]"#)]
     pub filter: Option<Vec<String>>,
+    /// `false`: the request body is discarded, and targets get an empty one.
+    #[setting(default = true, inherit = Replaces, since = 4)]
+    pub forward_body: bool,
+    /// Applied after the app's.
+    #[setting(table, inherit = Adds, since = 4, same_as = "response_rule")]
+    pub response_rule: Vec<ResponseRule>,
+    /// Replaces the app's pages; an empty list = none.
+    #[setting(table, inherit = Replaces, since = 4, same_as = "error_page")]
+    pub error_page: Option<Vec<ErrorPage>>,
 }
 
 impl Route {
@@ -202,6 +215,9 @@ pub struct Respond {
     pub headers: BTreeMap<String, String>,
     /// Response body; text/plain unless headers has a content-type.
     pub body: String,
+    /// `true`: close the connection without a response; the status is only logged.
+    #[setting(since = 4)]
+    pub close: bool,
 }
 
 /// An HTTP redirect that a route responds with. URL components that are not set here are taken from the request,
@@ -220,7 +236,7 @@ pub struct Redirect {
     /// Port to redirect to.
     #[setting(example = "443")]
     pub port: Option<u16>,
-    /// Replaces the whole path, and the query if it has one; $1 is the first group of match.path_regex.
+    /// Replaces the whole path, and the query if it has one; may have placeholders, $1 and a #fragment.
     #[setting(example = r#""/new""#)]
     pub path: Option<String>,
 }
@@ -252,10 +268,55 @@ pub struct Rewrite {
     pub replace: String,
     /// `true`: map the prefixes and upstream.host back in Location and Set-Cookie.
     pub reverse: bool,
+    /// Changes to the query parameters.
+    #[setting(table, since = 4)]
+    pub query: QueryEdits,
 }
 
-/// Header changes: `set` replaces headers of the same name, `add` keeps them. In request header values, `{client_ip}`,
-/// `{host}`, `{method}`, `{path}` and `{scheme}` expand to the values of the client's request. A value `secret:NAME`
+/// Names and values are plain text, which the proxy encodes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[non_exhaustive]
+pub struct QueryEdits {
+    /// Replaces parameters of the same name; values may have placeholders.
+    #[setting(example = r#"{ lang = "{cookie.lang}" }"#)]
+    pub set: BTreeMap<String, String>,
+    /// Keeps parameters of the same name.
+    #[setting(example = r#"{ via = "edge" }"#)]
+    pub add: BTreeMap<String, String>,
+    /// Names of parameters to remove; one `*` stands for any text.
+    #[setting(example = r#"["utm_*"]"#)]
+    pub remove: Vec<String>,
+}
+
+/// Header changes for the responses that meet all conditions that are set.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[non_exhaustive]
+pub struct ResponseRule {
+    /// Status codes; default: any.
+    #[setting(example = r#"["200-399"]"#)]
+    pub status: Vec<(u16, u16)>,
+    /// Media types; default: any, or none.
+    #[setting(key = "type", example = r#"["text/html", "image/*"]"#)]
+    pub types: Vec<String>,
+    /// Replaces headers of the same name.
+    #[setting(example = r#"{ cache-control = "max-age=3600" }"#)]
+    pub set: BTreeMap<String, String>,
+    /// Keeps headers of the same name.
+    #[setting(example = r#"{ vary = "origin" }"#)]
+    pub add: BTreeMap<String, String>,
+    /// Names of headers to remove; one `*` stands for any text.
+    #[setting(example = r#"["expires"]"#)]
+    pub remove: Vec<String>,
+}
+
+impl ResponseRule {
+    pub fn edits(&self) -> HeaderEdits {
+        HeaderEdits { set: self.set.clone(), add: self.add.clone(), remove: self.remove.clone() }
+    }
+}
+
+/// Header changes: `set` replaces headers of the same name, `add` keeps them. Placeholders such as `{client_ip}`
+/// expand to the values of the client's request. A value `secret:NAME`
 /// expands to that secret of the fleet.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct HeaderEdits {

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Breaker, Check, Outlier, Override, PoolLimits, PoolUpstream,
     discovery::split_registry_target,
+    serde_impls::balance::{read_policy, write_policy},
     table::{OFF, Table, days, millis, secs},
 };
 
@@ -134,11 +135,14 @@ pub enum Family {
 #[table(short_form)]
 pub struct Balance {
     /// Load balancing algorithm.
-    #[setting(on = All)]
+    #[setting(on = All, read = read_policy, write = write_policy)]
     #[setting(
-        or = r#""peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous", "custom:NAME""#
+        or = r#""peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous", "failover", "custom:NAME""#
     )]
     pub policy: Policy,
+    /// Whether `policy` is written as `"failover"`, which leaves it only one target to choose from.
+    #[setting(rest)]
+    pub is_failover: bool,
     /// Hash key for maglev, ring_hash, rendezvous.
     #[setting(on = Http, or = r#""path", "header:NAME", "cookie:NAME""#)]
     pub hash_on: HashOn,
@@ -161,6 +165,9 @@ pub struct Balance {
     /// `true`: each UDP datagram is balanced separately, for one-way traffic.
     #[setting(on = Udp, since = 4)]
     pub per_datagram: bool,
+    /// `false`: with failover, traffic stays on its target when an earlier one recovers.
+    #[setting(default = true, on = All, since = 4)]
+    pub failback: bool,
 }
 
 /// The sticky session cookie that keeps a client on one target, written as the cookie's name or as a table.
@@ -244,6 +251,13 @@ impl Balance {
     /// contain an explicit 0.
     pub const PANIC_THRESHOLD_UNSET: u32 = u32::MAX;
 
+    pub(crate) const FAILOVER: &str = "failover";
+
+    /// Like [`Policy::name`], but also for `failover`.
+    pub fn policy_name(&self) -> &str {
+        if self.is_failover { Self::FAILOVER } else { self.policy.name() }
+    }
+
     /// Returns the load balancer's panic threshold in percent: 0 (off) unless the app spec sets it.
     pub fn effective_panic_threshold(&self) -> u32 {
         if self.panic_threshold == Self::PANIC_THRESHOLD_UNSET { 0 } else { self.panic_threshold }
@@ -260,8 +274,17 @@ fn panic_threshold<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<
 }
 
 impl Policy {
-    pub(crate) const WORDS: [&str; 8] =
-        ["p2c", "peak_ewma", "least_conn", "random", "round_robin", "maglev", "ring_hash", "rendezvous"];
+    pub(crate) const WORDS: [&str; 9] = [
+        "p2c",
+        "peak_ewma",
+        "least_conn",
+        "random",
+        "round_robin",
+        "maglev",
+        "ring_hash",
+        "rendezvous",
+        Balance::FAILOVER,
+    ];
 
     /// Returns the name of the load balancing strategy. For a custom strategy, written as `custom:NAME`, returns only
     /// `NAME`.

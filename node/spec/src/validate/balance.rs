@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Findings;
 use crate::{
-    Balance, HashOn, Policy, StickyCookie,
+    Balance, CheckKind, HashOn, Outlier, Policy, PoolSettings, StickyCookie, Target,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, WRONG_VALUE},
     table::Table as _,
 };
@@ -25,19 +25,57 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
     }
     self::hash_on("balance.hash_on", hash_on, findings);
     if *hash_on != HashOn::default() && !policy.is_hashing() {
-        let message = format!("`{}` does not hash, so `hash_on` would do nothing", policy.name());
+        let message = format!("`{}` does not hash, so `hash_on` would do nothing", balance.policy_name());
         findings
             .add("balance.hash_on", CONTRADICTION, message)
             .help("write `policy = \"maglev\"`, `\"ring_hash\"` or `\"rendezvous\"`");
     }
     if *per_datagram && !matches!(policy, Policy::RoundRobin | Policy::Random | Policy::Custom(_)) {
-        let message = format!("`{}` can send all datagrams of a client to one target", policy.name());
+        let message = format!("`{}` can send all datagrams of a client to one target", balance.policy_name());
         findings
             .add("balance.per_datagram", CONTRADICTION, message)
             .help("write `policy = \"round_robin\"` or `\"random\"`");
     }
     balance.check_ranges("balance", findings);
     findings.check_range("balance.panic_threshold", balance.effective_panic_threshold(), 0..=100);
+}
+
+/// Rejects whatever would move the traffic of a failover pool without a failed check, or could not take effect there.
+pub(super) fn validate_failover(pool: &PoolSettings<'_>, findings: &mut Findings) {
+    let PoolSettings { balance, outlier, .. } = pool;
+    if !balance.is_failover {
+        if !balance.failback {
+            findings
+                .add("balance.failback", CONTRADICTION, "`failback` applies only to failover")
+                .help("write `policy = \"failover\"`");
+        }
+        return;
+    }
+    if pool.check.kind == CheckKind::None {
+        findings
+            .add(
+                "check",
+                CONTRADICTION,
+                "without health checks, `failover` would never leave the first target",
+            )
+            .help("write `check = \"tcp\"`, or use `backup` targets with another policy");
+    }
+    let has_weight = |target: &Target| ![0, Target::default_weight()].contains(&target.weight);
+    for (path, name, is_set) in [
+        ("balance.slow_start", "slow_start", !balance.slow_start.is_zero()),
+        ("balance.zone_aware", "zone_aware", balance.zone_aware),
+        ("balance.panic_threshold", "panic_threshold", balance.effective_panic_threshold() > 0),
+        ("balance.sticky_cookie", "sticky_cookie", balance.sticky_cookie.is_some()),
+        ("outlier", "outlier", **outlier != Outlier::default() && outlier.consecutive_failures > 0),
+        ("breaker", "breaker", pool.breaker.is_some()),
+        ("balance", "weight", pool.targets.iter().any(has_weight)),
+    ] {
+        if is_set {
+            findings
+                .add(path, CONTRADICTION, format!("`{name}` does not apply to `failover`"))
+                .help("remove it: only health checks and the order of the targets decide which one is used");
+        }
+    }
 }
 
 pub(super) fn validate_sticky_cookie(cookie: Option<&StickyCookie>, findings: &mut Findings) {
@@ -71,7 +109,7 @@ pub(super) fn is_identifier(text: &str) -> bool {
 }
 
 /// A `*` is legal in a header name, but whoever writes one expects a wildcard.
-pub(super) fn is_header_name(text: &str) -> bool {
+pub(crate) fn is_header_name(text: &str) -> bool {
     is_token(text) && !text.contains('*')
 }
 

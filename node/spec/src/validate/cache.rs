@@ -1,18 +1,22 @@
 //! Validates the HTTP cache settings of an app and its routes.
 
 use crate::{
-    AppSpec, Cache, Override,
-    diagnostic::{MISSING, OUT_OF_RANGE},
-    validate::Findings,
+    AppSpec, Cache, CacheKey, CacheRules, Override,
+    diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, WRONG_VALUE},
+    table::Table as _,
+    validate::{
+        Findings, balance::is_header_name, check::validate_statuses, route::validate_parameter_patterns,
+    },
 };
 
 /// Upper bound for the cache setting `max_object_size`, in bytes. Caching a body copies it once, which delays the other
 /// requests on that worker thread.
 const OBJECT_BYTES_MAX: u64 = 256 << 20;
+const MAX_ITEMS: usize = 20;
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     if let Some(cache) = &spec.cache {
-        validate_table(cache, findings);
+        validate_table(cache, &spec.cache_rules, findings);
     }
     let has_cache =
         spec.cache.is_some() || spec.route.iter().any(|route| matches!(route.cache, Override::Set(_)));
@@ -23,7 +27,48 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
-pub(super) fn validate_table(cache: &Cache, findings: &mut Findings) {
+fn validate_key(key: &CacheKey, findings: &mut Findings) {
+    let CacheKey { keep_query, drop_query, headers, cookies, template } = key;
+    if keep_query.is_some() && !drop_query.is_empty() {
+        findings.add(
+            "cache.key.drop_query",
+            CONTRADICTION,
+            "`keep_query` and `drop_query` are mutually exclusive",
+        );
+    }
+    validate_parameter_patterns("cache.key.keep_query", keep_query.as_deref().unwrap_or_default(), findings);
+    validate_parameter_patterns("cache.key.drop_query", drop_query, findings);
+    for (field, names) in [("headers", headers), ("cookies", cookies)] {
+        findings.check_range(&format!("cache.key.{field}"), names.len(), 0..=MAX_ITEMS);
+        for (index, name) in names.iter().enumerate().filter(|(_, name)| !is_header_name(name)) {
+            findings.add(
+                &format!("cache.key.{field}[{index}]"),
+                WRONG_VALUE,
+                format!("`{name}` is not a valid name"),
+            );
+        }
+    }
+    findings.check_range("cache.key.template", template.len(), 0..=1024);
+    if template.contains("{request_id}") {
+        findings.add(
+            "cache.key.template",
+            CONTRADICTION,
+            "with `{request_id}`, no two requests would share a response",
+        );
+    }
+}
+
+pub(super) fn validate_table(cache: &Cache, rules: &CacheRules, findings: &mut Findings) {
+    validate_key(&rules.key, findings);
+    findings.check_range("cache.lifetime", rules.lifetime.len(), 0..=MAX_ITEMS);
+    for (index, lifetime) in rules.lifetime.iter().enumerate() {
+        let path = format!("cache.lifetime[{index}]");
+        lifetime.check_ranges(&path, findings);
+        if lifetime.status.is_empty() {
+            findings.add(&format!("{path}.status"), MISSING, "the lifetime has no status codes");
+        }
+        validate_statuses(&format!("{path}.status"), &lifetime.status, findings);
+    }
     let Cache { max_object_size, lock_timeout, .. } = cache;
     if lock_timeout.is_zero() {
         findings.add("cache.lock_timeout", OUT_OF_RANGE, "must be greater than 0s");

@@ -2,7 +2,7 @@
 
 use super::Findings;
 use crate::{
-    AppSpec, ErrorPage,
+    ErrorPage,
     diagnostic::{CONTRADICTION, MISSING, NOT_SUPPORTED, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
     units::format_size,
 };
@@ -12,8 +12,7 @@ const MAX_PAGES: usize = 20;
 /// Largest error page, in bytes. The Raft log and every node store it, and it is sent with every matching error.
 pub(crate) const MAX_PAGE_BYTES: usize = 64 << 10;
 
-pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
-    let pages = &spec.error_page;
+pub(super) fn validate(pages: &[ErrorPage], findings: &mut Findings) {
     if pages.len() > MAX_PAGES {
         let message = format!("too many error pages: {}; the limit is {MAX_PAGES}", pages.len());
         findings.add("error_page", TOO_LARGE, message);

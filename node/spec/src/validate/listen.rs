@@ -74,6 +74,7 @@ pub(super) fn validate(listen: &[Listen], findings: &mut Findings) {
                 )
                 .help("list the load balancers: `trusted_proxies = [\"10.0.0.0/8\"]`"),
         }
+        validate_client_ip_header(&format!("{path}.client_ip_header"), listener, findings);
         let is_same_on_udp = |other: &Listen| {
             other.protocol == Protocol::Udp && (other.port, other.address) == (*port, *address)
         };
@@ -152,7 +153,64 @@ pub(crate) fn missing_client_ca(table: &str, field: &str) -> Violation {
     Violation { path: format!("{table}.{field}"), code: MISSING, message, help: Some(help) }
 }
 
+fn validate_client_ip_header(path: &str, listen: &Listen, findings: &mut Findings) {
+    let Some(name) = &listen.client_ip_header else { return };
+    super::route::validate_header(path, name, "", findings);
+    if ["x-forwarded-for", "forwarded"].iter().any(|default| name.eq_ignore_ascii_case(default)) {
+        findings
+            .add(path, CONTRADICTION, format!("`{name}` is read by default"))
+            .help("remove `client_ip_header`");
+    } else if listen.protocol != Protocol::Http {
+        findings
+            .add(path, CONTRADICTION, "`client_ip_header` applies only to HTTP ports")
+            .help("write `protocol = \"http\"`, or use `proxy_protocol`");
+    } else if listen.trusted_proxies.is_empty() {
+        findings
+            .add(path, MISSING, "`client_ip_header` requires `trusted_proxies`")
+            .help("list the proxies that set it: `trusted_proxies = [\"10.0.0.0/8\"]`");
+    }
+}
+
+fn validate_algorithms(path: &str, tls: &Tls, findings: &mut Findings) {
+    use crate::tls_algorithms::{GROUPS, TLS_1_2_SUITES, TLS_1_3_SUITES, is_listed};
+    let Tls { ciphers, groups, min_version, http3, .. } = tls;
+    let has_1_2 = *min_version == crate::TlsVersion::V12;
+    let suites = [&TLS_1_3_SUITES[..], if has_1_2 { &TLS_1_2_SUITES } else { &[] }].concat();
+    for (field, names, known) in [("ciphers", ciphers, &suites[..]), ("groups", groups, &GROUPS)] {
+        for (index, name) in names.iter().enumerate() {
+            if !known.iter().any(|one| is_listed(one, std::slice::from_ref(name))) {
+                let all = Vec::from_iter(known.iter().map(|(_, names)| *names.get(1).unwrap_or(&names[0])));
+                findings
+                    .add(
+                        &format!("{path}.{field}[{index}]"),
+                        WRONG_VALUE,
+                        format!("`{name}` is not among the {field} of this listener"),
+                    )
+                    .help(&format!(
+                        "list only some of these, each as a string of its own: {}",
+                        all.join(", ")
+                    ));
+            }
+        }
+    }
+    // RFC 9001 §5.2.
+    if *http3
+        && TLS_1_3_SUITES.iter().any(|one| is_listed(one, ciphers))
+        && !is_listed(&TLS_1_3_SUITES[0], ciphers)
+    {
+        findings
+            .add(&format!("{path}.ciphers"), MISSING, "HTTP/3 needs TLS_AES_128_GCM_SHA256")
+            .help("add it, or remove `http3`");
+    }
+    if has_1_2 && is_listed(&GROUPS[0], groups) && !GROUPS[1..].iter().any(|one| is_listed(one, groups)) {
+        findings
+            .add(&format!("{path}.groups"), MISSING, "TLS 1.2 cannot use X25519MLKEM768")
+            .help("add \"x25519\", or write `min_version = \"1.3\"`");
+    }
+}
+
 fn validate_tls(path: &str, tls: &Tls, protocol: Protocol, findings: &mut Findings) {
+    validate_algorithms(path, tls, findings);
     let Tls { certificate, alpn, client_ca, client_auth, client_crl, http3, acme, internal, .. } = tls;
     if *http3 && protocol != Protocol::Http {
         findings

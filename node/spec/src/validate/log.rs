@@ -9,8 +9,10 @@ use super::{
 use crate::{
     Log, LogFormat, LogOutput,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
+    template::{self, LogPart, Placeholder},
 };
 
+const MAX_TEMPLATE_BYTES: usize = 4096;
 /// Maximum number of headers that an access log line may include. Each one is looked up in every request.
 const MAX_HEADERS: usize = 20;
 /// Headers that carry credentials, which anyone who can read the access log could reuse if they were logged.
@@ -39,6 +41,51 @@ pub(super) fn validate(log: &Log, findings: &mut Findings) {
         }
     }
     validate_output(output, findings);
+    log.template.iter().for_each(|template| validate_template(template, log, findings));
+}
+
+fn validate_template(template: &str, log: &Log, findings: &mut Findings) {
+    const PATH: &str = "log.template";
+    if log.format != LogFormat::default() || !log.fields.is_empty() || !log.headers.is_empty() {
+        findings
+            .add(PATH, CONTRADICTION, "the template is the whole line")
+            .help("remove `format`, `fields` and `headers`");
+    }
+    if template.is_empty()
+        || template.len() > MAX_TEMPLATE_BYTES
+        || template.contains(|c: char| c.is_control() && c != '\t')
+    {
+        findings.add(
+            PATH,
+            WRONG_VALUE,
+            format!("the template must be one line of 1 to {MAX_TEMPLATE_BYTES} bytes"),
+        );
+        return;
+    }
+    super::placeholder::validate_log_template(PATH, template, findings);
+    let parts = template::parse_log(template);
+    findings.check_range(
+        PATH,
+        parts.iter().filter(|part| matches!(part, LogPart::Request(_))).count(),
+        0..=2 * MAX_HEADERS,
+    );
+    for part in parts {
+        match part {
+            LogPart::Request(Placeholder::Header(name)) if SENSITIVE_HEADERS.contains(&name.as_str()) => {
+                findings.add(
+                    PATH,
+                    WRONG_VALUE,
+                    format!("`{name}` contains credentials and must not be logged"),
+                );
+            }
+            LogPart::Request(Placeholder::Uri | Placeholder::Query) if !log.query => {
+                findings
+                    .add(PATH, CONTRADICTION, "the template has the query, although `query = false`")
+                    .help("write `{path}`");
+            }
+            _ => {}
+        }
+    }
 }
 
 /// Checks that a sampling rate is from 0 to 1.

@@ -2,14 +2,35 @@
 //!
 //! Braces count as a placeholder only if they enclose a name, so JSON such as `{"a":1}` is plain text.
 
+use std::collections::BTreeMap;
+
 use super::{Findings, Violation};
 use crate::{
-    Access, AppSpec, CLAIM_PLACEHOLDER_PREFIX, CLIENT_CERT_PLACEHOLDERS, CONNECTION_PLACEHOLDERS,
-    HeaderEdits, REQUEST_PLACEHOLDERS, decode::similarity, diagnostic::UNKNOWN_NAME,
+    Access, AppSpec, ForwardAuth, ResponseRule, Route,
+    decode::similarity,
+    diagnostic::UNKNOWN_NAME,
+    template::{self, Part, Placeholder},
 };
 
-/// Maps the placeholders allowed in the spec's header values, such as `{request_id}`, to the equivalent variable names
-/// of nginx, Caddy and HAProxy.
+/// The variables of nginx's `log_format`.
+const LOG_SYNONYMS: [(&str, &[&str]); 13] = [
+    ("{method} {uri} {protocol}", &["request"]),
+    ("{sent}", &["body_bytes_sent", "bytes_sent"]),
+    ("{received}", &["request_length"]),
+    ("{user}", &["remote_user", "user"]),
+    ("{time}", &["time_iso8601"]),
+    ("{time_local}", &["time_local"]),
+    ("{duration_s}", &["request_time", "duration"]),
+    ("{upstream_connect_s}", &["upstream_connect_time", "upstream_connect"]),
+    ("{upstream_header_s}", &["upstream_header_time", "upstream_header"]),
+    ("{upstream_response_s}", &["upstream_response_time", "upstream_response"]),
+    ("{target}", &["upstream_addr"]),
+    ("{cache}", &["upstream_cache_status"]),
+    ("{connection} or {connection_requests}", &["connection", "connection_requests"]),
+];
+
+/// Names of nginx, Caddy and HAProxy that are rejected wherever they are written as a variable. Another one here would
+/// reject specs that released versions accept.
 const SYNONYMS: [(&str, &[&str]); 12] = [
     ("{request_id}", &["unique_id", "uuid"]),
     ("{tls_version}", &["ssl_protocol", "ssl_fc_protocol"]),
@@ -28,21 +49,41 @@ const SYNONYMS: [(&str, &[&str]); 12] = [
     ("{scheme}", &["proto", "protocol"]),
 ];
 
-/// The kind of route setting that a string appears in, which determines whether placeholders such as `{client_ip}` are
-/// expanded in it.
+/// Where a text stands, which determines how it is expanded.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum TextContext {
-    /// The text being validated is a request header value, in which the placeholders in [`REQUEST_PLACEHOLDERS`] are
-    /// expanded.
+pub(crate) enum Context {
     RequestHeader,
-    /// The text being validated is a response header value, in which placeholders are not expanded. Using the name of a
-    /// known placeholder is an error. Other text in braces is allowed, because URI templates such as `</users/{id}>`
-    /// are common in response headers.
+    /// Unknown names in braces are allowed, because URI templates such as `</users/{id}>` are common here.
     ResponseHeader,
-    /// The text being validated is a URL path, in which no placeholders are expanded.
-    Path,
-    /// The replacement text of a path rewrite, in which capture groups of `rewrite.regex` are expanded.
+    Redirect,
+    /// `rewrite.add_prefix`.
+    Prefix,
+    /// `rewrite.replace`, in which `$` refers to the groups of `rewrite.regex`.
     Replacement,
+    /// A value in a setting that has always had placeholders.
+    Value,
+    /// A path in which nothing is expanded.
+    Literal,
+}
+
+/// A text of a spec in which a user may expect placeholders.
+pub(crate) struct Text<'a> {
+    pub(crate) path: String,
+    pub(crate) text: &'a str,
+    pub(crate) context: Context,
+    /// The route whose path regex `$1` refers to.
+    groups_of: Option<&'a Route>,
+    has_claims: bool,
+}
+
+impl Text<'_> {
+    pub(crate) fn parts(&self) -> Vec<Part> {
+        let pattern = self
+            .groups_of
+            .and_then(|route| route.matches.path_regex.as_ref())
+            .filter(|_| self.text.contains('$'));
+        template::parse(self.text, pattern.and_then(|pattern| super::compile_pattern(pattern).ok()).as_ref())
+    }
 }
 
 /// Returns a validation error for each placeholder (such as `{name}`) in an app spec that the proxy does not expand.
@@ -55,73 +96,114 @@ pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
 }
 
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
-    let all = &spec.response_headers;
-    let mut headers = vec![
-        ("response_headers.set".to_owned(), &all.set, TextContext::ResponseHeader),
-        ("response_headers.add".to_owned(), &all.add, TextContext::ResponseHeader),
-    ];
-    let provides_claims = |access: &Access| access.jwt.is_some() || access.oidc.is_some();
-    let has_claims = spec.access_tables().any(|(_, access)| provides_claims(access));
-    for (path, value) in values("request_headers", &spec.request_headers) {
-        check_request_header(&path, value, has_claims, findings);
-    }
-    for (table, access) in spec.access_tables() {
-        let Some(forward) = &access.forward else { continue };
-        check(&format!("{table}.forward.path"), &forward.path, TextContext::Path, findings);
-        let has_claims = provides_claims(access) || access.inherit && provides_claims(&spec.access);
-        for (path, value) in values(&format!("{table}.forward.request_headers"), &forward.request_headers) {
-            check_request_header(&path, value, has_claims, findings);
+    for text in texts(spec) {
+        check_names(
+            &text.path,
+            &text.groups_of.map_or(text.text.into(), |route| route.without_groups(text.text)),
+            text.context,
+            findings,
+        );
+        if text.context != Context::Literal {
+            check_uses(&text, findings);
         }
+    }
+    for (index, Route { rewrite, .. }) in spec.route.iter().enumerate() {
+        if let Some(pattern) = &rewrite.regex {
+            check_groups(&format!("route[{index}].rewrite.replace"), pattern, &rewrite.replace, findings);
+        }
+    }
+}
+
+/// Returns the texts that have braces, a `$` or a `#`.
+pub(crate) fn texts(spec: &AppSpec) -> Vec<Text<'_>> {
+    let provides_claims = |access: &Access| access.jwt.is_some() || access.oidc.is_some();
+    let claims_after =
+        |access: &Access| provides_claims(access) || access.inherit && provides_claims(&spec.access);
+    let has_claims = spec.access_tables().any(|(_, access)| provides_claims(access));
+    let mut list = List { texts: Vec::new(), table: String::new(), groups_of: None, has_claims };
+    let (requests, responses) = (&spec.request_headers, &spec.response_headers);
+    list.edits("request_headers", [&requests.set, &requests.add], Context::RequestHeader);
+    list.edits("response_headers", [&responses.set, &responses.add], Context::ResponseHeader);
+    list.rules(&spec.response_rule);
+    list.add("cache.key.template", &spec.cache_rules.key.template, Context::Value);
+    for (table, access) in spec.access_tables() {
+        let Some(ForwardAuth { path, request_headers: edits, .. }) = &access.forward else { continue };
+        (list.table, list.has_claims) = (format!("{table}.forward."), claims_after(access));
+        list.add("path", path, Context::Literal);
+        list.edits("request_headers", [&edits.set, &edits.add], Context::RequestHeader);
     }
     for (index, route) in spec.route.iter().enumerate() {
-        let at = |field: &str| format!("route[{index}].{field}");
-        let has_claims =
-            provides_claims(&route.access) || route.access.inherit && provides_claims(&spec.access);
-        for (path, value) in values(&at("request_headers"), &route.request_headers) {
-            check_request_header(&path, &route.without_groups(value), has_claims, findings);
+        let Route { request_headers: requests, response_headers: responses, rewrite, .. } = route;
+        (list.table, list.has_claims) = (format!("route[{index}]."), claims_after(&route.access));
+        list.groups_of = Some(route);
+        list.edits("request_headers", [&requests.set, &requests.add], Context::RequestHeader);
+        list.edits("response_headers", [&responses.set, &responses.add], Context::ResponseHeader);
+        list.edits("rewrite.query", [&rewrite.query.set, &rewrite.query.add], Context::Value);
+        list.rules(&route.response_rule);
+        for (name, value) in route.respond.iter().flat_map(|respond| &respond.headers) {
+            list.add(&format!("respond.headers.{name}"), value, Context::ResponseHeader);
         }
-        if let Some(path) = route.redirect.as_ref().and_then(|redirect| redirect.path.as_ref()) {
-            check(&at("redirect.path"), &route.without_groups(path), TextContext::Path, findings);
-        }
-        headers.extend([
-            (at("response_headers.set"), &route.response_headers.set, TextContext::ResponseHeader),
-            (at("response_headers.add"), &route.response_headers.add, TextContext::ResponseHeader),
-        ]);
-        headers.extend(
-            route
-                .respond
-                .iter()
-                .map(|respond| (at("respond.headers"), &respond.headers, TextContext::ResponseHeader)),
+        let redirect = route.redirect.as_ref().and_then(|redirect| redirect.path.as_deref());
+        list.add("redirect.path", redirect.unwrap_or_default(), Context::Redirect);
+        list.groups_of = None;
+        list.add(
+            "rewrite.strip_prefix",
+            rewrite.strip_prefix.as_deref().unwrap_or_default(),
+            Context::Literal,
         );
-        for (field, text) in [
-            ("rewrite.strip_prefix", route.rewrite.strip_prefix.as_ref()),
-            ("rewrite.add_prefix", route.rewrite.add_prefix.as_ref()),
-        ] {
-            check(&at(field), text.map_or("", String::as_str), TextContext::Path, findings);
-        }
-        if let Some(pattern) = &route.rewrite.regex {
-            check(&at("rewrite.replace"), &route.rewrite.replace, TextContext::Replacement, findings);
-            check_groups(&at("rewrite.replace"), pattern, &route.rewrite.replace, findings);
+        list.add("rewrite.add_prefix", rewrite.add_prefix.as_deref().unwrap_or_default(), Context::Prefix);
+        list.add(
+            "rewrite.replace",
+            if rewrite.regex.is_some() { &rewrite.replace } else { "" },
+            Context::Replacement,
+        );
+        list.add("cache.key.template", &route.cache_rules.key.template, Context::Value);
+    }
+    list.texts
+}
+
+struct List<'a> {
+    texts: Vec<Text<'a>>,
+    table: String,
+    groups_of: Option<&'a Route>,
+    has_claims: bool,
+}
+
+impl<'a> List<'a> {
+    fn add(&mut self, field: &str, text: &'a str, context: Context) {
+        if text.contains(['{', '$', '#']) {
+            let Self { groups_of, has_claims, .. } = *self;
+            self.texts.push(Text {
+                path: format!("{}{field}", self.table),
+                text,
+                context,
+                groups_of,
+                has_claims,
+            });
         }
     }
-    for (path, values, context) in headers {
-        for (name, value) in values {
-            check(&format!("{path}.{name}"), value, context, findings);
+
+    fn edits(&mut self, field: &str, values: [&'a BTreeMap<String, String>; 2], context: Context) {
+        for (kind, values) in ["set", "add"].into_iter().zip(values) {
+            values
+                .iter()
+                .for_each(|(name, value)| self.add(&format!("{field}.{kind}.{name}"), value, context));
+        }
+    }
+
+    fn rules(&mut self, rules: &'a [ResponseRule]) {
+        for (index, rule) in rules.iter().enumerate() {
+            self.edits(&format!("response_rule[{index}]"), [&rule.set, &rule.add], Context::ResponseHeader);
         }
     }
 }
 
-/// Returns the header values that a spec's header edits set or add, each with its field path in the spec.
-fn values<'a>(path: &str, edits: &'a HeaderEdits) -> Vec<(String, &'a str)> {
-    let all = [("set", &edits.set), ("add", &edits.add)].into_iter();
-    all.flat_map(|(kind, values)| {
-        values.iter().map(move |(name, value)| (format!("{path}.{kind}.{name}"), value.as_str()))
-    })
-    .collect()
-}
-
-fn check_request_header(path: &str, value: &str, has_claims: bool, findings: &mut Findings) {
-    if value.contains(CLAIM_PLACEHOLDER_PREFIX) && !has_claims {
+fn check_uses(text: &Text<'_>, findings: &mut Findings) {
+    let (path, parts) = (&text.path, text.parts());
+    let has = |test: fn(&Placeholder) -> bool| {
+        parts.iter().any(|part| matches!(part, Part::Placeholder(one) if test(one)))
+    };
+    if !text.has_claims && has(|one| matches!(one, Placeholder::Claim(_))) {
         findings
             .add(
                 path,
@@ -130,51 +212,111 @@ fn check_request_header(path: &str, value: &str, has_claims: bool, findings: &mu
             )
             .help("add one of them to the app or the route");
     }
-    check(path, value, TextContext::RequestHeader, findings);
+    if matches!(text.context, Context::Prefix | Context::Replacement) && has(Placeholder::is_url_text) {
+        findings
+            .add(path, UNKNOWN_NAME, "a placeholder in a rewrite must be one segment of a path")
+            .help("use the groups of `rewrite.regex` for the path, and `rewrite.query` for the query");
+    }
+    let is_location =
+        text.context == Context::ResponseHeader && path.to_ascii_lowercase().ends_with(".location");
+    if is_location && template::is_response_template(&parts) && has_open_authority(&parts) {
+        findings
+            .add(path, UNKNOWN_NAME, "a client could choose the site of this URL")
+            .help("end the host with `/`, `{uri}` or `{path}` before other placeholders");
+    }
 }
 
-fn check(path: &str, text: &str, context: TextContext, findings: &mut Findings) {
+/// Whether a client's text can become a part of a URL's scheme or host, other than as the host of its request.
+fn has_open_authority(parts: &[Part]) -> bool {
+    use Placeholder::{Host, Path, Port, Scheme, TlsSni, Uri};
+    for part in parts {
+        match part {
+            Part::Text(text) if text.replacen("//", "", 1).contains(['/', '?', '#']) => return false,
+            Part::Placeholder(Uri | Path) => return false,
+            Part::Text(_) | Part::Placeholder(Scheme | Host | Port | TlsSni) => {}
+            Part::Placeholder(_) | Part::Group(_) => return true,
+        }
+    }
+    false
+}
+
+/// Warns about the response headers whose braces are sent as written, although they name a placeholder.
+pub(crate) fn warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let is_literal = |text: &Text<'_>| {
+        let parts = text.parts();
+        text.context == Context::ResponseHeader
+            && !template::is_response_template(&parts)
+            && parts.iter().any(|part| matches!(part, Part::Placeholder(_)))
+    };
+    texts(spec).into_iter().filter(is_literal).map(|text| {
+        format!("`{}` is sent as written: `{{query}}` and `{{port}}` are expanded only beside another placeholder", text.path)
+    })
+}
+
+pub(super) fn validate_log_template(path: &str, template: &str, findings: &mut Findings) {
+    let braced = crate::find_placeholders(template).map(|(_, written)| (written, bare(written)));
+    let unknown =
+        braced.filter(|(written, name)| is_name(name) && template::LogPart::parse(written).is_none());
+    let variables =
+        variables(template).filter(|(_, name)| name.starts_with(|c: char| c.is_ascii_lowercase()));
+    for (written, name) in unknown.chain(variables) {
+        let of_logs = LOG_SYNONYMS
+            .iter()
+            .find(|(_, others)| others.contains(&name))
+            .map(|(ours, _)| (*ours).to_owned());
+        let field = crate::LogField::parse(name).map(|field| format!("{{{}}}", field.name()));
+        let help = format!(
+            "did you mean `{}`? The manual's page on logs lists all",
+            of_logs.or(field).unwrap_or_else(|| nearest(name))
+        );
+        findings.add(path, UNKNOWN_NAME, format!("unknown placeholder `{written}`")).help(&help);
+    }
+}
+
+fn check_names(path: &str, text: &str, context: Context, findings: &mut Findings) {
     let braced = crate::find_placeholders(text).filter_map(|(at, written)| {
         let name = &written[1..written.len() - 1];
         let is_known = lookup_placeholder(name).is_some();
         let is_reported = match context {
             // `variables` finds these.
             _ if text[..at].ends_with('$') => false,
-            TextContext::RequestHeader if written.starts_with(CLAIM_PLACEHOLDER_PREFIX) => false,
-            TextContext::RequestHeader => {
-                !placeholders().any(|placeholder| placeholder == written) && (is_known || is_name(name))
-            }
-            TextContext::ResponseHeader => is_known,
-            TextContext::Path | TextContext::Replacement => is_known || is_name(name),
+            Context::Literal => is_known || is_name(name),
+            _ if Placeholder::parse(written).is_some() => false,
+            Context::ResponseHeader => is_known,
+            Context::RequestHeader
+            | Context::Redirect
+            | Context::Prefix
+            | Context::Replacement
+            | Context::Value => is_known || is_name(name),
         };
         is_reported.then_some((written, name))
     });
     let variables = variables(text).filter(|(written, name)| match context {
-        TextContext::Replacement => false,
+        Context::Replacement => false,
         // In a sentence, `$5` is a price.
         _ if is_group_number(name) => !text.contains(' '),
-        TextContext::RequestHeader | TextContext::Path => {
+        Context::RequestHeader | Context::Redirect | Context::Prefix | Context::Value | Context::Literal => {
             lookup_placeholder(name).is_some() || written.ends_with('}') || is_nginx_name(name)
         }
-        TextContext::ResponseHeader => lookup_placeholder(name).is_some(),
+        Context::ResponseHeader => lookup_placeholder(name).is_some(),
     });
     for (written, name) in braced.chain(variables) {
         let (message, help) = match context {
             _ if is_group_number(name) => (
                 format!("`{written}` refers to a capture group, which does not exist here"),
-                "groups of `match.path_regex` expand in `redirect.path` and `request_headers`, and those of `rewrite.regex` in `rewrite.replace`".to_owned(),
+                "groups of `match.path_regex` expand in a route's headers, redirect and query, and those of `rewrite.regex` in `rewrite.replace`".to_owned(),
             ),
-            TextContext::RequestHeader => (
+            Context::Literal => (
+                format!("the placeholder `{written}` is not expanded here"),
+                format!("placeholders such as `{}` work in headers, redirects, `add_prefix` and `replace`", nearest(name)),
+            ),
+            Context::RequestHeader | Context::ResponseHeader | Context::Redirect | Context::Prefix | Context::Replacement | Context::Value => (
                 format!("unknown placeholder `{written}`"),
                 format!(
-                    "did you mean `{}`? The placeholders are {}",
+                    "did you mean `{}`? The placeholders are {}, {{header.NAME}}, {{cookie.NAME}} and {{claim.NAME}}",
                     nearest(name),
                     placeholders().collect::<Vec<_>>().join(", ")
                 ),
-            ),
-            TextContext::ResponseHeader | TextContext::Path | TextContext::Replacement => (
-                format!("the placeholder `{written}` is not expanded here"),
-                format!("placeholders such as `{}` work only in `request_headers`", nearest(name)),
             ),
         };
         findings.add(path, UNKNOWN_NAME, message).help(&help);
@@ -260,16 +402,33 @@ fn lookup_placeholder(name: &str) -> Option<&'static str> {
     found.map(|(ours, _)| *ours)
 }
 
-fn nearest(name: &str) -> &'static str {
+fn nearest(name: &str) -> String {
     // Caddy writes `{http.request.host}`.
-    lookup_placeholder(name.rsplit('.').next().unwrap_or(name)).unwrap_or_else(|| {
-        let score = |placeholder: &&str| similarity(name, bare(placeholder));
-        placeholders().max_by(|a, b| score(a).total_cmp(&score(b))).expect("the list is not empty")
-    })
+    let last = name.rsplit('.').next().unwrap_or(name);
+    let named = match last {
+        "request_uri" | "url" => Some("{uri}"),
+        "uri" if last != name => Some("{uri}"),
+        "args" | "query_string" => Some("{query}"),
+        "server_protocol" | "protocol" => Some("{protocol}"),
+        "server_port" => Some("{port}"),
+        _ => lookup_placeholder(last),
+    };
+    match (named, name.split_once('_')) {
+        (Some(placeholder), _) => placeholder.to_owned(),
+        (None, Some(("http", header))) => format!("{{header.{}}}", header.replace('_', "-")),
+        (None, Some(("cookie", cookie))) => format!("{{cookie.{cookie}}}"),
+        (None, _) => {
+            let score = |placeholder: &&str| similarity(name, bare(placeholder));
+            placeholders()
+                .max_by(|a, b| score(a).total_cmp(&score(b)))
+                .expect("the list is not empty")
+                .to_owned()
+        }
+    }
 }
 
 fn placeholders() -> impl Iterator<Item = &'static str> {
-    REQUEST_PLACEHOLDERS.into_iter().chain(CONNECTION_PLACEHOLDERS).chain(CLIENT_CERT_PLACEHOLDERS)
+    template::NAMES.into_iter().map(|(name, _)| name)
 }
 
 fn bare(placeholder: &str) -> &str {
@@ -310,7 +469,11 @@ mod tests {
             ("{client_cert_subject} {client_cert_san} {client_cert_fingerprint}", ""),
             ("$ssl_client_s_dn", "mean `{client_cert_subject}`"),
             ("{HOST}", "mean `{host}`"),
-            ("{http.request.uri}", "mean `{path}`"),
+            ("{http.request.uri}", "mean `{uri}`"),
+            ("{uri}?{query} {protocol} {port} {header.X-A} {cookie.a}", ""),
+            ("$uri", "mean `{path}`"),
+            ("$request_uri", "mean `{uri}`"),
+            ("$http_x_real_ip", "mean `{header.x-real-ip}`"),
             (r#"{"at":"{shceme}"}"#, "mean `{scheme}`"),
             ("$remote_addr", "mean `{client_ip}`"),
             ("${host}", "mean `{host}`"),
@@ -322,15 +485,40 @@ mod tests {
 
     #[test]
     fn placeholders_are_rejected_where_nothing_is_expanded() {
-        let elsewhere = "only in `request_headers`";
-        check(json!({"response_headers": {"add": {"link": "</users/{id}>"}}}), "");
-        check(json!({"response_headers": {"add": {"x": "{client_ip}"}}}), elsewhere);
-        check(json!({"respond": {"status": 302, "headers": {"location": "https://$host/"}}}), elsewhere);
-        check(json!({"redirect": {"path": "/odata/$metadata"}}), "");
-        check(json!({"redirect": {"path": "/new{path}"}}), elsewhere);
-        check(json!({"redirect": {"path": "/new/$1"}}), "those of `rewrite.regex` in `rewrite.replace`");
-        check(json!({"rewrite": {"add_prefix": "/{tenant}"}}), elsewhere);
+        let elsewhere = "work in headers";
+        check(json!({"rewrite": {"strip_prefix": "/{host}"}}), elsewhere);
         check(json!({"access": {"forward": {"targets": ["a:1"], "path": "/?rd=$request_uri"}}}), elsewhere);
+    }
+
+    #[test]
+    fn responses_redirects_and_rewrites_have_the_same_placeholders() {
+        check(json!({"response_headers": {"add": {"link": "</users/{id}>"}}}), "");
+        check(json!({"response_headers": {"add": {"x": "{client_ip}"}}}), "");
+        check(json!({"response_rule": [{"add": {"x": "{claim.sub}"}}]}), "add one of them");
+        check(
+            json!({"respond": {"status": 302, "headers": {"location": "https://$host/"}}}),
+            "mean `{host}`",
+        );
+        check(json!({"redirect": {"path": "/odata/$metadata"}}), "");
+        check(json!({"redirect": {"path": "{uri}#{cookie.a}"}}), "");
+        check(json!({"redirect": {"path": "/new/$1"}}), "those of `rewrite.regex` in `rewrite.replace`");
+        check(json!({"rewrite": {"add_prefix": "/{host}"}}), "");
+        check(json!({"rewrite": {"add_prefix": "/{tenant}"}}), "did you mean");
+        check(json!({"rewrite": {"query": {"set": {"a": "{remote_addr}"}}}}), "mean `{client_ip}`");
+    }
+
+    #[test]
+    fn no_text_of_a_client_may_reach_the_host_of_a_location() {
+        for (location, help) in [
+            ("{scheme}://{host}{uri}", ""),
+            ("https://a.test/{header.b}", ""),
+            ("/login?next={uri}", ""),
+            ("https://a.test{header.b}", "end the host"),
+            ("//{cookie.site}/", "end the host"),
+            ("{header.referer}", "end the host"),
+        ] {
+            check(json!({"respond": {"status": 302, "headers": {"Location": location}}}), help);
+        }
     }
 
     #[test]
@@ -341,7 +529,8 @@ mod tests {
             ("^/(a)", "/$2", "mean `$1`"),
             ("^/(a)", "/$1_x", "mean `${1}_x`"),
             ("^/(?<user>a)", "/$usr", "mean `$user`"),
-            ("^/(a)", "/{path}", "only in `request_headers`"),
+            ("^/(a)", "/{path}", "use the groups"),
+            ("^/(?<host>a)", "/{host}/${host}", ""),
         ] {
             check(json!({"rewrite": {"regex": regex, "replace": replace}}), help);
         }

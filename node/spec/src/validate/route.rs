@@ -20,7 +20,7 @@ mod actions;
 mod cel_expr;
 mod policy;
 
-pub(super) use actions::{validate_header, validate_header_edits};
+pub(super) use actions::{validate_header, validate_header_edits, validate_parameter_patterns};
 
 /// Maximum number of routes in an app. It is limited because each route name is a metric label value, and routes are
 /// matched in order.

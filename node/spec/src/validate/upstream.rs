@@ -13,9 +13,7 @@ use crate::{
 pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mut Findings) {
     let PoolSettings { upstream, check, .. } = pool;
     let has = |protocol: Protocol| listen.iter().any(|listen| listen.protocol == protocol);
-    let targets = || pool.targets.iter();
-    let is_unix_socket = |target: &Target| target.address.starts_with("unix:");
-    if check.port.is_some() && targets().any(is_unix_socket) {
+    if check.port.is_some() && pool.targets.iter().any(is_unix_socket) {
         findings
             .add("check.port", CONTRADICTION, "a target is a Unix socket, which has no port to check")
             .help("leave `port` out: the socket itself is checked");
@@ -29,35 +27,9 @@ pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mu
             )
             .help("leave it out: a request whose target fails can be retried, see `retry`");
     }
-    validate_verification("upstream.tls", upstream.tls.as_ref(), findings);
+    upstream.tls.iter().for_each(|tls| validate_tls("upstream.tls", tls, pool.targets, findings));
     validate_host("upstream.host", &pool.upstream.host, pool.targets, findings);
     let tls = upstream.tls.as_ref().filter(|tls| tls.enabled);
-    if let Some(tls) = tls {
-        let is_discovered = |target: &Target| target.address.starts_with("srv:") || target.source().is_some();
-        if tls.server_name.is_none() && targets().any(is_discovered) {
-            findings
-                .add(
-                    "upstream.tls",
-                    MISSING,
-                    "targets from service discovery have no server name to verify certificates against",
-                )
-                .help("add `server_name`, which the certificates of those targets must match");
-        }
-        if tls.server_name.is_none() && targets().any(is_unix_socket) {
-            findings
-                .add(
-                    "upstream.tls",
-                    MISSING,
-                    "a Unix socket has no server name to verify the certificate against",
-                )
-                .help("add `server_name`, which the certificate of that target must match");
-        }
-        let is_name = |name: &String| is_host_name(name) || name.parse::<std::net::IpAddr>().is_ok();
-        if let Some(name) = tls.server_name.as_ref().filter(|name| !is_name(name)) {
-            let message = format!("`{name}` is not a valid server name");
-            findings.add("upstream.tls.server_name", WRONG_VALUE, message);
-        }
-    }
     if upstream.send_proxy != SendProxy::Off {
         if has(Protocol::Http) {
             let message =
@@ -85,6 +57,40 @@ pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mu
                 .help("write `check = \"tcp\"`, or `protocol = \"auto\"` with TLS if the targets also support HTTP/1.1");
         }
     }
+}
+
+pub(super) fn validate_tls(path: &str, tls: &UpstreamTls, targets: &[Target], findings: &mut Findings) {
+    validate_verification(path, Some(tls), findings);
+    if !tls.enabled {
+        return;
+    }
+    let is_discovered = |target: &Target| target.address.starts_with("srv:") || target.source().is_some();
+    if tls.server_name.is_none() && targets.iter().any(is_discovered) {
+        findings
+            .add(
+                path,
+                MISSING,
+                "targets from service discovery have no server name to verify certificates against",
+            )
+            .help("add `server_name`, which the certificates of those targets must match");
+    }
+    if tls.server_name.is_none() && targets.iter().any(is_unix_socket) {
+        findings
+            .add(path, MISSING, "a Unix socket has no server name to verify the certificate against")
+            .help("add `server_name`, which the certificate of that target must match");
+    }
+    let is_name = |name: &String| is_host_name(name) || name.parse::<std::net::IpAddr>().is_ok();
+    if let Some(name) = tls.server_name.as_ref().filter(|name| !is_name(name)) {
+        findings.add(
+            &format!("{path}.server_name"),
+            WRONG_VALUE,
+            format!("`{name}` is not a valid server name"),
+        );
+    }
+}
+
+fn is_unix_socket(target: &Target) -> bool {
+    target.address.starts_with("unix:")
 }
 
 pub(super) fn validate_verification(path: &str, tls: Option<&UpstreamTls>, findings: &mut Findings) {

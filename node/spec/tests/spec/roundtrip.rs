@@ -46,6 +46,8 @@ fn tls() -> impl Strategy<Value = Tls> {
         |(certificate, v13, alpn, client_ca)| Tls {
             certificate,
             min_version: if v13 { TlsVersion::V13 } else { TlsVersion::V12 },
+            ciphers: alpn.clone(),
+            groups: Vec::from_iter(client_ca.clone()),
             alpn,
             client_auth: if v13 {
                 flotilla_spec::ClientAuth::Optional
@@ -114,6 +116,7 @@ fn listen() -> impl Strategy<Value = Vec<Listen>> {
                 hosts,
                 max_connections,
                 answers,
+                client_ip_header: pool.clone(),
                 pool,
                 socket,
                 redirect_https,
@@ -153,6 +156,7 @@ fn balance() -> impl Strategy<Value = Balance> {
     (policy, option::of(rest)).prop_map(|(policy, rest)| match rest {
         None => Balance { policy, ..Balance::default() },
         Some((hash_on, slow_start, zone_aware, panic_threshold, sticky_cookie)) => Balance {
+            is_failover: zone_aware && policy == Balance::default().policy,
             policy,
             hash_on,
             slow_start,
@@ -160,6 +164,7 @@ fn balance() -> impl Strategy<Value = Balance> {
             panic_threshold,
             sticky_cookie,
             per_datagram: !zone_aware,
+            failback: zone_aware,
         },
     })
 }
@@ -304,7 +309,8 @@ fn routes() -> impl Strategy<Value = Vec<Route>> {
             Match { host, path, path_prefix, path_regex, methods, headers, query, expr, ..Match::default() }
         });
     let respond = (any::<u16>(), map(), text());
-    let respond = respond.prop_map(|(status, headers, body)| Respond { status, headers, body });
+    let respond =
+        respond.prop_map(|(status, headers, body)| Respond { status, headers, body, close: status % 2 == 0 });
     let scheme = option::of(prop_oneof![Just(Scheme::Http), Just(Scheme::Https)]);
     let redirect = (any::<u16>(), scheme, option::of(text()), option::of(any::<u16>()), option::of(text()));
     let redirect =
@@ -567,6 +573,7 @@ fn log() -> impl Strategy<Value = Option<Log>> {
         format,
         output,
         fields,
+        template: headers.first().cloned(),
         headers,
         sample,
         query,
@@ -670,6 +677,8 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             cancel_on_half_close: layers.len() == 1,
             redirect_https: Default::default(),
             response_headers: Default::default(),
+            response_rule: Vec::new(),
+            cache_rules: Default::default(),
             targets,
             pool,
             route,

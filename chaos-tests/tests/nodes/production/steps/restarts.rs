@@ -88,7 +88,7 @@ const CHAT_CERTIFICATE: [&str; 2] =
 /// Two spec fragments that configure the client CA of the test app `admin`: the original one with a revocation list,
 /// and one without it.
 const ADMIN_CLIENTS: [&str; 2] =
-    ["\"secret:staff-ca\", client_crl = \"secret:staff-crl\" }", "\"secret:staff-ca\" }"];
+    ["\"secret:staff-ca\"\nclient_crl = \"secret:staff-crl\"", "\"secret:staff-ca\""];
 /// The reference to the API key secret, as it appears in a header value in the spec of the test app `api`.
 const API_KEY_SECRET: &str = "secret:api-key";
 

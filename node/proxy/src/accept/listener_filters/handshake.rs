@@ -255,7 +255,11 @@ async fn negotiate(
         }
     }
     let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
-    let tls_client = TlsClient::register(worker, &binding.shared, &settings.policy, version, chain);
+    let suite = session.negotiated_cipher_suite().map(|suite| suite.suite().into());
+    let group = session.negotiated_key_exchange_group().map(|group| group.name().into());
+    let algorithms = flotilla_spec::tls_algorithms::Algorithms::of(suite.into_iter().chain(group));
+    let tls_client =
+        TlsClient::register(worker, &binding.shared, &settings.policy, (version, algorithms), chain);
     let tls = TlsSession {
         alpn: session.alpn_protocol().map(<[u8]>::to_vec),
         version: Some(version),

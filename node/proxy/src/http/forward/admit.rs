@@ -87,7 +87,7 @@ pub(super) fn parse<C: Downstream>(
     bufs: &mut RequestBuffers,
 ) -> Result<ParsedRequest, ProxyError> {
     let RequestBuffers { request, upload, policy_state, .. } = bufs;
-    let Connection { worker, client_info, listener, .. } = connection;
+    let Connection { worker, client_info, listener, .. } = &*connection;
     // First, so that nothing relies on a header that the target will not receive.
     request.remove_connection_options();
     let generation = &exchange.worker_config.local.generation;
@@ -101,6 +101,16 @@ pub(super) fn parse<C: Downstream>(
         request,
         C::VERSION,
     );
+    if let Some(record) = exchange.log_record.as_mut().filter(|record| record.has_template()) {
+        let id = listener.connection_info(client_info.peer_address(), &exchange.worker_config.shared).id;
+        let input = template_input(connection, &exchange.worker_config, None, None);
+        record.capture_for_template(
+            request,
+            input,
+            id,
+            connection.io.stream_number().unwrap_or(connection.requests),
+        );
+    }
     if generation.policies.has_cors
         && let Some(origin) = cors::origin(request)
     {
@@ -279,6 +289,10 @@ pub(super) async fn authorize<C: Downstream>(
     exchange.log_record.iter_mut().for_each(|log_record| log_record.capture_identity(&bufs.request));
     if result.is_err() {
         exchange.log_record.iter_mut().for_each(|log_record| log_record.mark_unauthorized());
+    } else if let Some(record) = exchange.log_record.as_mut().filter(|record| record.has_template()) {
+        let has_password = policies.of(exchange.route).auth.iter().any(|(auth, _)| auth.basic.is_some());
+        let name = has_password.then(|| crate::auth::basic::user_name(&bufs.request)).flatten();
+        record.capture_user(name, bufs.policy_state.as_ref().and_then(|state| state.claims.as_ref()));
     }
     result
 }
@@ -376,6 +390,23 @@ pub(in crate::http) fn protocol<C: Downstream>(request: &Head) -> &'static str {
     }
 }
 
+/// Returns the response to a request that is not forwarded, with all placeholders of its route expanded.
+#[cold]
+pub(super) fn local_response<C: Downstream>(
+    connection: &Connection<C>,
+    exchange: &mut Exchange,
+    RequestBuffers { request, policy_state, .. }: &mut RequestBuffers,
+    response: ProxyError,
+) -> ProxyError {
+    let router = &exchange.worker_config.local.generation.router;
+    let Some(direct) = router.response_with_templates(exchange.route) else { return response };
+    access_log::fix_request_id(exchange.log_record.as_deref_mut(), &connection.worker, request);
+    let request_id = access_log::request_id(&connection.worker, request);
+    let input =
+        template_input(connection, &exchange.worker_config, policy_state.as_deref(), Some(&request_id));
+    direct.response_for(request, TemplateInput { original_path: exchange.original_path.as_deref(), ..input })
+}
+
 /// Applies the matched route's header changes (`request_headers`) and path rewrite (`rewrite`) to the request.
 pub(super) fn rewrite<C: Downstream>(
     connection: &Connection<C>,
@@ -387,14 +418,17 @@ pub(super) fn rewrite<C: Downstream>(
         return Ok(());
     };
     let request_id =
-        route_filters.request.uses_request_id.then(|| access_log::request_id(&connection.worker, request));
+        route_filters.uses_request_id.then(|| access_log::request_id(&connection.worker, request));
     let input =
         template_input(connection, &exchange.worker_config, policy_state.as_deref(), request_id.as_deref());
     let rules = exchange.worker_config.shared.rules();
     if route_filters.rewrite.is_reversed {
         exchange.client_host = Some(headers::original_host(request, &connection.client_info).into());
     }
-    phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)?;
+    let values = phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)?;
+    if !values.is_empty() {
+        policy_state.get_or_insert_default().response_values = values;
+    }
     exchange.log_record.iter_mut().for_each(|log_record| log_record.capture_identity(request));
     Ok(())
 }
@@ -413,6 +447,8 @@ pub(in crate::http) fn template_input<'a, C: Downstream>(
         claims: policy_state.and_then(|state| state.claims.as_ref()),
         host: None,
         request_id: request_id.unwrap_or_default(),
+        version: C::VERSION,
+        original_path: None,
     }
 }
 

@@ -34,14 +34,20 @@ pub(super) async fn buffer_body<C: Downstream>(
     destination: &mut Destination,
 ) -> Result<(), ProxyError> {
     let Destination::Upstream(routed) = destination else { return Ok(()) };
-    if routed.body == Framing::Length(0) || is_grpc(&bufs.request) {
+    let drops_body = exchange.policy().drops_body;
+    if routed.body == Framing::Length(0) || is_grpc(&bufs.request) && !drops_body {
         return Ok(());
     }
     let expects_continue = std::mem::take(&mut routed.expects_continue);
     let declared = if let Framing::Length(length) = routed.body { length } else { 0 };
     let pool = &exchange.worker_config.local.pools[routed.pool];
     let _buffering = connection.worker.apps.begin_buffering(&pool.app, &pool.upstream);
-    let body = read_body(connection, exchange, bufs, expects_continue, (declared, usize::MAX)).await?;
+    let body = match drops_body {
+        true => receive(connection, exchange, bufs, expects_continue, |_, _, _| Ok(()))
+            .await
+            .map(|()| Vec::new())?,
+        false => read_body(connection, exchange, bufs, expects_continue, (declared, usize::MAX)).await?,
+    };
     let Connection { read_buf, worker, .. } = connection;
     let RequestBuffers { request, upload, .. } = bufs;
     let length = body.len() as u64;
@@ -64,10 +70,34 @@ pub(super) async fn read_body<C: Downstream>(
     expects_continue: bool,
     (declared, bytes_max): (u64, usize),
 ) -> Result<Vec<u8>, ProxyError> {
+    let mut body = Vec::new();
+    grow(&mut body, declared, exchange, &connection.worker)?;
+    let append = |bytes: &[u8], exchange: &mut Exchange, worker: &Worker| {
+        if body.len() + bytes.len() > bytes_max {
+            return Err(ProxyError::BodyTooLarge);
+        }
+        if body.len() + bytes.len() > body.capacity() {
+            let more = bytes.len().max(body.capacity() / 2);
+            grow(&mut body, more as u64, exchange, worker)?;
+        }
+        body.extend_from_slice(bytes);
+        Ok(())
+    };
+    receive(connection, exchange, bufs, expects_continue, append).await?;
+    Ok(body)
+}
+
+/// Passes each piece of the request body to `take`.
+async fn receive<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    expects_continue: bool,
+    mut take: impl FnMut(&[u8], &mut Exchange, &Worker) -> Result<(), ProxyError>,
+) -> Result<(), ProxyError> {
     let Connection { io, read_buf, deadline, worker, .. } = connection;
     let RequestBuffers { request, upload, response_writer, .. } = bufs;
-    let (metrics, mut body) = (&std::rc::Rc::clone(&exchange.worker_config.local.metrics), Vec::new());
-    grow(&mut body, declared, exchange, worker)?;
+    let metrics = &std::rc::Rc::clone(&exchange.worker_config.local.metrics);
     let mut source = DownstreamBody {
         app_permit: None,
         memory: None,
@@ -95,14 +125,7 @@ pub(super) async fn read_body<C: Downstream>(
         while let Poll::Ready(received) = source.poll_bytes(cx) {
             received.map_err(|error| body_error(worker, error))?;
             let (bytes, is_end) = (source.bytes().len(), source.is_end());
-            if body.len() + bytes > bytes_max {
-                return Poll::Ready(Err(ProxyError::BodyTooLarge));
-            }
-            if body.len() + bytes > body.capacity() {
-                let more = bytes.max(body.capacity() / 2);
-                grow(&mut body, more as u64, exchange, worker)?;
-            }
-            body.extend_from_slice(source.bytes());
+            take(source.bytes(), exchange, worker)?;
             source.consume(bytes);
             if is_end {
                 return Poll::Ready(Ok(()));
@@ -117,8 +140,7 @@ pub(super) async fn read_body<C: Downstream>(
             }
         }))
     })
-    .await?;
-    Ok(body)
+    .await
 }
 
 fn grow(body: &mut Vec<u8>, more: u64, exchange: &mut Exchange, worker: &Worker) -> Result<(), ProxyError> {

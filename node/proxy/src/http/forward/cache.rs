@@ -121,7 +121,10 @@ pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_inf
     let generation = &exchange.worker_config.local.generation;
     let Some(app) = &generation.policies.app_cache else { return };
     let (mut identity, path) = (Vec::with_capacity(256), request.path());
-    let query = &request.path_and_query()[path.len()..];
+    let query = &*match &exchange.policy().cache {
+        Some(policy) => key::keyed_query(request, &policy.rules.key),
+        None => request.path_and_query()[path.len()..].into(),
+    };
     let path = if generation.config.raw_paths { path::normalize(path) } else { path.into() };
     key::write_key(app.id, headers::original_host(request, client_info), [&path, query], &mut identity);
     let key_len = identity.len();
@@ -198,7 +201,11 @@ pub(super) fn look_up<C: Downstream>(
         pool: routed.pool,
         is_secure: client_info.is_secure(),
     };
-    selector.write(request, &mut cache.identity);
+    if !policy.key_parts.is_empty() {
+        let input = super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
+        key::write_parts(&policy.key_parts, request, input, &mut cache.identity);
+    }
+    selector.write(request, &policy.rules.key, &mut cache.identity);
     // A secret changes without a new generation, and may select another account at the target.
     let filters = route.and_then(|route| generation.router.route_filters(route));
     if let Some(hash) = filters.and_then(|filters| filters.request.hash_secrets(request)) {

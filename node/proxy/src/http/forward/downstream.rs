@@ -38,7 +38,7 @@ pub(super) struct DownstreamBody<'a, C> {
     pub(super) app_permit: Option<&'a mut Option<Permit>>,
     /// The reservation to which a stream window is added; `None` if the request reserves none.
     pub(super) memory: Option<&'a mut Reservation>,
-    /// The route's changes to response headers, which also apply to 103.
+    /// The route's changes to response headers, which also apply to 103 unless they have placeholders.
     pub(super) response_edits: Option<&'a ResponseEdits>,
     /// The copy of the request that is sent to a mirror pool; `None` if the request is not mirrored.
     pub(super) mirror: Option<&'a mut MirrorRequest>,
@@ -133,7 +133,7 @@ impl<C: Downstream> RequestSource for DownstreamBody<'_, C> {
             let options = ResponseOptions { upgrade: false, chunked: false, connection: None, date: &[] };
             headers::sanitize_response(response, &options);
             if let Some(edits) = self.response_edits.filter(|_| response.status() == 103) {
-                edits.apply(response);
+                edits.apply(response, &[]);
             }
             if C::IS_FRAMED {
                 // A failure here is detected by the next read from the client.

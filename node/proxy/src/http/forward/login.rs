@@ -193,8 +193,7 @@ fn deny<C>(
 }
 
 fn has_error_page(exchange: &Exchange, error: &ProxyError, head: &Head) -> bool {
-    let pages = &exchange.worker_config.local.generation.config.error_pages;
-    error_page::for_proxy_error(pages, error, head).is_some()
+    error_page::for_proxy_error(&exchange.policy().error_pages, error, head).is_some()
 }
 
 fn count_denial(exchange: &Exchange) {

@@ -11,7 +11,10 @@ use flotilla_http::{
     head::{Head, KnownHeader},
 };
 
-use super::{Exchange, IDLE_RESPONSE_BYTES, KeepAlive, RequestBuffers, admit::RoutedRequest, memory_needed};
+use super::{
+    Exchange, IDLE_RESPONSE_BYTES, KeepAlive, RequestBuffers, admit::RoutedRequest, memory_needed,
+    response_values,
+};
 use crate::{
     access_log::Reason,
     cache::{conditional::Conditions, vary::add_vary},
@@ -88,14 +91,12 @@ pub(super) fn response_headers<C: Downstream>(
     routed: &RoutedRequest,
     upstream_response: Option<UpstreamResponse>,
 ) -> Result<ResponseKind, ProxyError> {
-    let RequestBuffers { request, response, download, .. } = bufs;
+    let RequestBuffers { request, response, download, policy_state, .. } = bufs;
     let local = &exchange.worker_config.local;
-    if let Some(page) =
-        error_page::for_upstream_response(&local.generation.config.error_pages, request, response)
-    {
+    if let Some(page) = error_page::for_upstream_response(&exchange.policy().error_pages, request, response) {
         // The page keeps the target's other headers.
         if let Some(route_filters) = exchange.route_filters() {
-            route_filters.response.apply(response);
+            route_filters.response.apply(response, response_values(policy_state.as_deref()));
         }
         add_affinity_cookies(connection, exchange, routed, upstream_response.as_ref(), response);
         let page = error_page::replace(page, response);
@@ -158,7 +159,7 @@ fn write_head<C: Downstream>(
     let policy = exchange.worker_config.local.generation.policies.of(exchange.route);
     let mut coding = match &policy.compression {
         // A route that sets `Content-Encoding` itself takes precedence.
-        Some(config) if !is_http10 && !exchange.sets_content_encoding() => {
+        Some(config) if !is_http10 && !exchange.sets_content_encoding(response) => {
             // RFC 9110 §9.3.2: a HEAD response has the same headers as a GET response, so the body that a GET would
             // return decides.
             let body = if exchange.is_head { headers::check_response(response, false) } else { Ok(framing) };
@@ -219,7 +220,7 @@ fn write_head<C: Downstream>(
                 response,
             );
         }
-        route_filters.response.apply(response);
+        route_filters.response.apply(response, response_values(policy_state.as_deref()));
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
     // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
@@ -446,7 +447,9 @@ pub(super) async fn switch_protocols<C: Downstream>(
     let options =
         ResponseOptions { upgrade: exchange.is_upgrade, chunked: false, connection: None, date: &date };
     headers::sanitize_response(response, &options);
-    exchange.route_filters().inspect(|route_filters| route_filters.response.apply(response));
+    exchange.route_filters().inspect(|route_filters| {
+        route_filters.response.apply(response, response_values(policy_state.as_deref()))
+    });
     add_affinity_cookies(connection, exchange, routed, Some(&upstream_response), response);
     auth_headers.apply_to_response(response);
     if let Some(state) = policy_state {
@@ -524,10 +527,9 @@ pub(super) async fn send_local_response<C: Downstream>(
         !record.is_routed && !crate::rules::phases::is_logged(rules, client, &bufs.request, failures)
     });
     let ends_connection = error.closes_connection();
-    let pages = &exchange.worker_config.local.generation.config.error_pages;
-    let mut page = error_page::for_proxy_error(pages, &error, &bufs.request);
+    let mut page = error_page::for_proxy_error(&exchange.policy().error_pages, &error, &bufs.request);
     if exchange.filter_chain.is_some()
-        && !matches!(error, ProxyError::ClientDisconnected | ProxyError::Aborted)
+        && !matches!(error, ProxyError::ClientDisconnected | ProxyError::Aborted | ProxyError::Closed(_))
     {
         page = Box::pin(filter_local_response(connection, exchange, &bufs.request, &mut error, page)).await;
     }
@@ -539,6 +541,15 @@ pub(super) async fn send_local_response<C: Downstream>(
             return KeepAlive::Close(CloseAction::Reset(CloseReason::ClientReset));
         }
         ProxyError::Aborted => return KeepAlive::Close(CloseAction::Reset(CloseReason::Cut)),
+        ProxyError::Closed(status) => {
+            exchange.status = status;
+            // Only the stream ends, because the connection may carry the requests of other clients.
+            return KeepAlive::Close(if C::IS_FRAMED {
+                CloseAction::Reset(CloseReason::Done)
+            } else {
+                CloseAction::Linger
+            });
+        }
         _ => {}
     }
     // Without CORS headers, a script would see a network error instead of the status.
@@ -619,7 +630,7 @@ async fn filter_local_response<C: Downstream>(
         Ok(changed) => Some(changed.unwrap_or(response)),
         Err(replacement) => {
             *error = replacement;
-            error_page::for_proxy_error(&config.error_pages, error, request)
+            error_page::for_proxy_error(&exchange.policy().error_pages, error, request)
         }
     }
 }

@@ -65,6 +65,10 @@ impl Downstream for ServerStream {
         self.stream_id() == 1
     }
 
+    fn stream_number(&self) -> Option<u32> {
+        Some(self.stream_id().div_ceil(2))
+    }
+
     fn into_stream(self) -> Option<Stream> {
         None
     }

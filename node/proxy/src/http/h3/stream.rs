@@ -562,6 +562,10 @@ impl Downstream for StreamIo {
         self.index() == 0
     }
 
+    fn stream_number(&self) -> Option<u32> {
+        Some(self.index().saturating_add(1))
+    }
+
     fn reset(&mut self) {
         self.output.reset(error_code::INTERNAL_ERROR);
     }

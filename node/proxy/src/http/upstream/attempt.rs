@@ -102,7 +102,7 @@ pub(super) fn send<'a, F: RequestSource>(
     let policy = req.policy;
     let sends_target_host = worker_config.local.pools[req.pool].config.sends_target_host();
     let metrics = &worker_config.local.metrics;
-    let traced = req.attempt_log.filter(|attempt_log| attempt_log.is_traced());
+    let traced = req.attempt_log.inspect(|log| log.record_connected()).filter(|log| log.is_traced());
     if let UpstreamIo::Http1(stream) = &conn.stream {
         // Other requests need the result of each write: to be retried only if nothing was sent, and to release the
         // connection only after the end of the body.

@@ -9,7 +9,11 @@ fn location(config: RedirectConfig, request: &str, is_secure: bool) -> Option<St
     assert_eq!(head.parse_request(text.as_bytes(), 9999), Ok(Some(text.len())));
     let client_info = ClientInfo::new("192.0.2.1:1".parse().unwrap(), 80, is_secure);
     let direct_response = DirectResponse::redirect(&config, None).unwrap();
-    let response = direct_response.response_for(&head, None, &client_info)?;
+    let ProxyError::LocalResponse(response) =
+        direct_response.response_for(&head, TemplateInput::new(&client_info))
+    else {
+        return None;
+    };
     let text = String::from_utf8(response.header_lines.clone()).unwrap();
     Some(text.strip_prefix("Location: ").unwrap().strip_suffix("\r\n").unwrap().to_owned())
 }
@@ -69,13 +73,13 @@ fn invalid_redirects_and_fixed_responses_are_rejected() {
         let config = RedirectConfig { host: Some(host.to_owned()), ..Default::default() };
         assert_eq!(DirectResponse::redirect(&config, None).map(drop), Err(EditError::Host(host.to_owned())));
     }
-    for path in ["", "x", "/a b", "/\r\nx", "/ä", "/a#b"] {
+    for path in ["", "x", "/a b", "/\r\nx", "/ä"] {
         let config = RedirectConfig { path: Some(path.to_owned()), ..Default::default() };
         assert_eq!(DirectResponse::redirect(&config, None).map(drop), Err(EditError::Path(path.to_owned())));
     }
     let respond = |status, body: &str, headers: &[(&str, &str)]| {
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
-        DirectResponse::fixed(&RespondConfig { status, headers, body: body.to_owned() }).map(drop)
+        DirectResponse::fixed(&RespondConfig { status, headers, body: body.to_owned() }, None).map(drop)
     };
     assert_eq!(respond(418, "short and stout\n", &[]), Ok(()));
     assert_eq!(respond(204, "", &[("x", "y")]), Ok(()));
@@ -93,7 +97,7 @@ fn invalid_redirects_and_fixed_responses_are_rejected() {
 fn a_response_is_complete_and_omits_content_length_where_forbidden() {
     let write = |status, headers: &[(String, String)], body: &str, connection| {
         let config = RespondConfig { status, headers: headers.to_vec(), body: body.to_owned() };
-        let DirectResponse::Fixed(response) = DirectResponse::fixed(&config).unwrap() else {
+        let DirectResponse::Fixed(response) = DirectResponse::fixed(&config, None).unwrap() else {
             panic!("expected a fixed response")
         };
         let mut out = Vec::new();

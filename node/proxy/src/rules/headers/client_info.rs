@@ -86,14 +86,22 @@ impl ClientInfo {
     }
 
     /// Takes the client address and scheme from the request's forwarding headers, if the peer is one of the `trusted`
-    /// proxies. `None` trusts no proxy.
-    pub(crate) fn apply_forwarded_headers(&mut self, request: &Head, trusted: Option<&Networks>) {
+    /// proxies. `None` trusts no proxy. With a `header`, only that has the address.
+    pub(crate) fn apply_forwarded_headers(
+        &mut self,
+        request: &Head,
+        trusted: Option<&Networks>,
+        header: Option<&str>,
+    ) {
         let is_trusted = trusted.filter(|trusted| trusted.contains(self.peer.ip));
         if self.is_peer_trusted {
             *self = ClientInfo { tls: self.tls, ..ClientInfo::from_peer(self.peer) };
         }
         let Some(trusted) = is_trusted else { return };
-        let info = forwarded::parse(request, trusted, self.peer.ip);
+        let mut info = forwarded::parse(request, trusted, self.peer.ip);
+        if let Some(name) = header {
+            (info.client, info.is_client) = forwarded::in_header(request, name, self.peer.ip);
+        }
         if info.client != self.ip {
             (self.ip_text, self.ip_text_len) = format_to_array(info.client);
         }

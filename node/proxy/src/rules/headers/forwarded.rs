@@ -47,6 +47,15 @@ pub(super) fn parse(request: &Head, trusted: &Networks, peer: IpAddr) -> Forward
     info
 }
 
+/// Takes the client from the last value of the header `name`, which is the one that the trusted `peer` has written.
+pub(super) fn in_header(request: &Head, name: &str, peer: IpAddr) -> (IpAddr, bool) {
+    let value = request
+        .get_all_named(name.as_bytes())
+        .last()
+        .and_then(|line| line.rsplit(|byte| *byte == b',').next());
+    value.and_then(|value| parse_address(value.trim_ascii())).map_or((peer, false), |client| (client, true))
+}
+
 /// Finds the client address in a forwarding header, searching backwards from the last hop. The result is the first
 /// address that is not a trusted proxy, or the earliest address if all are trusted.
 ///

@@ -1,7 +1,9 @@
-//! Placeholders in request header values and redirect paths: `{client_ip}`, `{claim.sub}`, `$1`. Performs no I/O.
+//! Expands placeholders such as `{client_ip}`, `{header.accept}` and `$1`, encoded for where they stand. Performs no I/O.
 
-use flotilla_http::head::Head;
-use flotilla_spec::{TextPart, claim_name, find_placeholders, split_at_groups};
+use std::borrow::Cow;
+
+use flotilla_http::{head::Head, percent::decoded_bytes};
+use flotilla_spec::template::{self, Part, Placeholder};
 use regex::bytes::Regex;
 
 use crate::{
@@ -10,20 +12,32 @@ use crate::{
     rules::{
         connection_info::TlsSession,
         headers::{self, ClientInfo},
+        path::OriginalPath,
     },
     tls::identity::Identity,
 };
 
-/// A template for a header value or redirect path, with placeholders in braces. Braces around anything other than a
-/// known placeholder are literal text.
 #[derive(Debug)]
 pub(crate) struct Template {
-    parts: Vec<Part>,
-    /// The route's path regex, if a placeholder in the template refers to one of its capture groups.
+    parts: Vec<(Part, Encoding)>,
+    /// The route's path regex, if the template refers to one of its capture groups.
     pattern: Option<Regex>,
 }
 
-/// The values, other than the request head, from which the placeholders in a header or redirect template are expanded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Encoding {
+    /// No value has a line break, so each is valid in a header.
+    None,
+    /// The value is a part of a URL already, and keeps its delimiters.
+    UrlText,
+    Component,
+    /// A component whose value is percent-encoded already.
+    Recoded,
+    /// Anything but one segment of a path makes the expansion fail.
+    Segment,
+}
+
+/// The values, other than the request head, from which placeholders are expanded.
 #[derive(Clone, Copy)]
 pub(crate) struct TemplateInput<'a> {
     pub(crate) client_info: &'a ClientInfo,
@@ -32,130 +46,143 @@ pub(crate) struct TemplateInput<'a> {
     pub(crate) tls: Option<&'a TlsSession>,
     /// Replaces the request's host in `{host}`.
     pub(crate) host: Option<&'a str>,
-    /// The request id for the `{request_id}` placeholder; empty unless a template uses it.
+    /// Empty unless a template uses it.
     pub(crate) request_id: &'a [u8],
+    /// `None` for HTTP/1, whose request line has it.
+    pub(crate) version: Option<&'static str>,
+    pub(crate) original_path: Option<&'a OriginalPath>,
 }
-
-impl<'a> TemplateInput<'a> {
-    /// Creates the values for template placeholders from the client info alone, without a client certificate, JWT
-    /// claims, TLS session or request id.
-    pub(crate) fn new(client_info: &'a ClientInfo) -> Self {
-        TemplateInput { client_info, identity: None, claims: None, tls: None, host: None, request_id: b"" }
-    }
-}
-
-#[derive(Debug, PartialEq, Eq)]
-enum Part {
-    Text(Box<str>),
-    Variable(Variable),
-    Claim(Box<str>),
-    Group(usize),
-}
-
-/// A property of the request or its connection, such as the client's IP address, that a placeholder in a header value
-/// or redirect path expands to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Variable {
-    ClientIp,
-    Host,
-    Method,
-    Path,
-    Scheme,
-    ClientCertSubject,
-    ClientCertSan,
-    ClientCertFingerprint,
-    RequestId,
-    TlsVersion,
-    TlsCipher,
-    TlsSni,
-}
-
-const VARIABLES: [(&str, Variable); 12] = [
-    ("{request_id}", Variable::RequestId),
-    ("{tls_version}", Variable::TlsVersion),
-    ("{tls_cipher}", Variable::TlsCipher),
-    ("{tls_sni}", Variable::TlsSni),
-    ("{client_cert_subject}", Variable::ClientCertSubject),
-    ("{client_cert_san}", Variable::ClientCertSan),
-    ("{client_cert_fingerprint}", Variable::ClientCertFingerprint),
-    ("{client_ip}", Variable::ClientIp),
-    ("{host}", Variable::Host),
-    ("{method}", Variable::Method),
-    ("{path}", Variable::Path),
-    ("{scheme}", Variable::Scheme),
-];
 
 impl Template {
-    /// Parses a configured request header value as a template; `None` if it has no placeholders such as `{client_ip}`
-    /// or `$1`. `pattern` is the route's path regex, whose capture groups `$1` and the like refer to.
+    /// Returns `None` if the value has no placeholders. `pattern` is the route's path regex.
     pub(crate) fn for_header(text: &str, pattern: Option<&Regex>) -> Option<Template> {
-        Template::parse(text, pattern, push_variables)
+        Template::new(template::parse(text, pattern), pattern, |_| Encoding::None).unless_literal()
     }
 
-    /// Parses a redirect path as a template in which only regex capture references such as `$1` are expanded; `None` if
-    /// it contains none.
-    pub(crate) fn for_path(text: &str, pattern: Option<&Regex>) -> Option<Template> {
-        Template::parse(text, pattern, |text, parts| parts.push(Part::Text(text.into())))
-    }
-
-    fn parse(
-        text: &str,
-        pattern: Option<&Regex>,
-        push_literal: fn(&str, &mut Vec<Part>),
-    ) -> Option<Template> {
-        let mut parts = Vec::new();
-        for part in
-            pattern.map_or_else(|| vec![TextPart::Literal(text)], |pattern| split_at_groups(text, pattern))
-        {
-            match part {
-                TextPart::Literal(text) => push_literal(text, &mut parts),
-                TextPart::Group(number) => parts.push(Part::Group(number)),
-            }
+    pub(crate) fn for_response_header(name: &str, text: &str, pattern: Option<&Regex>) -> Option<Template> {
+        match name.eq_ignore_ascii_case("location") {
+            _ if !template::is_response_template(&template::parse(text, pattern)) => None,
+            true => Template::for_url(text, pattern),
+            false => Template::for_header(text, pattern),
         }
+    }
+
+    /// In the value of a parameter, as in `?next={uri}`, a part of the request's URL is encoded like any other text.
+    pub(crate) fn for_url(text: &str, pattern: Option<&Regex>) -> Option<Template> {
+        let (mut is_after_path, mut is_in_value) = (false, false);
+        let encoding = |part: &Part| match part {
+            Part::Text(text) => {
+                for byte in text.bytes() {
+                    is_after_path |= matches!(byte, b'?' | b'#');
+                    is_in_value =
+                        is_after_path && (byte == b'=' || is_in_value && !matches!(byte, b'&' | b'#'));
+                }
+                Encoding::None
+            }
+            Part::Group(_) => Encoding::None,
+            Part::Placeholder(one) if !is_in_value && (one.is_url_text() || *one == Placeholder::Host) => {
+                Encoding::UrlText
+            }
+            Part::Placeholder(_) => Encoding::Component,
+        };
+        Template::new(template::parse(text, pattern), pattern, encoding).unless_literal()
+    }
+
+    /// For the value of a query parameter, which is plain text as a whole.
+    pub(super) fn for_parameter(text: &str, pattern: Option<&Regex>) -> Template {
+        let encoding = |part: &Part| {
+            if matches!(part, Part::Group(_)) { Encoding::Recoded } else { Encoding::Component }
+        };
+        Template::new(template::parse(text, pattern), pattern, encoding)
+    }
+
+    /// For a part of the path that a target gets. `separator` precedes each value.
+    pub(super) fn for_path(text: &str, separator: &str) -> Option<Template> {
+        let parts = template::parse(text, None).into_iter().flat_map(|part| {
+            [matches!(part, Part::Placeholder(_)).then(|| Part::Text(separator.to_owned())), Some(part)]
+        });
+        let encoding =
+            |part: &Part| if matches!(part, Part::Text(_)) { Encoding::None } else { Encoding::Segment };
+        Template::new(parts.flatten().collect(), None, encoding).unless_literal()
+    }
+
+    fn new(
+        parts: Vec<Part>,
+        pattern: Option<&Regex>,
+        mut encoding: impl FnMut(&Part) -> Encoding,
+    ) -> Template {
         let pattern = pattern.filter(|_| parts.iter().any(|part| matches!(part, Part::Group(_)))).cloned();
-        parts.iter().any(|part| !matches!(part, Part::Text(_))).then_some(Template { parts, pattern })
+        let with_encoding = |part| {
+            let encoding = encoding(&part);
+            (part, encoding)
+        };
+        Template { parts: parts.into_iter().map(with_encoding).collect(), pattern }
     }
 
-    pub(super) fn uses_request_id(&self) -> bool {
-        self.parts.contains(&Part::Variable(Variable::RequestId))
+    fn unless_literal(self) -> Option<Template> {
+        self.parts.iter().any(|(part, _)| !matches!(part, Part::Text(_))).then_some(self)
     }
 
-    /// Returns the client's address if a header value template consists only of the placeholder `{client_ip}`. This
-    /// most common template can be expanded without a buffer.
+    pub(crate) fn uses_request_id(&self) -> bool {
+        self.parts.iter().any(|(part, _)| *part == Part::Placeholder(Placeholder::RequestId))
+    }
+
+    pub(super) fn reads_headers(&self) -> bool {
+        self.parts.iter().any(|(part, _)| {
+            matches!(part, Part::Placeholder(Placeholder::Header(_) | Placeholder::Cookie(_)))
+        })
+    }
+
+    /// Returns the client's address if the template is only `{client_ip}`. This most common one needs no buffer.
     pub(super) fn as_client_ip<'a>(&self, client_info: &'a ClientInfo) -> Option<&'a [u8]> {
-        let is_client_ip = matches!(*self.parts, [Part::Variable(Variable::ClientIp)]);
+        let is_client_ip = matches!(*self.parts, [(Part::Placeholder(Placeholder::ClientIp), _)]);
         is_client_ip.then(|| client_info.client_ascii()).filter(|address| !address.is_empty())
     }
 
-    /// Appends the template to `out` with its placeholders expanded. A placeholder without a value expands to nothing.
-    /// Stops and returns false if that was a claim or a part of the client certificate.
+    /// Appends the expansion to `out`. A placeholder without a value expands to nothing. Returns false if that was a part
+    /// of an identity, or if a value is not the segment that it must be.
     pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>, out: &mut Vec<u8>) -> bool {
-        use Variable::{ClientCertFingerprint, ClientCertSan, ClientCertSubject};
         let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(request.path_bytes()));
-        self.parts.iter().all(|part| {
-            let start = out.len();
-            match part {
-                Part::Text(text) => out.extend_from_slice(text.as_bytes()),
-                Part::Variable(variable) => out.extend_from_slice(variable.value(request, input)),
-                Part::Claim(name) => out
-                    .extend(input.claims.map(|claims| claims.header_value(name)).unwrap_or_default().bytes()),
+        let mut is_complete = true;
+        for (part, encoding) in &self.parts {
+            let value = match part {
+                Part::Text(text) => text.as_bytes().into(),
                 Part::Group(number) => {
                     let group = groups.as_ref().and_then(|groups| groups.get(*number));
-                    out.extend_from_slice(group.map_or(&[], |group| group.as_bytes()));
+                    group.map_or(&[][..], |group| group.as_bytes()).into()
                 }
-            }
-            out.len() > start
-                || !matches!(
-                    part,
-                    Part::Claim(_)
-                        | Part::Variable(ClientCertSubject | ClientCertSan | ClientCertFingerprint)
-                )
-        })
+                Part::Placeholder(placeholder) => {
+                    let value = input.value(placeholder, request);
+                    is_complete &= !(value.is_empty() && placeholder.is_identity());
+                    // The target of `OPTIONS *` would otherwise continue the host before it.
+                    let is_path = matches!(placeholder, Placeholder::Path | Placeholder::Uri);
+                    if is_path && *encoding == Encoding::UrlText && !value.starts_with(b"/") {
+                        b"/".into()
+                    } else {
+                        value
+                    }
+                }
+            };
+            is_complete &= encoding.write(&value, out);
+        }
+        is_complete
+    }
+
+    /// Returns the value of a response header; `None` if it must be left out.
+    pub(crate) fn response_value(&self, request: &Head, input: TemplateInput<'_>) -> Option<Vec<u8>> {
+        let mut value = Vec::new();
+        self.expand(request, input, &mut value).then_some(())?;
+        let is_url = self.parts.iter().any(|(_, encoding)| *encoding != Encoding::None);
+        let names_host = matches!(self.parts.first(), Some((Part::Text(text), _)) if text.starts_with("//"));
+        // Browsers read `//host` and `/\host` as another site.
+        let slashes = value.iter().take_while(|byte| matches!(byte, b'/' | b'\\')).count();
+        if slashes > 1 && (is_url || self.pattern.is_some()) && !names_host {
+            value.splice(..slashes, [b'/']);
+        }
+        Some(value.trim_ascii().to_vec()).filter(|value| !value.is_empty())
     }
 }
 
-/// Two header or redirect templates are equal if they have the same literal text, placeholders and path regex, and so
-/// expand to the same text.
 impl PartialEq for Template {
     fn eq(&self, other: &Template) -> bool {
         self.parts == other.parts
@@ -165,47 +192,100 @@ impl PartialEq for Template {
 
 impl Eq for Template {}
 
-fn push_variables(mut text: &str, parts: &mut Vec<Part>) {
-    let next = |text: &str| {
-        find_placeholders(text).find_map(|(start, written)| {
-            let part = match claim_name(written) {
-                Some(name) => Part::Claim(name.into()),
-                None => Part::Variable(VARIABLES.iter().find(|(name, _)| *name == written)?.1),
-            };
-            Some((start, start + written.len(), part))
-        })
-    };
-    while let Some((start, end, part)) = next(text) {
-        parts.extend((start > 0).then(|| Part::Text(text[..start].into())));
-        parts.push(part);
-        text = &text[end..];
+impl Encoding {
+    /// Returns whether the value is allowed.
+    #[inline]
+    fn write(self, value: &[u8], out: &mut Vec<u8>) -> bool {
+        match self {
+            Self::None => out.extend_from_slice(value),
+            Self::UrlText => {
+                percent_encode(value, |byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte), out)
+            }
+            Self::Component | Self::Segment => write_component(value, out),
+            Self::Recoded => {
+                let text = String::from_utf8_lossy(value);
+                write_component(&Vec::from_iter(decoded_bytes(&text).map(|(byte, _)| byte)), out);
+            }
+        }
+        // Some servers decode a path before they split it, or twice, and some cut a segment at `;`.
+        self != Self::Segment
+            || !(value.iter().all(|byte| *byte == b'.') || value.iter().any(|byte| b"/\\%;".contains(byte)))
     }
-    parts.extend((!text.is_empty()).then(|| Part::Text(text.into())));
 }
 
-impl Variable {
-    fn value<'a>(self, request: &'a Head, input: TemplateInput<'a>) -> &'a [u8] {
-        let TemplateInput { client_info, identity, claims: _, tls, host, request_id } = input;
-        match self {
-            Variable::RequestId => request_id,
-            Variable::TlsVersion => match client_info.tls {
+/// Leaves only the unreserved characters unencoded (RFC 3986 §2.3).
+pub(super) fn write_component(value: &[u8], out: &mut Vec<u8>) {
+    percent_encode(value, |byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte), out);
+}
+
+fn percent_encode(value: &[u8], is_kept: impl Fn(u8) -> bool, out: &mut Vec<u8>) {
+    let digit = |half: u8| b"0123456789ABCDEF"[usize::from(half)];
+    for &byte in value {
+        match is_kept(byte) {
+            true => out.push(byte),
+            false => out.extend([b'%', digit(byte >> 4), digit(byte & 15)]),
+        }
+    }
+}
+
+impl<'a> TemplateInput<'a> {
+    /// Has no more than the client's address and scheme.
+    pub(crate) fn new(client_info: &'a ClientInfo) -> Self {
+        let (identity, claims, tls, host, version, original_path) = Default::default();
+        TemplateInput { client_info, identity, claims, tls, host, request_id: b"", version, original_path }
+    }
+
+    /// Returns the path as the client sent it, unless a filter has replaced it.
+    pub(crate) fn sent_path(&self, request: &'a Head) -> &'a str {
+        let original = self.original_path.filter(|original| original.normalized == request.path());
+        original.map_or(request.path(), |original| &original.sent)
+    }
+
+    pub(crate) fn value(self, placeholder: &'a Placeholder, request: &'a Head) -> Cow<'a, [u8]> {
+        let TemplateInput { client_info, identity, claims, tls, host, request_id, version, .. } = self;
+        Cow::Borrowed(match placeholder {
+            Placeholder::RequestId => request_id,
+            Placeholder::TlsVersion => match client_info.tls {
                 Some(TlsVersion::V12) => b"TLSv1.2",
                 Some(TlsVersion::V13) => b"TLSv1.3",
                 None => b"",
             },
-            Variable::TlsCipher => tls.and_then(|tls| tls.cipher?.as_str()).unwrap_or_default().as_bytes(),
-            Variable::TlsSni => tls.and_then(|tls| tls.name.as_deref()).unwrap_or_default().as_bytes(),
-            Variable::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
-            Variable::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
-            Variable::ClientCertFingerprint => {
+            Placeholder::TlsCipher => tls.and_then(|tls| tls.cipher?.as_str()).unwrap_or_default().as_bytes(),
+            Placeholder::TlsSni => tls.and_then(|tls| tls.name.as_deref()).unwrap_or_default().as_bytes(),
+            Placeholder::ClientCertSubject => identity.map_or(&[], |identity| identity.subject.as_bytes()),
+            Placeholder::ClientCertSan => identity.map_or(&[], |identity| identity.san.as_bytes()),
+            Placeholder::ClientCertFingerprint => {
                 identity.map_or(&[], |identity| identity.fingerprint.as_bytes())
             }
-            Variable::ClientIp => client_info.client_ascii(),
-            Variable::Host => host.map_or_else(|| headers::host_bytes(request), str::as_bytes),
-            Variable::Method => request.method(),
-            Variable::Path => request.path_bytes(),
-            Variable::Scheme if client_info.is_secure() => b"https",
-            Variable::Scheme => b"http",
-        }
+            Placeholder::ClientIp => client_info.client_ascii(),
+            Placeholder::Host => host.map_or_else(|| headers::host_bytes(request), str::as_bytes),
+            Placeholder::Method => request.method(),
+            Placeholder::Path => request.path_bytes(),
+            Placeholder::Scheme if client_info.is_secure() => b"https",
+            Placeholder::Scheme => b"http",
+            Placeholder::Query => request.query().as_bytes(),
+            Placeholder::Protocol => {
+                version.unwrap_or(if request.is_http10() { "HTTP/1.0" } else { "HTTP/1.1" }).as_bytes()
+            }
+            Placeholder::Port => client_info.local_port(),
+            // The proxy's own cookies are credentials.
+            Placeholder::Cookie(name) if flotilla_oidc::is_own_cookie(name.as_bytes()) => b"",
+            Placeholder::Cookie(name) => request.cookies(name).next().unwrap_or_default(),
+            Placeholder::Uri => {
+                let query = &request.path_and_query_bytes()[request.path_bytes().len()..];
+                return [self.sent_path(request).as_bytes(), query].concat().into();
+            }
+            Placeholder::Header(name) => {
+                let separator: &[u8] = if name == "cookie" { b"; " } else { b", " };
+                return Vec::from_iter(request.get_all_named(name.as_bytes())).join(separator).into();
+            }
+            Placeholder::Claim(name) => {
+                return claims
+                    .map(|claims| claims.header_value(name))
+                    .unwrap_or_default()
+                    .into_bytes()
+                    .into();
+            }
+        })
     }
 }

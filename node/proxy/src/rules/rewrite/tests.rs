@@ -133,18 +133,21 @@ fn variables_in_header_values_are_expanded() {
 fn edits(set: &[(&str, &str)], add: &[(&str, &str)], remove: &[&str]) -> Result<HeaderEdits, EditError> {
     let pairs =
         |list: &[(&str, &str)]| list.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect();
-    HeaderEdits::compile(&EditConfig {
-        set: pairs(set),
-        add: pairs(add),
-        remove: remove.iter().map(|name| (*name).to_owned()).collect(),
-    })
+    HeaderEdits::compile_for_responses(
+        &EditConfig {
+            set: pairs(set),
+            add: pairs(add),
+            remove: remove.iter().map(|name| (*name).to_owned()).collect(),
+        },
+        None,
+    )
 }
 
 #[test]
 fn headers_are_removed_then_set_then_added() {
     let edits = edits(&[("X-Set", "new")], &[("X-Add", "more"), ("X-Gone", "back")], &["x-gone"]).unwrap();
     let mut head = request("/", "x-set: 1\r\nX-SET: 2\r\nx-add: first\r\nX-Gone: 1\r\nx-kept: 1\r\n");
-    edits.apply(&mut head);
+    edits.apply_to_response(&mut head, &mut [].iter());
     let expected = "GET / HTTP/1.1\r\nHost: h\r\nx-add: first\r\nx-kept: 1\r\nX-Set: new\r\nX-Add: more\r\n\
         X-Gone: back\r\n\r\n";
     assert_eq!(serialize(&head), expected);
@@ -212,7 +215,7 @@ proptest! {
         let edits = edits(&[(&name, &value)], &[], &[]);
         let headers = 1 + usize::from(edits.is_ok());
         if let Ok(edits) = &edits {
-            edits.apply(&mut head);
+            edits.apply_to_response(&mut head, &mut [].iter());
         }
         let text = serialize(&head);
         let mut reparsed = Head::default();

@@ -111,7 +111,15 @@ impl RouteFilters {
     /// Whether this route sends the same request upstream as the route `base`, and applies all of that route's response
     /// header changes.
     fn extends(&self, base: &RouteFilters) -> bool {
-        let RouteFilters { timeout: _, rewrite, request, response, mirror, has_security_policy } = self;
+        let RouteFilters {
+            timeout: _,
+            uses_request_id: _,
+            rewrite,
+            request,
+            response,
+            mirror,
+            has_security_policy,
+        } = self;
         !has_security_policy
             && !base.has_security_policy
             && [rewrite, &base.rewrite].iter().all(|rewrite| rewrite.is_empty())

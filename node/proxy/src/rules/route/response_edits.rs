@@ -1,10 +1,16 @@
 //! A route's changes to response headers, including those that yield to the target's own. Pure.
 
 use flotilla_http::head::Head;
+use flotilla_spec::ResponseRule;
+use regex::bytes::Regex;
 
 use crate::{
     config::EditConfig,
-    rules::rewrite::{EditError, HeaderEdits, validate_header},
+    model::edits,
+    rules::{
+        headers::has_media_type,
+        rewrite::{EditError, HeaderEdits, Template, TemplateInput, validate_header},
+    },
 };
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -12,31 +18,72 @@ pub(crate) struct ResponseEdits {
     edits: HeaderEdits,
     /// The headers that are added only if the response lacks them.
     defaults: Vec<(Box<str>, Box<str>)>,
+    rules: Vec<(ResponseRule, HeaderEdits)>,
+    has_templates: bool,
 }
 
+/// The expansion of each template of a route's [`ResponseEdits`] for one request.
+pub(crate) type ResponseValues = Vec<Option<Vec<u8>>>;
+
 impl ResponseEdits {
-    pub(super) fn compile(config: &EditConfig) -> Result<Self, EditError> {
+    pub(super) fn compile(
+        config: &EditConfig,
+        rules: &[ResponseRule],
+        pattern: Option<&Regex>,
+    ) -> Result<Self, EditError> {
         let mut config = config.clone();
         let defaults = config.set.extract_if(.., |(name, _)| name.starts_with('?'));
         let defaults =
             defaults.map(|(name, value)| validate_header(&name[1..], &value)).collect::<Result<_, _>>()?;
-        Ok(Self { edits: HeaderEdits::compile(&config)?, defaults })
+        let compile = |config: &EditConfig| HeaderEdits::compile_for_responses(config, pattern);
+        let rules = rules.iter().map(|rule| Ok((rule.clone(), compile(&edits(&rule.edits()))?)));
+        let all = Self {
+            edits: compile(&config)?,
+            defaults,
+            rules: rules.collect::<Result<_, _>>()?,
+            has_templates: false,
+        };
+        let has_templates = all.templates().next().is_some();
+        Ok(Self { has_templates, ..all })
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.edits.is_empty() && self.defaults.is_empty()
+        self.edits.is_empty() && self.defaults.is_empty() && self.rules.is_empty()
     }
 
-    pub(crate) fn modifies(&self, name: &str) -> bool {
-        self.edits.modifies(name) || self.defaults.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+    pub(super) fn templates(&self) -> impl Iterator<Item = &Template> {
+        self.edits.templates().chain(self.rules.iter().flat_map(|(_, edits)| edits.templates()))
+    }
+
+    pub(crate) fn modifies(&self, name: &str, response: &Head) -> bool {
+        self.edits.modifies(name)
+            || self.defaults.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+            || self.rules.iter().any(|(rule, edits)| edits.modifies(name) && matches(rule, response))
     }
 
     pub(super) fn includes(&self, other: &Self) -> bool {
-        self.edits.includes(&other.edits) && other.defaults.iter().all(|one| self.defaults.contains(one))
+        self.edits.includes(&other.edits)
+            && other.defaults.iter().all(|one| self.defaults.contains(one))
+            && other.rules.iter().all(|one| self.rules.contains(one))
     }
 
-    pub(crate) fn apply(&self, head: &mut Head) {
-        self.edits.apply(head);
+    #[inline]
+    pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>) -> ResponseValues {
+        match self.has_templates {
+            true => self.templates().map(|template| template.response_value(request, input)).collect(),
+            false => Vec::new(),
+        }
+    }
+
+    pub(crate) fn apply(&self, head: &mut Head, values: &[Option<Vec<u8>>]) {
+        let values = &mut values.iter();
+        self.edits.apply_to_response(head, values);
+        for (rule, edits) in &self.rules {
+            match matches(rule, head) {
+                true => edits.apply_to_response(head, values),
+                false => edits.templates().for_each(|_| _ = values.next()),
+            }
+        }
         // A header that a 304 lacks is unchanged (RFC 9111 §3.2).
         if head.status() == 304 {
             return;
@@ -49,6 +96,11 @@ impl ResponseEdits {
     }
 }
 
+fn matches(ResponseRule { status, types, .. }: &ResponseRule, response: &Head) -> bool {
+    (status.is_empty() || status.iter().any(|(from, to)| (*from..=*to).contains(&response.status())))
+        && (types.is_empty() || has_media_type(response, types))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -59,7 +111,7 @@ mod tests {
         for status in [200, 304] {
             let mut head = Head::default();
             head.set_status(status);
-            ResponseEdits::compile(&config).unwrap().apply(&mut head);
+            ResponseEdits::compile(&config, &[], None).unwrap().apply(&mut head, &[]);
             assert_eq!(head.get_all_named(b"a").next().is_some(), status == 200);
         }
     }

@@ -21,6 +21,7 @@ const USER_AGENT: &str = "flotilla-check";
 const BODY_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) struct HttpCheck<'a> {
+    pub(super) method: &'a str,
     pub(super) path: &'a str,
     pub(super) host: &'a str,
     pub(super) headers: &'a [(String, String)],
@@ -32,7 +33,7 @@ pub(super) struct HttpCheck<'a> {
 }
 
 impl HttpCheck<'_> {
-    /// Runs an HTTP health check: sends a GET request and checks the response. The error is the reason why the endpoint
+    /// Runs an HTTP health check: sends a request and checks the response. The error is the reason why the endpoint
     /// is unhealthy.
     pub(super) async fn run(
         &self,
@@ -63,14 +64,19 @@ impl HttpCheck<'_> {
     }
 
     fn request(&self) -> Result<Request<Empty<Bytes>>, String> {
-        let Self { path, host, .. } = *self;
-        let mut request = Request::get(path)
+        let Self { method, path, host, .. } = *self;
+        let mut request = Request::builder()
+            .method(method)
+            .uri(path)
             .header(header::HOST, host)
             .header(header::USER_AGENT, USER_AGENT)
             .header(header::ACCEPT, "*/*")
             .header(header::CONNECTION, "close")
             .body(Empty::new())
             .map_err(|err| format!("failed to build the request for `{path}` on `{host}`: {err}"))?;
+        if ["POST", "PUT", "PATCH"].contains(&method) {
+            request.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(0));
+        }
         for (name, value) in self.headers {
             let value = match SecretValue::is_reference(value) {
                 true => SecretValue::resolve(value)?.with(HeaderValue::from_bytes),

@@ -26,7 +26,13 @@ use crate::{
 impl PoolTask {
     /// Publishes the pool's current endpoint set and target status. Returns whether either has changed.
     pub(super) fn publish(&mut self) -> bool {
-        let (endpoints, selection) = self.select_endpoints();
+        let (endpoints, selection, displaced) = match self.config.balance.is_failover {
+            true => self.select_active(),
+            false => {
+                let (endpoints, selection) = self.select_endpoints();
+                (endpoints, selection, Vec::new())
+            }
+        };
         let Upstream { set: old_set, status: old_status, .. } = &*self.upstream;
         let old = old_set.load();
         // An equal set is not published again, because workers keep their state by the identity of the set.
@@ -46,6 +52,7 @@ impl PoolTask {
             self.published = Some(selection);
         }
         // Only now, so that whoever is interrupted picks from the new set.
+        displaced.iter().for_each(|sessions| sessions.cancel());
         std::mem::take(&mut self.removed)
             .into_iter()
             .for_each(|(address, state)| self.remove(address, state));
@@ -63,7 +70,7 @@ impl PoolTask {
 
     /// Returns all of the pool's endpoints without duplicates, and the subset that the load balancer may currently
     /// pick.
-    fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
+    pub(super) fn select_endpoints(&self) -> (Vec<Endpoint>, Selection) {
         let now = Instant::now();
         let (listings, mut fallbacks) = (self.listings(), Vec::new());
         let mut endpoints = Vec::with_capacity(self.endpoints.len());
@@ -138,7 +145,7 @@ impl PoolTask {
 
     /// Chooses the entry that applies to each address, which several targets may list: a primary before a backup, and
     /// then the lowest weight, so that a drain takes effect. A configured weight of 0 claims nothing.
-    fn listings(&self) -> HashMap<&NamedAddress, &TargetAddress> {
+    pub(super) fn listings(&self) -> HashMap<&NamedAddress, &TargetAddress> {
         let all =
             self.targets.iter().flat_map(|target| target.addresses.iter().map(move |one| (target, one)));
         let mut all = Vec::from_iter(all);

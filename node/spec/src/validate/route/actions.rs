@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::{Findings, path_error};
 use crate::{
-    AppSpec, HeaderEdits, Listen, Override, Protocol, Redirect, RedirectHttps, Respond, ResponseHeaders,
-    Rewrite, Route, RouteTimeouts,
+    AppSpec, HeaderEdits, Listen, Override, Protocol, QueryEdits, Redirect, RedirectHttps, Respond,
+    ResponseHeaders, ResponseRule, Rewrite, Route, RouteTimeouts,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, TOO_LARGE, WRONG_VALUE},
+    template::Placeholder,
     validate::{
         address::is_host,
         balance::{invalid_header_name, is_header_name},
@@ -14,6 +15,7 @@ use crate::{
 };
 
 const MAX_EDITS: usize = 50;
+const MAX_RULES: usize = 20;
 /// Longest HSTS `max-age`: two years, as recommended for browser preload lists.
 const MAX_HSTS: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 const MIN_HSTS_FOR_PRELOAD: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -51,6 +53,7 @@ pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
     validate_rewrite(&format!("{path}.rewrite"), rewrite, findings);
     validate_header_edits(&format!("{path}.request_headers"), request_headers, findings);
     validate_header_edits(&format!("{path}.response_headers"), response_headers, findings);
+    validate_response_rules(&format!("{path}.response_rule"), &route.response_rule, findings);
     if respond.is_none() && redirect.is_none() {
         return;
     }
@@ -59,6 +62,8 @@ pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
         ("rewrite", *rewrite != Rewrite::default()),
         ("request_headers", *request_headers != HeaderEdits::default()),
         ("response_headers", *response_headers != HeaderEdits::default()),
+        ("response_rule", !route.response_rule.is_empty()),
+        ("forward_body", !route.forward_body),
         ("mirror", mirror.is_some()),
         ("timeouts", route.timeouts != RouteTimeouts::default()),
         ("retry", route.retry.is_some()),
@@ -73,6 +78,7 @@ pub(super) fn validate(path: &str, route: &Route, findings: &mut Findings) {
 /// Checks the app-level `request_headers` and `response_headers`.
 pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
     validate_header_edits("request_headers", &spec.request_headers, findings);
+    validate_response_rules("response_rule", &spec.response_rule, findings);
     if spec.request_headers != HeaderEdits::default() {
         for (index, route) in spec.route.iter().enumerate() {
             let count = edit_count(&spec.request_headers) + edit_count(&route.request_headers);
@@ -118,8 +124,59 @@ pub(super) fn validate_app_headers(spec: &AppSpec, findings: &mut Findings) {
     }
 }
 
+fn validate_response_rules(path: &str, rules: &[ResponseRule], findings: &mut Findings) {
+    findings.check_range(path, rules.len(), 0..=MAX_RULES);
+    for (index, rule) in rules.iter().enumerate() {
+        let (path, edits) = (format!("{path}[{index}]"), rule.edits());
+        crate::validate::check::validate_statuses(&format!("{path}.status"), &rule.status, findings);
+        crate::validate::validate_media_types(&format!("{path}.type"), &rule.types, findings);
+        validate_header_edits(&path, &edits, findings);
+        if edit_count(&edits) == 0 {
+            findings.add(&path, MISSING, "the rule changes no header").help("add `set`, `add` or `remove`");
+        }
+    }
+}
+
+fn validate_query_edits(path: &str, QueryEdits { set, add, remove }: &QueryEdits, findings: &mut Findings) {
+    findings.check_range(path, set.len() + add.len(), 0..=MAX_EDITS);
+    validate_parameter_patterns(&format!("{path}.remove"), remove, findings);
+    for (kind, values) in [("set", set), ("add", add)] {
+        for (name, value) in values {
+            let path = format!("{path}.{kind}.{name}");
+            findings.check_range(&path, name.len() + value.len(), 0..=MAX_VALUE_BYTES);
+            if name.is_empty() || name.contains('*') {
+                findings.add(&path, WRONG_VALUE, format!("`{name}` is not a parameter name"));
+            } else if value.starts_with(crate::SECRET_PREFIX) {
+                findings
+                    .add(&path, WRONG_VALUE, "a query cannot have a secret")
+                    .help("send it in `request_headers`");
+            }
+        }
+    }
+}
+
+pub(in crate::validate) fn validate_parameter_patterns(
+    path: &str,
+    names: &[String],
+    findings: &mut Findings,
+) {
+    findings.check_range(path, names.len(), 0..=MAX_EDITS);
+    let is_invalid =
+        |name: &str| name.is_empty() || name.matches('*').count() > 1 || name.contains(['=', '&', '?']);
+    for (index, name) in names.iter().enumerate().filter(|(_, name)| is_invalid(name)) {
+        findings
+            .add(&format!("{path}[{index}]"), WRONG_VALUE, format!("`{name}` is not a parameter name"))
+            .help("write one name, with at most one `*`, such as \"utm_*\"");
+    }
+}
+
 fn validate_respond(path: &str, respond: &Respond, findings: &mut Findings) {
-    let Respond { status, headers, body } = respond;
+    let Respond { status, headers, body, close } = respond;
+    if *close && !(headers.is_empty() && body.is_empty()) {
+        findings
+            .add(&format!("{path}.close"), CONTRADICTION, "`close` sends no response")
+            .help("remove `headers` and `body`");
+    }
     findings.check_range(&format!("{path}.status"), *status, 200..=599);
     if matches!(status, 204 | 205 | 304) && !body.is_empty() {
         findings.add(
@@ -160,14 +217,26 @@ fn validate_redirect(path: &str, redirect: &Redirect, findings: &mut Findings) {
         findings.check_range(&format!("{path}.port"), 0, 1..=65_535);
     }
     if let Some(target) = target
-        && let Some(reason) = strict_path_error(target)
+        && let Some(reason) = redirect_path_error(target)
     {
         findings.add(&format!("{path}.path"), WRONG_VALUE, format!("`{target}` is not a path: {reason}"));
     }
 }
 
 fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
-    let Rewrite { strip_prefix, add_prefix, regex, replace, reverse } = rewrite;
+    let Rewrite { strip_prefix, add_prefix, regex, replace, reverse, query } = rewrite;
+    validate_query_edits(&format!("{path}.query"), query, findings);
+    if *reverse
+        && add_prefix.as_ref().is_some_and(|prefix| {
+            crate::find_placeholders(prefix).any(|(_, it)| Placeholder::parse(it).is_some())
+        })
+    {
+        findings.add(
+            &format!("{path}.reverse"),
+            CONTRADICTION,
+            "a prefix with placeholders cannot be reversed",
+        );
+    }
     if *reverse && regex.is_some() {
         findings
             .add(&format!("{path}.reverse"), CONTRADICTION, "a rewrite by `regex` cannot be reversed")
@@ -185,7 +254,7 @@ fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
             if replace.bytes().any(invalid) || replace.len() > MAX_VALUE_BYTES {
                 let message = format!("`{replace}` is not valid in a path");
                 findings.add(&format!("{path}.replace"), WRONG_VALUE, message).help(
-                    "spaces and non-ASCII characters must be percent-encoded, and the query cannot be rewritten",
+                    "spaces and non-ASCII characters must be percent-encoded, and `rewrite.query` changes the query",
                 );
             }
         }
@@ -213,6 +282,11 @@ fn validate_rewrite(path: &str, rewrite: &Rewrite, findings: &mut Findings) {
                 .help("write the prefix without it");
         }
     }
+}
+
+fn redirect_path_error(path: &str) -> Option<&'static str> {
+    let slash = if path.starts_with("{uri}") || path.starts_with("{path}") { "/" } else { "" };
+    strict_path_error(&format!("{slash}{}", path.replacen('#', "?", 1)))
 }
 
 fn strict_path_error(path: &str) -> Option<&'static str> {

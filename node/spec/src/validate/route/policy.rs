@@ -42,13 +42,14 @@ pub(super) fn validate(path: &str, route: &Route, spec: &AppSpec, findings: &mut
             cors::validate(cors, findings);
         }
         if let Override::Set(cache) = cache {
-            cache::validate_table(cache, findings);
+            cache::validate_table(cache, &route.cache_rules, findings);
         }
         if route.share_cache && cache.resolve(spec.cache.as_ref()).is_none() {
             findings
                 .add("share_cache", CONTRADICTION, "`share_cache` needs a cache, but this route has none")
                 .help("add `cache = {}` to the route or the app");
         }
+        route.error_page.iter().for_each(|pages| crate::validate::error_page::validate(pages, findings));
         if let Override::Set(compression) = compression {
             validate_compression(compression, findings);
         }

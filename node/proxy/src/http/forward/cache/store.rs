@@ -325,8 +325,14 @@ impl OwnFetch {
         let delay = now.saturating_sub(self.fetch.requested_at());
         let arrival = Arrival { unix_seconds: since_epoch.as_secs(), delay };
         let policy = self.fetch.policy();
-        freshness::evaluate(&policy.config, &policy.credential_headers, self.traits, response, arrival)
-            .filter(|_| !self.fetch.varies_on_rewritten_header(response))
+        freshness::evaluate(
+            (&policy.config, &policy.rules.lifetime),
+            &policy.credential_headers,
+            self.traits,
+            response,
+            arrival,
+        )
+        .filter(|_| !self.fetch.varies_on_rewritten_header(response))
     }
 
     /// Passes a fetched response to the concurrent requests that are waiting for it (request collapsing). If the

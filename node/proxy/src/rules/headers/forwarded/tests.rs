@@ -21,7 +21,7 @@ fn request(headers: &str) -> Head {
 fn client_info_of(head: &Head) -> ClientInfo {
     let trusted = Networks::new(&["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]);
     let mut client_info = ClientInfo::new(SocketAddr::from(([10, 0, 0, 1], 4711)), 8080, false);
-    client_info.apply_forwarded_headers(head, Some(&trusted));
+    client_info.apply_forwarded_headers(head, Some(&trusted), None);
     client_info
 }
 
@@ -106,7 +106,7 @@ fn forwarding_headers_need_a_trusted_peer_and_apply_to_one_request_only() {
     let trusted = Networks::new(&["10.0.0.0/8".parse().unwrap()]);
     for peer in [[192, 0, 2, 1], [11, 0, 0, 1]] {
         let mut client_info = ClientInfo::new(SocketAddr::from((peer, 4711)), 8080, false);
-        client_info.apply_forwarded_headers(&forwarded_request, Some(&trusted));
+        client_info.apply_forwarded_headers(&forwarded_request, Some(&trusted), None);
         assert_eq!(
             (client_info.ip, client_info.is_secure(), client_info.is_peer_trusted()),
             (peer.into(), false, false)
@@ -114,9 +114,9 @@ fn forwarding_headers_need_a_trusted_peer_and_apply_to_one_request_only() {
     }
     let mut client_info = client_info_of(&forwarded_request);
     assert!(client_info.is_secure());
-    client_info.apply_forwarded_headers(&request("X-Forwarded-For: 203.0.113.10"), Some(&trusted));
+    client_info.apply_forwarded_headers(&request("X-Forwarded-For: 203.0.113.10"), Some(&trusted), None);
     assert_eq!((client_info.client(), client_info.is_secure()), ("203.0.113.10", false));
-    client_info.apply_forwarded_headers(&forwarded_request, None);
+    client_info.apply_forwarded_headers(&forwarded_request, None, None);
     assert_eq!(
         (client_info.client(), client_info.address_kind, client_info.is_peer_trusted()),
         ("10.0.0.1", AddressKind::Peer, false)

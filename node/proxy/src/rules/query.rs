@@ -1,0 +1,19 @@
+//! Selects the parameters of a query by name. Pure.
+
+use flotilla_http::percent::form_decoded;
+
+/// Returns the `name=value` pairs of a query without its `?`.
+pub(crate) fn pairs(query: &str) -> impl Iterator<Item = &str> {
+    query.split('&').filter(|pair| !pair.is_empty())
+}
+
+/// Whether the decoded name of a pair is among `patterns`, in which one `*` stands for any text.
+pub(crate) fn is_named(pair: &str, patterns: &[String]) -> bool {
+    let name = Vec::from_iter(form_decoded(pair.split('=').next().unwrap_or_default().as_bytes()));
+    patterns.iter().any(|pattern| match pattern.split_once('*') {
+        Some((start, end)) => {
+            name.strip_prefix(start.as_bytes()).is_some_and(|rest| rest.ends_with(end.as_bytes()))
+        }
+        None => name == pattern.as_bytes(),
+    })
+}

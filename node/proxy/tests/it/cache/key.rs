@@ -1,0 +1,60 @@
+//! Tests `cache.key` and `cache.lifetime`.
+
+use crate::{
+    any_client::{Client, Site, VERSIONS},
+    support::*,
+};
+
+async fn is_hit(client: &Client, path: &str, headers: &[(&str, &str)]) -> bool {
+    let response = client.get(path, headers).await;
+    response.header("cache-status").unwrap().contains("; hit")
+}
+
+#[tokio::test]
+async fn only_the_parts_of_the_key_tell_responses_apart() {
+    let origin = Origin::mirror().await;
+    let settings = "cache = { default_ttl = '1h', key = { drop_query = ['utm_*'], headers = ['x-lang'], cookies = ['c'] } }
+    route = [
+      { match.path_prefix = '/k', cache = { default_ttl = '1h', key = { keep_query = ['page'], template = '{header.x-b}' } } },
+      { share_cache = true },
+    ]";
+    let site = Site::with_spec(&origin, "", settings).await;
+    let client = site.client(VERSIONS[0]).await;
+    assert_eq!(client.get("/a?utm_a=1", &[]).await.target(), "/a?utm_a=1");
+    for (path, headers, expected) in [
+        ("/a", &[][..], true),
+        ("/a?utm_b=2", &[("cookie", "other=1")], true),
+        ("/a?utm_b=2;id=1", &[], false),
+        ("/a?id=1", &[], false),
+        ("/a?utm_a=1&id=1", &[], true),
+        ("/a", &[("x-lang", "de")], false),
+        ("/a", &[("x-lang", "de")], true),
+        ("/a", &[("x_lang", "fr")], false),
+        ("/a", &[("cookie", "c=1")], false),
+        ("/a", &[("cookie", "other=2; c=1")], true),
+        ("/a", &[("cookie", "c=1; c=2")], false),
+        ("/k?page=1&a=1", &[], false),
+        ("/k?b=1&page=1", &[("x-lang", "de")], true),
+        ("/k?page=1&p%61ge=2", &[], false),
+        ("/k?page=1", &[("x-b", "1")], false),
+    ] {
+        assert_eq!(is_hit(&client, path, headers).await, expected, "{path} {headers:?}");
+    }
+}
+
+#[tokio::test]
+async fn the_first_lifetime_for_a_status_comes_before_the_default() {
+    let origin = Origin::mirror().await;
+    let settings = "cache.default_ttl = '1h'
+        cache.lifetime = [{ status = [404], ttl = '0s' }, { status = [302, '400-499'], ttl = '1h' }]";
+    let site = Site::with_spec(&origin, "", settings).await;
+    let client = site.client(VERSIONS[1]).await;
+    for (status, is_stored) in
+        [("200", true), ("302", true), ("404", false), ("410", true), ("401", false), ("500", false)]
+    {
+        let (path, headers) = (format!("/{status}"), [("x-status", status)]);
+        assert!(!is_hit(&client, &path, &headers).await);
+        assert_eq!(is_hit(&client, &path, &headers).await, is_stored, "{status}");
+        assert!(!is_hit(&client, &path, &[headers[0], ("cookie", "session=1")]).await, "{status}");
+    }
+}

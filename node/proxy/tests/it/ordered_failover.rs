@@ -1,0 +1,168 @@
+//! Tests `balance = "failover"`.
+
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::{
+        Arc,
+        atomic::{AtomicU8, Ordering::SeqCst},
+    },
+};
+
+use flotilla_proxy::{NodeSettings, Proxy};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use crate::support::*;
+
+/// Greets with its name. Each bit of `fails` makes it fail the checks of one node.
+struct Database {
+    origin: Origin,
+    fails: Arc<AtomicU8>,
+}
+
+impl Database {
+    async fn new(name: u8) -> Self {
+        let fails = Arc::<AtomicU8>::default();
+        let shared = Arc::clone(&fails);
+        let origin = Origin::new(move |mut stream| {
+            let fails = Arc::clone(&shared);
+            Box::pin(async move {
+                let _gone = stream.write_u8(name).await;
+                while let Ok(node) = stream.read_u8().await
+                    && fails.load(SeqCst) & node == 0
+                {
+                    let _gone = stream.write_u8(b'+').await;
+                }
+            })
+        });
+        Self { origin: origin.await, fails }
+    }
+}
+
+struct Node {
+    proxy: Proxy,
+    listen: SocketAddr,
+    bit: u8,
+}
+
+impl Node {
+    fn new(bit: u8) -> Self {
+        Self { proxy: proxy(), listen: free_addr(), bit }
+    }
+
+    async fn serve(&self, generation: u64, databases: &[Database], settings: &str) {
+        let targets = Vec::from_iter(databases.iter().map(|database| database.origin.address));
+        let settings = format!(
+            "balance.policy = 'failover'\n{settings}
+            [app.check]\nsteps = [{{ send_hex = '{:02x}', expect = '+' }}]
+            interval = '20ms'\ntimeout = '10s'\nrise = 1\nfall = 1\nclose_sessions = true",
+            self.bit
+        );
+        let spec = tcp_spec(self.listen, &targets, &settings);
+        serve_resolved(&self.proxy, &spec, generation, &NodeSettings::default()).await;
+    }
+
+    /// Waits until the node has this view of the databases, and returns one of ten sessions that all reach `name`.
+    async fn expect<const N: usize>(&self, health: [bool; N], name: u8) -> TcpStream {
+        eventually("the checks have their results", || {
+            let targets = self.proxy.status().into_iter().flat_map(|generation| generation.targets);
+            let states = Vec::from_iter(targets.map(|target| target.endpoints[0].available));
+            states.chunks(N).all(|states| states == health.map(Some))
+        })
+        .await;
+        let mut sessions = Vec::new();
+        for _ in 0..10 {
+            let mut session = connect(self.listen).await;
+            assert_eq!(receive(&mut session, 1).await, [name], "{health:?}");
+            sessions.push(session);
+        }
+        sessions.remove(0)
+    }
+}
+
+async fn databases() -> [Database; 3] {
+    [Database::new(b'a').await, Database::new(b'b').await, Database::new(b'c').await]
+}
+
+async fn assert_closed(mut session: TcpStream) {
+    assert_eq!(read_to_end(&mut session).await.unwrap_or_default(), b"");
+}
+
+#[tokio::test]
+async fn sessions_are_on_one_target_through_failover_and_failback() {
+    let (all, node) = (databases().await, Node::new(1));
+    node.serve(1, &all, "").await;
+    let on_a = node.expect([true, true, true], b'a').await;
+    all[0].fails.store(1, SeqCst);
+    let mut on_b = node.expect([false, true, true], b'b').await;
+    assert_closed(on_a).await;
+
+    all[2].fails.store(1, SeqCst);
+    node.expect([false, true, false], b'b').await;
+    send(&mut on_b, [0]).await;
+    assert_eq!(receive(&mut on_b, 1).await, b"+", "another target's failure closes nothing");
+
+    all[0].fails.store(0, SeqCst);
+    node.expect([true, true, false], b'a').await;
+    assert_closed(on_b).await;
+}
+
+#[tokio::test]
+async fn without_failback_the_choice_outlasts_a_change_and_a_reload_until_a_drain() {
+    let (all, node) = (databases().await, Node::new(1));
+    node.serve(1, &all, "balance.failback = false").await;
+    node.expect([true, true, true], b'a').await;
+    all[0].fails.store(1, SeqCst);
+    node.expect([false, true, true], b'b').await;
+    all[0].fails.store(0, SeqCst);
+    node.expect([true, true, true], b'b').await;
+
+    let changed = "balance.failback = false\nresolve.min_ttl = '2s'";
+    node.serve(2, &all, changed).await;
+    node.expect([true, true, true], b'b').await;
+
+    let successor = Node::new(1);
+    let presumed = successor.proxy.presume_healthy(&node.proxy.healthy_endpoints());
+    successor.serve(2, &all, changed).await;
+    drop(presumed);
+    let on_b = successor.expect([true, true, true], b'b').await;
+
+    successor.proxy.set_weights("web", &[(all[1].origin.address.to_string(), 0)].into());
+    assert_closed(on_b).await;
+    successor.expect([true, true, true], b'a').await;
+}
+
+#[tokio::test]
+async fn nodes_that_disagree_on_health_use_different_targets_until_they_agree() {
+    for (settings, after_recovery) in [("", b'a'), ("balance.failback = false", b'b')] {
+        let (all, [one, other]) = (databases().await, [1, 2].map(Node::new));
+        for node in [&one, &other] {
+            node.serve(1, &all, settings).await;
+            node.expect([true, true, true], b'a').await;
+        }
+        all[0].fails.store(other.bit, SeqCst);
+        other.expect([false, true, true], b'b').await;
+        one.expect([true, true, true], b'a').await;
+        all[0].fails.store(0, SeqCst);
+        other.expect([true, true, true], after_recovery).await;
+    }
+}
+
+#[tokio::test]
+async fn failed_connects_send_no_client_to_another_target_while_the_check_passes() {
+    let (standby, health, proxy, listen) = (Origin::echo().await, Origin::echo().await, proxy(), free_addr());
+    // Only the port of the check is open on the first target.
+    let refusing = free_addr_at(Ipv4Addr::LOCALHOST.into());
+    let settings =
+        format!("balance = 'failover'\ncheck.port = {}\ntimeouts.connect = '200ms'", health.address.port());
+    let spec = tcp_spec(listen, &[refusing, standby.address], &settings);
+    serve_resolved(&proxy, &spec, 1, &NodeSettings::default()).await;
+    for _ in 0..8 {
+        if let Ok(session) = TcpStream::connect(listen).await {
+            assert_closed(session).await;
+        }
+    }
+    assert_eq!(standby.accepted(), 0);
+}
