@@ -21,6 +21,7 @@ use tokio::{
 
 mod access;
 mod bans;
+mod fail2ban;
 mod suspension;
 
 /// Source addresses for test clients, distinct from the address of any node.

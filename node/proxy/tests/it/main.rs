@@ -69,6 +69,7 @@ mod ordered_failover;
 mod panics;
 mod pipeline;
 mod probes_and_drift;
+mod recipes;
 mod released;
 mod request_limit;
 mod resilience;
