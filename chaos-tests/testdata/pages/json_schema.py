@@ -23,7 +23,8 @@ valid["short forms"] = """
 name = "a"
 listen = [80, "udp:53"]
 timeouts = { request = 0 }
-route = [{ name = "a", mirror = "b" }]
+check = { tls = false }
+route = [{ name = "a", mirror = "b", error_page = [{ body = "c" }] }]
 """
 for name, text in valid.items():
     errors = [f"{error.json_path}: {error.message}" for error in validator.iter_errors(tomllib.loads(text))]

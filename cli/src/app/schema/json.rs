@@ -75,16 +75,18 @@ fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
         if parent_path != parent {
             continue;
         }
-        let target = definition_ref(&table.same_as().unwrap_or_else(|| table.path.to_owned()));
+        let same_as = table.same_as();
+        let is_as_list = tables.iter().any(|other| other.is_list && same_as.as_deref() == Some(other.path));
+        let target = definition_ref(same_as.as_deref().unwrap_or(table.path));
         let mut schema = match (table.is_list, table.map_parent()) {
             (true, _) => json!({ "type": "array", "items": target }),
             (false, Some(_)) => json!({ "type": "object", "additionalProperties": target }),
             // Draft 7 ignores a description next to `$ref`.
             (false, None) => json!({ "allOf": [target] }),
         };
-        if table.comment.ends_with("false = off") {
+        if table.comment.contains("false = off") {
             schema = json!({ "anyOf": [schema, { "const": false }] });
-        } else if table.comment.contains("one table or a list") {
+        } else if is_as_list || table.comment.contains("one table or a list") {
             schema = json!({ "anyOf": [schema, { "type": "array", "items": schema }] });
         }
         schema["description"] = table.comment.into();
