@@ -41,7 +41,7 @@ async fn fail2ban_bans_a_client_that_keeps_failing_to_sign_in() {
         fs::create_dir_all(config.join(part)).unwrap();
         fs::write(config.join(part).join("flotilla.conf"), text).unwrap();
     }
-    let own = "[Definition]\nloglevel = INFO\nlogtarget = STDERR\nsyslogsocket = auto\nsocket = socket\npidfile = pid\n";
+    let own = "[Definition]\nloglevel = INFO\nlogtarget = STDERR\nsyslogsocket = auto\nsocket = socket\npidfile = pid\ndbfile = None\n";
     fs::write(config.join("fail2ban.conf"), own).unwrap();
     fs::write(config.join("jail.conf"), "[DEFAULT]\nfilter = %(__name__)s\nignoreself = false\n").unwrap();
     let path = format!("{}:{}", Path::new(PROGRAM).parent().unwrap().display(), env::var("PATH").unwrap());

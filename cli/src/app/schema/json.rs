@@ -75,9 +75,7 @@ fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
         if parent_path != parent {
             continue;
         }
-        let same_as = table.same_as();
-        let is_as_list = tables.iter().any(|other| other.is_list && same_as.as_deref() == Some(other.path));
-        let target = definition_ref(same_as.as_deref().unwrap_or(table.path));
+        let target = definition_ref(&table.same_as().unwrap_or_else(|| table.path.to_owned()));
         let mut schema = match (table.is_list, table.map_parent()) {
             (true, _) => json!({ "type": "array", "items": target }),
             (false, Some(_)) => json!({ "type": "object", "additionalProperties": target }),
@@ -86,7 +84,7 @@ fn subtables(parent: &str, tables: &[Table<'_>]) -> Map<String, Value> {
         };
         if table.comment.contains("false = off") {
             schema = json!({ "anyOf": [schema, { "const": false }] });
-        } else if is_as_list || table.comment.contains("one table or a list") {
+        } else if table.comment.contains("one table or a list") {
             schema = json!({ "anyOf": [schema, { "type": "array", "items": schema }] });
         }
         schema["description"] = table.comment.into();

@@ -225,8 +225,9 @@ fn other_output(app: &App) -> Aspects {
         let (host, length) = (received.host().split(':').next(), received.header("message-length"));
         let (server, path, has_tls) =
             (received.link.server, received.head.uri.path(), received.link.tls.is_some());
+        let method = &received.head.method;
         aspects.insert(
-            format!("{server:?} got {path} for {host:?} with {names:?}, {length:?}, TLS {has_tls}"),
+            format!("{server:?} got {method} {path} for {host:?} with {names:?}, {length:?}, TLS {has_tls}"),
             String::new(),
         );
     }
