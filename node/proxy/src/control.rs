@@ -598,6 +598,9 @@ impl ControlState {
         }
         let app_state = self.apps.get_mut(app).ok_or(UnknownGeneration(numbers[0]))?;
         app_state.set_serving(numbers, shares);
+        // In a split, the older generation still decides.
+        let deciding = numbers.last().and_then(|number| app_state.generations.get(number));
+        deciding.iter().flat_map(|entry| &entry.pools).for_each(|pool| pool.upstream.begin_serving());
         if let Some(entry) = app_state.generations.get(&numbers[0]) {
             metrics::set_serving_generation(&entry.generation.config.app, numbers[0]);
         }

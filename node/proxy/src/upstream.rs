@@ -9,7 +9,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex, OnceLock, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
@@ -405,8 +405,10 @@ pub struct Upstream {
     /// TLS and other settings for the connections of health checks.
     transport: Option<Arc<UpstreamTransport>>,
     weights: ArcSwap<Weights>,
-    /// Wakes the upstream pool's background task after the overrides of its target weights have changed.
+    /// Wakes the upstream pool's background task after the overrides of its target weights, or `choice`, have changed.
     weights_changed: Notify,
+    /// Set only in a failover pool.
+    choice: OnceLock<Arc<Mutex<pool_task::SharedChoice>>>,
     /// Signals an upstream pool's background task to health-check its available endpoints now, outside the regular
     /// schedule.
     recheck_requested: Notify,
@@ -493,6 +495,7 @@ impl Upstream {
             transport,
             weights: ArcSwap::new(Arc::clone(weights)),
             weights_changed: Notify::new(),
+            choice: OnceLock::new(),
             recheck_requested: Notify::new(),
             recheck_passed_at: Mutex::default(),
             failures: pool_task::ClientFailures::default(),

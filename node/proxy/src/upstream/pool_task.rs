@@ -19,10 +19,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-pub(super) use self::extra_checks::{CheckRequests, ClientFailures};
 use self::{
     extra_checks::Rounds,
     target::{Target, TargetAddress},
+};
+pub(super) use self::{
+    extra_checks::{CheckRequests, ClientFailures},
+    failover::SharedChoice,
 };
 use super::{
     NamedAddress, OnChange, PoolContext, Upstream, Weights,
@@ -95,8 +98,7 @@ pub(super) struct PoolTask {
     /// pool must resume.
     suspended: FuturesUnordered<BoxFuture<'static, (Instant, NamedAddress)>>,
     rounds: Rounds,
-    /// The last choice of a failover pool.
-    active: Option<failover::Active>,
+    choice: failover::OwnChoice,
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
@@ -185,11 +187,14 @@ impl PoolTask {
             checking: HashSet::new(),
             suspended: FuturesUnordered::new(),
             rounds: Rounds::default(),
-            active: None,
+            choice: failover::OwnChoice::default(),
             published: None,
             weights: Arc::default(),
             log_messages: Vec::new(),
         };
+        if config.balance.is_failover {
+            upstream.share_choice(predecessor);
+        }
         task.apply_weights();
         task.publish();
         task
@@ -441,7 +446,7 @@ impl PoolTask {
     fn remove(&self, address: NamedAddress, mut state: EndpointState) {
         state.removal.iter().for_each(|token| token.cancel());
         let Some(sessions) = state.session_token.take() else { return };
-        if discovery::parse_target(&state.target).is_some() {
+        if discovery::parse_target(&state.target).is_some() || self.config.balance.is_failover {
             sessions.cancel();
         } else if self.has_health_checks() && !state.is_loop {
             let (probe, upstream) = (self.probe(&address, &state), Arc::clone(&self.upstream));

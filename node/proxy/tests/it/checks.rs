@@ -122,7 +122,7 @@ async fn postgres_logs_nothing_of_a_passed_check() {
            'host all scram' scram-sha-256 'host all md5' md5 > data/pg_hba.conf"
     ))
     .await;
-    let options = "-D data -h HOST -p PORT -k '' -c ssl=on -c ssl_cert_file=DIR/db.pem -c dynamic_shared_memory_type=mmap";
+    let options = "-D data -h HOST -p PORT -k '' -c max_connections=20 -c ssl=on -c ssl_cert_file=DIR/db.pem -c dynamic_shared_memory_type=mmap";
     let mut server = site.start(&format!("exec {user} {bin}/postgres {options}"), "ready to accept").await;
     let before = site.log().len();
     for login in
@@ -133,6 +133,18 @@ async fn postgres_logs_nothing_of_a_passed_check() {
     assert_eq!(&site.log()[before..], "");
     assert_fails(site.check("type = 'postgres', user = 'secure'").await, "no pg_hba.conf entry");
     assert_fails(site.check("type = 'postgres', database = 'gone'").await, "\"gone\" does not exist");
+
+    let mut sessions = Vec::new();
+    while !site.log().contains("too many clients") {
+        let mut session = connect(site.address).await;
+        send(&mut session, b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0").await;
+        receive(&mut session, 1).await;
+        sessions.push(session);
+    }
+    assert_eq!(site.check("type = 'postgres'").await, Ok(()), "a full server works");
+    drop(sessions);
+    let has_room = format!("{bin}/psql -h HOST -p PORT -U postgres -c '' 2>/dev/null");
+    site.run(&format!("until {has_room}; do sleep 0.1; done")).await;
 
     // With a session open, a smart shutdown leaves the port open.
     let mut session = connect(site.address).await;
@@ -175,6 +187,17 @@ async fn mariadb_counts_no_error_and_logs_nothing_of_a_passed_check() {
     assert_eq!(&site.log()[before..], "Aborted_clients\t0\nAborted_connects\t0\n");
     assert_fails(site.check("type = 'mysql', user = 'shop'").await, "Access denied for user 'shop'");
     assert_fails(site.check("type = 'postgres', timeout = '5s'").await, "not in the protocol of the check");
+
+    site.run("mariadb --no-defaults -S DIR/socket -u root -e 'SET GLOBAL max_connections = 10'").await;
+    let mut sessions = Vec::new();
+    loop {
+        let mut session = connect(site.address).await;
+        if receive(&mut session, 5).await[4] == 0xff {
+            break;
+        }
+        sessions.push(session);
+    }
+    assert_eq!(site.check("type = 'mysql', user = 'flotilla'").await, Ok(()), "a full server works");
 }
 
 #[tokio::test]

@@ -135,6 +135,29 @@ async fn without_failback_the_choice_outlasts_a_change_and_a_reload_until_a_drai
 }
 
 #[tokio::test]
+async fn sessions_of_an_earlier_version_follow_the_choice_and_do_not_affect_it() {
+    let (all, node) = (databases().await, Node::new(1));
+    let version = |number: u64| format!("balance.failback = false\nresolve.min_ttl = '{number}s'");
+    node.serve(1, &all, &version(1)).await;
+    let on_a = node.expect([true; 3], b'a').await;
+    node.serve(2, &all, &version(2)).await;
+    node.proxy.remove("web", 1, None).unwrap();
+    node.expect([true; 3], b'a').await;
+
+    node.proxy.set_weights("web", &[(all[0].origin.address.to_string(), 0)].into());
+    assert_closed(on_a).await;
+    node.proxy.set_weights("web", &[].into());
+    let on_b = node.expect([true; 3], b'b').await;
+    node.serve(3, &all, &version(3)).await;
+    node.expect([true; 3], b'b').await;
+
+    node.serve(4, &all[2..], &version(4)).await;
+    assert_closed(on_b).await;
+    node.serve(5, &all, &version(5)).await;
+    node.expect([true], b'c').await;
+}
+
+#[tokio::test]
 async fn nodes_that_disagree_on_health_use_different_targets_until_they_agree() {
     for (settings, after_recovery) in [("", b'a'), ("balance.failback = false", b'b')] {
         let (all, [one, other]) = (databases().await, [1, 2].map(Node::new));

@@ -19,6 +19,7 @@ pub(super) async fn postgres(
 ) -> Result<(), String> {
     const SSL_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
     const VERSION_3: &str = "\0\x03\0\0";
+    const TOO_MANY_CONNECTIONS: &[u8] = b"53300";
     const TERMINATE: &[u8] = b"X\0\0\0\x04";
     if let Some(tls) = tls {
         connection.send(SSL_REQUEST).await?;
@@ -38,20 +39,48 @@ pub(super) async fn postgres(
             b'R' if body != [0; 4] => return Ok(()),
             b'Z' => return connection.send(TERMINATE).await,
             b'E' => {
-                let message = body.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(b"M"));
-                return Err(quote(message.unwrap_or_default()));
+                let field =
+                    |kind| body.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(&[kind]));
+                // A full server works for the clients that it has.
+                let is_full = field(b'C') == Some(TOO_MANY_CONNECTIONS);
+                return if is_full { Ok(()) } else { Err(quote(field(b'M').unwrap_or_default())) };
             }
             _ => {}
         }
     }
 }
 
-/// Logs in without a password, and quits. After 100 handshakes without a login, the server would block the node.
+/// A full server passes, as with PostgreSQL.
 pub(super) async fn mysql(
     connection: &mut Connection,
     check: &Check,
     tls: Option<TlsParams>,
 ) -> Result<(), String> {
+    const TOO_MANY_CONNECTIONS: u16 = 1040;
+    match mysql_session(connection, check, tls).await {
+        Ok(()) | Err(MysqlError::Server(TOO_MANY_CONNECTIONS, _)) => Ok(()),
+        Err(MysqlError::Server(_, reason) | MysqlError::Other(reason)) => Err(reason),
+    }
+}
+
+enum MysqlError {
+    /// An error packet, with its code.
+    Server(u16, String),
+    Other(String),
+}
+
+impl From<String> for MysqlError {
+    fn from(reason: String) -> Self {
+        Self::Other(reason)
+    }
+}
+
+/// Logs in without a password, and quits. After 100 handshakes without a login, the server would block the node.
+async fn mysql_session(
+    connection: &mut Connection,
+    check: &Check,
+    tls: Option<TlsParams>,
+) -> Result<(), MysqlError> {
     /// `CLIENT_LONG_PASSWORD`, `CLIENT_PROTOCOL_41`, `CLIENT_SECURE_CONNECTION` and `CLIENT_PLUGIN_AUTH`.
     const CAPABILITIES: u32 = 0x1 | 0x200 | 0x8000 | 0x8_0000;
     const CLIENT_SSL: u32 = 0x800;
@@ -59,13 +88,13 @@ pub(super) async fn mysql(
     const COM_QUIT: u8 = 1;
     let (mut sequence, greeting) = receive_packet(connection).await?;
     if greeting.first() != Some(&10) {
-        return Err(INVALID.to_owned());
+        return Err(INVALID.to_owned().into());
     }
     // After the version come 4 bytes of connection id, 8 of a challenge, a zero, and the capabilities.
     let flags = memchr::memchr(0, &greeting).and_then(|version_end| greeting.get(version_end + 15));
     let offers_tls = flags.is_some_and(|flags| u32::from(*flags) << 8 & CLIENT_SSL != 0);
     if tls.is_some() && !offers_tls {
-        return Err(NO_TLS.to_owned());
+        return Err(NO_TLS.to_owned().into());
     }
     let capabilities = if tls.is_some() { CAPABILITIES | CLIENT_SSL } else { CAPABILITIES };
     let head = [&capabilities.to_le_bytes()[..], &0xffff_u32.to_le_bytes(), &[UTF8MB4], &[0; 23]].concat();
@@ -80,20 +109,22 @@ pub(super) async fn mysql(
     loop {
         let (sequence, response) = receive_packet(connection).await?;
         match response.first() {
-            Some(0) => return send_packet(connection, 0, &[COM_QUIT]).await,
+            Some(0) => return Ok(send_packet(connection, 0, &[COM_QUIT]).await?),
             // The account has another authentication plugin, which also takes an empty password as an empty packet.
             Some(0xfe) => send_packet(connection, sequence, &[]).await?,
-            _ => return Err("the account must have no password".to_owned()),
+            _ => return Err("the account must have no password".to_owned().into()),
         }
     }
 }
 
 /// Returns the sequence number for the reply, and the payload. An error packet is an error.
-async fn receive_packet(connection: &mut Connection) -> Result<(u8, Vec<u8>), String> {
-    let &[a, b, c, sequence] = &connection.take(4).await?[..] else { return Err(INVALID.to_owned()) };
+async fn receive_packet(connection: &mut Connection) -> Result<(u8, Vec<u8>), MysqlError> {
+    let &[a, b, c, sequence] = &connection.take(4).await?[..] else { return Err(INVALID.to_owned().into()) };
     let payload = connection.take(u32::from_le_bytes([a, b, c, 0]) as usize).await?;
     match &payload[..] {
-        [0xff, _, _, b'#', _, _, _, _, _, message @ ..] | [0xff, _, _, message @ ..] => Err(quote(message)),
+        [0xff, a, b, b'#', _, _, _, _, _, message @ ..] | [0xff, a, b, message @ ..] => {
+            Err(MysqlError::Server(u16::from_le_bytes([*a, *b]), quote(message)))
+        }
         _ => Ok((sequence.wrapping_add(1), payload)),
     }
 }

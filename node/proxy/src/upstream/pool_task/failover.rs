@@ -3,7 +3,10 @@
 //! Only health checks, drains and the order of the targets decide. A failed connect never leads to another server, and
 //! neither does a server that has not been checked yet: either could give a database two writers.
 
-use std::{collections::HashMap, sync::Arc};
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, Weak},
+};
 
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -12,17 +15,61 @@ use super::{
     PoolTask,
     target::{FamilyPreference, TargetAddress},
 };
-use crate::upstream::{
-    Endpoint, NamedAddress, Resolution,
-    known_healthy::{self, HealthyGuard},
-    select::Selection,
+use crate::{
+    limit::lock,
+    upstream::{
+        Endpoint, NamedAddress, Resolution, Upstream,
+        known_healthy::{self, HealthyGuard},
+        select::Selection,
+    },
 };
 
-pub(super) struct Active {
+/// The choice that the versions of a pool share. Only the one that serves changes it. Those that are prepared start from
+/// it, and those that are replaced close their sessions by it.
+#[derive(Default)]
+pub(in crate::upstream) struct SharedChoice {
+    active: Option<Active>,
+    /// Counts the changes of `active`.
+    epoch: u64,
+    serving: Weak<Upstream>,
+    versions: Vec<Weak<Upstream>>,
+}
+
+struct Active {
     /// See [`Server::id`].
     server: NamedAddress,
-    /// Tells the pool or process that replaces this one.
+    addresses: Vec<NamedAddress>,
+    /// Tells the process that replaces this one.
     _guard: HealthyGuard,
+}
+
+/// What one version of a pool remembers.
+#[derive(Default)]
+pub(super) struct OwnChoice {
+    server: Option<NamedAddress>,
+    /// The last epoch for which it has closed its sessions.
+    epoch: u64,
+}
+
+impl Upstream {
+    pub(in crate::upstream) fn share_choice(self: &Arc<Self>, predecessor: Option<&Upstream>) {
+        self.choice.get_or_init(|| {
+            let shared: Arc<Mutex<SharedChoice>> =
+                predecessor.and_then(|old| old.choice.get().cloned()).unwrap_or_default();
+            let mut choice = lock(&shared);
+            choice.versions.retain(|version| version.strong_count() > 0);
+            choice.versions.push(Arc::downgrade(self));
+            drop(choice);
+            shared
+        });
+    }
+
+    /// Makes this the version of a failover pool that decides.
+    pub(crate) fn begin_serving(self: &Arc<Self>) {
+        let Some(shared) = self.choice.get() else { return };
+        lock(shared).serving = Arc::downgrade(self);
+        self.weights_changed.notify_one();
+    }
 }
 
 /// The addresses of one server, the preferred one first. There are none while its target's first lookup is pending.
@@ -59,13 +106,17 @@ impl PoolTask {
     /// Like `select_endpoints`. Also returns the tokens of the sessions that must close once that is published.
     pub(super) fn select_active(&mut self) -> (Vec<Endpoint>, Selection, Vec<Arc<CancellationToken>>) {
         let servers = self.servers();
-        let current = servers.iter().position(|server| server.id().is_some_and(|id| self.was_active(id)));
+        let shared = Arc::clone(self.upstream.choice.get().expect("`PoolTask::new` has set it"));
+        let mut shared = lock(&shared);
+        let current = self.current(&servers, &shared);
         let states = Vec::from_iter(servers.iter().map(Server::state));
         let failback = self.config.balance.failback;
         // A predecessor may have stayed on a server whose name is not resolved here yet.
         let must_wait = !failback && current.is_none() && servers.iter().any(|server| server.id().is_none());
         let chosen = choose(&states, current, failback).filter(|_| !must_wait).map(|index| &servers[index]);
-        let displaced = chosen.map(|server| self.activate(server)).unwrap_or_default();
+        chosen.iter().for_each(|server| self.activate(server, &mut shared));
+        let displaced = self.take_displaced(&shared);
+        drop(shared);
 
         let (endpoints, _) = self.select_endpoints();
         let up = chosen.iter().flat_map(|server| &server.addresses).filter(|(_, state)| *state == State::Up);
@@ -79,29 +130,47 @@ impl PoolTask {
         (endpoints, selection, displaced)
     }
 
-    fn was_active(&self, server: &NamedAddress) -> bool {
-        match &self.active {
-            Some(active) => active.server == *server,
-            None => self.upstream.services.healthy.contains(self.active_id(server)),
-        }
+    /// Returns the index of the server that had the traffic last.
+    fn current(&self, servers: &[Server], shared: &SharedChoice) -> Option<usize> {
+        let find = |id: &NamedAddress| servers.iter().position(|server| server.id() == Some(id));
+        let known = shared.active.iter().map(|active| &active.server).chain(&self.choice.server);
+        let was_active = |id| self.upstream.services.healthy.contains(self.active_id(id));
+        let inherited = || servers.iter().position(|server| server.id().is_some_and(was_active));
+        known.filter_map(find).next().or_else(inherited)
     }
 
     fn active_id(&self, server: &NamedAddress) -> u64 {
         known_healthy::active_id(&self.app, &self.pool, &server.address)
     }
 
-    /// Records the choice. If it is a new one, takes the session tokens of all other endpoints.
-    fn activate(&mut self, server: &Server) -> Vec<Arc<CancellationToken>> {
-        let is_new = |id: &&NamedAddress| self.active.as_ref().is_none_or(|active| active.server != **id);
-        let Some(id) = server.id().filter(is_new) else { return Vec::new() };
-        let _guard = self.upstream.services.healthy.insert(self.active_id(id));
-        if let Some(Active { server: from, .. }) = self.active.replace(Active { server: id.clone(), _guard })
-        {
+    fn activate(&mut self, server: &Server, shared: &mut SharedChoice) {
+        self.choice.server = server.id().cloned();
+        let Some(id) = server.id().filter(|_| shared.serving.as_ptr() == Arc::as_ptr(&self.upstream)) else {
+            return;
+        };
+        let active = Active {
+            server: id.clone(),
+            addresses: server.addresses.iter().map(|(address, _)| address.clone()).collect(),
+            _guard: self.upstream.services.healthy.insert(self.active_id(id)),
+        };
+        let before = shared.active.replace(active);
+        if let Some(Active { server: from, .. }) = before.filter(|before| before.server != *id) {
             warn!(app = %self.app, pool = self.pool, %from, to = %id, "failover");
             self.log_messages.push(format!("failover from target {from} to {id}"));
+            shared.epoch += 1;
+            shared
+                .versions
+                .iter()
+                .filter_map(Weak::upgrade)
+                .for_each(|version| version.weights_changed.notify_one());
         }
-        let others =
-            self.endpoints.iter_mut().filter(|(one, _)| server.addresses.iter().all(|(own, _)| own != *one));
+    }
+
+    /// After a failover, takes the session tokens of all endpoints but those of the active server.
+    fn take_displaced(&mut self, shared: &SharedChoice) -> Vec<Arc<CancellationToken>> {
+        let has_changed = std::mem::replace(&mut self.choice.epoch, shared.epoch) != shared.epoch;
+        let Some(active) = shared.active.as_ref().filter(|_| has_changed) else { return Vec::new() };
+        let others = self.endpoints.iter_mut().filter(|(one, _)| !active.addresses.contains(one));
         others.filter_map(|(_, state)| state.session_token.as_mut().map(std::mem::take)).collect()
     }
 
