@@ -43,7 +43,9 @@ async fn fail2ban_bans_a_client_that_keeps_failing_to_sign_in() {
     }
     let own = "[Definition]\nloglevel = INFO\nlogtarget = STDERR\nsyslogsocket = auto\nsocket = socket\npidfile = pid\ndbfile = None\n";
     fs::write(config.join("fail2ban.conf"), own).unwrap();
-    fs::write(config.join("jail.conf"), "[DEFAULT]\nfilter = %(__name__)s\nignoreself = false\n").unwrap();
+    fs::write(config.join("jail.conf"), "[DEFAULT]\nignoreself = false\n").unwrap();
+    let local = "[flotilla]\nenabled = true\nfilter = flotilla[method=GET]\n";
+    fs::write(config.join("jail.local"), local).unwrap();
     let path = format!("{}:{}", Path::new(PROGRAM).parent().unwrap().display(), env::var("PATH").unwrap());
     let _server = Command::new(server)
         .args(["-f", "-c", config.to_str().unwrap(), "-s", config.join("socket").to_str().unwrap()])
