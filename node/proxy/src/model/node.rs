@@ -26,7 +26,8 @@ pub struct NodeSettings {
     pub sticky_key: StickyKey,
     /// Encrypts the cookies of OpenID Connect sessions.
     pub login_key: StickyKey,
-    /// Directory with a file for each `secret:NAME`.
+    /// Directory with a file for each `secret:NAME`. Secrets in headers and checks need a
+    /// [`MemoryDirectory`](crate::files::MemoryDirectory) whose name begins with `secret:`.
     pub secrets: PathBuf,
     /// Directory for the access log files that specs name.
     pub logs: PathBuf,
@@ -93,7 +94,9 @@ impl NodeSettings {
     pub(super) fn resolve_secret(&self, value: &mut String) {
         if let Some(name) = value.strip_prefix(SECRET_PREFIX) {
             // Not `join`, which would drop the directory for a name that starts with `/`.
-            *value = format!("{}/{name}", self.secrets.display());
+            let path = format!("{}/{name}", self.secrets.display());
+            // Without the prefix, the path would be taken for the value.
+            *value = if path.starts_with(SECRET_PREFIX) { path } else { format!("{SECRET_PREFIX}{path}") };
         }
     }
 }

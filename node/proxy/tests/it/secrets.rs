@@ -102,3 +102,13 @@ async fn a_pipe_or_a_device_in_place_of_a_file_is_rejected() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_secret_that_a_library_user_has_not_provided_fails_the_app() {
+    let text = "[[app]]\nname = 'web'\nlisten = ['http:1']\ntargets = ['127.0.0.1:2']
+        route = [{ match.headers.x-key = 'secret:token' }, { respond.status = 403 }]";
+    let spec = flotilla_spec::parse(text, flotilla_spec::Format::Toml).unwrap().remove(0);
+    let app = flotilla_proxy::App::from_spec(&spec, 1, &flotilla_proxy::NodeSettings::default());
+    let error = proxy().compile_app(app).err().unwrap().to_string();
+    assert!(error.contains("there is no secret `token`"), "{error}");
+}
