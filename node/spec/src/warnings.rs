@@ -1,8 +1,8 @@
 //! Warnings about settings that are valid but risky or without effect. Performs no I/O.
 
 use crate::{
-    Access, AppSpec, ClientAuth, Limits, Listen, Protocol, RedirectHttps, Retry, Route, Tls, TlsVersion,
-    UpstreamTls, protocols,
+    Access, AppSpec, ClientAuth, Limits, Listen, Protocol, RedirectHttps, Retry, Route, Scheme, Tls,
+    TlsVersion, UpstreamTls, protocols,
 };
 
 mod identity_headers;
@@ -36,6 +36,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .chain(other_proxies::warnings(spec))
         .chain(ports_without_routes(spec))
         .chain(exempt_routes(spec))
+        .chain(unused_schemes(spec))
         .chain(routes_without_head(spec))
         .chain(bypassed_splits(spec))
         .chain(unused_filters(spec))
@@ -48,6 +49,24 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
 fn unused_settings(spec: &AppSpec) -> impl Iterator<Item = String> {
     let unused = protocols::unused_settings(spec).into_iter().filter(|unused| !unused.is_error);
     unused.map(|unused| format!("{}: {}", unused.message, unused.help))
+}
+
+fn unused_schemes(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let may_arrive = |scheme: Scheme| {
+        spec.listen.iter().any(|listen| {
+            let is_own = listen.tls.is_some() == (scheme == Scheme::Https);
+            let is_redirected =
+                scheme == Scheme::Http && listen.tls.is_none() && listen.redirect_https != RedirectHttps::Off;
+            (is_own || !listen.trusted_proxies.is_empty()) && !is_redirected
+        })
+    };
+    let routes = spec.route.iter().enumerate();
+    routes.filter(move |(_, route)| route.matches.scheme.is_some_and(|scheme| !may_arrive(scheme))).map(|(index, route)| {
+        format!(
+            "route `{}` never matches: no listener has its `scheme`, or `redirect_https` responds before any route",
+            route.label(index)
+        )
+    })
 }
 
 fn retries_without_attempts(spec: &AppSpec) -> Option<String> {
@@ -126,10 +145,13 @@ fn path_prefix_warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
         .iter()
         .filter_map(|listen| listen.tls.as_ref())
         .any(|tls| tls.min_version == TlsVersion::V13);
+    let mut all_tls = spec.listen.iter().filter_map(|listen| listen.tls.as_ref());
+    let limits_algorithms = all_tls.any(|tls| !(tls.ciphers.is_empty() && tls.groups.is_empty()));
     let limits_headers = spec.limits.max_header_size < Limits::default().max_header_size;
     [
         (requires_tls13 || limits_headers, "`tls.min_version` and `limits.max_header_size` take effect before the path is known: unless an app has the whole host, they can also reject the clients of its other path prefixes"),
         (!spec.placement.require.is_empty(), "on nodes that `placement.require` excludes, requests for the app's path prefix get a 503: give all apps of the host the same placement"),
+        (limits_algorithms, "the app with the whole host does the handshake: give it the same `tls.ciphers` and `tls.groups`, or requests for this path prefix can get a 421"),
         (has_client_ca, "`client_ca` works below a path prefix only if the app with the whole host requests client certificates too"),
     ]
     .into_iter()
@@ -185,6 +207,23 @@ fn unauthenticated_ports(spec: &AppSpec) -> impl Iterator<Item = String> {
 mod tests {
     use super::*;
     use crate::{Format, parse};
+
+    #[test]
+    fn settings_that_a_listener_overrules_produce_a_warning() {
+        for (settings, expected) in [
+            ("listen = ['http:80', 'https:443']\nroute = [{ match.scheme = 'http' }]", None),
+            ("listen = ['http:80']\nroute = [{ match.scheme = 'https' }]", Some("never matches")),
+            (
+                "listen = ['http:80', 'https:443']\nredirect_https = true\nroute = [{ match.scheme = 'http' }]",
+                Some("never matches"),
+            ),
+            ("listen = ['https:443']\nhosts = ['a.test/b']\ntls.groups = ['x25519']", Some("421")),
+        ] {
+            let text = format!("[[app]]\nname = 'web'\ntargets = ['a:1']\n{settings}");
+            let all = warnings(&parse(&text, Format::Toml).unwrap()[0]).concat();
+            assert!(expected.map_or(all.is_empty(), |text| all.contains(text)), "{settings}: {all}");
+        }
+    }
 
     #[test]
     fn disabling_certificate_verification_produces_a_warning() {

@@ -67,6 +67,15 @@ pub(super) fn validate_table(cache: &Cache, rules: &CacheRules, findings: &mut F
         if lifetime.status.is_empty() {
             findings.add(&format!("{path}.status"), MISSING, "the lifetime has no status codes");
         }
+        let is_never_stored =
+            |(from, to): &&(u16, u16)| from == to && [401, 407, 428, 429, 431, 511].contains(from);
+        if let Some((status, _)) =
+            lifetime.status.iter().find(is_never_stored).filter(|_| !lifetime.ttl.is_zero())
+        {
+            findings
+                .add(&format!("{path}.status"), WRONG_VALUE, format!("a {status} is never stored"))
+                .help("remove it");
+        }
         validate_statuses(&format!("{path}.status"), &lifetime.status, findings);
     }
     let Cache { max_object_size, lock_timeout, .. } = cache;

@@ -179,11 +179,12 @@ fn validate_algorithms(path: &str, tls: &Tls, findings: &mut Findings) {
     for (field, names, known) in [("ciphers", ciphers, &suites[..]), ("groups", groups, &GROUPS)] {
         for (index, name) in names.iter().enumerate() {
             if !known.iter().any(|one| is_listed(one, std::slice::from_ref(name))) {
+                let needs_1_2 = TLS_1_2_SUITES.iter().any(|one| is_listed(one, std::slice::from_ref(name)));
                 let all = Vec::from_iter(known.iter().map(|(_, names)| *names.get(1).unwrap_or(&names[0])));
                 findings
                     .add(
                         &format!("{path}.{field}[{index}]"),
-                        WRONG_VALUE,
+                        if needs_1_2 { CONTRADICTION } else { WRONG_VALUE },
                         format!("`{name}` is not among the {field} of this listener"),
                     )
                     .help(&format!(
