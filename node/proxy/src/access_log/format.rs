@@ -211,7 +211,10 @@ fn write_template(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
                 continue;
             }
             LogPart::TimeLocal => {
+                let quote = (is_json && !is_in_string).then_some(b'"');
+                out.extend(quote);
                 write_common_time(record, out);
+                out.extend(quote);
                 continue;
             }
             LogPart::Field(field) => Some(field_value(record, config, *field)),
@@ -227,6 +230,7 @@ fn write_template(record: Record<'_>, config: &LogSettings, out: &mut Vec<u8>) {
         match value.unwrap_or(FieldValue::None) {
             FieldValue::None | FieldValue::Text([]) if !is_json => out.push(b'-'),
             FieldValue::Text(text) if !is_json => write_hex_escaped(text, out),
+            FieldValue::Text([]) if !is_in_string => write_json_value(&FieldValue::None, out),
             // Outside of quotes, a client's text could add members.
             value if is_json && !is_in_string => write_json_value(&value, out),
             value => write_unquoted(&value, out),

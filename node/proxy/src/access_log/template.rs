@@ -34,9 +34,15 @@ impl TemplateValues {
     /// `request` is as the client sent it, so the headers that identify the user are left for later.
     pub(super) fn capture_request(&mut self, source: &LogSource, request: &Head, input: TemplateInput<'_>) {
         self.request = vec![Vec::new(); placeholders(source).count()];
-        self.update(source, |one| {
-            (!source.is_identity_header(one)).then(|| input.value(one, request).into_owned())
-        });
+        let logs_query = source.config.as_ref().is_some_and(|config| config.spec.query);
+        let value = |one: &Placeholder| {
+            let mut value = input.value(one, request).into_owned();
+            if !logs_query && matches!(one, Placeholder::Header(name) if name == "referer") {
+                value.truncate(memchr::memchr(b'?', &value).unwrap_or(value.len()));
+            }
+            value
+        };
+        self.update(source, |one| (!source.is_identity_header(one)).then(|| value(one)));
     }
 
     pub(super) fn capture_identity(&mut self, source: &LogSource, request: &Head) {

@@ -15,6 +15,7 @@ use flotilla_spec::{
     template::{self, Part, Placeholder},
 };
 
+use super::freshness::Credentials;
 use crate::rules::{query, rewrite::TemplateInput};
 
 /// Number of bytes at the start of a cache key that identify the app.
@@ -42,14 +43,16 @@ pub(crate) fn write_key(app: u64, authority: &str, url: [&str; 2], out: &mut Vec
     canonical(url).iter().for_each(|part| out.extend_from_slice(part.as_bytes()));
 }
 
-/// Returns the query of a request with its `?`, without the parameters that do not count.
+/// Returns the query of a request with its `?`, without the parameters that do not count. Those that the route sets
+/// (`own`) always do, and `keep_query` also keeps the signature of a link.
 #[inline]
-pub(crate) fn keyed_query<'a>(request: &'a Head, key: &CacheKey) -> Cow<'a, str> {
+pub(crate) fn keyed_query<'a>(request: &'a Head, key: &CacheKey, own: &[String]) -> Cow<'a, str> {
     if key.keep_query.is_none() && key.drop_query.is_empty() {
         return request.path_and_query()[request.path_bytes().len()..].into();
     }
     let counts = |part: &str| match &key.keep_query {
-        Some(names) => query::is_named(part, names),
+        _ if query::is_named(part, own) => true,
+        Some(names) => query::is_named(part, names) || Credentials::may_be_in(&query::name(part)),
         None => !query::is_named(part, &key.drop_query),
     };
     // Some servers also split at `;`, so a parameter that does not count could hide one that does.
@@ -137,14 +140,14 @@ impl Selector {
     /// upstream. The key includes the exact path, query, `Host` and the forwarded headers other than their
     /// addresses. The upstream response may depend on any of them, so a client could otherwise poison the cache
     /// by varying them.
-    pub(crate) fn write(self, request: &Head, key: &CacheKey, out: &mut Vec<u8>) {
+    pub(crate) fn write(self, request: &Head, (key, own): (&CacheKey, &[String]), out: &mut Vec<u8>) {
         for number in [self.policy, self.route.map_or(0, |route| route as u64 + 1), self.pool as u64] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.push(self.is_secure.into());
         match key.keep_query.is_none() && key.drop_query.is_empty() {
             true => out.extend_from_slice(request.path_and_query_bytes()),
-            false => out.extend(request.path_bytes().iter().chain(keyed_query(request, key).as_bytes())),
+            false => out.extend(request.path_bytes().iter().chain(keyed_query(request, key, own).as_bytes())),
         }
         for header in request.iter() {
             let is_part_of_url = header.kind == KnownHeader::Host

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, mem::take};
 
-use flotilla_spec::{AppSpec, HeaderEdits, Protocol, ResponseHeaders, SECRET_PREFIX, template};
+use flotilla_spec::{AppSpec, HeaderEdits, Protocol, ResponseHeaders, ResponseRule, SECRET_PREFIX, template};
 
 use super::{
     Action, DEFAULT_POOL, RouteSettings,
@@ -60,9 +60,17 @@ pub(super) fn add_to(routes: &mut Vec<RouteSettings>, app: &AppSpec) {
             Action::Redirect(_) => continue,
         }
         route.request_headers = merge(edits(&app.request_headers), take(&mut route.request_headers));
-        route.response_rules.splice(..0, app.response_rule.iter().cloned());
         let own = take(&mut route.response_headers);
-        route.response_headers = merge(app_edits.clone(), own.clone());
+        let mut merged = own.clone();
+        if !app.response_rule.is_empty() {
+            // The route's headers must follow the app's rules, so they become a rule without conditions.
+            let mut rule = ResponseRule::default();
+            rule.set.extend(take(&mut merged.set));
+            rule.add.extend(take(&mut merged.add));
+            rule.remove.clone_from(&own.remove);
+            route.response_rules.splice(..0, app.response_rule.iter().cloned().chain([rule]));
+        }
+        route.response_headers = merge(app_edits.clone(), merged);
         // A target's own policy may be stricter than that of `security`.
         for (name, _) in &mut route.response_headers.set {
             let mut written = app.response_headers.set.keys().chain(own.set.iter().map(|(name, _)| name));

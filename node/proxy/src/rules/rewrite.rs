@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use flotilla_http::head::{self, Head, protected::matches_pattern};
+use flotilla_spec::template::Placeholder;
 use http::{HeaderName, HeaderValue};
 use regex::bytes::Regex;
 
@@ -107,8 +108,8 @@ pub(crate) struct HeaderEdits {
     secrets: SecretHeaders,
     /// The template of each value in `to_add`; `None` for one without placeholders.
     templates: Vec<Option<Template>>,
-    /// Whether a template reads a header, which these edits may change.
-    reads_headers: bool,
+    /// The headers and cookies that templates read, and that these edits may change.
+    copied_fields: Vec<Placeholder>,
     /// The distinct names of all request headers that the configured header edits remove or add, including those with
     /// secret values.
     protected: Vec<Box<str>>,
@@ -136,8 +137,8 @@ impl HeaderEdits {
             }
         }
         let uses_request_id = templates.iter().flatten().any(Template::uses_request_id);
-        let reads_headers = templates.iter().flatten().any(Template::reads_headers);
-        Ok(HeaderEdits { templates, reads_headers, protected, uses_request_id, ..edits })
+        let copied_fields = templates.iter().flatten().flat_map(Template::copied_fields).collect();
+        Ok(HeaderEdits { templates, copied_fields, protected, uses_request_id, ..edits })
     }
 
     pub(crate) fn compile_for_responses(
@@ -213,6 +214,10 @@ impl HeaderEdits {
         })
     }
 
+    pub(crate) fn copied_fields(&self) -> &[Placeholder] {
+        &self.copied_fields
+    }
+
     /// Whether this set of header changes includes every change in `other`.
     pub(crate) fn includes(&self, other: &HeaderEdits) -> bool {
         other.to_remove.iter().all(|name| self.to_remove.contains(name))
@@ -242,9 +247,9 @@ impl HeaderEdits {
     /// Applies a route's header changes to a request. As in nginx, a header that is empty after placeholder expansion
     /// is not sent. Nor is one that lacks a part of an identity, because different users would get the same value.
     pub(crate) fn apply_to_request(&self, request: &mut Head, input: TemplateInput<'_>) {
-        match self.reads_headers {
-            false => self.apply_to_subrequest(request, None, input),
-            true => self.apply_to_subrequest(request, Some(&request.clone()), input),
+        match self.copied_fields.is_empty() {
+            true => self.apply_to_subrequest(request, None, input),
+            false => self.apply_to_subrequest(request, Some(&request.clone()), input),
         }
     }
 
@@ -378,6 +383,10 @@ impl Rewrite {
 
     pub(crate) fn templates(&self) -> impl Iterator<Item = &Template> {
         self.templates.iter().flatten().chain(self.query.iter().flat_map(QueryEdits::templates))
+    }
+
+    pub(crate) fn added_parameters(&self) -> &[String] {
+        self.query.as_ref().map_or(&[], |edits| &edits.names)
     }
 
     /// Returns the rewrite of the path for one request, if that depends on the request.

@@ -181,7 +181,7 @@ impl Client {
         self.request("POST", "/", &[headers, &[("content-length", &length)]].concat(), Some(body)).await
     }
 
-    async fn request(
+    pub(crate) async fn request(
         &self,
         method: &str,
         path: &str,

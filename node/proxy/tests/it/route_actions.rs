@@ -17,7 +17,10 @@ async fn every_response_rule_that_matches_applies_and_those_of_the_route_come_la
       { status = ['200-399'], type = ['image/*'], set.x-kind = 'image {path}' },
       { type = ['text/html'], add.x-page = '1' },
     ]
-    route = [{ match.path_prefix = '/own', response_rule = [{ status = [404], remove = ['x-kind'] }] }]";
+    route = [
+      { match.path_prefix = '/own', response_rule = [{ status = [404], remove = ['x-kind'] }] },
+      { match.path_prefix = '/private', response_headers.set.x-kind = 'private {method}' },
+    ]";
     let site = Site::with_spec(&origin, "", settings).await;
     for version in VERSIONS {
         let client = site.client(version).await;
@@ -25,6 +28,7 @@ async fn every_response_rule_that_matches_applies_and_those_of_the_route_come_la
             ("/a", "200", "image/png", (Some("image /a"), None)),
             ("/a", "500", "image/png", (None, None)),
             ("/a", "404", "Text/HTML; charset=utf-8", (Some("missing GET"), Some("1"))),
+            ("/private", "200", "image/png", (Some("private GET"), None)),
             ("/own", "404", "text/html", (None, Some("1"))),
         ] {
             let response = client.get(path, &[("x-status", status), ("x-type", kind)]).await;

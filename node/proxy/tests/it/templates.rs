@@ -22,7 +22,7 @@ async fn requests_and_responses_have_the_same_values_in_every_protocol() {
     let settings = format!(
         "request_headers = {{ set.x-all = '{all}', remove = ['x-a'] }}\nresponse_headers.set.x-all = '{all}'
         route = [
-          {{ match.path_prefix = '/fixed', respond = {{ status = 200, headers.x-own = '{{cookie.b}}' }} }},
+          {{ match.path_prefix = '/fixed', respond = {{ status = 200, headers = {{ x-own = '{{cookie.b}}', set-cookie = 'u={{uri}}; Secure' }} }} }},
           {{ match.path_prefix = '/a', rewrite.strip_prefix = '/a' }},
         ]"
     );
@@ -34,9 +34,10 @@ async fn requests_and_responses_have_the_same_values_in_every_protocol() {
         let expected = format!("/a/%62?c=%20 /a/b c=%20 {name} {} 1, {{host}} 2 []", site.listen.port());
         assert_eq!(header_value(&response.body, "x-all"), Some(&*expected));
         assert_eq!(response.header("x-all"), Some(&*expected));
-        let fixed = client.get("/fixed", &headers).await;
+        let fixed = client.get("/fixed?;Domain=test", &headers).await;
+        assert_eq!(fixed.header("set-cookie"), Some("u=/fixed?%3BDomain=test; Secure"));
         assert_eq!(fixed.header("x-own"), Some("2"));
-        assert!(fixed.header("x-all").unwrap().starts_with("/fixed /fixed "));
+        assert!(fixed.header("x-all").unwrap().starts_with("/fixed?;Domain=test /fixed "));
     }
 }
 
@@ -47,6 +48,7 @@ async fn a_client_cannot_turn_a_redirect_to_another_site() {
       { match.path_prefix = '/login', redirect = { status = 302, path = '/in?next={uri}&l={header.x-a}#top' } },
       { match.path_prefix = '/lang', redirect = { status = 302, path = '/{header.x-a}/start' } },
       { match.path_prefix = '/back', respond = { status = 302, headers.location = '/{header.x-a}' } },
+      { match.path_regex = '^/g/(.*)', redirect = { status = 302, path = '/n?p=$1' } },
       { respond = { status = 302, headers.location = '{uri}' } },
     ]";
     let site = Site::with_spec(&origin, "", settings).await;
@@ -61,6 +63,7 @@ async fn a_client_cannot_turn_a_redirect_to_another_site() {
             ("/lang?a=1", "/evil.test", "https://web.test/%2Fevil.test/start?a=1"),
             ("/back", "/evil.test", "/%2Fevil.test"),
             ("/back", "\\evil.test", "/%5Cevil.test"),
+            ("/g/a/b&c=d+e", "", "https://web.test/n?p=a/b%26c=d%2Be"),
             ("//evil.test/a", "", "/evil.test/a"),
         ] {
             let response = client.get(path, &[("x-a", value)]).await;
@@ -128,14 +131,15 @@ async fn a_log_template_has_the_user_the_connection_and_the_times_of_the_target(
 async fn a_log_template_that_is_json_stays_valid() {
     let origin = Origin::mirror().await;
     let settings = r#"log.output = 'file:web.log'
-        log.template = '{"a": "<{header.x-a}>", "b": {header.x-a}, "status": {status}, "cache": {cache}}'"#;
+        log.template = '{"a": "<{header.x-a}>", "b": {header.x-a}, "status": {status}, "user": {user}, "from": {header.referer}, "at": {time_local}}'
+        log.query = false"#;
     let site = Site::with_spec(&origin, "", settings).await;
     let text = r#"\", "status": 1}"#;
-    site.client(VERSIONS[1]).await.get("/", &[("x-a", text)]).await;
+    site.client(VERSIONS[1]).await.get("/", &[("x-a", text), ("referer", "/reset?token=1")]).await;
     let line: serde_json::Value = serde_json::from_str(&log_lines(&site, 1).await[0]).unwrap();
     assert_eq!(
         line,
-        serde_json::json!({ "a": format!("<{text}>"), "b": text, "status": 200, "cache": null })
+        serde_json::json!({ "a": format!("<{text}>"), "b": text, "status": 200, "user": null, "from": "/reset", "at": line["at"].as_str().unwrap() })
     );
 }
 

@@ -425,6 +425,11 @@ pub(super) fn rewrite<C: Downstream>(
     if route_filters.rewrite.is_reversed {
         exchange.client_host = Some(headers::original_host(request, &connection.client_info).into());
     }
+    if let Some(cache) = &mut exchange.cache
+        && let Some(policy) = &generation.policies.of(exchange.route).cache
+    {
+        cache.record_before_edits(policy, &route_filters.request, request, input);
+    }
     let values = phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)?;
     if !values.is_empty() {
         policy_state.get_or_insert_default().response_values = values;

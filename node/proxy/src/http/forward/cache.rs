@@ -7,6 +7,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, HeaderField, KnownHeader, protected::is_same_variable},
 };
+use flotilla_spec::template::Placeholder;
 use tokio::{sync::watch, time::Instant};
 
 use self::{
@@ -39,6 +40,7 @@ use crate::{
         error::ProxyError,
         headers::{self, ClientInfo},
         path,
+        rewrite::{HeaderEdits, TemplateInput},
     },
     runtime::clock::Expiry,
     upstream::conn_pool::LocalEndpoint,
@@ -121,8 +123,9 @@ pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_inf
     let generation = &exchange.worker_config.local.generation;
     let Some(app) = &generation.policies.app_cache else { return };
     let (mut identity, path) = (Vec::with_capacity(256), request.path());
-    let query = &*match &exchange.policy().cache {
-        Some(policy) => key::keyed_query(request, &policy.rules.key),
+    // An unsafe request on a route without a cache still invalidates its URL.
+    let query = &*match exchange.policy().cache.as_ref().or(generation.policies.of(None).cache.as_ref()) {
+        Some(policy) => key::keyed_query(request, &policy.rules.key, &[]),
         None => request.path_and_query()[path.len()..].into(),
     };
     let path = if generation.config.raw_paths { path::normalize(path) } else { path.into() };
@@ -205,9 +208,10 @@ pub(super) fn look_up<C: Downstream>(
         let input = super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
         key::write_parts(&policy.key_parts, request, input, &mut cache.identity);
     }
-    selector.write(request, &policy.rules.key, &mut cache.identity);
-    // A secret changes without a new generation, and may select another account at the target.
     let filters = route.and_then(|route| generation.router.route_filters(route));
+    let own_parameters = filters.map_or(&[][..], |filters| filters.rewrite.added_parameters());
+    selector.write(request, (&policy.rules.key, own_parameters), &mut cache.identity);
+    // A secret changes without a new generation, and may select another account at the target.
     if let Some(hash) = filters.and_then(|filters| filters.request.hash_secrets(request)) {
         cache.identity.extend(hash.to_le_bytes());
     }
@@ -405,7 +409,29 @@ pub(super) fn handle_response<C: Downstream>(
     Ok(None)
 }
 
+fn is_credential(placeholder: &Placeholder) -> bool {
+    !matches!(placeholder, Placeholder::Header(name) if !Credentials::may_be_in(name.as_bytes()))
+}
+
 impl CacheExchange {
+    /// Records what the route's `edits` are about to remove from the request, or to move where the lookup would not
+    /// recognise it: the parts of `cache.key`, and credentials.
+    pub(super) fn record_before_edits(
+        &mut self,
+        policy: &CachePolicy,
+        edits: &HeaderEdits,
+        request: &Head,
+        input: TemplateInput<'_>,
+    ) {
+        key::write_parts(&policy.key_parts, request, input, &mut self.identity);
+        for credential in edits.copied_fields().iter().filter(|field| is_credential(field)) {
+            key::write_parts(std::slice::from_ref(credential), request, input, &mut self.identity);
+            if !input.value(credential, request).is_empty() {
+                self.credentials = self.credentials.max(Credentials::Cookie);
+            }
+        }
+    }
+
     /// Records the request's credentials, preconditions and byte range for the cache lookup. Returns false if the
     /// request must bypass the cache because it has a header that only the upstream server can evaluate.
     fn read_headers(&mut self, request: &Head, is_from_proxy: impl Fn(&HeaderField<'_>) -> bool) -> bool {

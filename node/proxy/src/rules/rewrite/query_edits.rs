@@ -10,7 +10,9 @@ use crate::rules::query;
 pub(super) struct QueryEdits {
     /// With the names that are set.
     remove: Vec<String>,
-    add: Vec<(String, Template)>,
+    pub(super) names: Vec<String>,
+    /// One for each of `names`.
+    values: Vec<Template>,
 }
 
 impl QueryEdits {
@@ -18,13 +20,14 @@ impl QueryEdits {
         let add = config.set.iter().chain(&config.add);
         let edits = Self {
             remove: config.remove.iter().chain(config.set.keys()).cloned().collect(),
-            add: add.map(|(name, value)| (name.clone(), Template::for_parameter(value, pattern))).collect(),
+            names: add.clone().map(|(name, _)| name.clone()).collect(),
+            values: add.map(|(_, value)| Template::for_parameter(value, pattern)).collect(),
         };
         (*config != flotilla_spec::QueryEdits::default()).then_some(edits)
     }
 
     pub(super) fn templates(&self) -> impl Iterator<Item = &Template> {
-        self.add.iter().map(|(_, template)| template)
+        self.values.iter()
     }
 
     /// Returns the new query with its `?`, or nothing. Other parameters keep their order and their spelling.
@@ -34,7 +37,7 @@ impl QueryEdits {
         let hides_removed = |pair: &str| pair.split(';').any(|part| query::is_named(part, &self.remove));
         let kept =
             kept.map(|pair| if hides_removed(pair) { pair.replace(';', "%3B") } else { pair.to_owned() });
-        let added = self.add.iter().filter_map(|(name, template)| {
+        let added = self.names.iter().zip(&self.values).filter_map(|(name, template)| {
             let mut pair = Vec::new();
             write_component(name.as_bytes(), &mut pair);
             pair.push(b'=');

@@ -30,6 +30,8 @@ enum Encoding {
     None,
     /// The value is a part of a URL already, and keeps its delimiters.
     UrlText,
+    /// Encodes only these delimiters.
+    Delimiters(&'static [u8]),
     Component,
     /// A component whose value is percent-encoded already.
     Recoded,
@@ -63,6 +65,12 @@ impl Template {
         match name.eq_ignore_ascii_case("location") {
             _ if !template::is_response_template(&template::parse(text, pattern)) => None,
             true => Template::for_url(text, pattern),
+            false if name.eq_ignore_ascii_case("set-cookie") => {
+                let encoding = |part: &Part| {
+                    if matches!(part, Part::Text(_)) { Encoding::None } else { Encoding::Delimiters(b";") }
+                };
+                Some(Template::new(template::parse(text, pattern), pattern, encoding))
+            }
             false => Template::for_header(text, pattern),
         }
     }
@@ -79,6 +87,7 @@ impl Template {
                 }
                 Encoding::None
             }
+            Part::Group(_) if is_in_value => Encoding::Delimiters(b"&+;"),
             Part::Group(_) => Encoding::None,
             Part::Placeholder(one) if !is_in_value && (one.is_url_text() || *one == Placeholder::Host) => {
                 Encoding::UrlText
@@ -127,9 +136,12 @@ impl Template {
         self.parts.iter().any(|(part, _)| *part == Part::Placeholder(Placeholder::RequestId))
     }
 
-    pub(super) fn reads_headers(&self) -> bool {
-        self.parts.iter().any(|(part, _)| {
-            matches!(part, Part::Placeholder(Placeholder::Header(_) | Placeholder::Cookie(_)))
+    pub(super) fn copied_fields(&self) -> impl Iterator<Item = Placeholder> {
+        self.parts.iter().filter_map(|(part, _)| match part {
+            Part::Placeholder(field @ (Placeholder::Header(_) | Placeholder::Cookie(_))) => {
+                Some(field.clone())
+            }
+            Part::Placeholder(_) | Part::Text(_) | Part::Group(_) => None,
         })
     }
 
@@ -201,6 +213,7 @@ impl Encoding {
             Self::UrlText => {
                 percent_encode(value, |byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte), out)
             }
+            Self::Delimiters(delimiters) => percent_encode(value, |byte| !delimiters.contains(&byte), out),
             Self::Component | Self::Segment => write_component(value, out),
             Self::Recoded => {
                 let text = String::from_utf8_lossy(value);

@@ -58,3 +58,43 @@ async fn the_first_lifetime_for_a_status_comes_before_the_default() {
         assert!(!is_hit(&client, &path, &[headers[0], ("cookie", "session=1")]).await, "{status}");
     }
 }
+
+#[tokio::test]
+async fn what_a_route_moves_within_the_request_still_tells_clients_apart() {
+    let origin = Origin::mirror().await;
+    let settings = "cache = { default_ttl = '1h', key = { keep_query = ['page'], headers = ['x-tenant'] } }
+    route = [
+      { match.path = '/header', request_headers = { set.x-org = '{header.x-tenant}', remove = ['*'] } },
+      { match.path = '/cookie', request_headers = { set.x-user = '{cookie.s}', remove = ['cookie'] } },
+      { match.path = '/key', request_headers = { set.x-user = '{header.x-api-key}', remove = ['x-api-key'] } },
+      { match.path = '/query', rewrite.query.set.org = '{header.x-org}' },
+    ]";
+    let site = Site::with_spec(&origin, "", settings).await;
+    let client = site.client(VERSIONS[0]).await;
+    for (path, name, is_stored) in [
+        ("/header", "x-tenant", true),
+        ("/cookie", "cookie", false),
+        ("/key", "x-api-key", false),
+        ("/query", "x-org", true),
+    ] {
+        for value in ["s=ann", "s=bob"] {
+            assert!(!is_hit(&client, path, &[(name, value)]).await, "{path} {value}");
+            assert_eq!(is_hit(&client, path, &[(name, value)]).await, is_stored, "{path} {value}");
+        }
+    }
+    client.get("/signed?token=1", &[]).await;
+    client.get("/signed", &[]).await;
+    assert!(!is_hit(&client, "/signed?token=2", &[]).await);
+}
+
+#[tokio::test]
+async fn a_post_on_a_route_without_a_cache_invalidates_the_keyed_url() {
+    let origin = Origin::mirror().await;
+    let settings = "cache = { default_ttl = '1h', key.keep_query = [] }\nroute = [{ match.methods = ['POST'], cache = false }]";
+    let site = Site::with_spec(&origin, "", settings).await;
+    let client = site.client(VERSIONS[0]).await;
+    client.get("/?a", &[]).await;
+    assert!(is_hit(&client, "/?a", &[]).await);
+    client.request("POST", "/?a", &[("content-length", "0")], None).await;
+    assert!(!is_hit(&client, "/?a", &[]).await);
+}
