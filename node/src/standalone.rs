@@ -206,7 +206,7 @@ impl Standalone {
         }
         if let Some(name) = flotilla_spec::header_secrets(app).next() {
             let reason = format!(
-                "a header uses the secret `{name}`, but only a cluster has secrets: write the value instead"
+                "a header or a check uses the secret `{name}`, but only a cluster has secrets: write the value instead"
             );
             return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Invalid(reason) });
         }

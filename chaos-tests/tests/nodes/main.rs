@@ -26,6 +26,7 @@ mod drain;
 mod ecmp;
 mod elections;
 mod events;
+mod failover;
 mod failures;
 mod features;
 mod filters;

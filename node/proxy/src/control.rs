@@ -229,6 +229,9 @@ impl AppState {
             }
         }
         flotilla_filter::Shared::set_serving(&filters);
+        // In a split, the older generation still decides.
+        let deciding = numbers.last().and_then(|number| self.generations.get(number));
+        deciding.iter().flat_map(|entry| &entry.pools).for_each(|pool| pool.upstream.begin_serving());
     }
 
     /// Builds the connection setup steps, such as PROXY protocol parsing and TLS, for each port of a new config
@@ -598,9 +601,6 @@ impl ControlState {
         }
         let app_state = self.apps.get_mut(app).ok_or(UnknownGeneration(numbers[0]))?;
         app_state.set_serving(numbers, shares);
-        // In a split, the older generation still decides.
-        let deciding = numbers.last().and_then(|number| app_state.generations.get(number));
-        deciding.iter().flat_map(|entry| &entry.pools).for_each(|pool| pool.upstream.begin_serving());
         if let Some(entry) = app_state.generations.get(&numbers[0]) {
             metrics::set_serving_generation(&entry.generation.config.app, numbers[0]);
         }

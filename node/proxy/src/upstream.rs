@@ -407,7 +407,7 @@ pub struct Upstream {
     weights: ArcSwap<Weights>,
     /// Wakes the upstream pool's background task after the overrides of its target weights, or `choice`, have changed.
     weights_changed: Notify,
-    /// Set only in a failover pool.
+    /// Set only in a pool with `failover` or `close_sessions`.
     choice: OnceLock<Arc<Mutex<pool_task::SharedChoice>>>,
     /// Signals an upstream pool's background task to health-check its available endpoints now, outside the regular
     /// schedule.

@@ -210,7 +210,7 @@ fn validate_pools(spec: &AppSpec, findings: &mut Findings) -> usize {
 
 fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mut Findings) {
     balance::validate(pool.balance, findings);
-    balance::validate_failover(pool, findings);
+    balance::validate_failover(pool, &spec.rollout.steps, findings);
     balance::validate_sticky_cookie(pool.balance.sticky_cookie.as_ref(), findings);
     if pool.limits != PoolLimits::default() {
         let soft = pool.limits.target_soft.unwrap_or(0);

@@ -474,15 +474,23 @@ impl Node {
     }
 
     /// Keeps the apps of a replaced process current `until` its idle connections, which may send another request, are closed.
+    /// The sessions of a failover pool must follow its choice to the end.
     async fn follow_apps(&self, mut served: Option<LastKnownGood>, until: Instant) -> Infallible {
         let updater = self.paused_app_updater();
-        while let Some(LastKnownGood { identity, fleet }) = served.as_mut().filter(|_| Instant::now() < until)
-        {
+        let has_failover = |fleet: &Fleet| {
+            fleet.apps.values().any(|app| app.spec.pools().any(|pool| pool.balance.is_failover))
+        };
+        while let Some(LastKnownGood { identity, fleet }) = &mut served {
+            let has_idle_connections = Instant::now() < until;
+            if !has_idle_connections && !has_failover(fleet) {
+                break;
+            }
             if let Ok(Some(newer)) = state_sync::fetch(&self.shared.config.data_dir, fleet.index).await {
                 updater.follow(fleet, &newer, identity.node).await;
                 *fleet = newer.into();
             }
-            tokio::time::sleep(IDLE_FOLLOW_INTERVAL).await;
+            tokio::time::sleep(if has_idle_connections { IDLE_FOLLOW_INTERVAL } else { FOLLOW_INTERVAL })
+                .await;
         }
         std::future::pending().await
     }

@@ -192,7 +192,7 @@ impl PoolTask {
             weights: Arc::default(),
             log_messages: Vec::new(),
         };
-        if config.balance.is_failover {
+        if config.balance.is_failover || config.check.close_sessions {
             upstream.share_choice(predecessor);
         }
         task.apply_weights();

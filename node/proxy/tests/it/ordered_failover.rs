@@ -158,6 +158,26 @@ async fn sessions_of_an_earlier_version_follow_the_choice_and_do_not_affect_it()
 }
 
 #[tokio::test]
+async fn a_drain_closes_the_sessions_even_if_no_other_target_is_up() {
+    let (all, node) = (databases().await, Node::new(1));
+    all[1].fails.store(1, SeqCst);
+    node.serve(1, &all[..2], "").await;
+    let on_a = node.expect([true, false], b'a').await;
+    node.proxy.set_weights("web", &[(all[0].origin.address.to_string(), 0)].into());
+    assert_closed(on_a).await;
+}
+
+#[tokio::test]
+async fn a_change_to_failover_closes_the_sessions_on_the_other_targets() {
+    let (all, node) = (databases().await, Node::new(1));
+    let spec = tcp_spec(node.listen, &[all[1].origin.address], "check.close_sessions = true");
+    serve_resolved(&node.proxy, &spec, 1, &NodeSettings::default()).await;
+    let on_b = node.expect([true], b'b').await;
+    node.serve(2, &all, "").await;
+    assert_closed(on_b).await;
+}
+
+#[tokio::test]
 async fn nodes_that_disagree_on_health_use_different_targets_until_they_agree() {
     for (settings, after_recovery) in [("", b'a'), ("balance.failback = false", b'b')] {
         let (all, [one, other]) = (databases().await, [1, 2].map(Node::new));

@@ -41,7 +41,7 @@ pub(super) fn validate(balance: &Balance, findings: &mut Findings) {
 }
 
 /// Rejects whatever would move the traffic of a failover pool without a failed check, or could not take effect there.
-pub(super) fn validate_failover(pool: &PoolSettings<'_>, findings: &mut Findings) {
+pub(super) fn validate_failover(pool: &PoolSettings<'_>, steps: &[u8], findings: &mut Findings) {
     let PoolSettings { balance, outlier, .. } = pool;
     if !balance.is_failover {
         if !balance.failback {
@@ -67,6 +67,7 @@ pub(super) fn validate_failover(pool: &PoolSettings<'_>, findings: &mut Findings
         ("balance.panic_threshold", "panic_threshold", balance.effective_panic_threshold() > 0),
         ("balance.sticky_cookie", "sticky_cookie", balance.sticky_cookie.is_some()),
         ("outlier", "outlier", **outlier != Outlier::default() && outlier.consecutive_failures > 0),
+        ("balance", "rollout.steps", steps.len() > 1),
         ("breaker", "breaker", pool.breaker.is_some()),
         ("balance", "weight", pool.targets.iter().any(has_weight)),
     ] {

@@ -38,6 +38,7 @@ pub(in crate::upstream) struct SharedChoice {
 struct Active {
     /// See [`Server::id`].
     server: NamedAddress,
+    /// Empty while it gets no traffic.
     addresses: Vec<NamedAddress>,
     /// Tells the process that replaces this one.
     _guard: HealthyGuard,
@@ -49,6 +50,16 @@ pub(super) struct OwnChoice {
     server: Option<NamedAddress>,
     /// The last epoch for which it has closed its sessions.
     epoch: u64,
+}
+
+impl SharedChoice {
+    fn announce(&mut self) {
+        self.epoch += 1;
+        self.versions
+            .iter()
+            .filter_map(Weak::upgrade)
+            .for_each(|version| version.weights_changed.notify_one());
+    }
 }
 
 impl Upstream {
@@ -114,7 +125,17 @@ impl PoolTask {
         // A predecessor may have stayed on a server whose name is not resolved here yet.
         let must_wait = !failback && current.is_none() && servers.iter().any(|server| server.id().is_none());
         let chosen = choose(&states, current, failback).filter(|_| !must_wait).map(|index| &servers[index]);
-        chosen.iter().for_each(|server| self.activate(server, &mut shared));
+        if let Some(server) = chosen {
+            self.activate(server, &mut shared);
+        } else if self.decides(&shared)
+            && current.map_or(!states.contains(&State::Unchecked), |index| states[index] == State::Down)
+        {
+            // Traffic has left the server, although no other can take it.
+            if shared.active.as_mut().is_some_and(|active| !std::mem::take(&mut active.addresses).is_empty())
+            {
+                shared.announce();
+            }
+        }
         let displaced = self.take_displaced(&shared);
         drop(shared);
 
@@ -143,27 +164,37 @@ impl PoolTask {
         known_healthy::active_id(&self.app, &self.pool, &server.address)
     }
 
+    fn decides(&self, shared: &SharedChoice) -> bool {
+        shared.serving.as_ptr() == Arc::as_ptr(&self.upstream)
+    }
+
     fn activate(&mut self, server: &Server, shared: &mut SharedChoice) {
         self.choice.server = server.id().cloned();
-        let Some(id) = server.id().filter(|_| shared.serving.as_ptr() == Arc::as_ptr(&self.upstream)) else {
-            return;
-        };
+        let Some(id) = server.id().filter(|_| self.decides(shared)) else { return };
         let active = Active {
             server: id.clone(),
             addresses: server.addresses.iter().map(|(address, _)| address.clone()).collect(),
             _guard: self.upstream.services.healthy.insert(self.active_id(id)),
         };
-        let before = shared.active.replace(active);
-        if let Some(Active { server: from, .. }) = before.filter(|before| before.server != *id) {
-            warn!(app = %self.app, pool = self.pool, %from, to = %id, "failover");
-            self.log_messages.push(format!("failover from target {from} to {id}"));
-            shared.epoch += 1;
-            shared
-                .versions
-                .iter()
-                .filter_map(Weak::upgrade)
-                .for_each(|version| version.weights_changed.notify_one());
+        match shared.active.replace(active).map(|before| before.server) {
+            Some(from) if from == *id => return,
+            Some(from) => {
+                warn!(app = %self.app, pool = self.pool, %from, to = %id, "failover");
+                self.log_messages.push(format!("failover from target {from} to {id}"));
+            }
+            None => {}
         }
+        shared.announce();
+    }
+
+    /// For a pool with another policy. Returns the tokens of the sessions that a later version with `failover` displaces.
+    pub(super) fn follow_choice(&mut self) -> Vec<Arc<CancellationToken>> {
+        let Some(shared) = self.upstream.choice.get().cloned() else { return Vec::new() };
+        let mut shared = lock(&shared);
+        if self.decides(&shared) {
+            shared.active = None;
+        }
+        self.take_displaced(&shared)
     }
 
     /// After a failover, takes the session tokens of all endpoints but those of the active server.

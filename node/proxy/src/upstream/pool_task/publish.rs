@@ -30,7 +30,7 @@ impl PoolTask {
             true => self.select_active(),
             false => {
                 let (endpoints, selection) = self.select_endpoints();
-                (endpoints, selection, Vec::new())
+                (endpoints, selection, self.follow_choice())
             }
         };
         let Upstream { set: old_set, status: old_status, .. } = &*self.upstream;

@@ -1,0 +1,57 @@
+//! Tests `balance = "failover"` with the sessions that an upgrade has left in the old process.
+
+use std::{fs, net::SocketAddr, time::Duration};
+
+use flotilla_chaos_tests::{
+    origin::Echo,
+    process::{NodeSettings, SOON, TestFleet},
+    spec,
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+
+use crate::PROGRAM;
+
+const DRAIN: Duration = Duration::from_secs(1);
+
+async fn ping(session: &mut TcpStream) {
+    session.write_all(b"ping\n").await.unwrap();
+    timeout(SOON, session.read_exact(&mut [0; 5])).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn sessions_in_a_replaced_process_follow_later_applies_and_drains() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { drain: format!("{}s", DRAIN.as_secs()), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let (one, other) = (Echo::start("one"), Echo::start("other"));
+    let app = |name, port, targets: [SocketAddr; 2]| {
+        spec::app(name, port, &targets, "balance = 'failover'\ncheck = { close_sessions = true }")
+    };
+    let targets = [one.address(), other.address()];
+    fleet.apply(&(app("changed", "9000", targets) + &app("drained", "9001", targets))).await.assert_exit(0);
+    let mut sessions = Vec::new();
+    for port in [9000, 9001] {
+        sessions.push(TcpStream::connect(fleet.node(0).port(port)).await.unwrap());
+        ping(sessions.last_mut().unwrap()).await;
+    }
+    let file = fleet.directory().join(fleet.node(0).name()).join("node.toml");
+    let settings = fs::read_to_string(&file).unwrap().replace("[traffic]", "[traffic]\nreload_drain = '1h'");
+    fs::write(&file, settings).unwrap();
+    fleet.cli(["node", "upgrade", "-f", file.to_str().unwrap()]).await.assert_exit(0);
+    // Without failover, the old process stops following after this time.
+    sleep(2 * DRAIN).await;
+    for session in &mut sessions {
+        ping(session).await;
+    }
+
+    fleet.apply(&app("changed", "9000", [targets[1], targets[0]])).await.assert_exit(0);
+    fleet.cli(["target", "drain", "drained", &targets[0].to_string()]).await.assert_exit(0);
+    for session in &mut sessions {
+        let _closed =
+            timeout(SOON, session.read_to_end(&mut Vec::new())).await.expect("the session is closed");
+    }
+}
