@@ -381,6 +381,21 @@ impl AppCache {
             policy
         })
     }
+
+    /// Removes the responses for a key with a whole query, and for what each `cache.key` leaves of that query.
+    pub(crate) fn invalidate(&self, key: &[u8]) {
+        let partition = self.partition.load();
+        partition.invalidate(key);
+        let url = key::split_key(key, self.id).and_then(|(_, url)| std::str::from_utf8(url).ok());
+        let Some((_, query)) = url.and_then(|url| url.split_once('?')) else { return };
+        let policies = Vec::from_iter(
+            self.policies.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade),
+        );
+        for policy in policies.iter().filter(|policy| key::filters_query(&policy.rules.key)) {
+            let kept = key::filter_query(query, &policy.rules.key, &[]);
+            partition.invalidate(&[&key[..key.len() - query.len() - 1], kept.as_bytes()].concat());
+        }
+    }
 }
 
 impl Drop for CachePolicy {

@@ -190,6 +190,10 @@ impl Tls {
 }
 
 impl Settings {
+    pub(crate) fn groups(&self) -> &[&'static dyn rustls::crypto::SupportedKxGroup] {
+        &self.server.crypto_provider().kx_groups
+    }
+
     /// Returns the cipher suites and groups that a handshake of TLS 1.3 may choose from.
     pub(crate) fn tls13_algorithms(&self) -> Algorithms {
         let provider = self.server.crypto_provider();

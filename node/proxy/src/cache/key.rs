@@ -47,17 +47,25 @@ pub(crate) fn write_key(app: u64, authority: &str, url: [&str; 2], out: &mut Vec
 /// (`own`) always do, and `keep_query` also keeps the signature of a link.
 #[inline]
 pub(crate) fn keyed_query<'a>(request: &'a Head, key: &CacheKey, own: &[String]) -> Cow<'a, str> {
-    if key.keep_query.is_none() && key.drop_query.is_empty() {
-        return request.path_and_query()[request.path_bytes().len()..].into();
+    match filters_query(key) {
+        true => filter_query(request.query(), key, own).into(),
+        false => request.path_and_query()[request.path_bytes().len()..].into(),
     }
+}
+
+pub(super) fn filters_query(key: &CacheKey) -> bool {
+    key.keep_query.is_some() || !key.drop_query.is_empty()
+}
+
+pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> String {
     let counts = |part: &str| match &key.keep_query {
         _ if query::is_named(part, own) => true,
         Some(names) => query::is_named(part, names) || Credentials::may_be_in(&query::name(part)),
         None => !query::is_named(part, &key.drop_query),
     };
     // Some servers also split at `;`, so a parameter that does not count could hide one that does.
-    let kept = Vec::from_iter(query::pairs(request.query()).filter(|pair| pair.split(';').any(counts)));
-    if kept.is_empty() { "".into() } else { format!("?{}", kept.join("&")).into() }
+    let kept = Vec::from_iter(query::pairs(query).filter(|pair| pair.split(';').any(counts)));
+    if kept.is_empty() { String::new() } else { format!("?{}", kept.join("&")) }
 }
 
 pub(super) fn parts(key: &CacheKey) -> Vec<Placeholder> {

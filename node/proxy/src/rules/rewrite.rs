@@ -214,6 +214,13 @@ impl HeaderEdits {
         })
     }
 
+    pub(crate) fn named_templates(&self) -> impl Iterator<Item = (&str, &Template)> {
+        self.to_add
+            .iter()
+            .zip(&self.templates)
+            .filter_map(|((name, _), template)| Some((&**name, template.as_ref()?)))
+    }
+
     pub(crate) fn copied_fields(&self) -> &[Placeholder] {
         &self.copied_fields
     }
@@ -383,6 +390,10 @@ impl Rewrite {
 
     pub(crate) fn templates(&self) -> impl Iterator<Item = &Template> {
         self.templates.iter().flatten().chain(self.query.iter().flat_map(QueryEdits::templates))
+    }
+
+    pub(crate) fn changes_query(&self) -> bool {
+        self.query.is_some()
     }
 
     pub(crate) fn added_parameters(&self) -> &[String] {

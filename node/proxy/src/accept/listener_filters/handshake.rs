@@ -256,8 +256,12 @@ async fn negotiate(
     }
     let peer_certificate = chain.first().map(|leaf| leaf.as_ref().into());
     let suite = session.negotiated_cipher_suite().map(|suite| suite.suite().into());
-    let group = session.negotiated_key_exchange_group().map(|group| group.name().into());
-    let algorithms = flotilla_spec::tls_algorithms::Algorithms::of(suite.into_iter().chain(group));
+    // A resumed session of TLS 1.2 does not tell its group.
+    let group = session.negotiated_key_exchange_group();
+    let groups = if group.is_some() { group.as_slice() } else { settings.groups() };
+    let algorithms = flotilla_spec::tls_algorithms::Algorithms::of(
+        suite.into_iter().chain(groups.iter().map(|group| group.name().into())),
+    );
     let tls_client =
         TlsClient::register(worker, &binding.shared, &settings.policy, (version, algorithms), chain);
     let tls = TlsSession {

@@ -428,7 +428,7 @@ pub(super) fn rewrite<C: Downstream>(
     if let Some(cache) = &mut exchange.cache
         && let Some(policy) = &generation.policies.of(exchange.route).cache
     {
-        cache.record_before_edits(policy, &route_filters.request, request, input);
+        cache.record_before_edits(policy, route_filters, request, input);
     }
     let values = phases::rewrite(rules, route_filters, input, request, &mut exchange.original_path)?;
     if !values.is_empty() {

@@ -39,8 +39,9 @@ use crate::{
     rules::{
         error::ProxyError,
         headers::{self, ClientInfo},
-        path,
-        rewrite::{HeaderEdits, TemplateInput},
+        path, query,
+        rewrite::TemplateInput,
+        route::RouteFilters,
     },
     runtime::clock::Expiry,
     upstream::conn_pool::LocalEndpoint,
@@ -123,8 +124,9 @@ pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_inf
     let generation = &exchange.worker_config.local.generation;
     let Some(app) = &generation.policies.app_cache else { return };
     let (mut identity, path) = (Vec::with_capacity(256), request.path());
-    // An unsafe request on a route without a cache still invalidates its URL.
-    let query = &*match exchange.policy().cache.as_ref().or(generation.policies.of(None).cache.as_ref()) {
+    let is_unsafe = !matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE");
+    // An unsafe request invalidates its URL under the rules of every route.
+    let query = &*match exchange.policy().cache.as_ref().filter(|_| !is_unsafe) {
         Some(policy) => key::keyed_query(request, &policy.rules.key, &[]),
         None => request.path_and_query()[path.len()..].into(),
     };
@@ -141,7 +143,7 @@ pub(super) fn record_request(exchange: &mut Exchange, request: &Head, client_inf
     exchange.cache = Some(Box::new(CacheExchange {
         key_len,
         identity,
-        is_unsafe: !matches!(request.method(), b"GET" | b"HEAD" | b"OPTIONS" | b"TRACE"),
+        is_unsafe,
         credentials: if is_authenticated { Credentials::Authenticated } else { Credentials::None },
         sent_request: is_authenticated.then(|| request.clone()),
         ..CacheExchange::default()
@@ -419,12 +421,17 @@ impl CacheExchange {
     pub(super) fn record_before_edits(
         &mut self,
         policy: &CachePolicy,
-        edits: &HeaderEdits,
+        edits: &RouteFilters,
         request: &Head,
         input: TemplateInput<'_>,
     ) {
         key::write_parts(&policy.key_parts, request, input, &mut self.identity);
-        for credential in edits.copied_fields().iter().filter(|field| is_credential(field)) {
+        let is_signed =
+            || query::pairs(request.query()).any(|pair| Credentials::may_be_in(&query::name(pair)));
+        if edits.rewrite.changes_query() && is_signed() {
+            self.credentials = self.credentials.max(Credentials::Cookie);
+        }
+        for credential in edits.request.copied_fields().iter().filter(|field| is_credential(field)) {
             key::write_parts(std::slice::from_ref(credential), request, input, &mut self.identity);
             if !input.value(credential, request).is_empty() {
                 self.credentials = self.credentials.max(Credentials::Cookie);

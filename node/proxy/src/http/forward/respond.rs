@@ -17,7 +17,10 @@ use super::{
 };
 use crate::{
     access_log::Reason,
-    cache::{conditional::Conditions, vary::add_vary},
+    cache::{
+        conditional::Conditions,
+        vary::{add_vary, vary_on_sources},
+    },
     config::ContentCoding,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
@@ -223,12 +226,19 @@ fn write_head<C: Downstream>(
         route_filters.response.apply(response, response_values(policy_state.as_deref()));
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
+    let (filters, key_parts) =
+        (exchange.route_filters(), policy.cache.as_ref().map_or(&[][..], |cache| &cache.key_parts));
+    let has_sources = !key_parts.is_empty()
+        || filters.is_some_and(|it| {
+            !it.request.copied_fields().is_empty() || it.rewrite.templates().next().is_some()
+        });
     // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
-    if !policy.auth.is_empty()
-        && exchange.worker_config.local.generation.config.varies_on_identity(
-            response,
-            policy_state.as_ref().map_or(&[], |state| state.authz_headers.as_slice()),
-        )
+    if has_sources && vary_on_sources(filters, key_parts, response)
+        || !policy.auth.is_empty()
+            && exchange.worker_config.local.generation.config.varies_on_identity(
+                response,
+                policy_state.as_ref().map_or(&[], |state| state.authz_headers.as_slice()),
+            )
     {
         add_vary(response, b"Authorization, Cookie");
         auth_headers.make_private(response);

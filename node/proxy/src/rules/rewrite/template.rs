@@ -136,13 +136,16 @@ impl Template {
         self.parts.iter().any(|(part, _)| *part == Part::Placeholder(Placeholder::RequestId))
     }
 
+    pub(crate) fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        self.parts
+            .iter()
+            .filter_map(|(part, _)| if let Part::Placeholder(one) = part { Some(one) } else { None })
+    }
+
     pub(super) fn copied_fields(&self) -> impl Iterator<Item = Placeholder> {
-        self.parts.iter().filter_map(|(part, _)| match part {
-            Part::Placeholder(field @ (Placeholder::Header(_) | Placeholder::Cookie(_))) => {
-                Some(field.clone())
-            }
-            Part::Placeholder(_) | Part::Text(_) | Part::Group(_) => None,
-        })
+        self.placeholders()
+            .filter(|one| matches!(one, Placeholder::Header(_) | Placeholder::Cookie(_)))
+            .cloned()
     }
 
     /// Returns the client's address if the template is only `{client_ip}`. This most common one needs no buffer.

@@ -67,7 +67,7 @@ async fn what_a_route_moves_within_the_request_still_tells_clients_apart() {
       { match.path = '/header', request_headers = { set.x-org = '{header.x-tenant}', remove = ['*'] } },
       { match.path = '/cookie', request_headers = { set.x-user = '{cookie.s}', remove = ['cookie'] } },
       { match.path = '/key', request_headers = { set.x-user = '{header.x-api-key}', remove = ['x-api-key'] } },
-      { match.path = '/query', rewrite.query.set.org = '{header.x-org}' },
+      { match.path = '/query', rewrite.query = { set.org = '{header.x-org}', remove = ['token'] } },
     ]";
     let site = Site::with_spec(&origin, "", settings).await;
     let client = site.client(VERSIONS[0]).await;
@@ -82,6 +82,8 @@ async fn what_a_route_moves_within_the_request_still_tells_clients_apart() {
             assert_eq!(is_hit(&client, path, &[(name, value)]).await, is_stored, "{path} {value}");
         }
     }
+    client.get("/query?token=1", &[]).await;
+    assert!(!is_hit(&client, "/query?token=1", &[]).await);
     client.get("/signed?token=1", &[]).await;
     client.get("/signed", &[]).await;
     assert!(!is_hit(&client, "/signed?token=2", &[]).await);
@@ -97,4 +99,36 @@ async fn a_post_on_a_route_without_a_cache_invalidates_the_keyed_url() {
     assert!(is_hit(&client, "/?a", &[]).await);
     client.request("POST", "/?a", &[("content-length", "0")], None).await;
     assert!(!is_hit(&client, "/?a", &[]).await);
+
+    client.request("POST", "/form", &[("content-length", "0"), ("destination", "/?saved=1")], None).await;
+    assert!(!is_hit(&client, "/", &[]).await);
+}
+
+#[tokio::test]
+async fn caches_in_front_learn_where_the_values_of_placeholders_came_from() {
+    let auth = Origin::respond_once(
+        "HTTP/1.1 200 OK\r\nx-user: ann\r\ncontent-length: 0\r\nconnection: close\r\n\r\n",
+        AfterResponse::Close,
+    );
+    let (auth, origin) = (auth.await, Origin::mirror().await);
+    let settings = format!(
+        "access.forward = {{ targets = ['{}'], copy = ['x-user'] }}
+        response_headers.set = {{ vary = 'x-copy', cache-control = 'public, max-age=60' }}
+        route = [
+          {{ match.path = '/user', request_headers.set.x-copy = '{{header.x-user}}' }},
+          {{ match.path = '/prefix', rewrite.add_prefix = '/{{header.x-user}}' }},
+          {{ match.path = '/key', cache.key.headers = ['x-user'] }},
+          {{ match.path = '/lang', request_headers.set = {{ x-copy = '{{cookie.lang}}', x-other = '{{header.x-user}}' }} }},
+        ]",
+        auth.address
+    );
+    let site = Site::with_spec(&origin, "", &settings).await;
+    let client = site.client(VERSIONS[0]).await;
+    for path in ["/user", "/prefix", "/key"] {
+        let response = client.get(path, &[]).await;
+        assert!(response.header("cache-control").unwrap().contains("private"), "{path}: {response:?}");
+    }
+    let response = client.get("/lang", &[]).await;
+    let headers = ["vary", "cache-control"].map(|name| response.header(name));
+    assert_eq!(headers, [Some("x-copy, Cookie"), Some("public, max-age=60")]);
 }

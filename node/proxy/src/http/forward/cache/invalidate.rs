@@ -15,8 +15,7 @@ pub(super) fn after_unsafe_request(app: &AppCache, key: &[u8], request: &Head, r
     if !matches!(response.status(), 200..400) {
         return;
     }
-    let partition = app.partition.load();
-    partition.invalidate(key);
+    app.invalidate(key);
     let Some((host, base)) = key::split_key(key, app.id) else { return };
     let (Ok(host), Ok(base)) = (std::str::from_utf8(host), std::str::from_utf8(base)) else { return };
     let is_own =
@@ -28,7 +27,7 @@ pub(super) fn after_unsafe_request(app: &AppCache, key: &[u8], request: &Head, r
         if url.host.as_ref().is_none_or(is_own) {
             let ([path, query], mut key) = (url.path_and_query(), Vec::new());
             key::write_key(app.id, host, [&path::normalize(path), query], &mut key);
-            partition.invalidate(&key);
+            app.invalidate(&key);
         }
     }
 }
