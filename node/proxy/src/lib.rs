@@ -35,6 +35,7 @@ mod worker_services;
 
 pub mod access_log;
 mod acme_challenge;
+mod query;
 mod quic;
 mod tls;
 pub mod upstream;

@@ -22,10 +22,8 @@ use super::{
     trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
 };
 use crate::{
-    auth::Claims,
     config::{Protocol, TlsVersion},
     model::PoolSettings,
-    rules::rewrite::TemplateInput,
     worker_services::Services,
 };
 
@@ -252,20 +250,19 @@ impl RecordBuilder {
     #[cold]
     pub(crate) fn capture_for_template(
         &mut self,
-        request: &Head,
-        input: TemplateInput<'_>,
+        value_of: impl Fn(&flotilla_spec::template::Placeholder) -> Vec<u8>,
         connection: u64,
         connection_requests: u32,
     ) {
         let Some(source) = &self.source else { return };
         let values = TemplateValues { connection, connection_requests, ..TemplateValues::default() };
-        self.entry.values.insert(Box::new(values)).capture_request(source, request, input);
+        self.entry.values.insert(Box::new(values)).capture_request(source, value_of);
         self.attempt_log.enable_timing();
     }
 
-    pub(crate) fn capture_user(&mut self, name: Option<String>, claims: Option<&Claims>) {
+    pub(crate) fn capture_user(&mut self, name: Option<String>, claim: impl Fn(&str) -> Option<Vec<u8>>) {
         if let (Some(values), Some(source)) = (&mut self.entry.values, &self.source) {
-            values.capture_user(source, name, claims);
+            values.capture_user(source, name, claim);
         }
     }
 

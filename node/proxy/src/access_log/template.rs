@@ -6,7 +6,6 @@ use flotilla_http::head::Head;
 use flotilla_spec::template::{LogPart, Placeholder};
 
 use super::LogSource;
-use crate::{auth::Claims, rules::rewrite::TemplateInput};
 
 /// Longer values are truncated.
 const VALUE_BYTES_MAX: usize = 8 * 1024;
@@ -31,12 +30,12 @@ pub(super) struct UpstreamTimes {
 }
 
 impl TemplateValues {
-    /// `request` is as the client sent it, so the headers that identify the user are left for later.
-    pub(super) fn capture_request(&mut self, source: &LogSource, request: &Head, input: TemplateInput<'_>) {
+    /// The request is still as the client sent it, so the headers that identify the user are left for later.
+    pub(super) fn capture_request(&mut self, source: &LogSource, value_of: impl Fn(&Placeholder) -> Vec<u8>) {
         self.request = vec![Vec::new(); placeholders(source).count()];
         let logs_query = source.config.as_ref().is_some_and(|config| config.spec.query);
         let value = |one: &Placeholder| {
-            let mut value = input.value(one, request).into_owned();
+            let mut value = value_of(one);
             if !logs_query && matches!(one, Placeholder::Header(name) if name == "referer") {
                 value.truncate(memchr::memchr(b'?', &value).unwrap_or(value.len()));
             }
@@ -55,8 +54,12 @@ impl TemplateValues {
     }
 
     /// `name` is from basic auth.
-    pub(super) fn capture_user(&mut self, source: &LogSource, name: Option<String>, claims: Option<&Claims>) {
-        let claim = |name: &str| Some(claims?.header_value(name).into_bytes());
+    pub(super) fn capture_user(
+        &mut self,
+        source: &LogSource,
+        name: Option<String>,
+        claim: impl Fn(&str) -> Option<Vec<u8>>,
+    ) {
         self.user = name.map(String::into_bytes).or_else(|| claim("sub")).unwrap_or_default();
         self.update(source, |one| if let Placeholder::Claim(name) = one { claim(name) } else { None });
     }

@@ -16,7 +16,7 @@ use flotilla_spec::{
 };
 
 use super::freshness::Credentials;
-use crate::rules::{query, rewrite::TemplateInput};
+use crate::query;
 
 /// Number of bytes at the start of a cache key that identify the app.
 const APP_BYTES: usize = size_of::<u64>();
@@ -44,7 +44,7 @@ pub(crate) fn write_key(app: u64, authority: &str, url: [&str; 2], out: &mut Vec
 }
 
 /// Returns the query of a request with its `?`, without the parameters that do not count. Those that the route sets
-/// (`own`) always do, and `keep_query` also keeps the signature of a link.
+/// (`own`) always do, and the signature of a link unless `drop_query` has its exact name.
 #[inline]
 pub(crate) fn keyed_query<'a>(request: &'a Head, key: &CacheKey, own: &[String]) -> Cow<'a, str> {
     match filters_query(key) {
@@ -61,6 +61,9 @@ pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> Strin
     let counts = |part: &str| match &key.keep_query {
         _ if query::is_named(part, own) => true,
         Some(names) => query::is_named(part, names) || Credentials::may_be_in(&query::name(part)),
+        None if Credentials::may_be_in(&query::name(part)) => {
+            !key.drop_query.iter().any(|name| name.as_bytes() == query::name(part))
+        }
         None => !query::is_named(part, &key.drop_query),
     };
     // Some servers also split at `;`, so a parameter that does not count could hide one that does.
@@ -81,7 +84,7 @@ pub(super) fn parts(key: &CacheKey) -> Vec<Placeholder> {
 pub(crate) fn write_parts(
     parts: &[Placeholder],
     request: &Head,
-    input: TemplateInput<'_>,
+    value_of: impl Fn(&Placeholder) -> Vec<u8>,
     out: &mut Vec<u8>,
 ) {
     for part in parts {
@@ -98,7 +101,7 @@ pub(crate) fn write_parts(
                 };
                 Some(Vec::from_iter(pairs.map(<[u8]>::trim_ascii).filter(has_name)).join(&b';'))
             }
-            other => Some(input.value(other, request).into_owned()),
+            other => Some(value_of(other)),
         };
         out.extend(value.as_ref().map_or(usize::MAX, Vec::len).to_le_bytes());
         out.extend(value.unwrap_or_default());

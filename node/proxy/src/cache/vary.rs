@@ -4,13 +4,9 @@
 use std::collections::BTreeSet;
 
 use flotilla_http::head::{Head, protected::is_same_variable, tokens};
-use flotilla_spec::template::Placeholder;
 
 use super::{directives, freshness::Credentials};
-use crate::{
-    model::AccessSettings,
-    rules::{rewrite::Template, route::RouteFilters},
-};
+use crate::model::AccessSettings;
 
 const STANDARD_CREDENTIAL_HEADERS: [&[u8]; 3] = [b"authorization", b"client-cert", b"cookie"];
 
@@ -124,34 +120,8 @@ fn is_rewritten(name: &[u8], sent: &Head, forwarded: &Head) -> bool {
 }
 
 /// Whether the `Vary` header of a response lists the request header `name`.
-pub(super) fn varies_on(response: &Head, name: &[u8]) -> bool {
+pub(crate) fn varies_on(response: &Head, name: &[u8]) -> bool {
     directives::list(response, b"vary").any(|listed| is_same_variable(listed, name))
-}
-
-/// Tells the caches in front which of the client's headers a response depends on through placeholders: those of the
-/// rewritten URL, of the cache's key, and of the request headers in `Vary`. Returns whether it depends on an identity.
-#[cold]
-pub(crate) fn vary_on_sources(
-    filters: Option<&RouteFilters>,
-    key_parts: &[Placeholder],
-    response: &mut Head,
-) -> bool {
-    let headers = filters.iter().flat_map(|filters| filters.request.named_templates());
-    let varying =
-        headers.filter(|(name, _)| varies_on(response, name.as_bytes())).map(|(_, template)| template);
-    let templates = varying.chain(filters.iter().flat_map(|filters| filters.rewrite.templates()));
-    let sources = Vec::from_iter(templates.flat_map(Template::placeholders).chain(key_parts));
-    for source in &sources {
-        let name = match source {
-            Placeholder::Header(name) => name.as_bytes(),
-            Placeholder::Cookie(_) => b"Cookie",
-            _ => continue,
-        };
-        if !varies_on(response, name) {
-            add_vary(response, name);
-        }
-    }
-    sources.iter().any(|source| source.is_identity())
 }
 
 /// Extends the `Vary` of a response, and leaves it in one line. Before version 1.23, nginx caches by the last line only.

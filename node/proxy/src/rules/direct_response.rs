@@ -11,6 +11,7 @@ use super::{
     error::ProxyError,
     headers::{self, BadRequest, ClientInfo},
     rewrite::{EditError, SecretHeaders, Template, TemplateInput, is_path, validate_header},
+    sources::mark_local_response,
 };
 use crate::{
     config::{RedirectConfig, RespondConfig},
@@ -128,6 +129,10 @@ impl DirectResponse {
                     template.response_value(request, input).inspect(|value| add(name, value));
                 }
                 secrets.for_each(add);
+                mark_local_response(
+                    templates.iter().map(|(_, template)| template),
+                    &mut response.header_lines,
+                );
                 ProxyError::from_response(response)
             }
             DirectResponse::Redirect(redirect) => redirect.response_for(request, input),
@@ -190,6 +195,7 @@ impl Redirect {
             "Location",
             &format!("{scheme}://{name}{port}{path}{query}{fragment}"),
         );
+        mark_local_response(self.path.iter(), &mut header_lines);
         ProxyError::from_response(LocalResponse { status: *status, header_lines, body: Bytes::new() })
     }
 }

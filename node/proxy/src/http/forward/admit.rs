@@ -105,8 +105,7 @@ pub(super) fn parse<C: Downstream>(
         let id = listener.connection_info(client_info.peer_address(), &exchange.worker_config.shared).id;
         let input = template_input(connection, &exchange.worker_config, None, None);
         record.capture_for_template(
-            request,
-            input,
+            |placeholder| input.owned_value(placeholder, request),
             id,
             connection.io.stream_number().unwrap_or(connection.requests),
         );
@@ -292,7 +291,8 @@ pub(super) async fn authorize<C: Downstream>(
     } else if let Some(record) = exchange.log_record.as_mut().filter(|record| record.has_template()) {
         let has_password = policies.of(exchange.route).auth.iter().any(|(auth, _)| auth.basic.is_some());
         let name = has_password.then(|| crate::auth::basic::user_name(&bufs.request)).flatten();
-        record.capture_user(name, bufs.policy_state.as_ref().and_then(|state| state.claims.as_ref()));
+        let claims = bufs.policy_state.as_ref().and_then(|state| state.claims.as_ref());
+        record.capture_user(name, |claim| Some(claims?.header_value(claim).into_bytes()));
     }
     result
 }

@@ -36,10 +36,11 @@ use crate::{
         filter::Direction,
         upstream::{ConnectionOwner, UpstreamResponse},
     },
+    query,
     rules::{
         error::ProxyError,
         headers::{self, ClientInfo},
-        path, query,
+        path,
         rewrite::TemplateInput,
         route::RouteFilters,
     },
@@ -208,7 +209,12 @@ pub(super) fn look_up<C: Downstream>(
     };
     if !policy.key_parts.is_empty() {
         let input = super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
-        key::write_parts(&policy.key_parts, request, input, &mut cache.identity);
+        key::write_parts(
+            &policy.key_parts,
+            request,
+            |part| input.owned_value(part, request),
+            &mut cache.identity,
+        );
     }
     let filters = route.and_then(|route| generation.router.route_filters(route));
     let own_parameters = filters.map_or(&[][..], |filters| filters.rewrite.added_parameters());
@@ -425,14 +431,24 @@ impl CacheExchange {
         request: &Head,
         input: TemplateInput<'_>,
     ) {
-        key::write_parts(&policy.key_parts, request, input, &mut self.identity);
+        key::write_parts(
+            &policy.key_parts,
+            request,
+            |part| input.owned_value(part, request),
+            &mut self.identity,
+        );
         let is_signed =
             || query::pairs(request.query()).any(|pair| Credentials::may_be_in(&query::name(pair)));
         if edits.rewrite.changes_query() && is_signed() {
             self.credentials = self.credentials.max(Credentials::Cookie);
         }
         for credential in edits.request.copied_fields().iter().filter(|field| is_credential(field)) {
-            key::write_parts(std::slice::from_ref(credential), request, input, &mut self.identity);
+            key::write_parts(
+                std::slice::from_ref(credential),
+                request,
+                |part| input.owned_value(part, request),
+                &mut self.identity,
+            );
             if !input.value(credential, request).is_empty() {
                 self.credentials = self.credentials.max(Credentials::Cookie);
             }

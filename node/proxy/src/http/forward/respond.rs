@@ -17,10 +17,7 @@ use super::{
 };
 use crate::{
     access_log::Reason,
-    cache::{
-        conditional::Conditions,
-        vary::{add_vary, vary_on_sources},
-    },
+    cache::{conditional::Conditions, vary::add_vary},
     config::ContentCoding,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
@@ -41,6 +38,7 @@ use crate::{
         error::ProxyError,
         error_page,
         headers::{self, ResponseOptions},
+        sources,
     },
     worker::{Worker, generation::WorkerConfig},
 };
@@ -228,12 +226,8 @@ fn write_head<C: Downstream>(
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
     let (filters, key_parts) =
         (exchange.route_filters(), policy.cache.as_ref().map_or(&[][..], |cache| &cache.key_parts));
-    let has_sources = !key_parts.is_empty()
-        || filters.is_some_and(|it| {
-            !it.request.copied_fields().is_empty() || it.rewrite.templates().next().is_some()
-        });
     // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
-    if has_sources && vary_on_sources(filters, key_parts, response)
+    if sources::mark_response(filters, key_parts, response)
         || !policy.auth.is_empty()
             && exchange.worker_config.local.generation.config.varies_on_identity(
                 response,

@@ -4,7 +4,7 @@ use flotilla_http::head::Head;
 use regex::bytes::Regex;
 
 use super::template::{Template, TemplateInput, write_component};
-use crate::rules::query;
+use crate::query;
 
 #[derive(Debug)]
 pub(super) struct QueryEdits {

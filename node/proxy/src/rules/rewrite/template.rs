@@ -257,6 +257,10 @@ impl<'a> TemplateInput<'a> {
         original.map_or(request.path(), |original| &original.sent)
     }
 
+    pub(crate) fn owned_value(self, placeholder: &Placeholder, request: &Head) -> Vec<u8> {
+        self.value(placeholder, request).into_owned()
+    }
+
     pub(crate) fn value(self, placeholder: &'a Placeholder, request: &'a Head) -> Cow<'a, [u8]> {
         let TemplateInput { client_info, identity, claims, tls, host, request_id, version, .. } = self;
         Cow::Borrowed(match placeholder {

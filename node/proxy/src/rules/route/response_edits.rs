@@ -51,7 +51,11 @@ impl ResponseEdits {
         self.edits.is_empty() && self.defaults.is_empty() && self.rules.is_empty()
     }
 
-    pub(super) fn templates(&self) -> impl Iterator<Item = &Template> {
+    pub(crate) fn has_templates(&self) -> bool {
+        self.has_templates
+    }
+
+    pub(crate) fn templates(&self) -> impl Iterator<Item = &Template> {
         self.edits.templates().chain(self.rules.iter().flat_map(|(_, edits)| edits.templates()))
     }
 

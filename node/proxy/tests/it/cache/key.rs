@@ -25,6 +25,7 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
         ("/a", &[][..], true),
         ("/a?utm_b=2", &[("cookie", "other=1")], true),
         ("/a?utm_b=2;id=1", &[], false),
+        ("/a?utm_sig=1", &[], false),
         ("/a?id=1", &[], false),
         ("/a?utm_a=1&id=1", &[], true),
         ("/a", &[("x-lang", "de")], false),
@@ -117,6 +118,11 @@ async fn caches_in_front_learn_where_the_values_of_placeholders_came_from() {
         route = [
           {{ match.path = '/user', request_headers.set.x-copy = '{{header.x-user}}' }},
           {{ match.path = '/prefix', rewrite.add_prefix = '/{{header.x-user}}' }},
+          {{ match.path = '/echo', response_headers.set.x-me = '{{header.x-user}}' }},
+          {{ match.path = '/address', cache.key.template = '{{client_ip}}' }},
+          {{ match.path = '/fixed', respond = {{ status = 200, headers.x-me = '{{cookie.a}}' }} }},
+          {{ match.path = '/moved', redirect.path = '/{{header.x-user}}' }},
+          {{ match.path = '/bearer', request_headers.set.authorization = 'Bearer {{cookie.a}}' }},
           {{ match.path = '/key', cache.key.headers = ['x-user'] }},
           {{ match.path = '/lang', request_headers.set = {{ x-copy = '{{cookie.lang}}', x-other = '{{header.x-user}}' }} }},
         ]",
@@ -124,10 +130,12 @@ async fn caches_in_front_learn_where_the_values_of_placeholders_came_from() {
     );
     let site = Site::with_spec(&origin, "", &settings).await;
     let client = site.client(VERSIONS[0]).await;
-    for path in ["/user", "/prefix", "/key"] {
+    for path in ["/user", "/prefix", "/key", "/echo", "/address", "/fixed", "/moved"] {
         let response = client.get(path, &[]).await;
-        assert!(response.header("cache-control").unwrap().contains("private"), "{path}: {response:?}");
+        let mut lines = response.headers.get_all("cache-control").iter();
+        assert!(lines.any(|line| line.to_str().unwrap().contains("private")), "{path}: {response:?}");
     }
+    assert_eq!(client.get("/bearer", &[]).await.header("vary"), Some("x-copy, Cookie"));
     let response = client.get("/lang", &[]).await;
     let headers = ["vary", "cache-control"].map(|name| response.header(name));
     assert_eq!(headers, [Some("x-copy, Cookie"), Some("public, max-age=60")]);
