@@ -45,9 +45,9 @@ pub(crate) struct Policy {
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientPolicy {
     pub mode: ClientAuth,
-    /// The content of the client CA bundle file named by [`TlsSettings::client_ca`].
+    /// The content of the client CA bundle file named by `client_ca`.
     pub ca: Vec<u8>,
-    /// The content of the certificate revocation list file named by [`TlsSettings::client_crl`].
+    /// The content of the certificate revocation list file named by `client_crl`.
     pub crls: Option<Vec<u8>>,
 }
 
