@@ -279,8 +279,10 @@ fn request() -> impl Strategy<Value = Exchange> {
     ];
     (select(&[User::Ann, User::Bob][..]), method, vec(group, 0..3), weighted(0.12)).prop_map(
         |(user, method, headers, is_cut)| {
-            let is_cut = is_cut && method == Method::Get;
-            Exchange { user, method, headers: headers.concat(), is_cut, ..Exchange::default() }
+            let headers = headers.concat();
+            // A 304 has no body to cut. The cache would repeat the request for the body, and the next client share its failure.
+            let is_cut = is_cut && method == Method::Get && !headers.contains(&Headers::IfNoneMatch);
+            Exchange { user, method, headers, is_cut, ..Exchange::default() }
         },
     )
 }
