@@ -160,22 +160,26 @@ async fn a_downgrade_is_refused_while_draining_processes_fill_the_memory_budget(
     fleet.add(NodeSettings { extra_config, drain: "1h".to_owned(), ..NodeSettings::default() }).await;
     fleet.init(0).await;
     fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.assert_exit(0);
+    let handshake = r#"echo '{"understands":{"version":"0.4.0"}}' >&0; exec sleep 5"#;
+    let released = fleet.file("released", &format!("#!/bin/sh\n{handshake}\n"));
+    fs::set_permissions(&released, fs::Permissions::from_mode(0o755)).unwrap();
     // Each session keeps its process running.
     let mut sessions = Vec::new();
-    let refusal = loop {
+    while sessions.len() < 16 {
         let mut session = TcpStream::connect(fleet.node(0).port(9000)).await.unwrap();
         assert_echo(&mut session, b"open").await;
         sessions.push(session);
         let output = upgrade(&fleet, 0, None).await;
-        if output.code != Some(0) || sessions.len() == 16 {
-            break output;
+        if output.code == Some(0) {
+            continue;
         }
-    };
-    refusal.assert_contains("too little memory");
-    let handshake = r#"echo '{"understands":{"version":"0.4.0"}}' >&0; exec sleep 5"#;
-    let released = fleet.file("released", &format!("#!/bin/sh\n{handshake}\n"));
-    fs::set_permissions(&released, fs::Permissions::from_mode(0o755)).unwrap();
-    upgrade(&fleet, 0, Some(&released)).await.assert_exit(1).assert_contains("too little memory");
+        output.assert_contains("too little memory");
+        // A draining process may have freed just enough meanwhile.
+        if upgrade(&fleet, 0, Some(&released)).await.assert_exit(1).stderr.contains("too little memory") {
+            return;
+        }
+    }
+    panic!("no downgrade was refused for lack of memory");
 }
 
 /// Receives the next `sd_notify` message that the node under test sends to systemd.
