@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_proxy::{AcmeChallenges, App, NodeSettings, Proxy};
 use flotilla_raft_store::{Fleet, NodeId, Order};
-use flotilla_spec::{AppSpec, Certificate, CertificateFiles, ChallengeKind, Listen, Tls};
+use flotilla_spec::{AppSpec, Certificate, ChallengeKind, Listen, SECRET_PREFIX, Tls};
 use imbl::OrdMap;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
@@ -148,9 +148,8 @@ fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<Tls> {
     let key = KeyPair::generate()?;
     let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
     let both = certificate.pem() + &key.serialize_pem();
-    let file = secrets.add_file(TLS_APP, both.into_bytes()).display().to_string();
-    let files = CertificateFiles { cert: file.clone(), key: file };
-    Ok(Tls { certificate: vec![Certificate::Files(files)], ..Tls::default() })
+    secrets.add_file(TLS_APP, both.into_bytes());
+    Ok(Tls { certificate: vec![Certificate::Named(format!("{SECRET_PREFIX}{TLS_APP}"))], ..Tls::default() })
 }
 
 /// Creates the self-signed certificate for a `tls-alpn-01` challenge (RFC 8737 §3).
