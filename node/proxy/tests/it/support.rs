@@ -89,6 +89,16 @@ pub(crate) async fn serve_resolved(proxy: &Proxy, text: &str, generation: u64, n
     let spec = flotilla_spec::parse(text, flotilla_spec::Format::Toml).unwrap().remove(0);
     let resolved = flotilla_proxy::App::from_spec(&spec, generation, node);
     proxy.prepare_compiled(proxy.compile_app(resolved).unwrap()).await.unwrap();
+    // An auth service has a health check whatever the spec says, and a rollout would wait for it.
+    eventually("the auth services have been checked", || {
+        let mut targets = proxy.status().into_iter().flat_map(|generation| generation.targets);
+        targets.all(|target| {
+            !target.pool.starts_with(flotilla_proxy::AUTH_POOL_PREFIX)
+                || target.resolution != flotilla_proxy::Resolution::Pending
+                    && !target.has_unchecked_endpoint()
+        })
+    })
+    .await;
     proxy.serve("web", generation).unwrap();
 }
 
