@@ -14,7 +14,7 @@ use std::{
 use flotilla_proxy::AUTH_POOL_PREFIX;
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
-use flotilla_spec::{AppName, AppSpec, Probe};
+use flotilla_spec::{AppName, AppSpec, Probe, ReplicationRole};
 use imbl::OrdMap;
 
 use super::{GenerationKey, app_range};
@@ -492,7 +492,9 @@ fn target_report(target: &TargetStatus, addresses: Vec<String>) -> TargetReport 
         flotilla_proxy::Resolution::Resolved => (Resolution::Resolved, None),
         flotilla_proxy::Resolution::Failed(reason) => (Resolution::Failed, Some(reason.as_str())),
     };
-    let error = target.endpoints.iter().find_map(|one| one.available.and(one.last_error.as_deref()));
+    let errors = target.endpoints.iter().filter_map(|one| one.available.and(one.last_error.as_deref()));
+    // A standby is no fault, so it must not hide one.
+    let error = errors.min_by_key(|error| ReplicationRole::is_mismatch(error));
     let is_last_resort =
         |endpoint: &EndpointStatus| endpoint.is_terminating && endpoint.available == Some(true);
     let terminating = (!target.endpoints.is_empty() && target.endpoints.iter().all(is_last_resort))
@@ -855,6 +857,24 @@ mod tests {
             let key = key("web", 8);
             assert_eq!(actions, [Action::Prepare { key: key.clone() }, Action::Serve { key }]);
         }
+    }
+
+    #[test]
+    fn a_standby_does_not_hide_a_dead_server_of_the_same_name() {
+        let endpoint = |reason: &str| EndpointStatus {
+            address: std::net::SocketAddr::from(([10, 0, 0, 1], 80)).into(),
+            available: Some(false),
+            last_error: Some(reason.to_owned()),
+            ejected: false,
+            is_terminating: false,
+        };
+        let target = TargetStatus {
+            pool: "default".to_owned(),
+            target: "redis:6379".into(),
+            resolution: flotilla_proxy::Resolution::Resolved,
+            endpoints: vec![endpoint(ReplicationRole::Primary.mismatch()), endpoint("refused")],
+        };
+        assert_eq!(target_report(&target, Vec::new()).detail, "refused");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_raft_store::{App, Fleet, GenerationId, Member, targets_of};
-use flotilla_spec::{AppName, AppSpec};
+use flotilla_spec::{AppName, AppSpec, ReplicationRole};
 
 use super::node::NodeStatus;
 use crate::{
@@ -269,7 +269,10 @@ impl<'a> TargetSummary<'a> {
                 .iter()
                 .copied()
                 .find(|pool| uses.iter().any(|one| is_in(one, pool)));
-            self.faults.push(TargetFault { report, state, empty_pool });
+            let is_standby = uses.iter().all(|one| ReplicationRole::is_mismatch(&one.detail));
+            if !is_standby || empty_pool.is_some() {
+                self.faults.push(TargetFault { report, state, empty_pool });
+            }
         }
     }
 }

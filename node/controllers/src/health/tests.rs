@@ -291,6 +291,19 @@ fn a_failing_target_is_one_problem_whose_severity_depends_on_what_is_left() {
 }
 
 #[test]
+fn a_server_of_the_other_role_is_a_problem_only_if_its_pool_has_no_target() {
+    let demote = |target: &str| {
+        let reason = flotilla_spec::ReplicationRole::Primary.mismatch();
+        Scenario::new().edit_targets(&NODES, target, |one| (one.available, one.detail) = (0, reason.into()))
+    };
+    demote("10.0.0.2").check("healthy | healthy healthy healthy | healthy healthy", &[]);
+    demote(SHARED).check(
+        "critical | healthy healthy healthy | down degraded",
+        &["critical target_down: target 10.0.0.1:80 of apps a, b is down: it is a replica; no healthy target is left"],
+    );
+}
+
+#[test]
 fn unchecked_targets_are_pending_and_ejected_ones_are_down() {
     let edited = |edit: fn(&mut TargetReport)| Scenario::new().edit_targets(&NODES, SHARED, edit);
     edited(|target| target.available = 0).check("healthy | healthy healthy healthy | pending pending", &[]);

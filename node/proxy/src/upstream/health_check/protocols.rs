@@ -151,8 +151,7 @@ pub(super) async fn redis(connection: &mut Connection, check: &Check) -> Result<
     let info = command(connection, &[b"INFO", b"replication"]).await??;
     let has = |line: &str| String::from_utf8_lossy(&info).lines().any(|other| other == line);
     match (role == ReplicationRole::Primary, has("role:master")) {
-        (true, false) => Err("it is a replica".to_owned()),
-        (false, true) => Err("it is a primary".to_owned()),
+        (true, false) | (false, true) => Err(role.mismatch().to_owned()),
         (false, false) if !has("master_link_status:up") => {
             Err("it is not connected to its primary".to_owned())
         }
