@@ -33,6 +33,8 @@ async fn sessions_in_a_replaced_process_follow_later_applies_and_drains() {
     };
     let targets = [one.address(), other.address()];
     fleet.apply(&(app("changed", "9000", targets) + &app("drained", "9001", targets))).await.assert_exit(0);
+    let weighed = fleet.cli(["target", "weight", "changed", &targets[1].to_string(), "200"]).await;
+    assert!(weighed.stderr.contains("has no weights"), "{}", weighed.stderr);
     let mut sessions = Vec::new();
     for port in [9000, 9001] {
         sessions.push(TcpStream::connect(fleet.node(0).port(port)).await.unwrap());
