@@ -6,6 +6,7 @@ use tokio::sync::mpsc;
 
 use crate::{
     any_client::{Site, VERSIONS},
+    h3,
     support::*,
 };
 
@@ -84,6 +85,28 @@ async fn a_request_can_be_forwarded_without_its_body_and_the_headers_of_the_clie
             assert_eq!(values, [Some("0"), Some("ann"), Some("web.test"), None, None], "{version:?}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_dropped_body_takes_its_coding_along() {
+    let origin = Origin::mirror().await;
+    let site = Site::with_spec(&origin, "", "route = [{ forward_body = false }]").await;
+    let (body, chunks) = mpsc::channel(1);
+    body.send(Bytes::from("zip")).await.unwrap();
+    drop(body);
+    let head = site.client(VERSIONS[0]).await.post(&[("content-encoding", "gzip")], 3, chunks).await.body;
+    let values = ["content-length", "content-encoding"].map(|name| header_value(&head, name));
+    assert_eq!(values, [Some("0"), None]);
+}
+
+#[tokio::test]
+async fn close_resets_only_its_stream_in_http3() {
+    let origin = Origin::http("ok").await;
+    let settings = "route = [{ match.path_prefix = '/wp', respond = { status = 444, close = true } }]";
+    let site = Site::with_spec(&origin, "", settings).await;
+    let client = h3::Client::new(&site.ca, site.listen).await;
+    assert!(client.send_request(h3::request("GET", "/wp"), &[]).await.is_err());
+    assert_eq!(client.get("/").await.0, 200);
 }
 
 #[tokio::test]

@@ -57,6 +57,10 @@ pub(super) async fn buffer_body<C: Downstream>(
     routed.body = Framing::Length(length);
     upload.begin(routed.body, 0);
     phases::remove_streaming_headers(request);
+    if drops_body {
+        // No bytes are not a valid stream of any coding.
+        request.remove(b"content-encoding");
+    }
     request.set_content_length(length);
     Ok(())
 }
