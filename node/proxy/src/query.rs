@@ -11,9 +11,8 @@ pub(crate) fn name(pair: &str) -> Vec<u8> {
     form_decoded(pair.split('=').next().unwrap_or_default().as_bytes()).collect()
 }
 
-/// Whether the decoded name of a pair is among `patterns`, in which one `*` stands for any text.
-pub(crate) fn is_named(pair: &str, patterns: &[String]) -> bool {
-    let name = name(pair);
+/// Whether a decoded name is among `patterns`, in which one `*` stands for any text.
+pub(crate) fn is_among(name: &[u8], patterns: &[String]) -> bool {
     patterns.iter().any(|pattern| match pattern.split_once('*') {
         Some((start, end)) => {
             name.strip_prefix(start.as_bytes()).is_some_and(|rest| rest.ends_with(end.as_bytes()))

@@ -196,13 +196,9 @@ impl Settings {
 
     /// Returns the cipher suites and groups that a handshake of TLS 1.3 may choose from.
     pub(crate) fn tls13_algorithms(&self) -> Algorithms {
-        let provider = self.server.crypto_provider();
-        let suites = provider
-            .cipher_suites
-            .iter()
-            .filter(|suite| suite.tls13().is_some())
-            .map(|suite| suite.suite().into());
-        Algorithms::of(suites.chain(provider.kx_groups.iter().map(|group| group.name().into())))
+        let suites = self.server.crypto_provider().cipher_suites.iter();
+        let suites = suites.filter(|suite| suite.tls13().is_some()).map(|suite| suite.suite().into());
+        Algorithms::of(suites.chain(self.groups().iter().map(|group| group.name().into())))
     }
 
     pub(crate) fn directory(&self) -> &load::DirectoryFiles {

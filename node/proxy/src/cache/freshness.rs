@@ -68,6 +68,14 @@ impl Credentials {
                 .any(|ending| word[word.len().saturating_sub(ending.len())..].eq_ignore_ascii_case(ending))
         })
     }
+
+    /// Whether a query has such a parameter. Some servers also split at `;`.
+    pub(crate) fn may_be_in_query(query: &str) -> bool {
+        query.split(['&', ';']).filter_map(|pair| pair.split_once('=')).any(|(name, _)| {
+            Self::may_be_in(name.as_bytes())
+                || name.contains('%') && Self::may_be_in(&crate::query::name(name))
+        })
+    }
 }
 
 /// The properties of a request that restrict whether its response may be cached.
@@ -118,8 +126,7 @@ pub(crate) struct Arrival {
 impl RequestTraits {
     pub(super) fn of(request: &Head, credentials: Credentials, shares_cache: bool) -> Self {
         let query = if shares_cache { "" } else { request.query() };
-        let mut names = query.split(['&', ';']).filter_map(|pair| pair.split_once('='));
-        let has_signed_query = names.any(|(name, _)| Credentials::may_be_in(name.as_bytes()));
+        let has_signed_query = Credentials::may_be_in_query(query);
         let forbids_storing =
             directives::list(request, b"cache-control").any(|name| name.eq_ignore_ascii_case(b"no-store"));
         Self { credentials, forbids_storing, shares_cache, has_query: !query.is_empty(), has_signed_query }
@@ -216,8 +223,7 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         || response.get_all_named(b"content-type").any(is_stream)
         || directives.private
         || matches!(status, ..200 | 206 | 304 | 412 | 416)
-        // These reject one client, and RFC 6585 forbids storing the last four.
-        || matches!(status, 401 | 407 | 428 | 429 | 431 | 511)
+        || StatusLifetime::is_never_stored(status)
         // Long polls carry their position in the conditions, which the cache evaluates and replaces.
         || directives::list(response, b"vary").any(|name| name == b"*" || matches_pattern(b"if-*", name))
         || directives::list(response, b"vary").any(|name| http::HeaderName::from_bytes(name).is_err())

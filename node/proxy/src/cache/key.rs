@@ -58,16 +58,15 @@ pub(super) fn filters_query(key: &CacheKey) -> bool {
 }
 
 pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> String {
-    let counts = |part: &str| match &key.keep_query {
-        _ if query::is_named(part, own) => true,
-        Some(names) => query::is_named(part, names) || Credentials::may_be_in(&query::name(part)),
-        None if Credentials::may_be_in(&query::name(part)) => {
-            !key.drop_query.iter().any(|name| name.as_bytes() == query::name(part))
-        }
-        None => !query::is_named(part, &key.drop_query),
+    let counts = |name: Vec<u8>| match &key.keep_query {
+        _ if query::is_among(&name, own) => true,
+        Some(names) => query::is_among(&name, names) || Credentials::may_be_in(&name),
+        None if Credentials::may_be_in(&name) => !key.drop_query.iter().any(|exact| exact.as_bytes() == name),
+        None => !query::is_among(&name, &key.drop_query),
     };
     // Some servers also split at `;`, so a parameter that does not count could hide one that does.
-    let kept = Vec::from_iter(query::pairs(query).filter(|pair| pair.split(';').any(counts)));
+    let kept =
+        Vec::from_iter(query::pairs(query).filter(|pair| pair.split(';').map(query::name).any(counts)));
     if kept.is_empty() { String::new() } else { format!("?{}", kept.join("&")) }
 }
 
@@ -156,9 +155,9 @@ impl Selector {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out.push(self.is_secure.into());
-        match key.keep_query.is_none() && key.drop_query.is_empty() {
-            true => out.extend_from_slice(request.path_and_query_bytes()),
-            false => out.extend(request.path_bytes().iter().chain(keyed_query(request, key, own).as_bytes())),
+        match filters_query(key) {
+            true => out.extend(request.path_bytes().iter().chain(keyed_query(request, key, own).as_bytes())),
+            false => out.extend_from_slice(request.path_and_query_bytes()),
         }
         for header in request.iter() {
             let is_part_of_url = header.kind == KnownHeader::Host

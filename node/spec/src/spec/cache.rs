@@ -83,6 +83,13 @@ pub struct StatusLifetime {
     pub ttl: Duration,
 }
 
+impl StatusLifetime {
+    /// These reject one client, and RFC 6585 forbids storing the last four.
+    pub const fn is_never_stored(status: u16) -> bool {
+        matches!(status, 401 | 407 | 428 | 429 | 431 | 511)
+    }
+}
+
 impl CacheTable {
     fn new(cache: &Cache, rules: &CacheRules) -> Self {
         let Cache { max_object_size, default_ttl, heuristic_max, stale_if_unreachable, lock_timeout } =

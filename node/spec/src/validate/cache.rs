@@ -1,7 +1,7 @@
 //! Validates the HTTP cache settings of an app and its routes.
 
 use crate::{
-    AppSpec, Cache, CacheKey, CacheRules, Override,
+    AppSpec, Cache, CacheKey, CacheRules, Override, StatusLifetime,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, WRONG_VALUE},
     table::Table as _,
     validate::{
@@ -67,8 +67,7 @@ pub(super) fn validate_table(cache: &Cache, rules: &CacheRules, findings: &mut F
         if lifetime.status.is_empty() {
             findings.add(&format!("{path}.status"), MISSING, "the lifetime has no status codes");
         }
-        let is_never_stored =
-            |(from, to): &&(u16, u16)| from == to && [401, 407, 428, 429, 431, 511].contains(from);
+        let is_never_stored = |(from, to): &&(u16, u16)| from == to && StatusLifetime::is_never_stored(*from);
         if let Some((status, _)) =
             lifetime.status.iter().find(is_never_stored).filter(|_| !lifetime.ttl.is_zero())
         {

@@ -36,7 +36,6 @@ use crate::{
         filter::Direction,
         upstream::{ConnectionOwner, UpstreamResponse},
     },
-    query,
     rules::{
         error::ProxyError,
         headers::{self, ClientInfo},
@@ -437,9 +436,7 @@ impl CacheExchange {
             |part| input.owned_value(part, request),
             &mut self.identity,
         );
-        let is_signed =
-            || query::pairs(request.query()).any(|pair| Credentials::may_be_in(&query::name(pair)));
-        if edits.rewrite.changes_query() && is_signed() {
+        if edits.rewrite.changes_query() && Credentials::may_be_in_query(request.query()) {
             self.credentials = self.credentials.max(Credentials::Cookie);
         }
         for credential in edits.request.copied_fields().iter().filter(|field| is_credential(field)) {

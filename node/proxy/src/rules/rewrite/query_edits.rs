@@ -32,9 +32,11 @@ impl QueryEdits {
 
     /// Returns the new query with its `?`, or nothing. Other parameters keep their order and their spelling.
     pub(super) fn apply(&self, request: &Head, input: TemplateInput<'_>) -> String {
-        let kept = query::pairs(request.query()).filter(|pair| !query::is_named(pair, &self.remove));
+        let kept =
+            query::pairs(request.query()).filter(|pair| !query::is_among(&query::name(pair), &self.remove));
         // Some servers also split at `;`, and would find a removed parameter there.
-        let hides_removed = |pair: &str| pair.split(';').any(|part| query::is_named(part, &self.remove));
+        let hides_removed =
+            |pair: &str| pair.split(';').any(|part| query::is_among(&query::name(part), &self.remove));
         let kept =
             kept.map(|pair| if hides_removed(pair) { pair.replace(';', "%3B") } else { pair.to_owned() });
         let added = self.names.iter().zip(&self.values).filter_map(|(name, template)| {

@@ -83,8 +83,10 @@ async fn what_a_route_moves_within_the_request_still_tells_clients_apart() {
             assert_eq!(is_hit(&client, path, &[(name, value)]).await, is_stored, "{path} {value}");
         }
     }
-    client.get("/query?token=1", &[]).await;
-    assert!(!is_hit(&client, "/query?token=1", &[]).await);
+    for path in ["/query?token=1", "/query?a=1;tok%65n=1"] {
+        client.get(path, &[]).await;
+        assert!(!is_hit(&client, path, &[]).await, "{path}");
+    }
     client.get("/signed?token=1", &[]).await;
     client.get("/signed", &[]).await;
     assert!(!is_hit(&client, "/signed?token=2", &[]).await);
