@@ -96,6 +96,15 @@ impl Site {
     async fn check_with(&self, check: &str, node: &NodeSettings) -> Result<(), String> {
         let timeout = if check.contains("timeout") { "" } else { ", timeout = '8s'" };
         let proxy = self.serve(&format!("{check}{timeout}"), node).await;
+        // Otherwise the pool's own first check would run beside this one, and be cut off with the proxy.
+        eventually("the first check has ended", || {
+            proxy
+                .status()
+                .iter()
+                .flat_map(|it| &it.targets)
+                .all(|it| !it.endpoints.is_empty() && !it.has_unchecked_endpoint())
+        })
+        .await;
         proxy.check_targets("web", &[self.address.to_string()].into()).await
     }
 }
