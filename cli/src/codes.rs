@@ -388,6 +388,12 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          cluster restore --without-keys` restores everything else. Recovery keys need a secured (mTLS) cluster.",
     ),
     explanation(
+        "E0531",
+        "a bundle is not stored",
+        "The files of `files.upload` must be on the disks of a majority before an app can use them. Nothing was changed. Free \
+         space on the nodes that are named, and apply the spec with its directory again: the upload continues where it ended.",
+    ),
+    explanation(
         "E0601",
         "a client certificate is required",
         "The cluster is secured (mTLS), and the request had no client certificate. A cluster admin grants access with \
@@ -513,7 +519,7 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0623",
         "team quota exceeded",
-        "The change would take the team beyond its quota of apps, hosts, secrets or filter memory. Delete what is unused, or have an admin raise the quota with `flotilla team grant`. Changes that do not increase the usage are always accepted.",
+        "The change would take the team beyond its quota of apps, hosts, secrets, filter memory or bundles. Delete what is unused, or have an admin raise the quota with `flotilla team grant`. Changes that do not increase the usage are always accepted.",
     ),
     explanation(
         "E0701",

@@ -17,7 +17,6 @@ use std::{
     time::Duration,
 };
 
-use flotilla_spec::Specs;
 use tempfile::TempDir;
 use tokio::{
     signal::unix::{SignalKind, signal},
@@ -30,7 +29,7 @@ use crate::{
     client::Client,
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    spec_file,
+    spec_file::{self, SpecSet},
 };
 
 /// Timeout for each startup step of `flotilla dev`: forming the cluster, and getting the demo app to serve.
@@ -64,6 +63,9 @@ pub(crate) struct Args {
     /// Keep the fleet's data in this directory, and resume the fleet that is already stored there
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
+    /// Allow routes to serve the files in and below this directory
+    #[arg(long, value_name = "DIR")]
+    files_root: Vec<PathBuf>,
     /// Start without the demo app
     #[arg(long)]
     no_demo: bool,
@@ -105,7 +107,7 @@ async fn start(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     );
     let demo_port = (!args.no_demo && args.app.is_none()).then_some(args.port);
     layout.check_free(demo_port)?;
-    let mut children = Children::start(&layout, data_dir.path(), args.log_level.as_deref())?;
+    let mut children = Children::start(&layout, data_dir.path(), &optional_sections(&args)?)?;
 
     // Cancel-safe: only requests are dropped here; the child processes are stopped below.
     let outcome = tokio::select! {
@@ -122,11 +124,22 @@ async fn start(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     outcome.map(|()| Exit::Done)
 }
 
+/// Returns the sections of each node's settings that the flags ask for.
+fn optional_sections(args: &Args) -> Result<String, Failure> {
+    let mut sections = String::new();
+    if let Some(level) = &args.log_level {
+        sections += &format!("\n[log]\nlevel = {level:?}\n");
+    }
+    let absolute = |root| Ok(std::path::absolute(root)?.display().to_string());
+    let roots = args.files_root.iter().map(absolute).collect::<std::io::Result<Vec<_>>>()?;
+    Ok(sections + &format!("\n[files]\nroots = {}\n", toml::Value::from(roots)))
+}
+
 /// Forms the local development cluster, prints the startup banner, and restarts nodes that exit. Returns only on
 /// failure.
 async fn serve(
     args: &Args,
-    user_specs: Option<Specs>,
+    user_specs: Option<SpecSet>,
     globals: &GlobalArgs,
     layout: &Layout,
     data_dir: &DataDir,

@@ -27,6 +27,7 @@ mod audit;
 mod balancer;
 mod ban;
 mod bench;
+mod bundle_upload;
 mod cache;
 mod cert;
 mod check;

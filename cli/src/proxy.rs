@@ -12,7 +12,7 @@ use tracing::{error, info, warn};
 use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
-    spec_file::SpecFiles,
+    spec_file::{SpecFiles, SpecSet},
 };
 
 /// How often the spec files are checked for changes, additions and removals.
@@ -133,6 +133,16 @@ pub(crate) fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     control.block_on(serve(args, globals))
 }
 
+/// Serves the directories that a cluster would get as bundles from where they are.
+fn with_roots(SpecSet { mut specs, packs }: SpecSet) -> Specs {
+    for files in specs.apps.iter_mut().flat_map(|app| &mut app.route).flat_map(|route| &mut route.files) {
+        if let Some(pack) = packs.iter().find(|pack| Some(pack.id) == files.bundle()) {
+            (files.root, files.upload) = (Some(pack.directory.display().to_string()), None);
+        }
+    }
+    specs
+}
+
 async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -143,7 +153,7 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     // Take the stamps before reading the files, so that the next poll detects a change made in between.
     let mut last_stamps = files.stamps();
     let Specs { apps, modules, warnings, .. } = match args.file.is_empty() {
-        false => files.read_all(&globals.output)?,
+        false => with_roots(files.read_all(&globals.output)?),
         true => Specs {
             apps: args.listeners.0.iter().map(Listener::to_app_spec).collect::<Result<_, _>>()?,
             ..Specs::default()
@@ -174,7 +184,7 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
         }
         last_stamps = stamps;
         let Specs { apps, modules, .. } = match files.read_all(&globals.output) {
-            Ok(specs) => specs,
+            Ok(set) => with_roots(set),
             // `read_all` has already printed the errors in the specs.
             Err(failure) => {
                 let error = if failure.is_silent() { "the specs are invalid" } else { &failure.message };

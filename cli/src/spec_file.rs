@@ -4,15 +4,17 @@
 
 use std::{
     cell::RefCell,
-    collections::HashSet,
+    collections::{BTreeMap, HashSet},
     fmt, fs,
     io::{self, Read},
+    ops::Deref,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
+use flotilla_bundle::Pack;
 use flotilla_spec::{
-    AppSpec, Diagnostic, Format, Source, Specs, Violation, decode_text, locate_violation, parse_with_files,
+    AppSpec, Diagnostic, Format, Source, Specs, Violation, decode_text, locate_violation, parse_with_uploads,
 };
 use miette::{
     GraphicalReportHandler, GraphicalTheme, LabeledSpan, MietteError, MietteSpanContents, SourceCode,
@@ -34,6 +36,21 @@ const MAX_FILE_BYTES: u64 = 64 << 20;
 const MAX_SHOWN: usize = 100;
 /// Maximum length, in bytes, of a line that is shown in a source snippet. A longer line would fill the screen.
 const MAX_SNIPPET_LINE_BYTES: usize = 500;
+
+/// The specs of some files, and the directories that they upload.
+#[derive(Debug)]
+pub(crate) struct SpecSet {
+    pub(crate) specs: Specs,
+    pub(crate) packs: Vec<Pack>,
+}
+
+impl Deref for SpecSet {
+    type Target = Specs;
+
+    fn deref(&self) -> &Specs {
+        &self.specs
+    }
+}
 
 /// A spec file that has been read but not parsed yet.
 #[derive(Debug)]
@@ -71,12 +88,12 @@ pub(crate) struct FileStamp {
 /// stdin (`-`), as one set. Spec errors are printed to stderr, and the returned failure then has no message, only exit
 /// code 2.
 pub(crate) fn read(inputs: &[String], output: &Output) -> Result<Vec<AppSpec>, Failure> {
-    read_all(inputs, output).map(|specs| specs.apps)
+    read_all(inputs, output).map(|set| set.specs.apps)
 }
 
 /// Reads the apps from spec files like [`read`], and also returns the cluster-wide settings in those files, such as
 /// those for ACME.
-pub(crate) fn read_all(inputs: &[String], output: &Output) -> Result<Specs, Failure> {
+pub(crate) fn read_all(inputs: &[String], output: &Output) -> Result<SpecSet, Failure> {
     SpecFiles::new(inputs.to_vec()).read_all(output)
 }
 
@@ -98,7 +115,7 @@ impl SpecFiles {
 
     /// Reads the apps and cluster-wide settings, such as those for ACME, from the spec files. Unlike the function
     /// [`read_all`], it can be called again after the files have changed.
-    pub(crate) fn read_all(&mut self, output: &Output) -> Result<Specs, Failure> {
+    pub(crate) fn read_all(&mut self, output: &Output) -> Result<SpecSet, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
             let shown = match output.format {
@@ -114,7 +131,7 @@ impl SpecFiles {
 
     /// Reads the spec files like [`read_all`], but returns the spec errors in the failure's message, one per line,
     /// instead of printing them.
-    pub(crate) fn read_all_quiet(&mut self) -> Result<Specs, Failure> {
+    pub(crate) fn read_all_quiet(&mut self) -> Result<SpecSet, Failure> {
         let documents = self.documents()?;
         self.parse(&documents).map_err(|errors| {
             let lines: String = errors.iter().take(MAX_SHOWN).map(SpecError::line).collect();
@@ -124,7 +141,7 @@ impl SpecFiles {
 
     /// Parses the spec files as one set of specs. The paths of the files that the specs refer to are appended to
     /// `included`.
-    fn parse<'a>(&mut self, documents: &'a [Document]) -> Result<Specs, Vec<SpecError<'a>>> {
+    fn parse<'a>(&mut self, documents: &'a [Document]) -> Result<SpecSet, Vec<SpecError<'a>>> {
         let included = RefCell::default();
         let parsed = parse(documents, &included);
         self.included = included.into_inner();
@@ -246,7 +263,7 @@ fn format_from_extension(path: &Path) -> Option<Format> {
 fn parse<'a>(
     documents: &'a [Document],
     included: &RefCell<Vec<PathBuf>>,
-) -> Result<Specs, Vec<SpecError<'a>>> {
+) -> Result<SpecSet, Vec<SpecError<'a>>> {
     let is_text = |document: &&Document| document.decode_error.is_none();
     let texts: Vec<&Document> = documents.iter().filter(is_text).collect();
     let sources: Vec<Source<'_>> = texts
@@ -258,7 +275,16 @@ fn parse<'a>(
         included.borrow_mut().push(path.clone());
         includes::read(&path, bytes_max)
     };
-    let parsed = parse_with_files(&sources, &read);
+    let packs = RefCell::new(BTreeMap::<PathBuf, Pack>::new());
+    let pack = |index: usize, name: &str| {
+        let directory = includes::resolve_directory(&texts[index].name, name)?;
+        if let Some(known) = packs.borrow().get(&directory) {
+            return Ok(known.id);
+        }
+        let pack = Pack::of(&directory).map_err(|error| error.to_string())?;
+        Ok(packs.borrow_mut().entry(directory).or_insert(pack).id)
+    };
+    let parsed = parse_with_uploads(&sources, &read, &pack);
     let mut errors: Vec<SpecError<'_>> = Vec::new();
     for document in documents {
         errors.extend(document.decode_error.clone().map(|diagnostic| SpecError { document, diagnostic }));
@@ -269,8 +295,9 @@ fn parse<'a>(
             let rejected = |app: &AppSpec| {
                 let message = flotilla_node::check_compiles(app).err()?;
                 let (document, index) = texts.iter().enumerate().find_map(|(number, document)| {
+                    let read = |_, file: &str, max| read(number, file, max);
                     let own =
-                        parse_with_files(&sources[number..=number], &|_, file, max| read(number, file, max))
+                        parse_with_uploads(&sources[number..=number], &read, &|_, name| pack(number, name))
                             .ok()?;
                     Some((*document, own.apps.iter().position(|other| other.name == app.name)?))
                 })?;
@@ -282,7 +309,7 @@ fn parse<'a>(
             };
             errors.extend(specs.apps.iter().filter_map(rejected));
             if errors.is_empty() {
-                return Ok(specs);
+                return Ok(SpecSet { specs, packs: packs.take().into_values().collect() });
             }
         }
         Ok(_) => {}

@@ -171,7 +171,7 @@ impl Syncer<'_> {
         }
         let mut files = SpecFiles::new(folders.clone()).read_all_quiet()?;
         if let Some(name) = name {
-            files.apps.iter_mut().try_for_each(|spec| add_owner_label(spec, name))?;
+            files.specs.apps.iter_mut().try_for_each(|spec| add_owner_label(spec, name))?;
         }
         let specs = &files.apps;
         let listed = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;

@@ -2,12 +2,12 @@
 
 use clap::Subcommand;
 use flotilla_api::v1::{
-    AssignToTeamRequest, ListTeamsRequest, Quotas, RemoveTeamRequest, Team, UpdateTeamRequest,
+    AssignToTeamRequest, Grant, ListTeamsRequest, Quotas, RemoveTeamRequest, Team, UpdateTeamRequest,
     teams_client::TeamsClient,
 };
 use serde_json::json;
 
-use self::flags::{GrantArgs, ObjectArgs, QuotaArgs};
+use self::flags::{BUNDLE_QUOTA, GrantArgs, ObjectArgs, QuotaArgs};
 use crate::{
     client::Client,
     exit::{Exit, Failure},
@@ -83,7 +83,13 @@ pub(crate) struct UpdateArgs {
 
 impl From<UpdateArgs> for UpdateTeamRequest {
     fn from(UpdateArgs { name, grants, quotas, force }: UpdateArgs) -> Self {
-        Self { name, grant: grants.into(), quotas: Some(Quotas::from(quotas)), force, ..Self::default() }
+        let mut grant = Vec::from(grants);
+        grant.extend(
+            quotas
+                .max_bundle_size
+                .map(|bytes| Grant { kind: BUNDLE_QUOTA.to_owned(), value: bytes.to_string() }),
+        );
+        Self { name, grant, quotas: Some(Quotas::from(quotas)), force, ..Self::default() }
     }
 }
 

@@ -1,9 +1,12 @@
 //! Compiles the protobuf definitions with protox, a compiler written in Rust, so that no protoc binary is needed.
 
-use std::{collections::BTreeSet, env, fmt::Write as _, fs, path::PathBuf};
+use std::{collections::BTreeSet, env, fs, path::PathBuf};
 
 use prost::Message as _;
 use tonic_prost_build::FileDescriptorSet;
+
+/// The services that version 0.4 lacks. A new method needs one of these, because the released server traits cannot grow.
+const SINCE_0_5: [&str; 2] = ["Bundles", "PeerBundles"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::new();
@@ -55,27 +58,39 @@ fn erase_unary_calls(code: &str) -> String {
 }
 
 /// Generates an enum of all RPC methods of the `flotilla.v1` services, so that a `match` on it must cover every method.
+/// The released enum is exhaustive too, and so keeps the services of version 0.4.
 fn methods(descriptors: &FileDescriptorSet) -> String {
     let files = descriptors.file.iter().filter(|file| file.package() == "flotilla.v1");
-    let calls: Vec<(String, String)> = files
+    let all: Vec<(&str, &str)> = files
         .flat_map(|file| &file.service)
         .flat_map(|service| service.method.iter().map(move |method| (service.name(), method.name())))
-        .map(|(service, method)| (format!("{service}{method}"), format!("/flotilla.v1.{service}/{method}")))
         .collect();
-    let list = |line: &dyn Fn(&str, &str) -> String| {
-        calls.iter().fold(String::new(), |mut text, (name, path)| {
-            writeln!(text, "{}", line(name, path)).expect("writing to a String cannot fail");
-            text
-        })
-    };
+    let released = Vec::from_iter(all.iter().copied().filter(|(service, _)| !SINCE_0_5.contains(service)));
     format!(
-        "/// An RPC method of a node's gRPC services.\n\
-         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]\npub enum Method {{\n{}}}\n\
-         impl Method {{\npub const ALL: &'static [Self] = &[\n{}];\n\
-         /// Returns the HTTP/2 request path, such as `/flotilla.v1.Fleet/ListApps`.\n\
-         pub fn path(self) -> &'static str {{\nmatch self {{\n{}}}\n}}\n}}\n",
-        list(&|name, _| format!("{name},")),
-        list(&|name, _| format!("Self::{name},")),
-        list(&|name, path| format!("Self::{name} => {path:?},")),
+        "#[doc(hidden)]\n{}/// An RPC method of version 0.4.\n{}\
+         impl From<Method> for RpcMethod {{\nfn from(method: Method) -> Self {{\nmatch method {{\n{}}}\n}}\n}}\n",
+        method_enum("RpcMethod", &all),
+        method_enum("Method", &released),
+        lines(&released, |service, method| format!("Method::{service}{method} => Self::{service}{method},")),
     )
+}
+
+fn method_enum(name: &str, calls: &[(&str, &str)]) -> String {
+    format!(
+        "#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]\npub enum {name} {{\n{}}}\n\
+         impl {name} {{\npub const ALL: &'static [Self] = &[\n{}];\n\
+         /// Returns the HTTP/2 request path, such as `/flotilla.v1.Fleet/ListApps`.\n\
+         pub fn path(self) -> &'static str {{\nmatch self {{\n{}}}\n}}\n\
+         /// Looks up a method by its request path.\n\
+         pub fn from_path(path: &str) -> Option<Self> {{\nSelf::ALL.iter().copied().find(|method| method.path() == path)\n}}\n}}\n",
+        lines(calls, |service, method| format!("{service}{method},")),
+        lines(calls, |service, method| format!("Self::{service}{method},")),
+        lines(calls, |service, method| format!(
+            "Self::{service}{method} => \"/flotilla.v1.{service}/{method}\","
+        )),
+    )
+}
+
+fn lines(calls: &[(&str, &str)], line: impl Fn(&str, &str) -> String) -> String {
+    calls.iter().map(|(service, method)| line(service, method) + "\n").collect()
 }

@@ -9,8 +9,8 @@
 extern crate flotilla_panics as tokio;
 
 use flotilla_node_controllers::{
-    agent, balancer, cache_purges, certificates, coordinator, discovery, health, limits, oidc_sessions,
-    restrictions, withdrawal,
+    agent, balancer, bundles, cache_purges, certificates, coordinator, discovery, health, limits,
+    oidc_sessions, restrictions, withdrawal,
 };
 #[cfg(test)]
 use flotilla_node_core::testing;

@@ -243,6 +243,7 @@ impl Node {
             oidc_sessions: Arc::new(OidcSessions::new(&proxy.oidc_sessions(), restrictions.clone())),
             restrictions,
             applied_purges: watch::Sender::default(),
+            bundles: Arc::new(crate::bundles::Bundles::new(&config)),
             audit_queue: Arc::default(),
             checks: Arc::new(SharedChecks::new(config.balancer_delay)),
             config,
@@ -628,6 +629,7 @@ impl Node {
         tasks.spawn("certificate", credentials.renewal_loop(replica.fleet.clone(), config.clone()));
 
         let running = serving.running.clone();
+        tasks.spawn("bundles", self.shared.bundles.clone().run(replica.clone(), serving.desired.subscribe()));
         tasks.spawn("serving", serving.publish_applied(replica.clone()));
         // Until they are counted, a drain must not take the old processes of a reload for empty.
         let old_connections = Arc::new(AtomicU64::new(self.upgrades.is_successor().into()));

@@ -68,6 +68,8 @@ impl Standalone {
         // Its `login_key` stays random, because only this process knows the logouts of its sessions.
         let mut settings = NodeSettings::with_secrets(&certificates);
         (settings.certificates, settings.logs) = (certificates, logs);
+        // Whoever writes the specs runs this process.
+        settings.file_roots = None;
         // Sticky sessions survive a restart if the machine has an id. Only a hash of it is used, as machine-id(5) asks.
         if let Some(id) = std::fs::read("/etc/machine-id").ok().filter(|id| id.len() >= 32) {
             settings.sticky_key.derive_from(&id);
@@ -208,6 +210,10 @@ impl Standalone {
             let reason = format!(
                 "a header or a check uses the secret `{name}`, but only a cluster has secrets: write the value instead"
             );
+            return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Invalid(reason) });
+        }
+        if let Some(bundle) = app.bundles().next() {
+            let reason = format!("only a cluster has the bundle {bundle}: name its directory instead");
             return Err(ApplyError::Prepare { app: app.name.clone(), source: PrepareError::Invalid(reason) });
         }
         let config = App::from_spec_with(app, generation.0, &self.settings, &ports, &self.modules);

@@ -6,7 +6,7 @@
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --save FILE     # save ratios and counts as a baseline
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --check FILE    # fail on a regression against it
 //!     cargo bench -p flotilla-chaos-tests --bench proxies -- --counts        # only instructions and system calls
-//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|size|soak|limits|http3|dns|filters|grpc|compression|cache
+//!     cargo bench -p flotilla-chaos-tests --bench proxies -- thesis|workers|control|size|soak|limits|http3|dns|filters|grpc|compression|cache|files
 //!
 //! Every proxy has one worker on CPU 0. This program runs the targets and clients in one thread on CPU 1. The proxies
 //! are measured alternately, and the result is the median over the rounds of Flotilla's value divided by the other
@@ -32,6 +32,7 @@ mod control;
 mod counts;
 mod dns;
 mod external_load;
+mod files;
 mod filters;
 mod fleet_size;
 mod grpc;
@@ -69,7 +70,7 @@ const RUNS_PER_PROCESS: usize = 8;
 #[derive(Debug, clap::Parser)]
 struct Args {
     /// Benchmark cases (rows of the result table) to run, by name, or one of the experiments thesis, workers, control,
-    /// size, soak, limits, http3, dns, filters, grpc, compression, cache; by default all cases
+    /// size, soak, limits, http3, dns, filters, grpc, compression, cache, files; by default all cases
     rows: Vec<String>,
     #[arg(long, default_value_t = 7)]
     rounds: usize,
@@ -128,6 +129,7 @@ fn main() -> ExitCode {
         [row] if row == "grpc" => return grpc::run(args.rounds, args.seconds),
         [row] if row == "compression" => return compression::run(args.rounds, args.seconds),
         [row] if row == "cache" => return cache::run(args.rounds, args.seconds),
+        [row] if row == "files" => return files::run(args.rounds, args.seconds),
         [row] if row == "filters" => return filters::run(args.rounds, args.seconds),
         _ => {}
     }

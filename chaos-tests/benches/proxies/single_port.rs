@@ -16,7 +16,7 @@ use crate::proxy::{RunningProxy, free_port, haproxy_servers, haproxy_with, nginx
 #[derive(Clone, Copy)]
 pub(crate) struct SinglePortSetup<'a> {
     pub(crate) directory: &'a Path,
-    port: u16,
+    pub(crate) port: u16,
     targets: &'a [SocketAddr],
 }
 

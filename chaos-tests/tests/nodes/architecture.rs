@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -16,10 +16,14 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
     ("flotilla-spec-macros", &[]),
     ("flotilla-spec", &["flotilla-spec-macros"]),
     ("flotilla-api", &[]),
+    ("flotilla-bundle", &["flotilla-spec"]),
     ("flotilla-filter", &[]),
     ("flotilla-http", &[]),
     ("flotilla-oidc", &[]),
-    ("flotilla-proxy", &["flotilla-filter", "flotilla-http", "flotilla-oidc", "flotilla-spec"]),
+    (
+        "flotilla-proxy",
+        &["flotilla-bundle", "flotilla-filter", "flotilla-http", "flotilla-oidc", "flotilla-spec"],
+    ),
     ("flotilla-raft-store", &["flotilla-spec"]),
     (
         "flotilla-node-core",
@@ -30,6 +34,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
         &[
             "flotilla-spec",
             "flotilla-api",
+            "flotilla-bundle",
             "flotilla-oidc",
             "flotilla-proxy",
             "flotilla-raft-store",
@@ -41,6 +46,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
         &[
             "flotilla-spec",
             "flotilla-api",
+            "flotilla-bundle",
             "flotilla-oidc",
             "flotilla-proxy",
             "flotilla-raft-store",
@@ -48,7 +54,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 17] = [
             "flotilla-node-controllers",
         ],
     ),
-    ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-node"]),
+    ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-bundle", "flotilla-node"]),
     (
         "flotilla-chaos-tests",
         &[
@@ -181,7 +187,7 @@ const BLOCKING_CALLS: [&str; 12] = [
 /// A line with one of these hands the call to another thread, or reads from the kernel's memory.
 const NOT_BLOCKING: [&str; 6] = ["in_place(", "run_blocking(", ".await", "\"/proc", "\"/sys", "unix::fs::"];
 /// The files below `node` with such calls, by what keeps them off the workers and Raft's threads.
-const FILES_THAT_BLOCK: [(&str, &str); 5] = [
+const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     (
         "a thread of their own",
         "core/src/telemetry/log_queue proxy/src/access_log/sink proxy/src/access_log/stdout proxy/src/access_log/writer
@@ -202,6 +208,10 @@ const FILES_THAT_BLOCK: [(&str, &str); 5] = [
         "core/src/compat core/src/config core/src/config/check core/src/config/paths core/src/host/local_socket
          src/node src/node/start src/node/upgrade/control_socket
          src/node/upgrade/executable_path src/node/upgrade/supervisor src/standalone",
+    ),
+    (
+        "`Disk::run`, unless the kernel has the data cached",
+        "proxy/src/net/raw_io proxy/src/static_files/root proxy/src/static_files/sys",
     ),
     (
         "they read only /proc",

@@ -185,6 +185,22 @@ async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
 }
 
 #[tokio::test]
+async fn dev_serves_the_files_of_a_root_that_it_is_given() {
+    let (site, port) = (tempfile::tempdir().unwrap(), free_ports(1));
+    let (root, file) = (site.path().to_str().unwrap(), site.path().join("app.toml"));
+    let app =
+        format!("[[app]]\nname = 'site'\nlisten = ['http:{port}']\nroute = [{{ files.root = '{root}' }}]");
+    std::fs::write(&file, &app).unwrap();
+    let mut dev = DevProcess::start(&["--nodes", "1", "--files-root", root, "--app", file.to_str().unwrap()]);
+    dev.banner().await;
+    let served = eventually("the app serves", START_TIMEOUT, async || {
+        client::get((Ipv4Addr::LOCALHOST, port).into(), "/app.toml").await
+    })
+    .await;
+    assert_eq!(served.1, app);
+}
+
+#[tokio::test]
 #[ignore = "long scenario"]
 async fn nodes_do_not_outlive_a_dev_that_is_killed() {
     let mut dev = DevProcess::start(&["--no-demo"]);

@@ -17,7 +17,7 @@ fn the_node_is_layered() {
         ("node/core/src", "host config telemetry error security raft cluster"),
         (
             "node/controllers/src",
-            "hosts withdrawal cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
+            "hosts withdrawal bundles cache_purges limits certificates balancer restrictions oidc_sessions discovery agent coordinator health",
         ),
         ("node/src", "config explain api standalone node"),
     ] {
@@ -28,7 +28,7 @@ fn the_node_is_layered() {
 #[test]
 fn the_proxy_is_layered() {
     let layers = "concern secret filesystem certificate config model query runtime net limit app_group metrics bans cache suspension \
-        worker_services tls quic acme_challenge access_log upstream auth rules generation port worker tcp udp http \
+        worker_services tls quic acme_challenge access_log upstream static_files auth rules generation port worker tcp udp http \
         accept event_loop control proxy hot_restart traffic_shift explain files";
     check("node/proxy/src", &layers.split_whitespace().collect::<Vec<_>>());
 }

@@ -29,6 +29,7 @@ mod events;
 mod failover;
 mod failures;
 mod features;
+mod files;
 mod filters;
 mod fleet_limits;
 mod full_disk;

@@ -13,19 +13,21 @@ use serde_json::{Value, json};
 
 use super::{modules, plan, prune};
 use crate::{
-    cert,
+    bundle_upload, cert,
     client::{Client, fleet},
     exit::{Exit, Failure},
     follow::{RolloutRef, WaitUntil, follow},
     globals::GlobalArgs,
-    json, regions, spec_file,
+    humanize::plural,
+    json, regions,
+    spec_file::{self, SpecSet},
 };
 
 /// Create or update apps and wait until they are serving
 ///
 /// All apps in the files are changed atomically. Each app then rolls out its next generation node by node, and rolls
 /// back automatically if a node does not become ready. Ctrl-C detaches; the rollout continues. Files that a spec refers
-/// to are read relative to the spec, and filter modules are uploaded if the fleet does not have them yet.
+/// to are read relative to the spec, and filter modules and static files are uploaded if the fleet does not have them yet.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla app apply -f web.toml
@@ -89,7 +91,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 }
 
 /// Creates or updates the apps in the given specs on one cluster.
-async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &Specs) -> Result<Exit, Failure> {
+async fn apply_to_cluster(args: &Args, globals: &GlobalArgs, specs: &SpecSet) -> Result<Exit, Failure> {
     let mut client = globals.client();
     let changes = changes_of(specs, args.if_version)?;
     if args.prune && !changes.is_empty() {
@@ -111,7 +113,7 @@ async fn apply_and_prune(
     args: &Args,
     globals: &GlobalArgs,
     client: &mut Client,
-    specs: &Specs,
+    specs: &SpecSet,
     changes: Vec<AppChange>,
 ) -> Result<Exit, Failure> {
     if args.wait != Wait::Serving {
@@ -154,9 +156,14 @@ pub(crate) async fn wait_and_report(
 }
 
 /// Applies specs through `client` and waits until they are serving, as `app apply` does.
-pub(crate) async fn apply(globals: &GlobalArgs, client: &mut Client, specs: &Specs) -> Result<Exit, Failure> {
-    modules::upload(globals, client, &specs.modules).await?;
-    let reply = send(globals, client, app_changes(&specs.apps, None)?, Sender::User).await?;
+pub(crate) async fn apply(
+    globals: &GlobalArgs,
+    client: &mut Client,
+    specs: &SpecSet,
+) -> Result<Exit, Failure> {
+    let changes = app_changes(&specs.apps, None)?;
+    upload(globals, client, specs, &changes, Sender::User).await?;
+    let reply = send(globals, client, changes, Sender::User).await?;
     wait_and_report(globals, client, &reply.apps, Wait::Serving).await
 }
 
@@ -164,11 +171,11 @@ pub(crate) async fn apply(globals: &GlobalArgs, client: &mut Client, specs: &Spe
 pub(crate) async fn submit(
     globals: &GlobalArgs,
     client: &Client,
-    specs: &Specs,
+    specs: &SpecSet,
     changes: Vec<AppChange>,
     sender: Sender,
 ) -> Result<Option<ApplyAppsReply>, Failure> {
-    modules::upload(globals, client, &specs.modules).await?;
+    upload(globals, client, specs, &changes, sender).await?;
     if let Some(acme) = &specs.acme {
         if changes.is_empty() {
             cert::set_issuer(globals, client, acme).await?;
@@ -182,6 +189,31 @@ pub(crate) async fn submit(
         cert::set_issuer(globals, client, acme).await?;
     }
     send(globals, client, changes, sender).await.map(Some)
+}
+
+/// Uploads the modules and bundles that the fleet lacks.
+pub(super) async fn upload(
+    globals: &GlobalArgs,
+    client: &Client,
+    specs: &SpecSet,
+    changes: &[AppChange],
+    sender: Sender,
+) -> Result<(), Failure> {
+    modules::upload(globals, client, &specs.modules).await?;
+    if !specs.packs.is_empty() {
+        // A refusal must not come only after gigabytes. Unlike this read, the upload waits for a leader.
+        if let Err(refusal @ Failure { exit: Exit::Failed | Exit::Usage | Exit::Conflict, .. }) =
+            plan::fetch(client, changes.to_vec(), specs, sender).await
+        {
+            return Err(refusal);
+        }
+    }
+    for pack in &specs.packs {
+        let name = format!("{} ({})", pack.directory.display(), plural(pack.index.files(), "file"));
+        bundle_upload::upload(globals, client, pack.id, &name, &|buffer, at| pack.read_at(buffer, at))
+            .await?;
+    }
+    Ok(())
 }
 
 pub(crate) async fn send(

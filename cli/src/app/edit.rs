@@ -11,7 +11,7 @@ use flotilla_spec::{AppSpec, to_toml};
 
 use super::{
     apply::{self, Wait},
-    describe, get, modules,
+    describe, get,
 };
 use crate::{
     client::Client,
@@ -101,6 +101,7 @@ async fn submit(
         return Err(Failure::usage(format!("the edited file must contain only the app `{}`", original.name)));
     }
     spec_file::warn(&specs, &globals.output);
-    modules::upload(globals, client, &specs.modules).await?;
-    apply::send(globals, client, apply::app_changes(&specs.apps, Some(version))?, Sender::User).await
+    let changes = apply::app_changes(&specs.apps, Some(version))?;
+    apply::upload(globals, client, &specs, &changes, Sender::User).await?;
+    apply::send(globals, client, changes, Sender::User).await
 }

@@ -29,11 +29,11 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let output = &globals.output;
     let specs = spec_file::read_all(&args.file, output)?;
     spec_file::warn(&specs, output);
-    let apps = specs.apps;
+    let apps = &specs.apps;
     output.emit(
         "Validation",
         || json!({ "apps": apps.iter().map(document).collect::<Value>() }),
-        |style| render(&apps, output.headers, style),
+        |style| render(apps, output.headers, style),
     )?;
     Ok(Exit::Done)
 }

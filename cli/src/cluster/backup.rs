@@ -1,8 +1,8 @@
 //! `flotilla cluster backup`: saves a backup of the cluster state.
 
-use std::io::{self, IsTerminal as _};
+use std::io::{self, IsTerminal as _, Write as _};
 
-use flotilla_api::{backup as format, v1::BackupRequest};
+use flotilla_api::v1::BackupRequest;
 use tokio::time::timeout;
 
 use super::backup_file;
@@ -13,7 +13,7 @@ use crate::{
     style::Style,
 };
 
-/// Write the state of the cluster to a file: apps, ports, balancers, users, and encrypted secrets and certificates
+/// Write the state of the cluster to a file: apps, bundles, ports, balancers, users, and encrypted secrets and certificates
 ///
 /// Any node that has a leader can create the backup. The file has a checksum, and replaces an existing file only once it is complete. It
 /// contains the specs unredacted, so only its owner can read it. A new cluster can decrypt the secrets and private keys
@@ -51,17 +51,18 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         let message = format!("the backup failed, and nothing was written: {reason}");
         Failure::new(Exit::Unreachable, message).help("try again, on this node or any other")
     };
-    let mut bytes = Vec::new();
+    let mut file = backup_file::create(&args.file)?;
     loop {
         match timeout(globals.request_timeout(), parts.message()).await {
-            Ok(Ok(Some(part))) => bytes.extend(part.data),
+            Ok(Ok(Some(part))) => file.write_all(&part.data).map_err(backup_file::write_error(&args.file))?,
             Ok(Ok(None)) => break,
             Ok(Err(status)) => return Err(interrupted(status.message())),
             Err(_) => return Err(interrupted("timed out waiting for data from the node")),
         }
     }
-    let backup =
-        format::read(&bytes).map_err(|reason| interrupted(&format!("the received data {reason}")))?;
+    let received = backup_file::verify(file.reopen()?)?;
+    let received = received.map_err(|reason| interrupted(&format!("the received data {reason}")))?;
+    let backup = &received.backup;
     if backup.head.unled && !args.allow_stale {
         let message = format!(
             "nothing was written: {} has no leader, so it may lack the latest changes",
@@ -75,7 +76,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             .output
             .note(format!("! {} was the backup of another cluster; it is kept as {copy}", args.file));
     }
-    backup_file::write(&args.file, &bytes)?;
+    backup_file::finish(&args.file, file)?;
+    received.warn_of_missing(&globals.output);
     if backup.head.unled {
         globals.output.note(format!(
             "! {} has no leader: the most recently committed changes may be missing",
@@ -91,6 +93,6 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         globals.output.note(text(globals.output.stderr));
         return Ok(Exit::Done);
     }
-    globals.output.emit("Backup", || backup_file::as_json(&backup), text)?;
+    globals.output.emit("Backup", || backup_file::as_json(backup), text)?;
     Ok(Exit::Done)
 }

@@ -2,53 +2,93 @@
 
 use std::{
     fs::File,
-    io::{self, IsTerminal as _, Read as _, Write as _},
+    io::{self, BufReader, IsTerminal as _, Read as _, Seek as _, SeekFrom, Write as _},
     path::{Path, PathBuf},
 };
 
 use flotilla_api::{
-    backup::{self, BYTES_MAX, Backup},
+    backup::{self, BYTES_MAX, Backup, BackupError},
     v1::BackupHead,
 };
+use flotilla_bundle::Verifier;
+use flotilla_spec::BundleId;
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 
 use crate::{
     exit::{Exit, Failure},
     humanize::{local_time, plural, rfc3339},
     json,
+    output::Output,
     style::Style,
 };
 
-/// Writes a backup to the file `name`, or to stdout for `-`. An existing file is replaced only once the new one is on disk.
-pub(super) fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
+/// A backup file that has been verified.
+pub(super) struct BackupFile {
+    pub(super) backup: Backup,
+    /// The part before the bundles, to send to a node.
+    pub(super) bytes: Vec<u8>,
+    /// Each with its offset in `file`.
+    pub(super) bundles: Vec<(BundleId, u64)>,
+    /// Bundles that the backup lacks.
+    pub(super) missing: Vec<String>,
+    pub(super) file: File,
+}
+
+/// Creates an unfinished backup beside the file `name`, or a temporary one for `-`. Only its owner can read it, because app
+/// specs may contain passwords and keys.
+pub(super) fn create(name: &str) -> Result<NamedTempFile, Failure> {
+    if name != "-" && std::fs::metadata(name).is_ok_and(|metadata| !metadata.is_file()) {
+        return Err(
+            Failure::usage(format!("{name} is not a regular file")).help("specify a file, or - for stdout")
+        );
+    }
+    let directory = if name == "-" { std::env::temp_dir() } else { locate(name).1 };
+    tempfile::Builder::new().prefix(".flotilla-backup-").tempfile_in(directory).map_err(write_error(name))
+}
+
+/// Atomically replaces the file `name` by a backup from [`create`], or copies that to stdout.
+pub(super) fn finish(name: &str, file: NamedTempFile) -> Result<(), Failure> {
     if name == "-" {
         let mut stdout = io::stdout().lock();
-        stdout.write_all(bytes)?;
+        io::copy(&mut file.reopen()?, &mut stdout)?;
         return Ok(stdout.flush()?);
     }
-    let path = Path::new(name);
-    match std::fs::metadata(path) {
-        Ok(metadata) if !metadata.is_file() => {
-            Err(Failure::usage(format!("{name} is not a regular file"))
-                .help("specify a file, or - for stdout"))
-        }
-        Ok(_) | Err(_) => replace_atomically(path, bytes).map_err(|err| {
-            Failure::new(Exit::Failed, format!("failed to write {name}: {err}; no backup was made"))
-        }),
-    }
+    let (path, directory) = locate(name);
+    let replace = || {
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        File::open(directory)?.sync_all()
+    };
+    replace().map_err(write_error(name))
+}
+
+pub(super) fn write_error(name: &str) -> impl Fn(io::Error) -> Failure {
+    move |err| Failure::new(Exit::Failed, format!("failed to write {name}: {err}; no backup was made"))
+}
+
+/// Returns the file and its directory. A link's target is replaced, and not the link.
+fn locate(name: &str) -> (PathBuf, PathBuf) {
+    let path = Path::new(name).canonicalize().unwrap_or_else(|_| name.into());
+    let directory =
+        path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(".".as_ref()).to_owned();
+    (path, directory)
 }
 
 /// Protects the file if it is the backup of another cluster. Fails while the cluster that wrote `new` lacks its apps, and
 /// otherwise returns the name of a copy: equal app names do not show that its secrets and users were restored.
 pub(super) fn preserve_foreign(name: &str, new: &BackupHead) -> Result<Option<String>, Failure> {
     let is_file = name != "-" && Path::new(name).is_file();
-    let Some(Ok((Backup { head: old, .. }, bytes))) = is_file.then(|| read(name)) else { return Ok(None) };
+    let Some(Ok(Ok(old))) = is_file.then(|| File::open(name).and_then(read_state)) else { return Ok(None) };
+    let old = old.backup.head;
     if old.cluster_id == new.cluster_id {
         return Ok(None);
     }
     if old.apps.iter().all(|app| new.apps.iter().any(|one| one.name == app.name)) {
         let copy = format!("{name}.{}", old.cluster_id);
-        return write(&copy, &bytes).map(|()| Some(copy));
+        let mut file = create(&copy)?;
+        io::copy(&mut File::open(name)?, &mut file).map_err(write_error(&copy))?;
+        return finish(&copy, file).map(|()| Some(copy));
     }
     let message = format!(
         "nothing was written: {name} is the backup of another cluster, with apps that this one lacks"
@@ -56,44 +96,95 @@ pub(super) fn preserve_foreign(name: &str, new: &BackupHead) -> Result<Option<St
     Err(Failure::new(Exit::Failed, message).help("restore it first, move it away, or write to another file"))
 }
 
-/// Atomically replaces the file at `path`. Only its owner can read it, because app specs may contain passwords and keys.
-fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    // Follow symlinks, so that the link's target is replaced and not the link.
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let directory = match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent.to_owned(),
-        Some(_) | None => PathBuf::from("."),
+/// Reads and verifies a backup from the file `name`, or from stdin for `-`.
+pub(super) fn read(name: &str) -> Result<BackupFile, Failure> {
+    if name == "-" && io::stdin().is_terminal() {
+        return Err(
+            Failure::usage("cannot read a backup from stdin: it is a terminal").help("specify a file")
+        );
+    }
+    let file = match name {
+        "-" => spool(io::stdin().lock()),
+        name => {
+            File::open(name).and_then(|file| if file.metadata()?.is_file() { Ok(file) } else { spool(file) })
+        }
     };
-    let mut file = tempfile::Builder::new().prefix(".flotilla-backup-").tempfile_in(&directory)?;
-    file.write_all(bytes)?;
-    file.as_file().sync_all()?;
-    file.persist(&path)?;
-    File::open(directory)?.sync_all()
+    let verified =
+        file.and_then(verify).map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?;
+    let source = if name == "-" { "the data on stdin" } else { name };
+    verified.map_err(|reason| Failure::usage(format!("{source} {reason}")).code("E0520"))
 }
 
-/// Reads and verifies a backup from the file `name`, or from stdin for `-`. Also returns the raw bytes, to send to a node.
-pub(super) fn read(name: &str) -> Result<(Backup, Vec<u8>), Failure> {
-    let bytes = match name {
-        "-" if io::stdin().is_terminal() => {
-            return Err(
-                Failure::usage("cannot read a backup from stdin: it is a terminal").help("specify a file")
-            );
-        }
-        "-" => read_limited(io::stdin().lock()),
-        name => File::open(name).and_then(read_limited),
+/// Copies a pipe to a file, which can be read twice. An endless one is cut off.
+fn spool(mut pipe: impl io::Read) -> io::Result<File> {
+    let (mut file, start) = (tempfile::tempfile()?, read_limited(&mut pipe)?);
+    file.write_all(&start)?;
+    let listed = backup::bundles(&start).into_iter().flat_map(|(list, _)| list.included);
+    io::copy(
+        &mut pipe.take(listed.filter_map(|id| id.parse().ok()).map(|id: BundleId| id.size).sum()),
+        &mut file,
+    )?;
+    Ok(file)
+}
+
+/// The inner error continues a sentence that starts with the name of the file.
+pub(super) fn verify(file: File) -> io::Result<Result<BackupFile, String>> {
+    let mut found = match read_state(file)? {
+        Ok(found) => found,
+        Err(reason) => return Ok(Err(reason.to_string())),
     };
-    let bytes = bytes.map_err(|err| Failure::usage(format!("failed to read {name}: {err}")))?;
-    let source = if name == "-" { "the data on stdin" } else { name };
-    match backup::read(&bytes) {
-        Ok(backup) => Ok((backup, bytes)),
-        Err(reason) => Err(Failure::usage(format!("{source} {reason}")).code("E0520")),
+    let expected = found.bundles.last().map_or(found.bytes.len() as u64, |(id, offset)| offset + id.size);
+    match found.file.metadata()?.len() {
+        length if length < expected => {
+            return Ok(Err(BackupError::CutOff { found: length, expected }.to_string()));
+        }
+        length if length > expected => return Ok(Err(BackupError::TooLong(length - expected).to_string())),
+        _ => found.file.seek(SeekFrom::Start(found.bytes.len() as u64))?,
+    };
+    for &(id, _) in &found.bundles {
+        match io::copy(
+            &mut BufReader::with_capacity(1 << 20, (&found.file).take(id.size)),
+            &mut Verifier::new(id),
+        ) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Ok(Err(format!("was altered or damaged in the bundle {id}: {error}")));
+            }
+            result => result?,
+        };
     }
+    Ok(Ok(found))
+}
+
+/// Verifies only the part before the bundles.
+fn read_state(mut file: File) -> io::Result<Result<BackupFile, BackupError>> {
+    file.rewind()?;
+    let mut bytes = read_limited(&file)?;
+    let (list, end) = backup::bundles(&bytes).unwrap_or_else(|| (Default::default(), bytes.len()));
+    bytes.truncate(end);
+    bytes.shrink_to_fit();
+    let (mut bundles, mut offset) = (Vec::new(), bytes.len() as u64);
+    for id in list.included.iter().filter_map(|id| id.parse::<BundleId>().ok()) {
+        bundles.push((id, offset));
+        offset += id.size;
+    }
+    Ok(backup::read(&bytes).map(|backup| BackupFile { backup, bytes, bundles, missing: list.missing, file }))
 }
 
 fn read_limited(reader: impl io::Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(BYTES_MAX + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
+}
+
+impl BackupFile {
+    pub(super) fn warn_of_missing(&self, output: &Output) {
+        for id in &self.missing {
+            output.eprint(&format!(
+                "! the backup lacks the bundle {id}, of which {} had no copy",
+                self.backup.head.node
+            ));
+        }
+    }
 }
 
 /// Formats a one-line summary of a cluster backup, such as `fra at index 18442, taken 2026-12-18 16:55:03 by n2: 15
@@ -155,6 +246,12 @@ mod tests {
 
     use super::*;
 
+    fn write(name: &str, bytes: &[u8]) -> Result<(), Failure> {
+        let mut file = create(name)?;
+        file.write_all(bytes)?;
+        finish(name, file)
+    }
+
     #[test]
     fn the_backup_of_another_cluster_stays_until_its_apps_are_restored_and_is_then_copied() {
         let head = |id: &str, apps| BackupHead {
@@ -184,7 +281,7 @@ mod tests {
         std::os::unix::fs::symlink(&path, &link).unwrap();
         let contents = backup::write(&BackupHead::default(), b"fleet");
         write(link.to_str().unwrap(), &contents).unwrap();
-        assert_eq!(read(path.to_str().unwrap()).unwrap().1, contents);
+        assert_eq!(read(path.to_str().unwrap()).unwrap().bytes, contents);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(&directory).unwrap().count(), 2, "no temporary file is left behind");
 

@@ -3,6 +3,7 @@
 
 use std::{
     io::{self, IsTerminal as _},
+    os::unix::fs::FileExt as _,
     path::PathBuf,
 };
 
@@ -13,9 +14,13 @@ use flotilla_api::{
 use futures_util::stream;
 use serde_json::{Value, json};
 
-use super::{backup_file, recovery_key};
+use super::{
+    backup_file::{self, BackupFile},
+    recovery_key,
+};
 use crate::{
     app::apply::{self, Wait},
+    bundle_upload,
     client::{Client, cluster},
     exit::{Exit, Failure},
     globals::GlobalArgs,
@@ -66,7 +71,9 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let (backup, bytes) = backup_file::read(&args.file)?;
+    let file = backup_file::read(&args.file)?;
+    file.warn_of_missing(&globals.output);
+    let BackupFile { backup, bytes, bundles, file, .. } = file;
     let key = args.recovery_key.as_deref().map(|path| recovery_key::decrypt(&backup, path)).transpose()?;
     let key = key.map(|key| key.to_bytes()).unwrap_or_default();
     let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
@@ -89,7 +96,16 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         globals.output.emit("RestorePlan", || as_json(&plan), text)?;
         return Ok(if plan.missing.is_empty() { Exit::Done } else { Exit::Failed });
     }
+    // Also without other changes, because the cluster may have lost a bundle.
+    let upload_bundles = async |client: &Client| {
+        for &(id, start) in &bundles {
+            let read = |buffer: &mut [u8], offset| file.read_exact_at(buffer, start + offset);
+            bundle_upload::upload(globals, client, id, &format!("bundle {id}"), &read).await?;
+        }
+        Ok::<(), Failure>(())
+    };
     if plan.missing.is_empty() && !changes_anything(&plan) {
+        upload_bundles(&client).await?;
         let text = format!(
             "= {} already matches the backup: {}",
             plan.cluster_name,
@@ -101,6 +117,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     confirm(globals, &text(globals.output.stderr), &plan.cluster_name, args.yes)?;
 
+    upload_bundles(&client).await?;
     let done = send(globals, &client, &args, parts(false)).await?;
     let wait = if args.no_wait { Wait::Committed } else { Wait::Serving };
     let exit = match done.apps.is_empty() {

@@ -32,7 +32,9 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     const COLUMNS: [&str; 4] = ["APP", "VERSION", "HISTORY", "LISTEN"];
-    let (backup, _) = backup_file::read(&args.file)?;
+    let file = backup_file::read(&args.file)?;
+    file.warn_of_missing(&globals.output);
+    let backup = file.backup;
     if let Some(path) = &args.recovery_key {
         recovery_key::decrypt(&backup, path)?;
         globals.output.note(format!("✓ {} decrypts the backup", path.display()));

@@ -55,8 +55,8 @@ enum Event {
 }
 
 impl Children {
-    pub(super) fn start(layout: &Layout, data_dir: &Path, log_level: Option<&str>) -> Result<Self, Failure> {
-        let start = |node| Node::start(node, data_dir, log_level);
+    pub(super) fn start(layout: &Layout, data_dir: &Path, sections: &str) -> Result<Self, Failure> {
+        let start = |node| Node::start(node, data_dir, sections);
         let nodes = layout.nodes.iter().map(start).collect::<Result<_, _>>()?;
         Ok(Self { nodes })
     }
@@ -124,12 +124,11 @@ impl Children {
 }
 
 impl Node {
-    fn start(layout: &NodeLayout, data_dir: &Path, log_level: Option<&str>) -> Result<Self, Failure> {
+    fn start(layout: &NodeLayout, data_dir: &Path, sections: &str) -> Result<Self, Failure> {
         let dir = data_dir.join(&layout.name);
         fs::create_dir_all(&dir)?;
         let config_file = dir.join("node.toml");
-        let log_section = log_level.map(|level| format!("\n[log]\nlevel = {level:?}\n")).unwrap_or_default();
-        fs::write(&config_file, layout.config_toml(&dir.join("data")) + &log_section)?;
+        fs::write(&config_file, layout.config_toml(&dir.join("data")) + sections)?;
         let log = dir.join("node.log");
         let process = Process::Running(spawn(&config_file, &log)?);
         Ok(Self { name: layout.name.clone(), config_file, log, process })

@@ -1,4 +1,4 @@
-//! Reads the files that a spec refers to: error pages and filter modules.
+//! Reads the files that a spec refers to: error pages, filter modules and the directories of bundles.
 
 use std::{
     fs::{self, File},
@@ -13,6 +13,20 @@ pub(super) fn resolve_path(spec: &str, file: &str) -> Result<PathBuf, String> {
     match Path::new(file).components().all(is_allowed) {
         true => Ok(Path::new(spec).parent().unwrap_or(Path::new("")).join(file)),
         false => Err(format!("`{file}` must be a relative path inside the directory of the spec")),
+    }
+}
+
+/// Like [`resolve_path`], but no link may lead out either, because everything in the directory is published.
+pub(super) fn resolve_directory(spec: &str, name: &str) -> Result<PathBuf, String> {
+    let real = |path: PathBuf| {
+        path.canonicalize().map_err(|error| format!("failed to read {}: {error}", path.display()))
+    };
+    let (directory, base) = (real(resolve_path(spec, name)?)?, real(resolve_path(spec, ".")?)?);
+    match directory.starts_with(base) && !name.is_empty() {
+        true => Ok(directory),
+        false => Err(format!(
+            "`{name}` must be a directory inside that of the spec, and no link that leads out of it"
+        )),
     }
 }
 

@@ -12,12 +12,11 @@ use tokio::time::sleep;
 /// How long a watched directory of app specs must stay unchanged before it is read, because a version control checkout
 /// writes its files one by one.
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum depth to which the subdirectories of a spec directory are scanned for changes. They may hold files that
-/// specs refer to, such as error pages.
+/// Subdirectories may hold error pages and the files of bundles. Links to them are followed to this depth, which ends loops.
 const DEPTH_MAX: usize = 4;
 /// Maximum number of files that are scanned for spec changes. With more files the scan fails, because the directory is
 /// unlikely to be a directory of specs.
-const FILES_MAX: usize = 100_000;
+const FILES_MAX: usize = flotilla_bundle::FILES_MAX;
 
 /// The path, inode, length and modification time of every file in a set of directories, or the error from reading them.
 pub(super) type Snapshot = Result<Vec<FileStamp>, String>;
@@ -53,12 +52,14 @@ fn walk(dir: &Path, depth: usize, stamps: &mut Vec<FileStamp>) -> io::Result<()>
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         // Skip hidden entries such as `.git` and a ConfigMap's `..data`, whose files are reached through symlinks.
-        if entry.file_name().as_encoded_bytes().starts_with(b".") {
+        if !flotilla_bundle::is_visible(entry.file_name().as_encoded_bytes()) {
             continue;
         }
         let path = entry.path();
         match fs::metadata(&path) {
-            Ok(metadata) if metadata.is_dir() && depth < DEPTH_MAX => walk(&path, depth + 1, stamps)?,
+            Ok(metadata) if metadata.is_dir() && (depth < DEPTH_MAX || !path.is_symlink()) => {
+                walk(&path, depth + 1, stamps)?
+            }
             Ok(metadata) if metadata.is_dir() => {}
             Ok(metadata) => {
                 stamps.push((
@@ -101,8 +102,8 @@ mod tests {
         fs::rename(at("apps/..new"), at("apps/..data")).unwrap();
         let second = take_snapshot(&dirs);
         assert_ne!(second, first);
-        fs::create_dir(at("apps/pages")).unwrap();
-        fs::write(at("apps/pages/sorry.html"), "sorry").unwrap();
+        fs::create_dir_all(at("apps/dist/.well-known/a/b/c")).unwrap();
+        fs::write(at("apps/dist/.well-known/a/b/c/sorry.html"), "sorry").unwrap();
         assert_ne!(take_snapshot(&dirs), second);
     }
 }

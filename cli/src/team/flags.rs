@@ -2,6 +2,9 @@
 
 use flotilla_api::v1::{AssignToTeamRequest, Grant, Quotas};
 
+/// The API has this quota among the grants.
+pub(super) const BUNDLE_QUOTA: &str = "max-bundle-size";
+
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Grants (each may be repeated)")]
 pub(crate) struct GrantArgs {
@@ -72,6 +75,9 @@ pub(crate) struct QuotaArgs {
     /// Maximum memory of cached responses per node, across all apps, such as 64MiB
     #[arg(long, value_name = "SIZE", value_parser = flotilla_spec::parse_size)]
     max_cache_memory: Option<u64>,
+    /// Maximum total size of the uploaded static files across all apps, such as 1GiB
+    #[arg(long, value_name = "SIZE", value_parser = flotilla_spec::parse_size)]
+    pub(super) max_bundle_size: Option<u64>,
 }
 
 #[derive(Debug, clap::Args)]

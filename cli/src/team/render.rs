@@ -3,6 +3,7 @@
 use flotilla_api::v1::{Grant, Quotas, Team};
 use serde_json::{Value, json};
 
+use super::flags::BUNDLE_QUOTA;
 use crate::{
     humanize::bytes,
     style::Style,
@@ -51,6 +52,7 @@ pub(super) fn describe(team: &Team) -> String {
         lines.extend(rows.into_iter().map(|(name, value)| format!("  {name:<19}{value}")));
     };
     let mut kinds: Vec<&str> = team.grants.iter().map(|grant| grant.kind.as_str()).collect();
+    kinds.retain(|kind| *kind != BUNDLE_QUOTA);
     kinds.dedup();
     section("grants", kinds.into_iter().map(|kind| (kind, grants_of_kind(team, kind))).collect());
 
@@ -61,6 +63,8 @@ pub(super) fn describe(team: &Team) -> String {
         (Some(limit), None) => format!("{} on each node", show(limit)),
     };
     let count = |count: u64| count.to_string();
+    let bundle_quota =
+        team.grants.iter().filter(|it| it.kind == BUNDLE_QUOTA).filter_map(|it| it.value.parse().ok()).min();
     let quotas = vec![
         ("max-apps", quota(limits.apps, used.apps, count)),
         ("max-hosts", quota(limits.hosts, used.hosts, count)),
@@ -68,6 +72,7 @@ pub(super) fn describe(team: &Team) -> String {
         ("max-connections", quota(limits.connections, used.connections, count)),
         ("max-filter-memory", quota(limits.filter_memory, used.filter_memory, bytes)),
         ("max-cache-memory", quota(limits.cache_memory, used.cache_memory, bytes)),
+        (BUNDLE_QUOTA, bundle_quota.map(bytes).unwrap_or_default()),
     ];
     section("quotas", quotas);
     let owned = [("apps", &team.apps), ("secrets", &team.secrets), ("certificates", &team.certificates)];

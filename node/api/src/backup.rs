@@ -1,15 +1,16 @@
 //! The backup file format. A node writes backups; verifying one does not need a node.
 //!
 //! ```text
-//! "flotback" | format u8 | head length u32 | body length u64 | head | body | SHA-256 of all before
+//! "flotback" | format u8 | head length u32 | body length u64 | head | body | SHA-256 of all before | bundles
 //! ```
 //! The head is a [`BackupHead`]. The body is the encoded fleet state, which only nodes decode. Integers are big-endian.
+//! The head also lists the [`BackupBundles`], which have digests of their own. The functions here handle the part before them.
 
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
-use crate::v1::{BackupHead, RestoreRequest};
+use crate::v1::{BackupBundles, BackupHead, RestoreRequest};
 
 pub use crate::compat::backup::*;
 
@@ -85,7 +86,12 @@ pub enum BackupError {
 }
 
 pub fn write(head: &BackupHead, body: &[u8]) -> Vec<u8> {
-    let head = head.encode_to_vec();
+    write_with_bundles(head, &BackupBundles::default(), body)
+}
+
+/// The caller appends the included bundles.
+pub fn write_with_bundles(head: &BackupHead, bundles: &BackupBundles, body: &[u8]) -> Vec<u8> {
+    let head = [head.encode_to_vec(), bundles.encode_to_vec()].concat();
     let mut file = Vec::with_capacity(HEAD_OFFSET + head.len() + body.len() + DIGEST_BYTES);
     file.extend(MAGIC);
     file.push(FORMAT);
@@ -138,6 +144,19 @@ pub fn read(file: &[u8]) -> Result<Backup, BackupError> {
         body: body.to_vec(),
         digest: digest.try_into().expect("32 bytes"),
     })
+}
+
+/// If a file that begins with `start` lists bundles, returns the list and where the part before them ends. [`read`]
+/// verifies that part.
+pub fn bundles(start: &[u8]) -> Option<(BackupBundles, usize)> {
+    let (head_bytes, rest) = start.get(LENGTHS_OFFSET..)?.split_first_chunk()?;
+    let (body_bytes, rest) = rest.split_first_chunk()?;
+    let head = rest.get(..u32::from_be_bytes(*head_bytes) as usize)?;
+    let end = usize::try_from(u64::from_be_bytes(*body_bytes))
+        .ok()?
+        .checked_add(HEAD_OFFSET + head.len() + DIGEST_BYTES)?;
+    let list = BackupBundles::decode(head).ok().filter(|list| *list != BackupBundles::default())?;
+    Some((list, end))
 }
 
 /// Splits a backup file into the messages of a restore request.

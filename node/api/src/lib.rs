@@ -16,13 +16,6 @@ include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 /// The protobuf definitions, including comments, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-impl Method {
-    /// Looks up a method by its gRPC request path. Returns `None` if no `flotilla.v1` service has it.
-    pub fn from_path(path: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|method| method.path() == path)
-    }
-}
-
 /// Whether a gRPC error means that the node does not implement the called method. A node of version 0.2 or later
 /// signals this with a permission error, which says that only nodes may call the method.
 pub fn is_unknown_method(status: &tonic::Status) -> bool {

@@ -13,6 +13,7 @@ use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry
 
 pub mod agent;
 pub mod balancer;
+pub mod bundles;
 pub mod cache_purges;
 pub mod certificates;
 pub mod coordinator;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_proxy::AUTH_POOL_PREFIX;
+use flotilla_proxy::{AUTH_POOL_PREFIX, FILES_POOL};
 use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId, auth_services_of};
 use flotilla_spec::{AppName, AppSpec, Match, PoolSettings, Target};
 
@@ -63,10 +63,19 @@ impl<'a> Targets<'a> {
         pools.filter(|pool| !self.has_endpoint(pool)).map(|pool| pool.name).chain(self.empty_auth_pools())
     }
 
-    /// Returns the empty pools, except those with an unchecked address, which may already serve in place of another.
+    /// Returns the roots and bundles that are unavailable.
+    pub(crate) fn missing_files(&self) -> impl Iterator<Item = &'a str> {
+        let failed =
+            self.reports.iter().filter(|one| one.pool == FILES_POOL && one.resolution == Resolution::Failed);
+        failed.map(|one| one.target.as_str())
+    }
+
+    /// Returns the missing files, and the empty pools except those with an unchecked address, which may already serve in place
+    /// of another.
     pub(crate) fn down_pools(&self) -> BTreeSet<String> {
         let is_checking = |one: &TargetReport| one.is_pending() && one.resolution != Resolution::Pending;
-        self.empty_pools().filter(|pool| !self.of_pool(pool).any(is_checking)).map(str::to_owned).collect()
+        let pools = self.empty_pools().filter(|pool| !self.of_pool(pool).any(is_checking));
+        pools.chain(self.missing_files()).map(str::to_owned).collect()
     }
 
     pub(crate) fn has_endpoint(&self, pool: &PoolSettings<'_>) -> bool {

@@ -17,6 +17,7 @@ use serde::Deserialize;
 
 pub mod check;
 mod discovery;
+mod files;
 pub mod log_filter;
 mod metrics;
 pub(crate) mod oidc;
@@ -26,6 +27,7 @@ mod regions;
 
 pub use crate::host::http_client::{Remote, Roots};
 pub use discovery::{ConsulSection, KubernetesSection};
+pub use files::FilesSection;
 use log_filter::log_filter;
 pub use metrics::MetricsSection;
 pub use oidc::{ClientSecretSource, OidcConfig, OidcSection, RoleMapping};
@@ -58,6 +60,7 @@ pub struct ConfigFile {
     pub ports: PortsSection,
     pub limits: LimitsSection,
     pub probes: ProbesSection,
+    pub files: FilesSection,
     pub kubernetes: KubernetesSection,
     pub consul: ConsulSection,
     pub raft: RaftSection,
@@ -329,6 +332,7 @@ pub struct Config {
     pub io_uring: bool,
     pub free_space_min_bytes: u64,
     pub probe_commands: Option<PathBuf>,
+    pub file_roots: Vec<PathBuf>,
     pub kubernetes: KubernetesSection,
     pub consul: ConsulSection,
     pub raft: Timings,
@@ -413,6 +417,11 @@ impl ConfigFile {
             .map_err(anyhow::Error::msg)
             .context("invalid [log] level");
 
+        let certificates = self.certificates.directory.unwrap_or_else(|| data_dir.join("certificates"));
+        let file_roots = self
+            .files
+            .resolve([("data_dir", &data_dir), ("[certificates] directory", &certificates)], problems);
+
         Config {
             file: None,
             name,
@@ -421,7 +430,7 @@ impl ConfigFile {
             labels: self.labels,
             weight,
             dns_command: self.certificates.dns_command,
-            certificates: self.certificates.directory.unwrap_or_else(|| data_dir.join("certificates")),
+            certificates,
             log_directory: self.log.directory.unwrap_or_else(|| data_dir.join("logs")),
             data_dir,
             cluster_listen,
@@ -461,6 +470,7 @@ impl ConfigFile {
             io_uring: self.limits.io_uring.unwrap_or(defaults.io_uring),
             free_space_min_bytes: self.limits.free_space_min_bytes.unwrap_or(64 << 20),
             probe_commands: self.probes.commands,
+            file_roots,
             kubernetes: self.kubernetes,
             consul: problems.value_or(self.consul.validate(), ConsulSection::default()),
             raft,

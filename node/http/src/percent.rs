@@ -1,4 +1,4 @@
-//! Percent-decoding (RFC 3986 §2.1).
+//! Percent-encoding (RFC 3986 §2.1).
 
 /// The percent-decoded bytes of a URL path, each with its encoded length: 3 for a `%XX` escape, otherwise 1.
 #[inline]
@@ -27,5 +27,21 @@ pub fn next_byte(text: &[u8]) -> Option<(u8, usize)> {
         }
         [byte, ..] => Some((byte, 1)),
         [] => None,
+    }
+}
+
+/// Leaves only the unreserved characters unencoded (RFC 3986 §2.3).
+pub fn write_component(value: &[u8], out: &mut Vec<u8>) {
+    write_encoded(value, |byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte), out);
+}
+
+/// Appends `value`, with an escape for each byte that is not kept.
+pub fn write_encoded(value: &[u8], is_kept: impl Fn(u8) -> bool, out: &mut Vec<u8>) {
+    let digit = |half: u8| b"0123456789ABCDEF"[usize::from(half)];
+    for &byte in value {
+        match is_kept(byte) {
+            true => out.push(byte),
+            false => out.extend([b'%', digit(byte >> 4), digit(byte & 15)]),
+        }
     }
 }

@@ -981,6 +981,7 @@ impl ControlState {
         });
         let targets = entry.generation.pools.iter().flat_map(|pool| pool.upstream.status());
         let targets = targets.chain(entry.generation.filters.iter().filter_map(|it| it.pending_target()));
+        let targets = targets.chain(entry.generation.roots.iter().filter_map(|root| root.to_target()));
         GenerationStatus {
             app: Arc::clone(&config.app),
             generation: config.generation,

@@ -39,6 +39,7 @@ use crate::{
         route::{DEFAULT_POOL, PathForm, RouteRequest, Router, Split},
         virtual_hosts::{HostClaim, HostClaims, PathError},
     },
+    static_files::FilePath,
 };
 
 /// A hypothetical HTTP request for which the proxy's routing decisions are to be explained.
@@ -74,7 +75,7 @@ pub struct Explanation {
 pub struct SkippedRoute {
     pub name: String,
     /// The conditions of the skipped route that the request does not meet: `scheme`, `host`, `path`, `methods`,
-    /// `headers`, `query` or `expr`.
+    /// `headers`, `query` or `expr`. Empty for a route with `fall_through` that would match if its file exists.
     pub unmet: Vec<&'static str>,
 }
 
@@ -277,6 +278,8 @@ impl Simulation<'_> {
         phases::check_before_routing(rules, client_info, head, parsed.body)?;
         phases::replace_untrusted_headers(rules, client_info, None, head);
         let (sent, failures) = (head.path().to_owned(), LocalCounter::new(metrics::Counter::noop()));
+        // The files are on the nodes, so this shows where a request without one goes.
+        matched.missed_before = usize::MAX;
         let action = phases::route(rules, client_info, head, &parsed, &failures, matched);
         head.path().clone_into(&mut self.path);
         // A preflight request is routed with the method that it names.
@@ -314,8 +317,17 @@ impl Simulation<'_> {
                 });
                 pools.map(|(pool, weight)| (pool.as_str(), Some(*weight))).collect()
             }
+            (RouteAction::Files(site), _) => {
+                if let Some(filters) = matched.route.and_then(|route| rules.router.route_filters(route)) {
+                    phases::rewrite(rules, filters, values, head, &mut matched.original_path)?;
+                }
+                return Err(explain_file(&site.spec, head));
+            }
             (_, Some(Action::Pool(pool))) => vec![(pool.as_str(), None)],
-            (_, Some(Action::Split(_) | Action::Respond(_) | Action::Redirect(_)) | None) => {
+            (
+                _,
+                Some(Action::Split(_) | Action::Respond(_) | Action::Redirect(_) | Action::Files(_)) | None,
+            ) => {
                 vec![(DEFAULT_POOL, None)]
             }
         };
@@ -372,6 +384,20 @@ impl Simulation<'_> {
         response.add_host_headers(&self.rules.config.host_headers, &self.client_info);
         response_outcome(&response)
     }
+}
+
+/// Names the file, without looking at a disk.
+fn explain_file(files: &flotilla_spec::Files, head: &Head) -> ProxyError {
+    let (status, text) = match FilePath::parse(head.path()) {
+        _ if files.internal => (404, "the route is internal".to_owned()),
+        _ if !matches!(head.method(), b"GET" | b"HEAD") => (405, "files are only read".to_owned()),
+        Some(path) => {
+            let file = std::path::Path::new(files.root.as_deref().unwrap_or("bundle:")).join(path.relative);
+            (200, format!("{}, if it exists", std::path::PathBuf::from_iter(&file).display()))
+        }
+        None => (404, "no file may have this path".to_owned()),
+    };
+    ProxyError::from_response(LocalResponse { status, header_lines: Vec::new(), body: (text + "\n").into() })
 }
 
 /// Ends a request for an endpoint of a login, and otherwise shows the headers that a login or forward auth sets.

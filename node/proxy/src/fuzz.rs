@@ -11,6 +11,7 @@ mod choices;
 mod head;
 mod listener_filters;
 mod path;
+mod range;
 mod route;
 
 pub use body::chunked_body;
@@ -18,6 +19,7 @@ use choices::Choices;
 pub use head::http_head;
 pub use listener_filters::{client_hello, proxy_header};
 pub use path::http_path;
+pub use range::http_range;
 pub use route::{http_route, route_rule};
 
 #[cfg(test)]
@@ -56,6 +58,11 @@ mod tests {
     #[test]
     fn no_path_bypasses_a_route_or_escapes_a_prefix() {
         replay("http_path", 3_000, http_path);
+    }
+
+    #[test]
+    fn a_range_response_has_the_requested_bytes() {
+        replay("http_range", 3_000, http_range);
     }
 
     #[test]

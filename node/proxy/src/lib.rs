@@ -40,6 +40,8 @@ mod quic;
 mod tls;
 pub mod upstream;
 
+mod static_files;
+
 mod auth;
 mod rules;
 
@@ -103,6 +105,8 @@ pub use net::{
 pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
 pub use rules::validate::validate;
+#[doc(hidden)]
+pub use static_files::FILES_POOL;
 pub use suspension::{Activity, Maintenance, Pause, Suspension};
 pub use tls::{
     client_auth::ClientPolicy,

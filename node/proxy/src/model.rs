@@ -23,7 +23,7 @@ pub(crate) use cache_scope::CacheScope;
 pub use node::NodeSettings;
 pub(crate) use pool::{PoolSettings, UpstreamTlsSettings};
 pub(crate) use port::{PortSettings, TlsSettings};
-pub(crate) use route::{Action, RouteSettings, edits};
+pub(crate) use route::{Action, FileSource, FilesSettings, RouteSettings, edits};
 
 /// The name of the pool for requests that match no route.
 pub(crate) const DEFAULT_POOL: &str = "default";

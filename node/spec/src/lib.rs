@@ -40,6 +40,7 @@ mod validate;
 mod warnings;
 
 // Serialization.
+mod bundle;
 mod canonical;
 mod display;
 mod reference;
@@ -50,6 +51,7 @@ mod serde_impls;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 
+pub use bundle::{BundleId, Upload};
 pub use canonical::MalformedSpec;
 pub use capture_groups::{TextPart, split_at_groups};
 pub use diagnostic::{Diagnostic, explain};
@@ -60,7 +62,7 @@ pub use encoding::decode_text;
 pub use name::{AppName, InvalidName};
 pub use parse::{
     FileRead, Modules, Source, Specs, conflicts, locate_violation, parse, parse_all, parse_specs,
-    parse_with_files,
+    parse_with_files, parse_with_uploads,
 };
 pub use port_sharing::{
     ANY_HOST, HTTP3_TAKES_UDP, claims, conflict, covers, handed_over, is_claim_prefix, port_claims,

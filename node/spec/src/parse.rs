@@ -10,8 +10,8 @@ use std::{
 use serde::Deserialize;
 
 use crate::{
-    ANY_HOST, Acme, AppSpec, Diagnostic, Format, HTTP3_TAKES_UDP, Listen, MODULE_BYTES_MAX, ModuleDigest,
-    Protocol, Violation, Wasm, check_module, claims,
+    ANY_HOST, Acme, AppSpec, BundleId, Diagnostic, Format, HTTP3_TAKES_UDP, Listen, MODULE_BYTES_MAX,
+    ModuleDigest, Protocol, Upload, Violation, Wasm, check_module, claims,
     decode::{DecodeError, decode},
     diagnostic::{DUPLICATE, Finding, MISSING, SYNTAX, WRONG_VALUE, WRONG_VERSION, to_diagnostics},
     document::{Node, Value},
@@ -103,6 +103,17 @@ pub fn parse_with_files(
     sources: &[Source<'_>],
     read_file: &dyn Fn(usize, &str, usize) -> FileRead,
 ) -> Result<Specs, Vec<Vec<Diagnostic>>> {
+    parse_with_uploads(sources, read_file, &|_, _| {
+        Err("only the `flotilla` CLI can upload a directory".to_owned())
+    })
+}
+
+/// Like [`parse_with_files`], but also replaces each directory of `files.upload` by the bundle that `pack` makes of it.
+pub fn parse_with_uploads(
+    sources: &[Source<'_>],
+    read_file: &dyn Fn(usize, &str, usize) -> FileRead,
+    pack: &dyn Fn(usize, &str) -> Result<BundleId, String>,
+) -> Result<Specs, Vec<Vec<Diagnostic>>> {
     let mut findings: Vec<Vec<Finding>> = sources.iter().map(|_| Vec::new()).collect();
     let mut documents = Vec::with_capacity(sources.len());
     let mut apps = Vec::new();
@@ -124,7 +135,8 @@ pub fn parse_with_files(
                     let violations = load_referenced_files(app, &mut modules, &|file, max_bytes| {
                         read_file(number, file, max_bytes)
                     })
-                    .into_iter();
+                    .into_iter()
+                    .chain(pack_uploads(app, &|directory| pack(number, directory)));
                     let finding = |violation: Violation| {
                         Finding::violation(locate(&document, index, &violation.path), violation)
                     };
@@ -262,6 +274,21 @@ fn load_referenced_files(
             }
         };
         filter.wasm = Wasm::Module(digest);
+    }
+    violations
+}
+
+fn pack_uploads(app: &mut AppSpec, pack: &dyn Fn(&str) -> Result<BundleId, String>) -> Vec<Violation> {
+    let mut violations = Vec::new();
+    for (index, route) in app.route.iter_mut().enumerate() {
+        let Some(upload) = route.files.as_mut().and_then(|files| files.upload.as_mut()) else { continue };
+        let Upload::Directory(directory) = upload else { continue };
+        *upload = Upload::Bundle(pack(directory).unwrap_or_else(|message| {
+            let path = format!("route[{index}].files.upload");
+            violations.push(Violation { path, code: WRONG_VALUE, message, help: None });
+            // With a placeholder, validation reports no second error.
+            BundleId { digest: [0; 32], size: 1 }
+        }));
     }
     violations
 }

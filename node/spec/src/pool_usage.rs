@@ -16,11 +16,17 @@ impl AppSpec {
     /// Returns the names of the upstream pools to which a listener or route sends traffic directly, rather than through
     /// a weighted traffic split.
     pub(crate) fn pools_outside_splits(&self) -> BTreeSet<&str> {
-        let has_catch_all = self.route.iter().any(|route| route.matches == Match::default());
+        let falls_through = |route: &Route| route.files.as_ref().is_some_and(|files| files.fall_through);
+        let has_catch_all =
+            self.route.iter().any(|route| route.matches == Match::default() && !falls_through(route));
         let is_routed = |listen: &Listen| listen.protocol == Protocol::Http && has_catch_all;
         let listeners = self.listen.iter().filter(|listen| !is_routed(listen)).map(|listen| &listen.pool);
-        let is_forwarded =
-            |route: &&Route| route.split.is_empty() && route.respond.is_none() && route.redirect.is_none();
+        let is_forwarded = |route: &&Route| {
+            route.split.is_empty()
+                && route.respond.is_none()
+                && route.redirect.is_none()
+                && route.files.is_none()
+        };
         let routes = self.route.iter().filter(is_forwarded).map(|route| &route.pool);
         listeners.chain(routes).map(|pool| pool.as_deref().unwrap_or(DEFAULT_POOL)).collect()
     }

@@ -286,6 +286,10 @@ impl<'a> Collector<'a> {
         self.header_edits("route.response_headers", response_headers);
         self.response_rules("route.response_rule", &route.response_rule);
         route.error_page.iter().flatten().for_each(|page| self.error_page(page));
+        if let Some(root) = route.files.as_ref().and_then(|files| files.root.as_ref()) {
+            // Its other paths are below the root.
+            self.add("route.files.root", Resource::File(root.trim_end_matches('/'), Usage::Content));
+        }
         if let Some(Respond { headers, .. }) = respond {
             self.header_values("route.respond.headers", headers.values());
         }

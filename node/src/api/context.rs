@@ -68,6 +68,7 @@ pub(crate) struct Components {
     pub(crate) restrictions: Arc<Restrictions>,
     pub(crate) oidc_sessions: Arc<crate::oidc_sessions::OidcSessions>,
     pub(crate) applied_purges: crate::cache_purges::AppliedPurges,
+    pub(crate) bundles: Arc<crate::bundles::Bundles>,
     pub(crate) audit_queue: Arc<AuditQueue>,
 }
 

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use flotilla_api::v1::{
-    cache_server::CacheServer, certificates_server::CertificatesServer, cluster_server::ClusterServer,
-    fleet_health_server::FleetHealthServer, fleet_server::FleetServer, limits_server::LimitsServer,
-    peer_cache_server::PeerCacheServer, peer_limits_server::PeerLimitsServer,
-    peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
+    bundles_server::BundlesServer, cache_server::CacheServer, certificates_server::CertificatesServer,
+    cluster_server::ClusterServer, fleet_health_server::FleetHealthServer, fleet_server::FleetServer,
+    limits_server::LimitsServer, peer_bundles_server::PeerBundlesServer, peer_cache_server::PeerCacheServer,
+    peer_limits_server::PeerLimitsServer, peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
     restrictions_peer_server::RestrictionsPeerServer, restrictions_server::RestrictionsServer,
     targets_server::TargetsServer, teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
     upgrades_server::UpgradesServer,
@@ -29,6 +29,7 @@ use crate::{
 
 mod alarms;
 mod apply;
+mod bundles;
 mod cache;
 mod caller_context;
 mod certificates;
@@ -85,6 +86,7 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
         .add_service(cluster)
         .add_service(certificates)
         .add_service(teams)
+        .add_service(BundlesServer::new(bundles::Service { shared: shared.clone() }))
         .add_service(CacheServer::new(cache::Service { shared: shared.clone() }))
         .add_service(restrictions)
         .add_service(TargetsServer::new(targets::Service { shared: shared.clone() }))
@@ -93,7 +95,7 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
 
 /// Configures gRPC server reflection for the services that users may call.
 fn reflection() -> Reflection<'static> {
-    let methods = Method::ALL.iter().filter(|method| roles::is_user_facing(**method));
+    let methods = RpcMethod::ALL.iter().filter(|method| roles::is_user_facing(**method));
     let services = BTreeSet::from_iter(methods.filter_map(|method| method.path().split('/').nth(1)));
     let builder = Reflection::configure()
         .register_encoded_file_descriptor_set(flotilla_api::DESCRIPTORS)
@@ -116,6 +118,7 @@ pub(crate) async fn serve(
     let services = api_routes(&shared)
         .add_service(limits)
         .add_service(peers)
+        .add_service(PeerBundlesServer::new(peers::Service { shared: shared.clone() }))
         .add_service(PeerCacheServer::new(peers::Service { shared: shared.clone() }))
         .add_service(PeerOidcServer::new(peers::Service { shared: shared.clone() }))
         .add_service(TicketKeysServer::new(peers::Service { shared: shared.clone() }))

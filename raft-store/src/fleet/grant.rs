@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum length in bytes of the value in a permission granted to a team, such as a host name or name pattern that the
 /// team may use.
 const VALUE_BYTES_MAX: usize = 512;
+const BUNDLE_QUOTA: &str = "max-bundle-size";
 
 /// A permission that lets a team use certain hosts, ports, nodes or other resources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -99,6 +100,10 @@ impl Grant {
                 let net = net.filter(|net: &IpNet| *net == net.trunc()).map(Self::TargetNet);
                 net.ok_or_else(|| invalid("an IP address, or a network without host bits such as 10.1.0.0/16"))
             }
+            BUNDLE_QUOTA => {
+                let bytes: u64 = value.parse().map_err(|_| invalid("a number of bytes"))?;
+                Ok(Self::Named(GrantKind::File, format!("{BUNDLE_QUOTA}:{bytes}")))
+            }
             "node-label" => {
                 let (key, value) = value.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(|| invalid("KEY=VALUE"))?;
                 Ok(Self::NodeLabel { key: key.to_owned(), value: value.to_owned() })
@@ -128,13 +133,24 @@ impl Grant {
             Self::Ports { .. } => "port",
             Self::TargetNet(_) => "target-net",
             Self::NodeLabel { .. } => "node-label",
+            Self::Named(..) if self.bundle_quota().is_some() => BUNDLE_QUOTA,
             Self::Named(kind, _) => kind.name(),
         }
+    }
+
+    /// Returns the limit if this stands for a team's quota of bundles. [`Quota`](super::Quota) is released and cannot grow, so that
+    /// is stored as the grant of a file whose path is not absolute.
+    pub fn bundle_quota(&self) -> Option<u64> {
+        let Self::Named(GrantKind::File, name) = self else { return None };
+        name.strip_prefix(BUNDLE_QUOTA)?.strip_prefix(':')?.parse().ok()
     }
 
     /// Returns the value of a team's grant (permission to use a resource, such as a host name or port range) as text,
     /// in the form that [`Grant::parse`] takes.
     pub fn value(&self) -> String {
+        if let Some(bytes) = self.bundle_quota() {
+            return bytes.to_string();
+        }
         match self {
             Self::Host(pattern) | Self::Named(_, pattern) => pattern.clone(),
             Self::Ports { first, last } if first == last => first.to_string(),
@@ -190,6 +206,7 @@ mod tests {
             ("host", "*.Shop.Example.", "--host '*.shop.example'"),
             ("host", "[0::1]", "--host ::1"),
             ("port", "443", "--port 443"),
+            ("max-bundle-size", "1024", "--max-bundle-size 1024"),
             ("port", "8000-8099", "--port 8000-8099"),
             ("target-net", "10.1.2.3", "--target-net 10.1.2.3/32"),
             ("node-label", "pool=shop", "--node-label pool=shop"),

@@ -111,6 +111,8 @@ fn every_command_in_the_docs_is_run_by_a_transcript() {
 
 /// Writes each app spec in the docs to a file that is named after its page. A partial spec is wrapped in a minimal app.
 fn write_specs(directory: &Path) -> Vec<PathBuf> {
+    fs::create_dir(directory.join("dist")).unwrap();
+    fs::write(directory.join("dist/index.html"), "").unwrap();
     let mut files = Vec::new();
     for page in pages() {
         for block in page.blocks().iter().filter(|block| block.language == "toml") {

@@ -22,6 +22,7 @@ use crate::oidc::provider::CLIENT_SECRET;
 pub(super) static BESIDE_SPEC: LazyLock<BTreeMap<&str, Vec<u8>>> = LazyLock::new(|| {
     BTreeMap::from([
         ("sorry.html", b"<h1>Sorry</h1>".to_vec()),
+        ("www/index.html", b"<h1>A bundle</h1>".to_vec()),
         ("idle.wasm", noop_filter(&[])),
         ("copy.wasm", filter(COPY)),
         ("trap.wasm", filter(TRAP)),
@@ -55,6 +56,8 @@ pub(super) fn create(directory: &Path) -> Keys {
     let (server, client) = (ca.issue(&[HOST, OTHER_HOST, "localhost", "127.0.0.1"]), ca.issue(&["ann"]));
     let token_key = [7; 32];
     write("ca.pem", &ca.pem());
+    fs::create_dir(directory.join("www")).unwrap();
+    write("www/index.html", "<h1>A file</h1>");
     write("server.pem", &server.pem_with_key());
     write("client.pem", &client.pem_with_key());
     write("users", &format!("ann:{}\n", bcrypt::hash("sesame", 4).unwrap()));

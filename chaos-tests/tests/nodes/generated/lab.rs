@@ -247,8 +247,9 @@ impl Lab {
         let Budget { memory_bytes, open_files } = self.budget;
         let workers = if limits.contains("workers") { "" } else { "workers = 1" };
         let limits = limits.replace("$BUDGET", &memory_bytes.to_string());
+        let root = self.shared.directory.path().join("www");
         let extra_config = format!(
-            "[labels]\ndisk = \"ssd\"\n[limits]\nmemory_budget_bytes = {memory_bytes}\n{workers}\n{limits}"
+            "[files]\nroots = [{root:?}]\n[labels]\ndisk = \"ssd\"\n[limits]\nmemory_budget_bytes = {memory_bytes}\n{workers}\n{limits}"
         );
         let mut fleet = TestFleet::empty(PROGRAM);
         for node in 0..*nodes {
@@ -263,7 +264,7 @@ impl Lab {
             }
         }
         fleet.wait_until_settled().await;
-        fs::create_dir(fleet.directory().join("apps")).unwrap();
+        fs::create_dir_all(fleet.directory().join("apps/www")).unwrap();
         for (name, content) in files::BESIDE_SPEC.iter() {
             fs::write(fleet.directory().join("apps").join(name), content).unwrap();
         }
@@ -356,7 +357,9 @@ fn validate_text(text: &str) -> Result<Vec<String>, String> {
     }
     let read =
         |_, name: &str, _| files::BESIDE_SPEC.get(name).cloned().ok_or_else(|| "no such file".to_owned());
-    let specs = flotilla_spec::parse_with_files(&[Source { name: "", text, format: Format::Toml }], &read);
+    let pack = |_, _: &str| Ok(flotilla_spec::BundleId { digest: [0; 32], size: 1 });
+    let specs =
+        flotilla_spec::parse_with_uploads(&[Source { name: "", text, format: Format::Toml }], &read, &pack);
     let specs = specs.map_err(|errors| format!("{errors:?}"))?;
     specs.apps.iter().try_for_each(flotilla_node::check_compiles)?;
     let notation = specs.warnings.into_iter().map(|(_, warning)| warning);

@@ -91,7 +91,7 @@ impl Machine {
     pub(super) async fn install(&mut self, release: &'static str) {
         self.release = release;
         if matches!(release, "0.2" | "previous") {
-            let settings = "/^.traffic.$/,/^$/d; /^rebalance/d";
+            let settings = "/^.(traffic|files).$/,/^$/d; /^rebalance/d";
             sh(&format!("sed -Ei '{settings}' {}/etc/node.toml", self.root())).await;
         }
         sh(&format!("ln -sfn {} {}/flotilla", binary(release), self.root())).await;

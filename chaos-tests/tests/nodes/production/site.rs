@@ -38,15 +38,18 @@ const PROGRAMS: [&str; 15] = [
     "pebble",
 ];
 
-/// A shell script that sets up the test's network and mounts. It mounts an overlay on `/etc` and a tmpfs on `/run` and
-/// `/var/lib`, so that the project's deployment files can use their real paths without modifying the host.
+/// A shell script that sets up the test's network and mounts. It mounts overlays on `/etc` and `/srv`, and a tmpfs on
+/// `/run` and `/var/lib`, so that the project's deployment files can use their real paths without modifying the host.
 const NETWORK: &str = "
     mount -t tmpfs -o mode=755 none /run
     mount -t tmpfs -o mode=755 none /var/lib
     umask 022
     mkdir -p /run/site /run/etc/upper /run/etc/work /var/lib/flotilla
     mount -t overlay -o lowerdir=/etc,upperdir=/run/etc/upper,workdir=/run/etc/work none /etc
-    mkdir -p /etc/flotilla
+    mkdir -p /etc/flotilla /run/srv/upper /run/srv/work
+    mount -t overlay -o lowerdir=/srv,upperdir=/run/srv/upper,workdir=/run/srv/work none /srv
+    mkdir -p /srv/www/assets
+    printf 'body {}' > /srv/www/assets/site.css
     rm -f /etc/resolv.conf /etc/hosts
     echo 'nameserver 10.0.1.53' > /etc/resolv.conf
     echo '127.0.0.1 localhost' > /etc/hosts

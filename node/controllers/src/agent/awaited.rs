@@ -83,7 +83,11 @@ impl Pending {
         }
         let spec = &fleet.generation(name, generation).ok()?.spec;
         let targets = Targets { app, spec, reports: &target_reports(spec, status) };
-        targets.empty_pools().next().map(|_| if lag == Lag::Possible { Self::CatchUp } else { Self::Target })
+        targets
+            .empty_pools()
+            .chain(targets.missing_files())
+            .next()
+            .map(|_| if lag == Lag::Possible { Self::CatchUp } else { Self::Target })
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::AUTH_POOL_PREFIX;
+use flotilla_proxy::{AUTH_POOL_PREFIX, FILES_POOL};
 use flotilla_proxy::{EndpointStatus, GenerationStatus, Phase, PortState, TargetStatus};
 use flotilla_raft_store::{App, Assignment, Desired, Fleet, Generation, GenerationId, Traffic, traffic};
 use flotilla_spec::{AppName, AppSpec, Probe, ReplicationRole};
@@ -248,7 +248,9 @@ pub fn report(
     let is_drained = |target: &&TargetStatus| app.is_some_and(|app| app.is_drained(&target.target));
     let wanted: Vec<&TargetStatus> = status.targets.iter().filter(|target| !is_drained(target)).collect();
     // Only an update waits for keys: their server may start after the app, and an upgrade inherits them later.
-    let servers = Vec::from_iter(wanted.iter().copied().filter(|target| !is_key_server(target)));
+    let servers = Vec::from_iter(
+        wanted.iter().copied().filter(|target| !is_key_server(target) && target.pool != FILES_POOL),
+    );
     let (missing, warnings) = evaluate_targets(&servers, generation.spec.rollout.min_healthy_targets);
     let targets = target_reports(&generation.spec, &status.targets);
     let usable = app.map(|app| Targets { app, spec: &generation.spec, reports: &targets });
@@ -270,6 +272,8 @@ pub fn report(
     };
     let missing =
         if missing.is_empty() { describe_unchecked(&status.targets, status.phase) } else { missing };
+    let missing =
+        if missing.is_empty() { describe_missing_roots(&status.targets, replaced) } else { missing };
     let unready = if missing.is_empty() { describe_blocking_probes(&probes, status.phase) } else { missing };
     let (readiness, detail) = match status.phase {
         Phase::Prepared if unready.is_empty() => (Readiness::Ready, unready),
@@ -356,6 +360,22 @@ pub fn probes<'a>(
         }
     }
     wanted
+}
+
+/// Describes the roots and bundles of `files` that are not available. One that the replaced generation lacks too blocks no change.
+fn describe_missing_roots(targets: &[TargetStatus], replaced: Option<ReplacedGeneration<'_>>) -> String {
+    let was_missing = |root: &TargetStatus| {
+        let mut before = replaced.iter().flat_map(|replaced| replaced.targets);
+        before.any(|old| old.pool == FILES_POOL && old.target == root.target)
+    };
+    let describe = |root: &TargetStatus| match &root.resolution {
+        flotilla_proxy::Resolution::Failed(reason) => format!("files of {}: {reason}", root.target),
+        flotilla_proxy::Resolution::Pending | flotilla_proxy::Resolution::Resolved => {
+            format!("checking the files of {}", root.target)
+        }
+    };
+    let roots = targets.iter().filter(|target| target.pool == FILES_POOL && !was_missing(target));
+    Vec::from_iter(roots.map(describe)).join("; ")
 }
 
 /// Checks whether at least `needed` upstream targets are healthy. Returns a message that explains the shortfall, which

@@ -17,6 +17,8 @@ pub(super) fn node_settings(config: &Config, secrets: &DecryptedSecrets) -> Node
     node.sticky_key = secrets.sticky_key().clone();
     node.login_key = secrets.sticky_key().clone();
     node.logs = config.log_directory.clone();
+    node.file_roots = Some(config.file_roots.clone());
+    node.bundles = crate::bundles::directory(config);
     node.node = config.name.as_str().into();
     node
 }

@@ -1,6 +1,6 @@
 //! Role-based access control: checks a caller against the permission that `rpcs` declares for an RPC.
 
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use flotilla_raft_store::Role;
 
 use super::{
@@ -25,7 +25,7 @@ pub enum Permission {
 /// balancers have no client certificate. Server reflection is allowed for every role.
 pub fn permission_for_path(path: &str) -> Permission {
     let service = path.rsplit_once('/').map(|(service, _)| service);
-    match (Method::from_path(path), service) {
+    match (RpcMethod::from_path(path), service) {
         (Some(method), _) => permission_for(method),
         (None, Some("/grpc.health.v1.Health")) => Permission::Public,
         (
@@ -38,22 +38,22 @@ pub fn permission_for_path(path: &str) -> Permission {
 }
 
 /// Whether a gRPC method is part of the user-facing API, that is, whether it requires a role.
-pub fn is_user_facing(method: Method) -> bool {
+pub fn is_user_facing(method: impl Into<RpcMethod>) -> bool {
     match permission_for(method) {
         Permission::Role(_) => true,
         Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
     }
 }
 
-pub fn permission_for(method: Method) -> Permission {
-    rpc(method).permission
+pub fn permission_for(method: impl Into<RpcMethod>) -> Permission {
+    rpc(method.into()).permission
 }
 
 /// Returns the permission that an RPC requires from this caller, which may differ for a member of a team. `permission`
 /// is what the RPC requires from callers without a team.
 pub fn permission_for_caller(
     caller: &Caller,
-    method: Option<Method>,
+    method: Option<RpcMethod>,
     permission: Permission,
 ) -> Result<Permission, DenyReason> {
     let (Caller::User { team: Some(_), .. }, Some(method), Permission::Role(_)) =
@@ -107,17 +107,19 @@ mod tests {
     #[test]
     fn an_unauthenticated_client_may_only_join_bootstrap_or_enrol() {
         let anonymous = Caller::Nobody(AuthError::Certificate);
-        let allowed: Vec<_> =
-            Method::ALL.iter().filter(|method| check(&anonymous, permission_for(**method)).is_ok()).collect();
-        assert_eq!(allowed, [&Method::ClusterAdmit, &Method::ClusterDraw, &Method::ClusterEnrol]);
+        let allowed: Vec<_> = RpcMethod::ALL
+            .iter()
+            .filter(|method| check(&anonymous, permission_for(**method)).is_ok())
+            .collect();
+        assert_eq!(allowed, [&RpcMethod::ClusterAdmit, &RpcMethod::ClusterDraw, &RpcMethod::ClusterEnrol]);
     }
 
     #[test]
     fn each_role_allows_more_methods_than_the_one_below() {
         let allowed = |role| {
             let user = Caller::User { name: "ann".to_owned(), role, team: None };
-            let is_allowed = |method: &&Method| check(&user, permission_for(**method)).is_ok();
-            Method::ALL.iter().filter(is_allowed).count()
+            let is_allowed = |method: &&RpcMethod| check(&user, permission_for(**method)).is_ok();
+            RpcMethod::ALL.iter().filter(is_allowed).count()
         };
         let counts = [Role::Viewer, Role::Deployer, Role::Operator, Role::Admin].map(allowed);
         assert!(counts.is_sorted_by(|fewer, more| fewer < more), "{counts:?}");
@@ -126,10 +128,10 @@ mod tests {
     #[test]
     fn users_and_removed_nodes_cannot_act_as_members() {
         let admin = Caller::User { name: "ann".to_owned(), role: Role::Admin, team: None };
-        for method in Method::ALL.iter().filter(|method| method.path().contains("Peer/")) {
+        for method in RpcMethod::ALL.iter().filter(|method| method.path().contains("Peer/")) {
             assert!(check(&admin, permission_for(*method)).is_err(), "{method:?}");
             let is_allowed = check(&Caller::Left(NodeId(3)), permission_for(*method)).is_ok();
-            assert_eq!(is_allowed, *method == Method::PeerRecall, "{method:?}");
+            assert_eq!(is_allowed, *method == RpcMethod::PeerRecall, "{method:?}");
             assert_eq!(check(&Caller::Returning(NodeId(3)), permission_for(*method)), Ok(()), "{method:?}");
         }
     }

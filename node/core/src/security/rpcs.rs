@@ -2,7 +2,7 @@
 //!
 //! Authorization, the audit of denied calls, gRPC reflection, HTTP routing and the OpenAPI document all read this table.
 
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use flotilla_raft_store::Role::{self, Admin, Deployer, Operator, Viewer};
 
 use self::{
@@ -21,132 +21,137 @@ pub struct Rpc {
     pub route: Option<Route>,
 }
 
-pub fn rpc(method: Method) -> Rpc {
+pub fn rpc(method: RpcMethod) -> Rpc {
     match method {
-        Method::FleetListApps => per_team(Viewer).http(Get, "/v1/apps"),
-        Method::FleetDescribeApp => per_team(Viewer).http(Get, "/v1/apps/{app}"),
-        Method::FleetPlanApps => per_team(Viewer).http(Post, "/v1/plan"),
-        Method::FleetApplyApps => per_team(Deployer).http(Put, "/v1/apps"),
-        Method::FleetDeleteApp => per_team(Deployer).http(Delete, "/v1/apps/{app}"),
-        Method::FleetRollbackApp => per_team(Deployer).http(Post, "/v1/apps/{app}/rollback"),
-        Method::FleetScaleApp => per_team(Deployer).http(Put, "/v1/apps/{app}/scale"),
-        Method::FleetPutModule => per_team(Deployer).http(Put, "/v1/modules/{module}"),
-        Method::FleetListPorts => per_team(Viewer).http(Get, "/v1/ports"),
-        Method::FleetListRollouts => per_team(Viewer).http(Get, "/v1/rollouts"),
-        Method::FleetWatchRollout => per_team(Viewer).stream("/v1/rollouts/{app}", Latest),
-        Method::FleetSteerRollout => per_team(Deployer).http(Post, "/v1/rollouts/{app}"),
-        Method::CachePurgeCache => per_team(Deployer).http(Post, "/v1/apps/{app}/cache/purge"),
+        RpcMethod::FleetListApps => per_team(Viewer).http(Get, "/v1/apps"),
+        RpcMethod::FleetDescribeApp => per_team(Viewer).http(Get, "/v1/apps/{app}"),
+        RpcMethod::FleetPlanApps => per_team(Viewer).http(Post, "/v1/plan"),
+        RpcMethod::FleetApplyApps => per_team(Deployer).http(Put, "/v1/apps"),
+        RpcMethod::FleetDeleteApp => per_team(Deployer).http(Delete, "/v1/apps/{app}"),
+        RpcMethod::FleetRollbackApp => per_team(Deployer).http(Post, "/v1/apps/{app}/rollback"),
+        RpcMethod::FleetScaleApp => per_team(Deployer).http(Put, "/v1/apps/{app}/scale"),
+        RpcMethod::FleetPutModule => per_team(Deployer).http(Put, "/v1/modules/{module}"),
+        RpcMethod::BundlesPutBundle => per_team(Deployer).http(Put, "/v1/bundles/{bundle}"),
+        RpcMethod::FleetListPorts => per_team(Viewer).http(Get, "/v1/ports"),
+        RpcMethod::FleetListRollouts => per_team(Viewer).http(Get, "/v1/rollouts"),
+        RpcMethod::FleetWatchRollout => per_team(Viewer).stream("/v1/rollouts/{app}", Latest),
+        RpcMethod::FleetSteerRollout => per_team(Deployer).http(Post, "/v1/rollouts/{app}"),
+        RpcMethod::CachePurgeCache => per_team(Deployer).http(Post, "/v1/apps/{app}/cache/purge"),
 
-        Method::FleetListTargets => per_team(Viewer).http(Get, "/v1/targets"),
-        Method::FleetSetTarget => per_team(Deployer).http(Post, "/v1/apps/{app}/targets/{target}"),
-        Method::TargetsAddTarget => per_team(Deployer).http(Put, "/v1/apps/{app}/targets/{target}"),
-        Method::TargetsRemoveTarget => per_team(Deployer).http(Delete, "/v1/apps/{app}/targets/{target}"),
-        Method::TargetsGetTargetActivity => {
+        RpcMethod::FleetListTargets => per_team(Viewer).http(Get, "/v1/targets"),
+        RpcMethod::FleetSetTarget => per_team(Deployer).http(Post, "/v1/apps/{app}/targets/{target}"),
+        RpcMethod::TargetsAddTarget => per_team(Deployer).http(Put, "/v1/apps/{app}/targets/{target}"),
+        RpcMethod::TargetsRemoveTarget => per_team(Deployer).http(Delete, "/v1/apps/{app}/targets/{target}"),
+        RpcMethod::TargetsGetTargetActivity => {
             per_team(Viewer).http(Get, "/v1/apps/{app}/targets/{target}/activity")
         }
 
-        Method::RestrictionsListBans => per_team(Viewer).http(Get, "/v1/bans"),
+        RpcMethod::RestrictionsListBans => per_team(Viewer).http(Get, "/v1/bans"),
         // The handlers require an operator for bans from all apps.
-        Method::RestrictionsAddBans => per_team(Deployer).local().http(Post, "/v1/bans"),
-        Method::RestrictionsRemoveBans => per_team(Deployer).local().http(Post, "/v1/bans/remove"),
-        Method::RestrictionsGetActivity => per_team(Viewer).http(Get, "/v1/apps/{app}/activity"),
-        Method::RestrictionsPauseApp => per_team(Deployer).local().http(Post, "/v1/apps/{app}/pause"),
-        Method::RestrictionsResumeApp => per_team(Deployer).local().http(Post, "/v1/apps/{app}/resume"),
-        Method::RestrictionsAbortInFlight => per_team(Deployer).local().http(Post, "/v1/apps/{app}/abort"),
-        Method::RestrictionsSetMaintenance => {
+        RpcMethod::RestrictionsAddBans => per_team(Deployer).local().http(Post, "/v1/bans"),
+        RpcMethod::RestrictionsRemoveBans => per_team(Deployer).local().http(Post, "/v1/bans/remove"),
+        RpcMethod::RestrictionsGetActivity => per_team(Viewer).http(Get, "/v1/apps/{app}/activity"),
+        RpcMethod::RestrictionsPauseApp => per_team(Deployer).local().http(Post, "/v1/apps/{app}/pause"),
+        RpcMethod::RestrictionsResumeApp => per_team(Deployer).local().http(Post, "/v1/apps/{app}/resume"),
+        RpcMethod::RestrictionsAbortInFlight => per_team(Deployer).local().http(Post, "/v1/apps/{app}/abort"),
+        RpcMethod::RestrictionsSetMaintenance => {
             per_team(Deployer).local().http(Put, "/v1/apps/{app}/maintenance")
         }
 
-        Method::FleetHealthGetHealth => per_team(Viewer).http(Get, "/v1/health"),
-        Method::FleetWatchEvents => per_team(Viewer).stream("/v1/events", FOLLOW_INDEX),
-        Method::FleetTellEvent => per_team(Deployer).http(Post, "/v1/events"),
-        Method::FleetWatchLogs => per_team(Viewer).local().stream("/v1/logs", FOLLOW_TIME),
-        Method::FleetWatchTraffic => per_team(Viewer).stream("/v1/traffic", FOLLOW_INDEX),
-        Method::FleetGetTrafficHistory => per_team(Viewer).http(Get, "/v1/traffic/history"),
-        Method::LimitsListLimits => per_team(Viewer).http(Get, "/v1/limits"),
-        Method::ClusterWatchAudit => fleet_wide(Operator).stream("/v1/audit", FOLLOW_INDEX),
+        RpcMethod::FleetHealthGetHealth => per_team(Viewer).http(Get, "/v1/health"),
+        RpcMethod::FleetWatchEvents => per_team(Viewer).stream("/v1/events", FOLLOW_INDEX),
+        RpcMethod::FleetTellEvent => per_team(Deployer).http(Post, "/v1/events"),
+        RpcMethod::FleetWatchLogs => per_team(Viewer).local().stream("/v1/logs", FOLLOW_TIME),
+        RpcMethod::FleetWatchTraffic => per_team(Viewer).stream("/v1/traffic", FOLLOW_INDEX),
+        RpcMethod::FleetGetTrafficHistory => per_team(Viewer).http(Get, "/v1/traffic/history"),
+        RpcMethod::LimitsListLimits => per_team(Viewer).http(Get, "/v1/limits"),
+        RpcMethod::ClusterWatchAudit => fleet_wide(Operator).stream("/v1/audit", FOLLOW_INDEX),
         // Raw data for `flotilla check`, `top` and `debug dump`. Scripts can use `/metrics` and `/v1/traffic` instead.
-        Method::FleetSurvey => per_team(Viewer),
-        Method::FleetDump => fleet_wide(Operator).local(),
+        RpcMethod::FleetSurvey => per_team(Viewer),
+        RpcMethod::FleetDump => fleet_wide(Operator).local(),
 
-        Method::FleetListBalancers => fleet_wide(Viewer).http(Get, "/v1/balancers"),
-        Method::FleetPutBalancer => fleet_wide(Operator).http(Put, "/v1/balancers"),
-        Method::FleetRemoveBalancer => fleet_wide(Operator).http(Delete, "/v1/balancers/{name}"),
-        Method::FleetExport => {
+        RpcMethod::FleetListBalancers => fleet_wide(Viewer).http(Get, "/v1/balancers"),
+        RpcMethod::FleetPutBalancer => fleet_wide(Operator).http(Put, "/v1/balancers"),
+        RpcMethod::FleetRemoveBalancer => fleet_wide(Operator).http(Delete, "/v1/balancers/{name}"),
+        RpcMethod::FleetExport => {
             fleet_wide(Viewer).stream("/v1/export", Incremental { follow: "watch", cursor: Cursor::None })
         }
 
-        Method::CertificatesListCertificates => per_team(Viewer).http(Get, "/v1/certificates"),
-        Method::CertificatesImportCertificate => {
+        RpcMethod::CertificatesListCertificates => per_team(Viewer).http(Get, "/v1/certificates"),
+        RpcMethod::CertificatesImportCertificate => {
             fleet_wide(Operator).in_team(Deployer).http(Put, "/v1/certificates/{name}")
         }
-        Method::CertificatesRemoveCertificate => {
+        RpcMethod::CertificatesRemoveCertificate => {
             fleet_wide(Operator).in_team(Deployer).http(Delete, "/v1/certificates/{name}")
         }
-        Method::CertificatesRenewCertificate => {
+        RpcMethod::CertificatesRenewCertificate => {
             fleet_wide(Operator).in_team(Deployer).http(Post, "/v1/certificates/{name}/renew")
         }
-        Method::CertificatesNameIssuer => fleet_wide(Operator).http(Put, "/v1/acme"),
-        Method::CertificatesShowRoot => per_team(Viewer).http(Get, "/v1/ca"),
-        Method::ClusterListSecrets => fleet_wide(Operator).in_team(Deployer).http(Get, "/v1/secrets"),
-        Method::ClusterPutSecret => fleet_wide(Operator).in_team(Deployer).http(Put, "/v1/secrets/{name}"),
-        Method::ClusterRemoveSecret => {
+        RpcMethod::CertificatesNameIssuer => fleet_wide(Operator).http(Put, "/v1/acme"),
+        RpcMethod::CertificatesShowRoot => per_team(Viewer).http(Get, "/v1/ca"),
+        RpcMethod::ClusterListSecrets => fleet_wide(Operator).in_team(Deployer).http(Get, "/v1/secrets"),
+        RpcMethod::ClusterPutSecret => fleet_wide(Operator).in_team(Deployer).http(Put, "/v1/secrets/{name}"),
+        RpcMethod::ClusterRemoveSecret => {
             fleet_wide(Operator).in_team(Deployer).http(Delete, "/v1/secrets/{name}")
         }
 
-        Method::TeamsListTeams => per_team(Viewer).http(Get, "/v1/teams"),
-        Method::TeamsUpdateTeam => fleet_wide(Admin).http(Post, "/v1/teams/{name}"),
-        Method::TeamsRemoveTeam => fleet_wide(Admin).http(Delete, "/v1/teams/{name}"),
-        Method::TeamsAssignToTeam => fleet_wide(Admin).http(Post, "/v1/teams/{name}/assign"),
-        Method::ClusterListUsers => fleet_wide(Admin).http(Get, "/v1/users"),
-        Method::ClusterPutUser => fleet_wide(Admin).http(Put, "/v1/users"),
-        Method::ClusterRemoveUser => fleet_wide(Admin).http(Delete, "/v1/users/{name}"),
+        RpcMethod::TeamsListTeams => per_team(Viewer).http(Get, "/v1/teams"),
+        RpcMethod::TeamsUpdateTeam => fleet_wide(Admin).http(Post, "/v1/teams/{name}"),
+        RpcMethod::TeamsRemoveTeam => fleet_wide(Admin).http(Delete, "/v1/teams/{name}"),
+        RpcMethod::TeamsAssignToTeam => fleet_wide(Admin).http(Post, "/v1/teams/{name}/assign"),
+        RpcMethod::ClusterListUsers => fleet_wide(Admin).http(Get, "/v1/users"),
+        RpcMethod::ClusterPutUser => fleet_wide(Admin).http(Put, "/v1/users"),
+        RpcMethod::ClusterRemoveUser => fleet_wide(Admin).http(Delete, "/v1/users/{name}"),
         // `/v1/me` serves this, also to callers without a role.
-        Method::ClusterWhoAmI => per_team(Viewer),
+        RpcMethod::ClusterWhoAmI => per_team(Viewer),
 
-        Method::FleetListNodes => per_team(Viewer).http(Get, "/v1/nodes"),
-        Method::FleetSetNode => fleet_wide(Operator).http(Post, "/v1/nodes/{node}"),
-        Method::FleetClusterStatus => per_team(Viewer).http(Get, "/v1/cluster"),
-        Method::UpgradesGetFormat => per_team(Viewer).http(Get, "/v1/format"),
-        Method::ClusterClearAlarms => fleet_wide(Operator).http(Post, "/v1/alarms/clear"),
-        Method::ClusterListLostChanges => fleet_wide(Operator),
-        Method::ClusterShowRecoveryKey => fleet_wide(Viewer),
+        RpcMethod::FleetListNodes => per_team(Viewer).http(Get, "/v1/nodes"),
+        RpcMethod::FleetSetNode => fleet_wide(Operator).http(Post, "/v1/nodes/{node}"),
+        RpcMethod::FleetClusterStatus => per_team(Viewer).http(Get, "/v1/cluster"),
+        RpcMethod::UpgradesGetFormat => per_team(Viewer).http(Get, "/v1/format"),
+        RpcMethod::ClusterClearAlarms => fleet_wide(Operator).http(Post, "/v1/alarms/clear"),
+        RpcMethod::ClusterListLostChanges => fleet_wide(Operator),
+        RpcMethod::ClusterShowRecoveryKey => fleet_wide(Viewer),
         // A node has full access, so adding one requires the admin role. A backup contains the secrets of all specs.
-        Method::ClusterInvite => fleet_wide(Admin).http(Post, "/v1/invitations"),
-        Method::ClusterListTokens => fleet_wide(Admin).http(Get, "/v1/tokens"),
-        Method::ClusterCreateToken => fleet_wide(Admin).http(Post, "/v1/tokens"),
-        Method::ClusterRevokeToken => fleet_wide(Admin).http(Delete, "/v1/tokens/{id}"),
-        Method::ClusterBackup => fleet_wide(Admin).local().stream("/v1/backup", File),
+        RpcMethod::ClusterInvite => fleet_wide(Admin).http(Post, "/v1/invitations"),
+        RpcMethod::ClusterListTokens => fleet_wide(Admin).http(Get, "/v1/tokens"),
+        RpcMethod::ClusterCreateToken => fleet_wide(Admin).http(Post, "/v1/tokens"),
+        RpcMethod::ClusterRevokeToken => fleet_wide(Admin).http(Delete, "/v1/tokens/{id}"),
+        RpcMethod::ClusterBackup => fleet_wide(Admin).local().stream("/v1/backup", File),
         // These create, take over or replace a whole cluster. That requires the CLI, which stores the resulting keys.
-        Method::ClusterInit
-        | Method::ClusterJoin
-        | Method::ClusterRestore
-        | Method::ClusterSetRecoveryKey
-        | Method::ClusterRecover
-        | Method::ClusterRejoin
-        | Method::ClusterRotate
-        | Method::ClusterSecure => fleet_wide(Admin),
+        RpcMethod::ClusterInit
+        | RpcMethod::ClusterJoin
+        | RpcMethod::ClusterRestore
+        | RpcMethod::ClusterSetRecoveryKey
+        | RpcMethod::ClusterRecover
+        | RpcMethod::ClusterRejoin
+        | RpcMethod::ClusterRotate
+        | RpcMethod::ClusterSecure => fleet_wide(Admin),
 
-        Method::ClusterAdmit | Method::ClusterDraw | Method::ClusterEnrol => requires(Permission::Public),
-        Method::RestrictionsPeerPush
-        | Method::RestrictionsPeerGetActivity
-        | Method::PeerAppendEntries
-        | Method::PeerVote
-        | Method::PeerCanvass
-        | Method::PeerTakeOver
-        | Method::PeerInstallSnapshot
-        | Method::PeerReport
-        | Method::PeerAnnounce
-        | Method::PeerLimitsExchange
-        | Method::PeerCacheCountPurges
-        | Method::PeerCacheAwaitPurges
-        | Method::PeerOidcClaimRefresh
-        | Method::PeerOidcPublishRefresh
-        | Method::PeerBalance
-        | Method::PeerIdentify
-        | Method::PeerRefused
-        | Method::TicketKeysExchange => requires(Permission::Member),
-        Method::PeerRecall => requires(Permission::MemberOrFormer),
+        RpcMethod::ClusterAdmit | RpcMethod::ClusterDraw | RpcMethod::ClusterEnrol => {
+            requires(Permission::Public)
+        }
+        RpcMethod::RestrictionsPeerPush
+        | RpcMethod::RestrictionsPeerGetActivity
+        | RpcMethod::PeerAppendEntries
+        | RpcMethod::PeerVote
+        | RpcMethod::PeerCanvass
+        | RpcMethod::PeerTakeOver
+        | RpcMethod::PeerInstallSnapshot
+        | RpcMethod::PeerReport
+        | RpcMethod::PeerAnnounce
+        | RpcMethod::PeerLimitsExchange
+        | RpcMethod::PeerCacheCountPurges
+        | RpcMethod::PeerCacheAwaitPurges
+        | RpcMethod::PeerBundlesReplicate
+        | RpcMethod::PeerBundlesRead
+        | RpcMethod::PeerOidcClaimRefresh
+        | RpcMethod::PeerOidcPublishRefresh
+        | RpcMethod::PeerBalance
+        | RpcMethod::PeerIdentify
+        | RpcMethod::PeerRefused
+        | RpcMethod::TicketKeysExchange => requires(Permission::Member),
+        RpcMethod::PeerRecall => requires(Permission::MemberOrFormer),
     }
 }
 

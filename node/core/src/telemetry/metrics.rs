@@ -3,7 +3,7 @@
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use flotilla_proxy::{Proxy, metrics::families::Family};
 use flotilla_raft_store::{DrainPhase, Fleet, NodeId};
 use flotilla_spec::Replicas;
@@ -219,7 +219,8 @@ pub fn record_acme_order_failure(kind: &'static str) {
 }
 
 /// Counts an API call. RPCs between members are not counted.
-pub fn record_admin_request(method: Method, code: Code) {
+pub fn record_admin_request(method: impl Into<RpcMethod>, code: Code) {
+    let method = method.into();
     let method = method.path().rsplit('/').next().unwrap_or_default();
     counter!("flotilla_admin_requests_total", "method" => method, "code" => format!("{code:?}")).increment(1);
 }

@@ -146,6 +146,17 @@ impl Selection {
     }
 }
 
+/// Evaluates `If-Match` and `If-Unmodified-Since` (RFC 9110 §13.2.2), which only an origin server may do.
+pub(crate) fn holds_preconditions(request: &Head, response: &Head) -> bool {
+    let mut tags = request.get_all_named(b"if-match").flat_map(split_list).peekable();
+    if tags.peek().is_some() {
+        let own = response.get_all_named(b"etag").next();
+        return tags.any(|tag| tag == b"*" || Some(tag) == own);
+    }
+    let since = first_date(request, b"if-unmodified-since");
+    since.and_then(|since| Some(first_date(response, b"last-modified")? <= since)).unwrap_or(true)
+}
+
 /// Returns an entity tag without the prefix that marks it as weak, for the weak comparison of RFC 9110 §8.8.3.2.
 pub(super) fn opaque(tag: &[u8]) -> &[u8] {
     tag.strip_prefix(b"W/").unwrap_or(tag)

@@ -222,6 +222,8 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
     forbids_storing
         || response.get_all_named(b"content-type").any(is_stream)
         || directives.private
+        // It has no body of its own, and the target decides for each request who gets the file.
+        || response.get_all_named(b"x-accel-redirect").next().is_some()
         || matches!(status, ..200 | 206 | 304 | 412 | 416)
         || StatusLifetime::is_never_stored(status)
         // Long polls carry their position in the conditions, which the cache evaluates and replaces.

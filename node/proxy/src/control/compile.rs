@@ -31,6 +31,7 @@ use crate::{
         validate,
         virtual_hosts::HostClaims,
     },
+    static_files::RootWatch,
     tls::{
         tickets::{TicketKeyStore, TicketScope},
         upstream::UpstreamTransport,
@@ -206,6 +207,12 @@ pub(crate) fn compile(
         };
         compiler.tasks.spawn_on(notify, compiler.runtime);
     }
+    let roots = RootWatch::of(router.sites());
+    for root in &roots {
+        let (app, on_change) = (Arc::clone(&config.app), Arc::clone(&compiler.on_change));
+        let watch = RootWatch::run(Arc::downgrade(root), move |messages| on_change(&app, messages));
+        compiler.tasks.spawn_on(watch, compiler.runtime);
+    }
     let pools = running.iter().map(|running| Pool {
         name: running.name.as_str().into(),
         upstream: Arc::clone(&running.upstream),
@@ -231,6 +238,7 @@ pub(crate) fn compile(
         host_claims: Arc::clone(claims),
         other_logins: Default::default(),
         filters: Arc::clone(filters),
+        roots,
     };
     Ok((Arc::new(generation), running))
 }

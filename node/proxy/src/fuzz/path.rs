@@ -1,6 +1,6 @@
 //! Fuzz target for path normalisation: no path bypasses a route or escapes a prefix, however the upstream interprets it.
 
-use std::sync::LazyLock;
+use std::{path::Component, sync::LazyLock};
 
 use flotilla_http::head::Head;
 use http::Method;
@@ -12,6 +12,7 @@ use crate::{
         rewrite::Rewrite,
         route::{PathConsumers, PathForm, RouteRequest, Router, SafePath},
     },
+    static_files::FilePath,
 };
 
 /// The router for request path fuzzing. Its only route sends `/admin` to a separate pool.
@@ -44,6 +45,17 @@ pub fn http_path(data: &[u8]) {
         let readings: Vec<String> = readings.collect();
         assert_eq!(readings[0], normalized);
         assert!(!path::is_plain(&sent) || readings == [sent.as_str()]);
+    }
+
+    for path in [&sent, &normalized].into_iter().filter_map(|path| FilePath::parse(path)) {
+        let names = path.relative.components().filter_map(|part| match part {
+            Component::Normal(name) => Some(name.as_encoded_bytes().to_vec()),
+            Component::CurDir => None,
+            Component::ParentDir | Component::RootDir | Component::Prefix(_) => {
+                panic!("{sent} leaves the root")
+            }
+        });
+        assert_eq!(Vec::from_iter(names), expected, "{sent} names the file that the routes have seen");
     }
 
     let request =

@@ -35,6 +35,7 @@ pub fn http_route(data: &[u8]) {
         let Ok(method) = Method::from_bytes(head.method()) else { continue };
         let input = RouteRequest {
             must_reject: None,
+            missed_before: 0,
             host: host_of(&head).as_bytes(),
             path: head.path(),
             is_encoded: false,
@@ -63,6 +64,7 @@ pub fn route_rule(data: &[u8]) {
     assert_eq!(head.parse_request(request, 64 * 1024), Ok(Some(request.len())));
     let input = RouteRequest {
         must_reject: None,
+        missed_before: 0,
         host: host_of(&head).as_bytes(),
         path: head.path(),
         is_encoded: false,

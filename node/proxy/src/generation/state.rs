@@ -31,6 +31,7 @@ use crate::{
         route::{DEFAULT_POOL, Router},
         virtual_hosts::HostClaims,
     },
+    static_files::RootWatch,
     tls::Tls,
     upstream::{concurrency_limit::ConcurrencyLimits, pool::Pool},
 };
@@ -66,6 +67,7 @@ pub(crate) struct Generation {
     /// The host names that the app is configured to serve on each of its ports, in the order of `config.ports`.
     pub(crate) host_claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
+    pub(crate) roots: Box<[Arc<RootWatch>]>,
     /// The app's other generations with a login that this one lacks. In a rollout, their callbacks arrive here too.
     pub(crate) other_logins: OnceLock<ArcSwap<Vec<Weak<Generation>>>>,
 }

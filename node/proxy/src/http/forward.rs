@@ -17,6 +17,7 @@ use self::{
     buffer::buffer_body,
     cache::CacheExchange,
     downstream::DownstreamBody,
+    local_body::send_local_body,
     rate_limit::{RateLimitHeaders, limit_rate, wait_for_rate_limits},
     respond::{
         ResponseKind, response_filters, response_headers, send_local_response, stream_body, switch_protocols,
@@ -60,6 +61,8 @@ mod admit;
 mod buffer;
 mod cache;
 mod downstream;
+mod files;
+mod local_body;
 mod login;
 mod rate_limit;
 mod respond;
@@ -188,7 +191,7 @@ struct Exchange {
     is_waiting: bool,
     /// The status code that is recorded for the request.
     status: u16,
-    /// Whether this request reaches the maximum number of requests allowed on one client connection.
+    /// Whether the connection can carry no further request, as when it has reached the maximum number.
     max_requests_reached: bool,
     /// Whether the client has signalled that this is its last request, such as with `Connection: close`.
     close_requested: bool,
@@ -394,7 +397,11 @@ pub(crate) async fn serve_request<C: Downstream>(
             return Err(ProxyError::Overloaded);
         }
         // Replace untrusted headers, normalise, and match route.
-        let mut destination = match_route(connection, exchange, bufs, parsed)?;
+        let missed_before = match exchange.worker_config.local.generation.router.has_fall_through {
+            true => Box::pin(files::skip_missing(connection, exchange, &bufs.request, &parsed)).await?,
+            false => 0,
+        };
+        let mut destination = match_route(connection, exchange, bufs, parsed, missed_before)?;
         // Access.
         // A probe tests the targets, so neither the cache nor a limit applies to it.
         let is_probe = exchange.worker_config.shared.is_probe_listener;
@@ -425,6 +432,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         let routed = match destination {
             Destination::Upstream(routed) => routed,
             Destination::Local(response) => return Err(local_response(connection, exchange, bufs, response)),
+            Destination::Files => return Box::pin(files::serve(connection, exchange, bufs)).await,
         };
         // Rewrite.
         rewrite(connection, exchange, bufs)?;
@@ -464,6 +472,19 @@ pub(crate) async fn serve_request<C: Downstream>(
                     .await
                     .map(ResponseKind::Tunnel);
             }
+            Some(upstream_response)
+                if exchange.worker_config.local.pools[routed.pool].config.upstream.accel_redirect
+                    && files::is_redirected(&bufs.response) =>
+            {
+                return Box::pin(files::serve_redirect(
+                    connection,
+                    exchange,
+                    bufs,
+                    upstream_response,
+                    layered,
+                ))
+                .await;
+            }
             upstream_response => upstream_response,
         };
         // Response filters.
@@ -472,7 +493,7 @@ pub(crate) async fn serve_request<C: Downstream>(
             Box::pin(response_filters(connection, exchange, bufs, upstream_response, layered)).await?;
         }
         // Response headers.
-        response_headers(connection, exchange, bufs, &routed, upstream_response)
+        response_headers(connection, exchange, bufs, Some(&routed), upstream_response)
     })
     .await;
     exchange.set_waiting(false);
@@ -481,7 +502,13 @@ pub(crate) async fn serve_request<C: Downstream>(
         Ok(ResponseKind::Body(upstream_response, plan)) => {
             stream_body(connection, exchange, bufs, upstream_response, plan).await
         }
-        Ok(ResponseKind::Cached(plan)) => cache::send_cached_body(connection, exchange, bufs, plan).await,
+        Ok(ResponseKind::Cached(plan)) => {
+            let body = &mut cache::take_body(connection, exchange, plan);
+            send_local_body(connection, exchange, bufs, plan, body).await
+        }
+        Ok(ResponseKind::File(plan, mut body)) => {
+            Box::pin(send_local_body(connection, exchange, bufs, plan, &mut *body)).await
+        }
         Ok(ResponseKind::Tunnel(keep_alive)) => keep_alive,
         // A local response also passes the filters that have seen its request.
         Err(error) => send_local_response(connection, exchange, bufs, error).await,

@@ -49,7 +49,7 @@ pub(super) fn add_to(routes: &mut Vec<RouteSettings>, app: &AppSpec) {
     let app_edits = app_header_edits(&app.response_headers);
     for route in routes {
         match &mut route.action {
-            Action::Pool(_) | Action::Split(_) => {}
+            Action::Pool(_) | Action::Split(_) | Action::Files(_) => {}
             Action::Respond(response) => {
                 let is_own =
                     |name: &str| response.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));

@@ -31,6 +31,10 @@ pub struct NodeSettings {
     pub secrets: PathBuf,
     /// Directory for the access log files that specs name.
     pub logs: PathBuf,
+    /// The directories in and below which routes may serve `files`; `None` = any.
+    pub file_roots: Option<Vec<PathBuf>>,
+    /// Directory of the bundles that `files.upload` names.
+    pub bundles: PathBuf,
     /// The node's name in access logs.
     pub node: Arc<str>,
 }
@@ -52,6 +56,8 @@ impl NodeSettings {
             login_key: StickyKey::default(),
             secrets: secrets.to_owned(),
             logs: "logs".into(),
+            file_roots: Some(Vec::new()),
+            bundles: "bundles".into(),
             node: "".into(),
         }
     }
@@ -75,6 +81,12 @@ impl NodeSettings {
                 CertificateSource::Files { chain: self.path(cert), key: self.path(key) }
             }
         }
+    }
+
+    /// Returns the innermost of the `file_roots` that contains `root`.
+    pub(super) fn allowing_root(&self, root: &str) -> Option<PathBuf> {
+        let Some(allowed) = &self.file_roots else { return Some(root.into()) };
+        allowed.iter().filter(|it| Path::new(root).starts_with(it)).max().cloned()
     }
 
     /// Like [`Self::path`], but a bare name is that of a file in the certificate directory.

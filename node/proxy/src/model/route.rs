@@ -1,6 +1,6 @@
 //! The routes of an app.
 
-use std::{collections::BTreeMap, mem::take};
+use std::{collections::BTreeMap, mem::take, path::PathBuf};
 
 use flotilla_spec::{self as spec, AppSpec, HeaderEdits, Override, Route, Scheme};
 
@@ -37,6 +37,26 @@ pub(crate) enum Action {
     Split(SplitConfig),
     Respond(RespondConfig),
     Redirect(RedirectConfig),
+    Files(Box<FilesSettings>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct FilesSettings {
+    pub(crate) spec: spec::Files,
+    pub(crate) source: FileSource,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum FileSource {
+    /// `allowed_by` is the directory of the node's settings that contains the root; `None` if the node does not allow it.
+    Root {
+        path: String,
+        allowed_by: Option<PathBuf>,
+    },
+    Bundle {
+        directory: PathBuf,
+        route: flotilla_bundle::RouteKey,
+    },
 }
 
 impl RouteSettings {
@@ -49,14 +69,14 @@ impl RouteSettings {
         let mut routes = Vec::from_iter(app.route.iter().enumerate().map(|(index, route)| {
             let name = route.label(index).into_owned();
             let access = AccessSettings::new(app, Some((&name, route)), node, pools);
-            Self::new(app, Route { name, ..route.clone() }, access)
+            Self::new(app, Route { name, ..route.clone() }, access, node)
         }));
         app_headers::add_to(&mut routes, app);
         routes.iter_mut().flat_map(Self::values_mut).for_each(|value| node.resolve_secret(value));
         routes
     }
 
-    fn new(app: &AppSpec, mut route: Route, access: AccessSettings) -> Self {
+    fn new(app: &AppSpec, mut route: Route, access: AccessSettings, node: &NodeSettings) -> Self {
         route.access = spec::Access { inherit: route.access.inherit, ..Default::default() };
         route.timeout = route.timeout.or(route.timeouts.request);
         route.log.take_if(|is_logged| *is_logged);
@@ -78,7 +98,7 @@ impl RouteSettings {
             headers,
             query,
             closes: route.respond.as_ref().is_some_and(|respond| respond.close),
-            action: Action::take_from(&mut route),
+            action: Action::take_from(&mut route, app, node),
             response_rules: take(&mut route.response_rule),
             request_headers: edits(&take(&mut route.request_headers)),
             response_headers: edits(&take(&mut route.response_headers)),
@@ -144,7 +164,7 @@ impl RouteSettings {
         let edited = edits.into_iter().flat_map(|edits| edits.set.iter_mut().chain(&mut edits.add));
         let fixed = match &mut self.action {
             Action::Respond(response) => response.headers.as_mut_slice(),
-            Action::Pool(_) | Action::Split(_) | Action::Redirect(_) => &mut [],
+            Action::Pool(_) | Action::Split(_) | Action::Redirect(_) | Action::Files(_) => &mut [],
         };
         let conditions = self.headers.iter_mut().chain(&mut self.query);
         let matched = conditions.filter_map(|condition| match &mut condition.value {
@@ -164,7 +184,7 @@ impl RouteSettings {
         let (fixed, redirect) = match &self.action {
             Action::Respond(response) => (&response.headers[..], None),
             Action::Redirect(redirect) => (&[][..], redirect.path.as_ref()),
-            Action::Pool(_) | Action::Split(_) => (&[][..], None),
+            Action::Pool(_) | Action::Split(_) | Action::Files(_) => (&[][..], None),
         };
         let headers = edits.into_iter().flat_map(|edits| edits.set.iter().chain(&edits.add)).chain(fixed);
         let spec::Rewrite { add_prefix, replace, query, .. } = &self.spec.rewrite;
@@ -180,7 +200,17 @@ impl RouteSettings {
 }
 
 impl Action {
-    fn take_from(route: &mut Route) -> Self {
+    fn take_from(route: &mut Route, app: &AppSpec, node: &NodeSettings) -> Self {
+        if let Some(spec) = route.files.take() {
+            let source = match (spec.bundle(), spec.root.clone().unwrap_or_default()) {
+                (Some(id), _) => FileSource::Bundle {
+                    directory: node.bundles.clone(),
+                    route: (app.name.to_string(), route.name.clone(), id),
+                },
+                (None, path) => FileSource::Root { allowed_by: node.allowing_root(&path), path },
+            };
+            return Self::Files(Box::new(FilesSettings { spec, source }));
+        }
         let (pool, split, mut sticky) = (route.pool.take(), take(&mut route.split), route.sticky.take());
         match (route.respond.take(), route.redirect.take()) {
             (Some(spec::Respond { status, headers, body, close: _ }), _) => {

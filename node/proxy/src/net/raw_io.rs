@@ -68,6 +68,29 @@ pub(crate) fn send_more(to: &TcpStream, bytes: &[u8]) -> io::Result<usize> {
     to.try_write(bytes)
 }
 
+/// Sends up to `length` bytes of `file` from `offset` on, without copying them.
+#[cfg(target_os = "linux")]
+pub(crate) fn send_file(
+    stream: &TcpStream,
+    file: &std::fs::File,
+    mut offset: u64,
+    length: usize,
+) -> io::Result<usize> {
+    Ok(rustix::fs::sendfile(stream, file, Some(&mut offset), length)?)
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn send_file(
+    stream: &TcpStream,
+    file: &std::fs::File,
+    offset: u64,
+    length: usize,
+) -> io::Result<usize> {
+    let mut part = vec![0; length.min(64 << 10)];
+    std::os::unix::fs::FileExt::read_exact_at(file, &mut part, offset)?;
+    socket2::SockRef::from(stream).send(&part)
+}
+
 /// Clears tokio's readiness flag for a TCP stream after a short read or write. With edge-triggered epoll, a short
 /// transfer means that another attempt would fail with `WouldBlock` until the next readiness event (epoll(7): "the
 /// read/write I/O space is exhausted").

@@ -61,6 +61,8 @@ pub(crate) enum ProxyError {
     LocalResponse(Arc<LocalResponse>),
     /// A route closes the connection without a response, and records this status.
     Closed(u16),
+    /// The file server's status and text.
+    Files(u16, &'static str),
 }
 
 impl ProxyError {
@@ -96,6 +98,7 @@ impl ProxyError {
             ProxyError::FilterFailed => (500, "a filter failed\n"),
             ProxyError::FilterTimeout => (504, "a filter did not respond in time\n"),
             ProxyError::LocalResponse(ref response) => (response.status, ""),
+            ProxyError::Files(status, text) => (status, text),
             ProxyError::Closed(status) => (status, "the proxy closes the connection without a response\n"),
         };
         (status, text.into())
@@ -131,6 +134,7 @@ impl ProxyError {
             | ProxyError::LayerFailed
             | ProxyError::FilterFailed
             | ProxyError::FilterTimeout
+            | ProxyError::Files(..)
             | ProxyError::LocalResponse(_) => false,
         }
     }
@@ -160,7 +164,7 @@ impl ProxyError {
             ProxyError::LayerFailed => Reason::LayerFailed,
             ProxyError::FilterFailed | ProxyError::FilterTimeout => Reason::FilterFailed,
             ProxyError::AuthUnavailable => Reason::Unverified,
-            ProxyError::LocalResponse(_) | ProxyError::Closed(_) => Reason::Answered,
+            ProxyError::LocalResponse(_) | ProxyError::Closed(_) | ProxyError::Files(..) => Reason::Answered,
         }
     }
 
@@ -208,6 +212,7 @@ impl ProxyError {
             | ProxyError::FilterFailed
             | ProxyError::FilterTimeout
             | ProxyError::Closed(_)
+            | ProxyError::Files(..)
             | ProxyError::LocalResponse(_) => None,
         }
     }

@@ -82,7 +82,7 @@ pub(crate) fn replace(page: &ErrorPage, response: &Head) -> LocalResponse {
     build_response(page, response.status(), headers)
 }
 
-fn is_body_header(name: &[u8]) -> bool {
+pub(crate) fn is_body_header(name: &[u8]) -> bool {
     name.get(..8).is_some_and(|prefix| prefix.eq_ignore_ascii_case(b"content-"))
         || BODY_HEADERS.iter().any(|body_header| name.eq_ignore_ascii_case(body_header))
 }

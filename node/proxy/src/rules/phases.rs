@@ -5,7 +5,7 @@
 //!
 //! The functions that run for every request are always inlined, so that [`Rules`] is never built in memory.
 
-use std::cell::Cell;
+use std::{cell::Cell, sync::Arc};
 
 use flotilla_http::{
     h1::Framing,
@@ -31,6 +31,7 @@ use crate::{
     config::HashOn,
     metrics::LocalCounter,
     model::{AppSettings, PoolSettings},
+    static_files::Site,
     tls::identity::Identity,
     upstream::hash_key,
 };
@@ -67,6 +68,8 @@ pub(crate) struct ParsedRequest {
 /// The result of matching a request against the routes. It is also filled in if the request is then rejected.
 #[derive(Default)]
 pub(crate) struct RouteMatch {
+    /// The only input; see [`RouteRequest::missed_before`].
+    pub(crate) missed_before: usize,
     /// The index of the matched route, in the order of the app's configuration file.
     pub(crate) route: Option<usize>,
     /// The request path as the client sent it, if it differs from the normalised path and is safe to forward upstream.
@@ -84,6 +87,7 @@ pub(crate) enum RouteAction<'a> {
     /// The proxy responds itself, because the request matched a `respond` or `redirect` route, matched no route, or has
     /// a path that upstream servers could interpret differently.
     Respond(ProxyError),
+    Files(&'a Arc<Site>),
 }
 
 /// Removes the hosts that a trusted proxy has forwarded, unless an HTTP port of the app serves them. `claims` is in the
@@ -192,7 +196,7 @@ pub(crate) fn route<'a>(
     }
     let must_reject = Cell::new(false);
     let mut input = RouteRequest::new(request, &parsed.method, client_info, eval_failures);
-    input.must_reject = Some(&must_reject);
+    (input.must_reject, input.missed_before) = (Some(&must_reject), matched.missed_before);
     let sent = matched.original_path.as_ref().map_or(input.path, |original| &original.sent);
     if is_encoded {
         input = input.with_sent_path(sent);
@@ -232,6 +236,7 @@ pub(crate) fn route<'a>(
             match route.destination {
                 RouteDestination::Pool(pool) => RouteAction::Pool(pool),
                 RouteDestination::Split(split) => RouteAction::Split(split),
+                RouteDestination::Files(site) => RouteAction::Files(site),
                 RouteDestination::DirectResponse(direct) => {
                     let original_path = matched.original_path.as_deref();
                     let input = TemplateInput { original_path, ..TemplateInput::new(client_info) };

@@ -2,7 +2,7 @@
 //!
 //! Routes match the normalised path (see `path`), unless the app has raw paths. Pure.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use http::Method;
 use regex::bytes::Regex;
@@ -25,6 +25,7 @@ pub(crate) use crate::model::DEFAULT_POOL;
 use crate::{
     config::{PathMatch, RateKey},
     model::{Action, App, RouteSettings},
+    static_files::Site,
 };
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
@@ -57,6 +58,7 @@ pub(crate) struct Router {
     /// The index of the pool for requests that match no route, if there is one.
     default: Option<usize>,
     accepts_connect: bool,
+    pub(crate) has_fall_through: bool,
     /// Whether any of the app's routes has a match condition that may depend on the request path.
     depends_on_path: bool,
     /// Whether the app's rate limit counts requests separately for each route. If so, two routes with identical
@@ -83,6 +85,7 @@ pub(crate) enum RouteDestination<'a> {
     Split(&'a Split),
     /// The route responds itself, with a fixed response or a redirect, instead of forwarding the request upstream.
     DirectResponse(&'a DirectResponse),
+    Files(&'a Arc<Site>),
 }
 
 /// The timeout, path rewrite, header edits and mirror of a route. Most routes have none.
@@ -130,6 +133,8 @@ struct Rule {
     paths: Box<[PathCondition]>,
     methods: Vec<Method>,
     accepts_connect: bool,
+    /// The route's own index if it has `fall_through`, and otherwise `usize::MAX`; see [`RouteRequest::missed_before`].
+    miss_index: usize,
     /// The route's header, query and CEL conditions. Boxed, because most routes have none.
     matchers: Option<Box<Matchers>>,
     action: RuleAction,
@@ -164,6 +169,7 @@ enum RuleAction {
     Pool(usize),
     Split(Box<Split>),
     DirectResponse(Box<DirectResponse>),
+    Files(Arc<Site>),
 }
 
 impl Router {
@@ -183,13 +189,18 @@ impl Router {
             any_host: RuleList::default(),
             default: pool(DEFAULT_POOL),
             accepts_connect: routes.iter().any(|route| route.spec.connect),
+            has_fall_through: false,
             depends_on_path: routes
                 .iter()
                 .any(|route| !route.paths.is_empty() || route.spec.matches.expr.is_some()),
             has_per_route_rate_limit: false,
         };
         for (index, (route, role)) in routes.iter().zip(Role::of_each(routes, filters)).enumerate() {
-            router.rules.push(Rule::compile(route, role, pool, form)?);
+            let mut rule = Rule::compile(route, role, pool, form)?;
+            if rule.site().is_some_and(|site| site.spec.fall_through) {
+                (rule.miss_index, router.has_fall_through) = (index, true);
+            }
+            router.rules.push(rule);
             if route.spec.matches.host.is_empty() {
                 router.any_host.push(index);
             }
@@ -269,6 +280,7 @@ impl Router {
                     RuleAction::Pool(pool) => RouteDestination::Pool(*pool),
                     RuleAction::Split(split) => RouteDestination::Split(split),
                     RuleAction::DirectResponse(reply) => RouteDestination::DirectResponse(reply),
+                    RuleAction::Files(site) => RouteDestination::Files(site),
                 },
                 route_filters: rule.route_filters.as_deref(),
             }),
@@ -289,6 +301,23 @@ impl Router {
     pub(crate) fn response_with_templates(&self, route: Option<usize>) -> Option<&DirectResponse> {
         let RuleAction::DirectResponse(response) = &self.rules.get(route?)?.action else { return None };
         response.has_templates().then_some(&**response)
+    }
+
+    pub(crate) fn site(&self, route: Option<usize>) -> Option<&Arc<Site>> {
+        self.rules.get(route?)?.site()
+    }
+
+    pub(crate) fn sites(&self) -> impl Iterator<Item = &Arc<Site>> {
+        self.rules.iter().filter_map(Rule::site)
+    }
+
+    /// Returns the first internal route for a normalised path, with its index.
+    pub(crate) fn internal_route(&self, path: &str) -> Option<(usize, &Arc<Site>)> {
+        let request = RouteRequest { path, method: &Method::GET, ..RouteRequest::from_server_name("") };
+        let request = request.with_sent_path(path);
+        self.rules.iter().enumerate().find_map(|(index, rule)| {
+            Some((index, rule.site().filter(|site| site.spec.internal && rule.matches(&request))?))
+        })
     }
 
     /// Returns the index of the first routing rule that matches the request, applying [`Router::first_match`] to each
@@ -322,7 +351,9 @@ impl Route<'_> {
     pub(crate) fn pool(&self) -> Option<usize> {
         match self.destination {
             RouteDestination::Pool(pool) => Some(pool),
-            RouteDestination::Split(_) | RouteDestination::DirectResponse(_) => None,
+            RouteDestination::Split(_) | RouteDestination::DirectResponse(_) | RouteDestination::Files(_) => {
+                None
+            }
         }
     }
 }
@@ -374,11 +405,17 @@ impl Rule {
             Action::Redirect(config) => RuleAction::DirectResponse(Box::new(
                 DirectResponse::redirect(config, pattern).map_err(edit_error(route))?,
             )),
+            Action::Files(settings) => {
+                let hashed = &settings.spec.hashed;
+                let invalid = |error| edit_error(route)(EditError::Pattern(hashed.clone(), error));
+                RuleAction::Files(Arc::new(Site::new(settings, compile_pattern(hashed).map_err(invalid)?)))
+            }
         };
         Ok(Self {
             name: route.spec.name.as_str().into(),
             methods: methods.collect::<Result<_, _>>()?,
             accepts_connect: route.spec.connect,
+            miss_index: usize::MAX,
             matchers: Matchers::compile(route, role, form)?.map(Box::new),
             action,
             route_filters: RouteFilters::compile(route, pattern, mirror.transpose()?)
@@ -388,11 +425,17 @@ impl Rule {
         })
     }
 
+    fn site(&self) -> Option<&Arc<Site>> {
+        let RuleAction::Files(site) = &self.action else { return None };
+        Some(site)
+    }
+
     #[inline]
     fn matches(&self, request: &RouteRequest<'_>) -> bool {
         (self.paths.is_empty() || self.paths.iter().any(|path| path.matches(request)))
             && (self.methods.is_empty() || self.methods.contains(request.method))
             && (self.accepts_connect || !request.is_connect())
+            && self.miss_index >= request.missed_before
             && self.matchers.as_ref().is_none_or(|matchers| matchers.matches(request))
     }
 }

@@ -68,6 +68,7 @@ impl Site {
         );
         let mut node = NodeSettings::default();
         (node.certificates, node.logs) = (directory.into(), directory.into());
+        node.file_roots = None;
         let proxy = proxy_with(|config| config.workers = 1);
         serve_resolved(&proxy, &spec, 1, &node).await;
         Site { proxy, app, listen, ca }

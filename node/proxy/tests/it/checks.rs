@@ -171,7 +171,7 @@ async fn postgres_logs_nothing_of_a_passed_check() {
 async fn mariadb_counts_no_error_and_logs_nothing_of_a_passed_check() {
     let (Some(mariadbd), Some(_)) = (peers::program("mariadbd"), peers::program("mariadb")) else { return };
     let (site, user) = (Site::new(), unprivileged());
-    let options = "--no-defaults --datadir=DIR/data --innodb-log-file-size=4M --innodb-flush-method=nosync";
+    let options = "--no-defaults --datadir=DIR/data --tmpdir=DIR --innodb-log-file-size=4M --innodb-flush-method=nosync";
     let accounts = "FLUSH PRIVILEGES;\nDELETE FROM mysql.global_priv WHERE User = '';\nCREATE USER flotilla;
         CREATE USER secure REQUIRE SSL;\nCREATE USER shop IDENTIFIED BY 'a';\nFLUSH PRIVILEGES;\n";
     fs::write(site.expand("DIR/accounts.sql"), accounts).unwrap();

@@ -84,6 +84,8 @@ mod secrets;
 mod shared_checks;
 mod shared_ports;
 mod smuggling;
+#[cfg(target_os = "linux")]
+mod static_files;
 mod suspension;
 mod targets;
 mod tcp;

@@ -5,7 +5,7 @@ use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Access, Cache, CacheRules, Compression, Cors, ErrorPage, HashOn, Override, Retry, RouteLimits,
+    Access, Cache, CacheRules, Compression, Cors, ErrorPage, Files, HashOn, Override, Retry, RouteLimits,
     RouteTimeouts, TextPart,
     serde_impls::{as_one_list, first_and_rest},
     spec::cache::CacheTable,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// An HTTP route in an app spec. Its action is one of `pool` (forward to an upstream pool), `split` (weighted traffic
-/// split), `respond` and `redirect`; without any of them, requests go to the pool named `default`.
+/// split), `respond`, `redirect` and `files`; without any of them, requests go to the pool named `default`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Route {
     /// Name in metrics and logs; default: route-1, route-2 and so on.
@@ -25,7 +25,7 @@ pub struct Route {
     /// Every condition that is set must be true; `*` is a wildcard only in hosts.
     #[setting(key = "match", table)]
     pub matches: Match,
-    /// Pool for the requests; set only one of pool, split, respond, redirect; default: app.targets.
+    /// Pool for the requests; set only one of pool, split, respond, redirect, files; default: app.targets.
     #[setting(example = r#""canary""#)]
     pub pool: Option<String>,
     /// Pools with their weights.
@@ -99,6 +99,9 @@ pub struct Route {
     /// Replaces the app's pages; an empty list = none.
     #[setting(table, inherit = Replaces, since = 4, same_as = "error_page")]
     pub error_page: Option<Vec<ErrorPage>>,
+    /// Serve files from a directory or a bundle.
+    #[setting(table, since = 4)]
+    pub files: Option<Files>,
 }
 
 impl Route {

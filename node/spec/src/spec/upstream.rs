@@ -37,6 +37,9 @@ pub struct UpstreamOptions {
     /// `Host` header of requests; target = the address of the target.
     #[setting(only_on = Http, pool, or = r#""target", "shop.internal:8080""#)]
     pub host: UpstreamHost,
+    /// `true`: a response with `X-Accel-Redirect` is replaced by that file of an internal route.
+    #[setting(only_on = Http, pool, since = 4)]
+    pub accel_redirect: bool,
 }
 
 /// The `Host` header of requests to targets, written as `"client"`, `"target"` or a host with an optional port.

@@ -18,6 +18,7 @@ use crate::{
 
 mod actions;
 mod cel_expr;
+mod files;
 mod policy;
 
 pub(super) use actions::{validate_header, validate_header_edits, validate_parameter_patterns};
@@ -45,6 +46,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         );
     }
     actions::validate_app_headers(spec, findings);
+    files::validate(spec, findings);
     let is_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
     if !is_http && !spec.listen.is_empty() {
         for (index, route) in routes.iter().enumerate() {
@@ -105,7 +107,7 @@ fn validate_sni_route(path: &str, route: &Route, findings: &mut Findings) {
     }
 }
 
-/// Checks that a route has at most one action: a pool, a traffic split, a direct response or a redirect. A route
+/// Checks that a route has at most one action: a pool, a traffic split, a direct response, a redirect or files. A route
 /// without an action forwards to the default pool.
 fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Findings) {
     let Route { pool, split, sticky, respond, redirect, mirror, .. } = route;
@@ -114,6 +116,7 @@ fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fin
         ("split", !split.is_empty()),
         ("respond", respond.is_some()),
         ("redirect", redirect.is_some()),
+        ("files", route.files.is_some()),
     ]
     .into_iter()
     .filter_map(|(name, is_set)| is_set.then_some(name))
@@ -121,7 +124,7 @@ fn validate_action(path: &str, route: &Route, spec: &AppSpec, findings: &mut Fin
     match actions.as_slice() {
         [] if spec.targets.is_empty() && !spec.pool.contains_key(DEFAULT_POOL) => findings
             .add(path, MISSING, "the route has no action, and the app has no default `targets`")
-            .help("set one of `pool`, `split`, `respond` and `redirect`"),
+            .help("set one of `pool`, `split`, `respond`, `redirect` and `files`"),
         [] => {}
         [_] => {}
         [first, second, ..] => {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_api::{Method, v1};
+use flotilla_api::{RpcMethod, v1};
 use flotilla_raft_store::{Audit, Change, Role, TrustChange};
 use tracing::warn;
 
@@ -81,9 +81,9 @@ pub(crate) fn who_and_what(entry: &Audit) -> (&str, &str) {
 
 /// Describes the change that an API method makes, such as `apply apps`, for the audit log; `None` for a read-only
 /// method. Performs no I/O.
-pub(crate) fn describe_change(method: Method) -> Option<String> {
+pub(crate) fn describe_change(method: RpcMethod) -> Option<String> {
     let changes = match roles::permission_for(method) {
-        Permission::Role(role) => role > Role::Viewer && !matches!(method, Method::ClusterWatchAudit),
+        Permission::Role(role) => role > Role::Viewer && !matches!(method, RpcMethod::ClusterWatchAudit),
         Permission::Public | Permission::Member | Permission::MemberOrFormer => false,
     };
     let name = method.path().rsplit('/').next().unwrap_or_default();
@@ -106,14 +106,14 @@ mod tests {
     #[test]
     fn only_mutating_calls_have_a_description() {
         for (method, change) in [
-            (Method::FleetApplyApps, Some("apply apps")),
-            (Method::FleetSetNode, Some("set node")),
-            (Method::ClusterPutUser, Some("put user")),
-            (Method::ClusterBackup, Some("backup")),
-            (Method::FleetListApps, None),
-            (Method::ClusterListSecrets, None),
-            (Method::ClusterWatchAudit, None),
-            (Method::PeerReport, None),
+            (RpcMethod::FleetApplyApps, Some("apply apps")),
+            (RpcMethod::FleetSetNode, Some("set node")),
+            (RpcMethod::ClusterPutUser, Some("put user")),
+            (RpcMethod::ClusterBackup, Some("backup")),
+            (RpcMethod::FleetListApps, None),
+            (RpcMethod::ClusterListSecrets, None),
+            (RpcMethod::ClusterWatchAudit, None),
+            (RpcMethod::PeerReport, None),
         ] {
             assert_eq!(describe_change(method).as_deref(), change);
         }

@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use flotilla_raft_store::Invitee;
 use futures_util::{
     FutureExt as _,
@@ -87,7 +87,8 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let method = Method::from_path(request.uri().path()).filter(|method| roles::is_user_facing(*method));
+        let method =
+            RpcMethod::from_path(request.uri().path()).filter(|method| roles::is_user_facing(*method));
         match self.authz.check(&mut request) {
             Ok(access) => {
                 let hook = response_hook(method.map(|method| {
@@ -106,7 +107,7 @@ impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>
 
 /// Returns a hook that records a user's gRPC call in the metrics when the response headers are ready, and terminates
 /// the response stream once the user is no longer authorized.
-fn response_hook<E>(call: Option<(Method, AuthzLayer, Access, Changed)>) -> ResponseHook<E> {
+fn response_hook<E>(call: Option<(RpcMethod, AuthzLayer, Access, Changed)>) -> ResponseHook<E> {
     Box::new(move |response| {
         let Some((method, authz, access, changed)) = call else { return response };
         let mut response = response?;
@@ -177,7 +178,7 @@ impl AuthzLayer {
         if permission == Permission::Public && matches!(principal.caller, Caller::Nobody(_)) {
             apply_preauth_limits(request, principal.from)?;
         }
-        self.require_current_users(&principal, &access, Method::from_path(request.uri().path()))?;
+        self.require_current_users(&principal, &access, RpcMethod::from_path(request.uri().path()))?;
         if let Err(mut denial) = self.authorize(&principal, request.uri().path(), permission) {
             if permission == Permission::MemberOrFormer
                 && let Some(fleet) = self.shared.fleet()
@@ -203,7 +204,7 @@ impl AuthzLayer {
         &self,
         principal: &Principal,
         access: &Access,
-        method: Option<Method>,
+        method: Option<RpcMethod>,
     ) -> Result<(), Box<Status>> {
         let is_final = match method {
             Some(method) if principal.caller == Caller::Nobody(AuthError::KnownKey) => {
@@ -231,7 +232,7 @@ impl AuthzLayer {
             connection.ok_or_else(|| Box::new(Status::internal("the request has no connection info")))?;
         let peer = self.authenticate_peer(&connection);
         if connection.origin == Origin::Proxied {
-            reject_proxied(&peer, Method::from_path(request.uri().path()))?;
+            reject_proxied(&peer, RpcMethod::from_path(request.uri().path()))?;
         }
         let mut principal = match (&peer, request.headers_mut().remove(CALLER_HEADER)) {
             // Only a member is trusted to name the original caller. The header is ignored from anyone else.
@@ -279,7 +280,8 @@ impl AuthzLayer {
         call: &str,
         permission: Permission,
     ) -> Result<(), Box<Status>> {
-        let permission = roles::permission_for_caller(&principal.caller, Method::from_path(call), permission);
+        let permission =
+            roles::permission_for_caller(&principal.caller, RpcMethod::from_path(call), permission);
         let Err(denied) = permission.and_then(|permission| roles::check(&principal.caller, permission))
         else {
             return Ok(());
@@ -296,7 +298,7 @@ impl AuthzLayer {
         let error = denial_status(&cluster, denied);
         if let (DenyReason::Role { .. } | DenyReason::ConfinedToTeam, Some(change), Some(replica)) = (
             denied,
-            Method::from_path(call).and_then(describe_change),
+            RpcMethod::from_path(call).and_then(describe_change),
             self.shared.membership.replica.borrow().as_ref(),
         ) {
             audit_denial(replica, principal, change, error.message().to_owned());
@@ -321,9 +323,9 @@ fn confirm_restore<'a>(
 /// Rejects an API call that arrived through an app proxied on this machine, if the call would be authorized without
 /// credentials. That is the case if reaching the API port is enough, or if the call is trusted because of its source
 /// address. Otherwise every client of that app would get the same access.
-fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Status>> {
+fn reject_proxied(peer: &Caller, method: Option<RpcMethod>) -> Result<(), Box<Status>> {
     match (peer, method) {
-        (Caller::Anyone, Some(_)) | (_, Some(Method::ClusterAdmit)) => Err(Box::new(status(
+        (Caller::Anyone, Some(_)) | (_, Some(RpcMethod::ClusterAdmit)) => Err(Box::new(status(
             Code::PermissionDenied,
             "this call was proxied by an app on the node's own machine, which is not allowed",
             "E0615",
@@ -337,8 +339,8 @@ fn reject_proxied(peer: &Caller, method: Option<Method>) -> Result<(), Box<Statu
 fn apply_preauth_limits(request: &mut Request<Body>, from: IpAddr) -> Result<(), Box<Status>> {
     if PREAUTH_LIMITER.is_exhausted(from) {
         if !matches!(
-            Method::from_path(request.uri().path()),
-            Some(Method::ClusterAdmit | Method::ClusterEnrol)
+            RpcMethod::from_path(request.uri().path()),
+            Some(RpcMethod::ClusterAdmit | RpcMethod::ClusterEnrol)
         ) {
             return Err(Box::new(rate_limited(from)));
         }

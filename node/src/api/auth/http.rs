@@ -6,7 +6,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use flotilla_api::{Method, Token};
+use flotilla_api::{RpcMethod, Token};
 use flotilla_raft_store::{Fleet, Invitee, KeyDigest, Role};
 use tokio::sync::OnceCell;
 use tonic::Status;
@@ -80,7 +80,7 @@ impl AuthzLayer {
     pub(crate) fn authorize_http(
         &self,
         AuthenticatedCaller(principal, _): &AuthenticatedCaller,
-        method: Method,
+        method: RpcMethod,
     ) -> Result<(), Status> {
         self.authorize(principal, method.path(), roles::permission_for(method)).map_err(|status| *status)
     }

@@ -13,7 +13,7 @@ use flotilla_raft_store::{
 use flotilla_spec::{Acme, AppName, AppSpec};
 use tonic::{Status, metadata::MetadataValue};
 
-use super::{caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
+use super::{bundles, caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
 use crate::{
     agent::extensions,
     api::{
@@ -47,6 +47,7 @@ pub(super) async fn commit(
 ) -> Result<Vec<v1::AppChanged>, Status> {
     let (applier, claims) = (caller.clone(), caller.lock_claims().await);
     let change = spawn_blocking(move || admit(&applier, request.apps, sender)).await?;
+    bundles::require_stored(shared, caller, &change).await?;
     let reply = caller.propose(request_id(request.request), change).await?;
     drop(claims);
     let Reply::Apps { apps } = reply.map_err(|rejection| rejected(&rejection))? else {

@@ -2,10 +2,7 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use flotilla_api::{
-    backup,
-    v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step},
-};
+use flotilla_api::v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step};
 use flotilla_raft_store::{
     ApplyResult, Change, Fleet, GrantKind, Identity, Object, Reply, RequestId, TrustChange,
 };
@@ -200,13 +197,9 @@ impl Cluster for Service {
             return Err(ApiError::NoLeader.into());
         }
         forward::check_joined(&replica)?;
-        let file = restore::backup(replica, is_leader).await?;
+        let file = restore::backup(replica, self.shared.bundles.clone(), is_leader).await?;
         self.shared.audit(principal.as_ref(), "back up the cluster".to_owned());
-        let parts = (0..file.len()).step_by(backup::PART_BYTES).map(move |begin| {
-            let end = file.len().min(begin + backup::PART_BYTES);
-            Ok(v1::BackupPart { data: file[begin..end].to_vec() })
-        });
-        Ok(Response::new(Box::pin(futures_util::stream::iter(parts))))
+        Ok(Response::new(Box::pin(file)))
     }
 
     async fn restore(

@@ -16,6 +16,7 @@ use self::plan::{Clocks, Plan, RestoreIssue};
 use super::{apply::Placer, caller_context::CallerContext, modules, targets};
 use crate::{
     api::{context::ControlPlane, convert},
+    bundles::Bundles,
     error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
@@ -80,9 +81,13 @@ impl Upload {
     }
 }
 
-/// Encodes this node's applied cluster state as a backup file. `is_leader` indicates that this node is the leader, in
+/// Encodes this node's applied cluster state as a backup file, with its bundles. `is_leader` indicates that this node is the leader, in
 /// which case the state includes every write that the cluster has acknowledged.
-pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec<u8>, Status> {
+pub(super) async fn backup(
+    replica: Arc<Replica>,
+    bundles: Arc<Bundles>,
+    is_leader: bool,
+) -> Result<impl Stream<Item = Result<v1::BackupPart, Status>> + use<>, Status> {
     // Without its store a node has only the part of the state that it serves, which is all that a single node has left.
     if let Some(reason) =
         replica.store_error.as_ref().filter(|_| replica.fleet().current_members().count() > 1)
@@ -92,7 +97,17 @@ pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec
     }
     let fleet = replica.fleet();
     let node = fleet.node_name(replica.me());
-    run_blocking(move || {
+    let (file, included) = run_blocking(move || {
+        let (mut included, mut list) = (Vec::new(), v1::BackupBundles::default());
+        for id in crate::bundles::referenced(&fleet) {
+            if bundles.store.slot(id).stored() == id.size {
+                included.push(id);
+                list.included.push(id.to_string());
+            } else {
+                list.missing.push(id.to_string());
+            }
+        }
+        let included = included.into_iter().map(move |id| bundles.read(id, 0));
         let (mut head, body) = (head(&fleet, node, is_leader), codec::encode_fleet(&fleet));
         if let Some(recipient) = fleet.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone()) {
             head.encrypted_key = recovery::encrypt_data_key(&replica.credentials, &fleet, &recipient, &body)
@@ -101,9 +116,14 @@ pub(super) async fn backup(replica: Arc<Replica>, is_leader: bool) -> Result<Vec
                 })?;
             head.recovery_recipient = recipient;
         }
-        Ok(backup::write(&head, &body))
+        Ok((backup::write_with_bundles(&head, &list, &body), included))
     })
-    .await
+    .await?;
+    let parts = (0..file.len()).step_by(backup::PART_BYTES);
+    let state = parts.map(move |begin| Ok(file[begin..file.len().min(begin + backup::PART_BYTES)].to_vec()));
+    Ok(stream::iter(state)
+        .chain(stream::iter(included).flatten())
+        .map(|part| part.map(|data| v1::BackupPart { data })))
 }
 
 fn head(fleet: &Fleet, node: String, is_leader: bool) -> v1::BackupHead {

@@ -52,10 +52,14 @@ impl Teams for Service {
                 bad.value
             )));
         }
+        let [grant, revoke] =
+            [grant, revoke].map(|it| convert::grants(&it).map_err(|reason| invalid(&reason)));
+        let (mut grant, mut revoke) = (grant?, revoke?);
+        teams::replace_bundle_quota(caller.fleet().teams.get(&name), &mut grant, &mut revoke);
         let change = TeamChange::Update {
             name: name.clone(),
-            grant: convert::grants(&grant).map_err(|reason| invalid(&reason))?,
-            revoke: convert::grants(&revoke).map_err(|reason| invalid(&reason))?,
+            grant,
+            revoke,
             quotas: convert::quotas(quotas.unwrap_or_default()),
         };
         let hint = (!force).then_some("--force makes the change anyway");

@@ -1,7 +1,7 @@
 //! Calls this node's gRPC services in-process, through the same authorization layer as calls on the gRPC port.
 
 use bytes::{Buf as _, Bytes};
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use http::uri::PathAndQuery;
 use tonic::{
     Request, Status, Streaming,
@@ -58,7 +58,7 @@ impl Decoder for RawCodec {
 /// Calls a gRPC method and returns the response messages. There is exactly one unless the method is server-streaming.
 pub(super) async fn call(
     services: &Services,
-    method: Method,
+    method: RpcMethod,
     caller: AuthenticatedCaller,
     message: Bytes,
 ) -> Result<Streaming<Bytes>, Status> {

@@ -6,7 +6,7 @@
 use std::sync::LazyLock;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use flotilla_spec::Format;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, MapKey, MessageDescriptor,
@@ -35,7 +35,7 @@ pub(crate) fn is_json_field(field: &FieldDescriptor) -> bool {
     JSON_FIELDS.contains(&field.full_name())
 }
 
-pub(crate) fn method_descriptor(method: Method) -> MethodDescriptor {
+pub(crate) fn method_descriptor(method: RpcMethod) -> MethodDescriptor {
     let (service, name) = method.path()[1..].split_once('/').expect("a gRPC path is /SERVICE/METHOD");
     let service = POOL.get_service_by_name(service).expect("every service has a descriptor");
     let found = service.methods().find(|known| known.name() == name);
@@ -302,7 +302,7 @@ mod tests {
 
     #[test]
     fn messages_round_trip_through_json() {
-        let apply = method_descriptor(Method::FleetApplyApps).input();
+        let apply = method_descriptor(RpcMethod::FleetApplyApps).input();
         let document = json!({
             "request": { "client": "ci", "sequence": 7 },
             "apps": [{ "spec": { "name": "web", "listen": [80], "targets": ["a:81"] }, "ifVersion": 3 }],
@@ -318,7 +318,7 @@ mod tests {
 
     #[test]
     fn enum_values_are_camel_case_strings() {
-        let steer = method_descriptor(Method::FleetSteerRollout).input();
+        let steer = method_descriptor(RpcMethod::FleetSteerRollout).input();
         let message = read(&steer, &json!({ "app": "web", "word": "promoteInFull" })).unwrap();
         let decoded = flotilla_api::v1::SteerRolloutRequest::decode(&*message.encode_to_vec()).unwrap();
         assert_eq!(decoded.word(), flotilla_api::v1::steer_rollout_request::Word::PromoteInFull);
@@ -327,8 +327,8 @@ mod tests {
 
     #[test]
     fn errors_name_the_field_and_the_expected_value() {
-        let set_node = method_descriptor(Method::FleetSetNode).input();
-        let apply = method_descriptor(Method::FleetApplyApps).input();
+        let set_node = method_descriptor(RpcMethod::FleetSetNode).input();
+        let apply = method_descriptor(RpcMethod::FleetApplyApps).input();
         let deep = (0..40).fold(json!({}), |inner, _| json!({ "apps": [inner] }));
         for (descriptor, document, expected) in [
             (&set_node, json!([]), "the body must be an object"),
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn query_parameters_set_fields_of_every_scalar_type() {
-        let mut message = DynamicMessage::new(method_descriptor(Method::FleetWatchLogs).input());
+        let mut message = DynamicMessage::new(method_descriptor(RpcMethod::FleetWatchLogs).input());
         for (name, value) in [("app", "web"), ("statusMin", "500"), ("follow", ""), ("since_ms", "9")] {
             set(&mut message, name, value).unwrap();
         }
@@ -361,7 +361,7 @@ mod tests {
         assert_eq!(decoded.since_ms, Some(9));
         set(&mut message, "statusMin", "many").unwrap_err();
         set(&mut message, "request", "x").unwrap_err();
-        let mut export = DynamicMessage::new(method_descriptor(Method::FleetExport).input());
+        let mut export = DynamicMessage::new(method_descriptor(RpcMethod::FleetExport).input());
         for (name, value) in [("apps", "web"), ("apps", "api"), ("format", "prometheusSd")] {
             set(&mut export, name, value).unwrap();
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 use prost_reflect::{FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
@@ -16,7 +16,7 @@ use crate::security::rpcs::{ResponseMode, Route, rpc};
 pub(super) fn document() -> Value {
     let mut document = DocumentBuilder::default();
     let mut paths = Map::new();
-    for &method in Method::ALL {
+    for &method in RpcMethod::ALL {
         let Some(route) = rpc(method).route else { continue };
         let operation = document.operation(method, route);
         let path = paths.entry(route.path).or_insert_with(|| json!({}));
@@ -132,7 +132,7 @@ struct DocumentBuilder {
 }
 
 impl DocumentBuilder {
-    fn operation(&mut self, method: Method, route: Route) -> Value {
+    fn operation(&mut self, method: RpcMethod, route: Route) -> Value {
         let call = method_descriptor(method);
         let (input, output) = (call.input(), call.output());
         let is_in_path = |field: &FieldDescriptor| route.path.contains(&format!("{{{}}}", field.name()));
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn the_document_has_every_route_and_every_referenced_schema() {
         let document = document();
-        for method in Method::ALL {
+        for method in RpcMethod::ALL {
             let Some(route) = rpc(*method).route else { continue };
             let operation = &document["paths"][route.path][route.http_method.name().to_ascii_lowercase()];
             assert!(operation["summary"].as_str().is_some_and(|summary| !summary.is_empty()), "{route:?}");

@@ -1,13 +1,13 @@
 //! Maps HTTP requests to gRPC methods, by the routes that `security/rpcs.rs` declares. Performs no I/O.
 
-use flotilla_api::Method;
+use flotilla_api::RpcMethod;
 
 use crate::security::rpcs::{Route, rpc};
 
 /// The route of the HTTP API that a request has matched, with the gRPC method that it maps to and the path parameters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RouteMatch {
-    pub(crate) method: Method,
+    pub(crate) method: RpcMethod,
     pub(crate) route: Route,
     /// The parameters in the path of an HTTP API request, each as the name of the gRPC request field that it fills and
     /// its value. The values are still percent-encoded.
@@ -29,7 +29,7 @@ pub(crate) fn find(http_method: &str, path: &str) -> Result<RouteMatch, RouteErr
     let http_method = if http_method == "HEAD" { "GET" } else { http_method };
     let path = RENAMED_PATHS.iter().find(|(former, _)| *former == path).map_or(path, |(_, current)| current);
     let mut allowed = Vec::new();
-    for &method in Method::ALL {
+    for &method in RpcMethod::ALL {
         let Some(route) = rpc(method).route else { continue };
         let Some(fields) = match_path(route.path, path) else { continue };
         if route.http_method.name() == http_method {
@@ -72,14 +72,14 @@ mod tests {
         let found = |http_method, path| find(http_method, path).map(|found| (found.method, found.fields));
         let field = |name, value: &str| vec![(name, value.to_owned())];
         for (http_method, path, expected) in [
-            ("GET", "/v1/apps", Ok((Method::FleetListApps, vec![]))),
-            ("HEAD", "/v1/apps", Ok((Method::FleetListApps, vec![]))),
-            ("PUT", "/v1/apps", Ok((Method::FleetApplyApps, vec![]))),
-            ("GET", "/v1/apps/web", Ok((Method::FleetDescribeApp, field("app", "web")))),
-            ("POST", "/v1/apps/web/rollback", Ok((Method::FleetRollbackApp, field("app", "web")))),
+            ("GET", "/v1/apps", Ok((RpcMethod::FleetListApps, vec![]))),
+            ("HEAD", "/v1/apps", Ok((RpcMethod::FleetListApps, vec![]))),
+            ("PUT", "/v1/apps", Ok((RpcMethod::FleetApplyApps, vec![]))),
+            ("GET", "/v1/apps/web", Ok((RpcMethod::FleetDescribeApp, field("app", "web")))),
+            ("POST", "/v1/apps/web/rollback", Ok((RpcMethod::FleetRollbackApp, field("app", "web")))),
             ("POST", "/v1/apps", Err(RouteError::MethodNotAllowed(vec!["GET", "PUT"]))),
-            ("GET", "/v1/ca", Ok((Method::CertificatesShowRoot, Vec::new()))),
-            ("GET", "/v1/authority", Ok((Method::CertificatesShowRoot, Vec::new()))),
+            ("GET", "/v1/ca", Ok((RpcMethod::CertificatesShowRoot, Vec::new()))),
+            ("GET", "/v1/authority", Ok((RpcMethod::CertificatesShowRoot, Vec::new()))),
             ("GET", "/v1/apps/", Err(RouteError::UnknownPath)),
             ("GET", "/v1/apps/web/", Err(RouteError::UnknownPath)),
             ("GET", "/v2/apps", Err(RouteError::UnknownPath)),
@@ -90,14 +90,14 @@ mod tests {
 
     #[test]
     fn routes_are_unique_and_cover_the_fleet_service() {
-        let routes: Vec<_> = Method::ALL.iter().filter_map(|method| rpc(*method).route).collect();
+        let routes: Vec<_> = RpcMethod::ALL.iter().filter_map(|method| rpc(*method).route).collect();
         let requests: BTreeSet<_> = routes.iter().map(|route| (route.http_method, route.path)).collect();
         assert_eq!(requests.len(), routes.len());
-        let needs_route = |method: &&Method| {
+        let needs_route = |method: &&RpcMethod| {
             let is_fleet_method = method.path().starts_with("/flotilla.v1.Fleet/");
-            is_fleet_method && !matches!(method, Method::FleetSurvey | Method::FleetDump)
+            is_fleet_method && !matches!(method, RpcMethod::FleetSurvey | RpcMethod::FleetDump)
         };
-        for method in Method::ALL.iter().filter(needs_route) {
+        for method in RpcMethod::ALL.iter().filter(needs_route) {
             assert!(rpc(*method).route.is_some(), "{method:?}");
         }
     }

@@ -52,6 +52,10 @@ pub(super) async fn www(session: &mut Session, version: Version) -> Result<()> {
     if http.session.is_probe() && version == Version::H2 {
         expect_body(&http.get("/robots.txt", &[]).await?, 200, b"User-agent: *\nAllow: /\n")?;
         expect_header(&http.get("/shop", &[]).await?, "location", "https://shop.example.com/")?;
+        if crate::production::site::has_0_5_settings() {
+            expect_body(&http.get("/assets/site.css", &[]).await?, 200, b"body {}")?;
+            expect_header(&http.get("/legal/", &[]).await?, "content-type", "text/html; charset=utf-8")?;
+        }
         expect_body(&http.get("/broken", &[]).await?, 500, b"<h1>Back soon</h1>")?;
     }
     Ok(())

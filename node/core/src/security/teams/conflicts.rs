@@ -161,7 +161,8 @@ impl<'a> Conflicts<'a> {
                 check_shared(self.others.has_secret(name), *usage == Usage::TrustAnchor)
             }
             (Resource::File(path, usage), None) => check_shared(
-                self.others.files.contains(&normalize_path(path))
+                // The root of `files` is a directory.
+                self.others.files.iter().any(|other| overlap(other, &normalize_path(path)))
                     || self
                         .name_of_file(&normalize_path(path))
                         .is_some_and(|name| self.others_use_certificate(name)),
@@ -376,6 +377,10 @@ fn reject(reason: &str, help: &str) -> Result<(), ConflictError> {
 
 fn check_shared(is_used_by_others: bool, may_share: bool) -> Result<(), ConflictError> {
     if is_used_by_others && !may_share { reject("it is in use by others", ADMIN_HINT) } else { Ok(()) }
+}
+
+fn overlap(one: &std::path::Path, other: &std::path::Path) -> bool {
+    one.starts_with(other) || other.starts_with(one)
 }
 
 impl<'a> UsedResources<'a> {

@@ -55,6 +55,7 @@ pub const USES: &[ResourceUse] = &[
     ("header condition", |of| route(json!({ "match": { "headers": { "a": format!("secret:{of}") } } }))),
     ("response header", |of| json!({ "response_headers": { "set": { "a": format!("secret:{of}") } } })),
     ("header of a direct response", |of| route(json!({ "respond": { "status": 204, "headers": { "a": format!("secret:{of}") } } }))),
+    ("root of files", |of| route(json!({ "files": { "root": format!("/etc/{of}/www") } }))),
     ("target", |of| json!({ "targets": [format!("10.{}.0.1:80", net(of))] })),
     ("mapped target", |of| json!({ "targets": [format!("[::ffff:10.{}.0.1]:80", net(of))] })),
     ("target of a pool", |of| json!({ "pool": { "p": { "targets": [format!("10.{}.0.1:80", net(of))] } } })),

@@ -47,6 +47,7 @@ pub(super) enum Destination {
     /// The proxy responds itself instead of forwarding the request, because it matched a `respond` or `redirect` route,
     /// matched no route, or has a path that upstream servers could interpret differently.
     Local(ProxyError),
+    Files,
 }
 
 /// An HTTP request that has been routed to an upstream pool.
@@ -185,15 +186,17 @@ pub(super) fn match_route<C: Downstream>(
     exchange: &mut Exchange,
     RequestBuffers { request, upload, .. }: &mut RequestBuffers,
     parsed: ParsedRequest,
+    missed_before: usize,
 ) -> Result<Destination, ProxyError> {
     let local = &exchange.worker_config.local;
     let rules = exchange.worker_config.shared.rules();
     let identity = identity(connection, &exchange.worker_config);
     phases::replace_untrusted_headers(rules, &connection.client_info, identity, request);
     exchange.has_other_login = rules.has_other_login;
-    let (failures, mut matched) = (&local.metrics.expression_failures, RouteMatch::default());
+    let (failures, mut matched) =
+        (&local.metrics.expression_failures, RouteMatch { missed_before, ..RouteMatch::default() });
     let action = phases::route(rules, &connection.client_info, request, &parsed, failures, &mut matched);
-    let RouteMatch { route, original_path, is_preflight } = matched;
+    let RouteMatch { route, original_path, is_preflight, .. } = matched;
     (exchange.route, exchange.original_path, exchange.is_preflight) = (route, original_path, is_preflight);
     exchange.log_record.iter_mut().for_each(|record| record.set_routed(rules.policies.of(route).is_logged));
     let action = action.inspect_err(|error| count_rejection(connection, exchange, error))?;
@@ -209,6 +212,7 @@ pub(super) fn match_route<C: Downstream>(
             pool
         }
         RouteAction::Respond(response) => return Ok(Destination::Local(response)),
+        RouteAction::Files(_) => return Ok(Destination::Files),
     };
     if let Some(timeout) = exchange.route_filters().and_then(|route_filters| route_filters.timeout) {
         connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
@@ -235,7 +239,7 @@ pub(super) fn match_route<C: Downstream>(
     }))
 }
 
-fn identity<'a, C: Downstream>(
+pub(super) fn identity<'a, C: Downstream>(
     connection: &'a Connection<C>,
     worker_config: &WorkerConfig,
 ) -> Option<&'a Identity> {
@@ -318,9 +322,9 @@ pub(super) fn proxy_headers<C: Downstream>(
             Err(response) => *destination = Destination::Local(response),
         }
     }
-    if matches!(destination, Destination::Local(_)) {
-        // Only filters read the headers of a request that is not forwarded.
-        if exchange.policy().filters.is_empty() {
+    if !matches!(destination, Destination::Upstream(_)) {
+        // Only filters read the headers of a request that ends here.
+        if matches!(destination, Destination::Local(_)) && exchange.policy().filters.is_empty() {
             return Ok(());
         }
         let options = RequestOptions { upgrade, body: Framing::Length(0), default_host: "" };
@@ -346,7 +350,7 @@ pub(super) async fn request_filters<C: Downstream>(
     deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
     let routed = match destination {
         Destination::Upstream(routed) => Some(routed),
-        Destination::Local(_) => None,
+        Destination::Local(_) | Destination::Files => None,
     };
     let info = RequestInfo {
         source: client_info.split_key().address,

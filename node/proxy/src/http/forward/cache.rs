@@ -54,7 +54,7 @@ mod send;
 mod status;
 mod store;
 
-pub(super) use send::send_cached_body;
+pub(super) use send::take_body;
 
 /// Maximum number of times that a request waits for a concurrent request for the same URL (request collapsing) before
 /// it goes upstream itself. A request waits again if the other one was abandoned, or if the response was for different
@@ -474,6 +474,11 @@ impl CacheExchange {
             self.conditions = Conditions::of(request);
         }
         true
+    }
+
+    /// Whether the request's conditions may have been replaced with those of a stored response.
+    pub(super) fn has_stale(&self) -> bool {
+        self.stale.is_some()
     }
 
     /// Whether the request may be sent in the background, where a renewed cookie would not reach its client.

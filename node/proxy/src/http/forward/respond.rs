@@ -40,16 +40,18 @@ use crate::{
         headers::{self, ResponseOptions},
         sources,
     },
+    static_files::FileBody,
     worker::{Worker, generation::WorkerConfig},
 };
 
 /// Largest response body that is read and discarded only to reuse the connection, in bytes.
 const DISCARD_BYTES_MAX: u64 = 64 * 1024;
 
-/// What follows the head of a response: a body from a target or from the cache, or a tunnel.
+/// What follows the head of a response: a body from a target, the cache or a file, or a tunnel.
 pub(super) enum ResponseKind {
     Body(UpstreamResponse, ResponsePlan),
     Cached(ResponsePlan),
+    File(ResponsePlan, Box<FileBody>),
     Tunnel(KeepAlive),
 }
 
@@ -84,12 +86,12 @@ pub(super) async fn response_filters<C: Downstream>(
 }
 
 /// Applies error pages and the route's `response_headers`, and sends or queues the response head. Without an
-/// `upstream_response`, the response comes from the cache.
+/// `upstream_response`, the response comes from the cache or a file.
 pub(super) fn response_headers<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
-    routed: &RoutedRequest,
+    routed: Option<&RoutedRequest>,
     upstream_response: Option<UpstreamResponse>,
 ) -> Result<ResponseKind, ProxyError> {
     let RequestBuffers { request, response, download, policy_state, .. } = bufs;
@@ -141,7 +143,7 @@ fn write_head<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
-    routed: &RoutedRequest,
+    routed: Option<&RoutedRequest>,
     upstream_response: Option<&UpstreamResponse>,
 ) -> Result<ResponsePlan, ProxyError> {
     let RequestBuffers {
@@ -454,7 +456,7 @@ pub(super) async fn switch_protocols<C: Downstream>(
     exchange.route_filters().inspect(|route_filters| {
         route_filters.response.apply(response, response_values(policy_state.as_deref()))
     });
-    add_affinity_cookies(connection, exchange, routed, Some(&upstream_response), response);
+    add_affinity_cookies(connection, exchange, Some(routed), Some(&upstream_response), response);
     auth_headers.apply_to_response(response);
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
@@ -680,13 +682,14 @@ pub(super) fn discard_body(
 fn add_affinity_cookies<C>(
     Connection { worker, client_info, .. }: &Connection<C>,
     exchange: &Exchange,
-    routed: &RoutedRequest,
+    routed: Option<&RoutedRequest>,
     upstream_response: Option<&UpstreamResponse>,
     response: &mut Head,
 ) {
     if let Some(cookie) = &exchange.pool_cookie {
         cookie.add_to(response, client_info.is_secure());
     }
+    let Some(routed) = routed else { return };
     let pool = &exchange.worker_config.local.pools[routed.pool];
     let forwarded_to = upstream_response.map(|upstream| &upstream.in_flight.0);
     if pool.is_sticky()

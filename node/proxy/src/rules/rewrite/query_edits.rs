@@ -1,9 +1,9 @@
 //! A route's changes to the query of a request. Pure.
 
-use flotilla_http::head::Head;
+use flotilla_http::{head::Head, percent::write_component};
 use regex::bytes::Regex;
 
-use super::template::{Template, TemplateInput, write_component};
+use super::template::{Template, TemplateInput};
 use crate::query;
 
 #[derive(Debug)]

@@ -2,7 +2,10 @@
 
 use std::borrow::Cow;
 
-use flotilla_http::{head::Head, percent::decoded_bytes};
+use flotilla_http::{
+    head::Head,
+    percent::{decoded_bytes, write_component, write_encoded},
+};
 use flotilla_spec::template::{self, Part, Placeholder};
 use regex::bytes::Regex;
 
@@ -214,9 +217,9 @@ impl Encoding {
         match self {
             Self::None => out.extend_from_slice(value),
             Self::UrlText => {
-                percent_encode(value, |byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte), out)
+                write_encoded(value, |byte| byte.is_ascii_graphic() && !b"#\\".contains(&byte), out)
             }
-            Self::Delimiters(delimiters) => percent_encode(value, |byte| !delimiters.contains(&byte), out),
+            Self::Delimiters(delimiters) => write_encoded(value, |byte| !delimiters.contains(&byte), out),
             Self::Component | Self::Segment => write_component(value, out),
             Self::Recoded => {
                 let text = String::from_utf8_lossy(value);
@@ -226,21 +229,6 @@ impl Encoding {
         // Some servers decode a path before they split it, or twice, and some cut a segment at `;`.
         self != Self::Segment
             || !(value.iter().all(|byte| *byte == b'.') || value.iter().any(|byte| b"/\\%;".contains(byte)))
-    }
-}
-
-/// Leaves only the unreserved characters unencoded (RFC 3986 §2.3).
-pub(super) fn write_component(value: &[u8], out: &mut Vec<u8>) {
-    percent_encode(value, |byte| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte), out);
-}
-
-fn percent_encode(value: &[u8], is_kept: impl Fn(u8) -> bool, out: &mut Vec<u8>) {
-    let digit = |half: u8| b"0123456789ABCDEF"[usize::from(half)];
-    for &byte in value {
-        match is_kept(byte) {
-            true => out.push(byte),
-            false => out.extend([b'%', digit(byte >> 4), digit(byte & 15)]),
-        }
     }
 }
 

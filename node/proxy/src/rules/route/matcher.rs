@@ -53,6 +53,8 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) eval_failures: Option<&'a LocalCounter>,
     /// Set if no route is safe for the request; see [`OnFailure::Reject`] and [`Role::Both`].
     pub(crate) must_reject: Option<&'a Cell<bool>>,
+    /// The routes with `fall_through` before this index do not match, because they have no file for the request.
+    pub(crate) missed_before: usize,
 }
 
 impl<'a> RouteRequest<'a> {
@@ -73,6 +75,7 @@ impl<'a> RouteRequest<'a> {
             head: Some(head),
             eval_failures: Some(eval_failures),
             must_reject: None,
+            missed_before: 0,
         }
     }
 
@@ -99,6 +102,7 @@ impl<'a> RouteRequest<'a> {
             head: None,
             eval_failures: None,
             must_reject: None,
+            missed_before: 0,
         }
     }
 
@@ -174,7 +178,7 @@ impl OnFailure {
         match &route.action {
             Action::Respond(RespondConfig { status: 400.., .. }) | Action::Redirect(_) => OnFailure::Match,
             _ if is_restricted => OnFailure::Reject,
-            Action::Pool(_) | Action::Split(_) | Action::Respond(_) => OnFailure::Skip,
+            Action::Pool(_) | Action::Split(_) | Action::Respond(_) | Action::Files(_) => OnFailure::Skip,
         }
     }
 }

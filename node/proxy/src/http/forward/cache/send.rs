@@ -1,10 +1,8 @@
-//! Sends the body of a cached response to the client.
+//! The body of a cached response, as one client reads it.
 
 use std::{
-    future::poll_fn,
     io,
     os::fd::AsFd as _,
-    rc::Rc,
     sync::Arc,
     task::{Context, Poll, ready},
 };
@@ -18,35 +16,33 @@ use super::{
 use crate::{
     cache::{CachePolicy, CacheResult, fill::BodyCursor, response::CachedResponse},
     http::{
-        body::{BodyReader, BodySource, MessageWriter, TransferError},
-        body_copy::{poll_idle, poll_transformed},
-        compress::Compressor,
-        connection::{CloseAction, Connection, Downstream},
+        body::{BodySource, MessageWriter},
+        connection::Connection,
         deadline::{Deadline, TimeoutKind},
-        filter::Direction,
         forward::{
-            Exchange, KeepAlive, RequestBuffers,
-            respond::{ResponsePlan, record_body},
+            Exchange,
+            local_body::{LocalBody, poll_head, poll_some},
+            respond::ResponsePlan,
         },
         splice,
     },
     metrics::LocalCounter,
-    net::{body_io::BodyIo, close::CloseReason, raw_io},
-    rules::headers::ClientInfo,
+    net::body_io::BodyIo,
+    rules::{headers::ClientInfo, policy::Policy},
     runtime::{
         clock::{Clock, Expiry},
         pipe::{Pipe, PipePool},
     },
-    tcp::linger::SendQueues,
 };
 
 /// A reader of a cached response body that counts the bytes read.
-struct CountedBody {
+pub(in crate::http::forward) struct CountedBody {
     cursor: BodyCursor,
     bytes: u64,
     /// The pipe through which a cached response body is sent with `vmsplice(2)` and `splice(2)`. It is held only while
     /// it contains bytes that did not fit in the client socket's send buffer.
     pipe: Option<Pipe>,
+    resumption: Option<Box<Resumption>>,
 }
 
 /// What a client of a response that is still being received needs to continue with a fetch of its own.
@@ -132,7 +128,31 @@ impl Resumption {
     }
 }
 
-impl CountedBody {
+/// Returns the body for a response that is served from the cache.
+pub(in crate::http::forward) fn take_body<C>(
+    connection: &Connection<C>,
+    exchange: &mut Exchange,
+    plan: ResponsePlan,
+) -> CountedBody {
+    let resumption = Resumption::new(connection, exchange);
+    let cursor =
+        exchange.cache.as_mut().filter(|_| !plan.end_stream).map(|cache| std::mem::take(&mut cache.body));
+    CountedBody { cursor: cursor.unwrap_or_default(), bytes: 0, pipe: None, resumption }
+}
+
+impl LocalBody for CountedBody {
+    fn consumed(&self) -> u64 {
+        self.bytes
+    }
+
+    fn refresh(&mut self, cx: &Context<'_>, request: (&Head, &ClientInfo), policy: &Policy) {
+        let Some((mut pending, cache)) = self.resumption.take().zip(policy.cache.as_ref()) else { return };
+        match pending.poll_own_fetch(cx, self, request, cache) {
+            Some(own) => self.cursor = own,
+            None => self.resumption = Some(pending),
+        }
+    }
+
     /// Sends the head and large body of a cached response without copying the body, using `vmsplice(2)` and
     /// `splice(2)`.
     ///
@@ -147,26 +167,15 @@ impl CountedBody {
         to: &impl BodyIo,
         sent: &LocalCounter,
     ) -> Poll<io::Result<()>> {
-        while let (Some(bytes), Some(head)) = (self.cursor.mapped_bytes(), writer.head_before_raw_body()) {
+        while let (Some(bytes), Some(_)) = (self.cursor.mapped_bytes(), writer.head_before_raw_body()) {
             let is_worthwhile = self.pipe.is_some() || bytes.as_slice().len() as u64 >= splice::BYTES_MIN;
             let Some(socket) = is_worthwhile.then(|| to.plain_tcp()).flatten() else { break };
             if self.pipe.is_none() {
                 self.pipe = pipes.take_filled(bytes);
             }
             let Some(pipe) = &mut self.pipe else { break };
-            ready!(socket.poll_send_queued(cx))?;
-            let socket = socket.tcp();
-            let is_head = !head.is_empty();
-            let write = || if is_head { raw_io::send_more(socket, head) } else { pipe.drain(socket.as_fd()) };
-            let n = match ready!(raw_io::poll_write_with(socket, cx, write))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                n => n,
-            };
-            sent.add(n as u64);
-            if is_head {
-                writer.record_head_written(n);
-                continue;
-            }
+            ready!(poll_head(cx, writer, socket, sent))?;
+            let n = ready!(poll_some(cx, socket, sent, || pipe.drain(socket.tcp().as_fd())))?;
             writer.record_spliced(n as u64);
             self.consume(n);
             if let Some(empty) = self.pipe.take_if(|pipe| pipe.buffered() == 0) {
@@ -197,90 +206,5 @@ impl BodySource for CountedBody {
 
     fn trailers(&self) -> &[u8] {
         self.cursor.trailers()
-    }
-}
-
-/// Sends a response body from the cache to the client, through the WebAssembly filters and the compressor. The request
-/// must have no body.
-pub(in crate::http::forward) async fn send_cached_body<C: Downstream>(
-    connection: &mut Connection<C>,
-    exchange: &mut Exchange,
-    RequestBuffers { request, upload, response_writer: writer, .. }: &mut RequestBuffers,
-    plan: ResponsePlan,
-) -> KeepAlive {
-    let worker_config = Rc::clone(&exchange.worker_config);
-    let (policy, metrics) =
-        (worker_config.local.generation.policies.of(exchange.route), &worker_config.local.metrics);
-    let mut resumption = Resumption::new(connection, exchange);
-    let Connection { io, read_buf, worker, deadline, client_info, .. } = connection;
-    let cursor =
-        exchange.cache.as_mut().filter(|_| !plan.end_stream).map(|cache| std::mem::take(&mut cache.body));
-    let mut body = CountedBody { cursor: cursor.unwrap_or_default(), bytes: 0, pipe: None };
-    let coding = policy.compression.as_ref().zip(plan.content_coding);
-    let mut compressor = coding.map(|(config, coding)| Box::new(Compressor::new(coding, config)));
-    let is_filtered =
-        exchange.filter_chain.as_ref().is_some_and(|chain| chain.filters_body(Direction::Response));
-    let may_splice = !is_filtered && compressor.is_none();
-    writer.is_last = exchange.close_requested;
-    deadline.start(&worker.clock, TimeoutKind::Body, policy.timeouts.stream_idle);
-    let (mut is_truncated, mut has_waited, mut send_queue) = (false, false, SendQueues::default());
-    let disconnected = || Some(CloseAction::Reset(CloseReason::ClientReset));
-    let abort = poll_fn(|cx| {
-        if let Some((pending, cache)) = resumption.as_mut().zip(policy.cache.as_ref())
-            && let Some(own) = pending.poll_own_fetch(cx, &body, (request, client_info), cache)
-        {
-            (body.cursor, resumption) = (own, None);
-        }
-        let (before, sent) = (writer.bytes_written() + body.bytes, &metrics.sent_client);
-        let spliced = if may_splice {
-            body.poll_splice(cx, &worker.pipes, writer, &*io, sent)
-        } else {
-            Poll::Ready(Ok(()))
-        };
-        if matches!(spliced, Poll::Ready(Err(_))) {
-            return Poll::Ready(disconnected());
-        }
-        if spliced.is_ready() && !is_truncated {
-            let transforms = (exchange.filter_chain.as_deref_mut(), compressor.as_deref_mut());
-            match poll_transformed(cx, writer, &mut body, transforms, io, sent) {
-                Poll::Ready(Ok(())) => return Poll::Ready(None),
-                Poll::Ready(Err(TransferError::Destination)) => return Poll::Ready(disconnected()),
-                Poll::Ready(Err(TransferError::Source(_))) => is_truncated = true,
-                Poll::Pending => {}
-            }
-        }
-        // The buffered part of a truncated response is sent first, even if it is only the head.
-        if is_truncated && let Poll::Ready(result) = writer.poll_write_head(cx, io, sent) {
-            return Poll::Ready(if result.is_ok() {
-                Some(CloseAction::ResetAfterDelivery)
-            } else {
-                disconnected()
-            });
-        }
-        has_waited = true;
-        let received = &metrics.received_client;
-        if (BodyReader { io, read_buf, decoder: upload, buffers: &worker.buffers, received })
-            .poll_disconnected(cx)
-            .is_ready()
-        {
-            return Poll::Ready(disconnected());
-        }
-        if writer.bytes_written() + body.bytes != before {
-            send_queue = SendQueues::default();
-            deadline.extend(&worker.clock);
-        }
-        poll_idle(cx, worker, deadline, &mut send_queue, &*io).map(Some)
-    })
-    .await;
-    exchange.ends_at_first_byte = !has_waited && compressor.is_none();
-    if let (true, Some(stats)) = (is_truncated, &worker_config.stats) {
-        stats.record_reset();
-    }
-    record_body(exchange, (0, body.bytes), compressor.map(|it| it.sent_total), abort.as_ref());
-    match abort {
-        Some(close) => KeepAlive::Close(close),
-        None if plan.reuse_downstream => KeepAlive::Reuse,
-        None if exchange.close_requested => KeepAlive::Close(CloseAction::Immediate),
-        None => KeepAlive::Close(CloseAction::Linger),
     }
 }

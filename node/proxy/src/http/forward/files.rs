@@ -1,0 +1,284 @@
+//! Serves files: for a route with `files`, and in place of a target's response with `X-Accel-Redirect`.
+
+use std::{future::poll_fn, io, pin::pin, rc::Rc, sync::Arc, task::Poll};
+
+use flotilla_http::{
+    head::{Head, header_lines::write_line},
+    percent::write_encoded,
+};
+use http::Method;
+
+use super::{
+    Exchange, RequestBuffers,
+    admit::{identity, rewrite, template_input},
+    request_layers,
+    respond::{ResponseKind, discard_body, response_filters, response_headers},
+};
+use crate::{
+    cache::vary::add_vary,
+    http::{
+        compress,
+        connection::{Connection, Downstream},
+        deadline::TimeoutKind,
+        filter::Direction,
+        middleware::MiddlewareCall,
+        upstream::UpstreamResponse,
+    },
+    metrics::LocalCounter,
+    rules::{
+        direct_response::LocalResponse,
+        error::ProxyError,
+        error_page::is_body_header,
+        headers::is_forwardable_header,
+        path,
+        phases::{self, ParsedRequest, RouteAction, RouteMatch},
+    },
+    runtime::clock::Expiry,
+    static_files::{FileBody, FilePath, Found, Lookup, Site, response},
+};
+
+mod send;
+
+const NOT_FOUND: ProxyError = ProxyError::Files(404, "not found\n");
+
+/// Looks for the file of each `fall_through` route that the request would match, until one has it. Returns the value for
+/// [`RouteMatch::missed_before`].
+pub(super) async fn skip_missing<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &Exchange,
+    request: &Head,
+    parsed: &ParsedRequest,
+) -> Result<usize, ProxyError> {
+    if !matches!(parsed.method, Method::GET | Method::HEAD) {
+        return Ok(usize::MAX);
+    }
+    let (config, mut missed_before) = (&exchange.worker_config, 0);
+    // The request is routed again afterwards, which counts the failures.
+    let (rules, failures) = (config.shared.rules(), LocalCounter::new(metrics::Counter::noop()));
+    loop {
+        let (mut head, mut matched) =
+            (request.clone(), RouteMatch { missed_before, ..RouteMatch::default() });
+        phases::replace_untrusted_headers(
+            rules,
+            &connection.client_info,
+            identity(connection, config),
+            &mut head,
+        );
+        let action =
+            phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched);
+        let (Ok(RouteAction::Files(site)), Some(route)) = (action, matched.route) else {
+            return Ok(missed_before);
+        };
+        let rewritten = rules.router.route_filters(route).map(|filters| {
+            let input = template_input(connection, config, None, None);
+            phases::rewrite(rules, filters, input, &mut head, &mut matched.original_path)
+        });
+        if !site.spec.fall_through {
+            return Ok(missed_before);
+        }
+        let path = FilePath::parse(head.path()).filter(|_| !matches!(rewritten, Some(Err(_))));
+        let lookup = Lookup { path, is_directory_url: false, may_be_page: false, codings: Vec::new() };
+        match in_time(connection, exchange, site.find(lookup)).await? {
+            // The other routes must not fail with the root.
+            Ok(Found::Nothing) | Err(_) => missed_before = route + 1,
+            Ok(Found::File(_) | Found::Page(_) | Found::Listing(_) | Found::Directory) => {
+                return Ok(missed_before);
+            }
+        }
+    }
+}
+
+/// Runs the remaining phases for a route with `files`.
+pub(super) async fn serve<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+) -> Result<ResponseKind, ProxyError> {
+    let config = Rc::clone(&exchange.worker_config);
+    let site = config.local.generation.router.site(exchange.route).filter(|site| !site.spec.internal);
+    let site = site.ok_or(NOT_FOUND)?;
+    if !matches!(bufs.request.method(), b"GET" | b"HEAD") {
+        return Err(empty_response(405, &[("Allow", b"GET, HEAD")]));
+    }
+    if let Some(timeout) = exchange.route_filters().and_then(|filters| filters.timeout) {
+        connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
+    }
+    let compression = exchange.policy().compression.as_ref();
+    exchange.accept_encoding = compression.and_then(|it| compress::negotiate(&bufs.request, &it.codings));
+    let url = bufs.request.path_and_query().to_owned();
+    rewrite(connection, exchange, bufs)?;
+    let layered = request_layers(connection, exchange, &mut bufs.request).await?;
+    let RequestBuffers { request, response, .. } = bufs;
+    let body = respond(connection, exchange, site, (request, Some(&url)), response).await?;
+    finish(connection, exchange, bufs, layered, body).await
+}
+
+/// Whether a response from a pool with `accel_redirect` names a file.
+pub(super) fn is_redirected(response: &Head) -> bool {
+    response.get_all_named(b"x-accel-redirect").next().is_some()
+}
+
+/// Replaces a target's response with the file that it names, and keeps the headers that do not describe its body.
+pub(super) async fn serve_redirect<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    upstream_response: UpstreamResponse,
+    layered: Option<MiddlewareCall>,
+) -> Result<ResponseKind, ProxyError> {
+    let config = Rc::clone(&exchange.worker_config);
+    let RequestBuffers { request, response, download, policy_state, .. } = bufs;
+    let (own, metrics) = (response.clone(), &config.local.metrics);
+    discard_body(upstream_response, &own, download, exchange.is_head, &connection.worker, metrics);
+
+    let (rules, target) = (config.shared.rules(), own.get_all_named(b"x-accel-redirect").next());
+    let path = redirect_path(target.unwrap_or_default()).ok_or(NOT_FOUND)?;
+    let (route, site) = (rules.router.internal_route(&path))
+        .ok_or(ProxyError::Upstream("the target has redirected to a path without an internal route\n"))?;
+    let mut head = request.clone();
+    head.set_path(&path);
+    // The conditions of another method were meant for the target, and those of a revalidation are the cache's.
+    if !matches!(head.method(), b"GET" | b"HEAD") || exchange.cache.as_ref().is_some_and(|it| it.has_stale())
+    {
+        head.retain(|header| !header.name.get(..3).is_some_and(|start| start.eq_ignore_ascii_case(b"if-")));
+        head.remove_named(b"range");
+    }
+    if let Some(filters) = rules.router.route_filters(route) {
+        let input = template_input(connection, &config, policy_state.as_deref(), None);
+        phases::rewrite(rules, filters, input, &mut head, &mut None)?;
+    }
+    let body = respond(connection, exchange, site, (&mut head, None), response).await?;
+    add_target_headers(&own, response);
+    finish(connection, exchange, bufs, layered, body).await
+}
+
+/// Normalises the path of an `X-Accel-Redirect`, which may or may not be encoded. A target may have pasted a client's text
+/// into it, so one with dot segments is refused.
+fn redirect_path(value: &[u8]) -> Option<String> {
+    let (sent, mut encoded) = (value.split(|byte| *byte == b'?').next()?, Vec::new());
+    write_encoded(sent, |byte| byte.is_ascii_graphic() && !b"#\"<>`".contains(&byte), &mut encoded);
+    let encoded = String::from_utf8(encoded).ok()?;
+    (path::count_dot_segments(&encoded) == 0).then(|| path::normalize(&encoded).into_owned())
+}
+
+fn add_target_headers(own: &Head, response: &mut Head) {
+    let has_file = matches!(response.status(), 200 | 206);
+    for header in own.iter().filter(|header| is_forwardable_header(own, header.name)) {
+        let name = String::from_utf8_lossy(header.name);
+        match &*name.to_ascii_lowercase() {
+            "vary" => add_vary(response, header.value),
+            "content-type" if has_file && !header.value.is_empty() => {
+                response.remove_named(b"content-type");
+                response.add(&name, &[header.value]);
+            }
+            "content-disposition" | "content-language" if has_file => response.add(&name, &[header.value]),
+            other if other.starts_with("content-security-policy") => response.add(&name, &[header.value]),
+            other if other.starts_with("x-accel-") || is_body_header(header.name) => {}
+            _ => response.add(&name, &[header.value]),
+        }
+    }
+}
+
+/// Finds the file for `request`, and writes the head of its response. `url` is the client's path and query, if that
+/// has named the file.
+async fn respond<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    site: &Arc<Site>,
+    (request, url): (&mut Head, Option<&str>),
+    head: &mut Head,
+) -> Result<FileBody, ProxyError> {
+    let url = url.map_or(("/", ""), |url| url.split_at(url.find('?').unwrap_or(url.len())));
+    let lookup = lookup(site, request, url.0);
+    let is_refused_page = site.spec.spa.is_some()
+        && !lookup.may_be_page
+        && lookup.path.as_ref().is_some_and(|path| site.is_page(path));
+    // A filter that expects whole bodies would miss what spans two ranges.
+    if exchange.filter_chain.as_ref().is_some_and(|chain| chain.has_body_callback(Direction::Response)) {
+        request.remove_named(b"range");
+    }
+    match in_time(connection, exchange, site.find(lookup)).await?.map_err(|error| to_proxy_error(&error))? {
+        Found::File(found) => Ok(response::for_file(site, found, request, head)),
+        // A cache in front must not give this to a client that navigates there.
+        Found::Page(_) | Found::Nothing if is_refused_page => {
+            Err(empty_response(404, &[("Cache-Control", b"no-store")]))
+        }
+        Found::Page(found) => Ok(response::for_page(site, found, head)),
+        Found::Nothing => Err(NOT_FOUND),
+        Found::Directory => {
+            // Browsers take `/\host` for another site.
+            let location = format!("/{}/{}", url.0.trim_start_matches(['/', '\\']), url.1);
+            Err(empty_response(301, &[("Location", location.as_bytes())]))
+        }
+        Found::Listing(directory) => {
+            let page = in_time(connection, exchange, site.list(directory, url.0.to_owned())).await?;
+            let page = page.map_err(|error| to_proxy_error(&error))?;
+            exchange.reserve(&connection.worker, page.len() as u64)?;
+            Ok(response::for_listing(page, head))
+        }
+    }
+}
+
+fn lookup(site: &Site, request: &Head, client_path: &str) -> Lookup {
+    let (mut offered, mut codings) = (site.spec.precompressed.clone(), Vec::new());
+    while let Some(best) = compress::negotiate(request, &offered) {
+        offered.retain(|coding| *coding != best);
+        codings.push(best);
+    }
+    // `strip_prefix` turns `/docs` into `/`, whereas another rewrite to a directory is deliberate.
+    let is_directory_url =
+        client_path.ends_with('/') || request.path().ends_with('/') && request.path() != "/";
+    let mut destinations = request.get_all_named(b"sec-fetch-dest");
+    let may_be_page = destinations.all(|it| matches!(it, b"document" | b"iframe" | b"frame" | b"empty"));
+    Lookup { path: FilePath::parse(request.path()), is_directory_url, may_be_page, codings }
+}
+
+async fn finish<C: Downstream>(
+    connection: &mut Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    layered: Option<MiddlewareCall>,
+    body: FileBody,
+) -> Result<ResponseKind, ProxyError> {
+    // After a request body that is not read, it is unknown where the next request starts.
+    exchange.max_requests_reached |= !bufs.upload.discard_buffered(&mut connection.read_buf);
+    response_filters(connection, exchange, bufs, None, layered).await?;
+    Ok(match response_headers(connection, exchange, bufs, None, None)? {
+        ResponseKind::Cached(plan) => {
+            ResponseKind::File(plan, Box::new(if plan.end_stream { FileBody::default() } else { body }))
+        }
+        other => other,
+    })
+}
+
+/// Waits for the disk, for at most as long as for a target.
+async fn in_time<C: Downstream, T>(
+    Connection { worker, deadline, .. }: &mut Connection<C>,
+    exchange: &Exchange,
+    work: impl Future<Output = T>,
+) -> Result<T, ProxyError> {
+    deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
+    let mut work = pin!(work);
+    poll_fn(|cx| match work.as_mut().poll(cx) {
+        Poll::Ready(output) => Poll::Ready(Ok(output)),
+        Poll::Pending => deadline.poll_expired(&worker.clock, cx).map(|expiry| match expiry {
+            Expiry::Deadline => Err(to_proxy_error(&io::ErrorKind::TimedOut.into())),
+            Expiry::Aborted => Err(ProxyError::Aborted),
+        }),
+    })
+    .await
+}
+
+fn to_proxy_error(error: &io::Error) -> ProxyError {
+    match error.kind() {
+        io::ErrorKind::PermissionDenied => ProxyError::Files(403, "the file is not readable\n"),
+        io::ErrorKind::TimedOut => ProxyError::Files(504, "the disk did not respond in time\n"),
+        _ => ProxyError::Files(503, "the files are unavailable\n"),
+    }
+}
+
+fn empty_response(status: u16, headers: &[(&str, &[u8])]) -> ProxyError {
+    let mut header_lines = Vec::new();
+    headers.iter().for_each(|(name, value)| write_line(name.as_bytes(), value, &mut header_lines));
+    ProxyError::from_response(LocalResponse { status, header_lines, body: Default::default() })
+}

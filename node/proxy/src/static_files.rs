@@ -1,0 +1,231 @@
+//! The file server: finds the file for a request, and describes it as a response. `http::forward::files` sends it.
+
+use std::{
+    fmt, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use flotilla_bundle::{RouteKey, Slot, Store};
+use flotilla_spec::{ContentCoding, Files};
+use regex::bytes::Regex;
+
+use crate::model::{FileSource, FilesSettings};
+
+mod body;
+mod disk;
+mod listing;
+mod media_type;
+mod path;
+pub(crate) mod response;
+mod root;
+#[cfg_attr(not(target_os = "linux"), path = "static_files/sys_unsupported.rs")]
+mod sys;
+mod tree;
+mod watch;
+
+pub(crate) use body::FileBody;
+use disk::{Access, Disk};
+pub(crate) use path::FilePath;
+use root::Root;
+use tree::{Content, Directory, Node, Tree};
+pub use watch::FILES_POOL;
+pub(crate) use watch::RootWatch;
+
+/// The `files` of one route.
+pub(crate) struct Site {
+    pub(crate) spec: Files,
+    source: Source,
+    disk: Arc<Disk>,
+}
+
+enum Source {
+    Root(Root),
+    Bundle { slot: Arc<Slot>, store: Store, route: RouteKey, hashed: Regex },
+}
+
+/// What a request is looking for.
+pub(crate) struct Lookup {
+    /// `None` if no file may have the request's path.
+    pub(crate) path: Option<FilePath>,
+    /// Whether relative links in the response would resolve inside a directory of that path.
+    pub(crate) is_directory_url: bool,
+    /// Whether the client may be navigating, rather than loading a script, an image or the like.
+    pub(crate) may_be_page: bool,
+    /// The precompressed codings that the client accepts, the best one first.
+    pub(crate) codings: Vec<ContentCoding>,
+}
+
+pub(crate) enum Found {
+    File(Representation),
+    /// The `not_found` page.
+    Page(Representation),
+    Listing(Directory),
+    /// A directory with something to serve, whose URL lacks the trailing slash.
+    Directory,
+    Nothing,
+}
+
+pub(crate) struct Representation {
+    content: Content,
+    /// Without the suffix of `coding`.
+    path: PathBuf,
+    coding: Option<ContentCoding>,
+}
+
+impl Site {
+    pub(crate) fn new(settings: &FilesSettings, hashed: Regex) -> Site {
+        let (source, directory) = match &settings.source {
+            FileSource::Root { path, allowed_by } => {
+                (Source::Root(Root::new(path, allowed_by.clone())), path.as_ref())
+            }
+            FileSource::Bundle { directory, route } => {
+                let store = Store::at(directory);
+                (
+                    Source::Bundle { slot: store.slot(route.2), store, route: route.clone(), hashed },
+                    directory.as_path(),
+                )
+            }
+        };
+        Site { spec: settings.spec.clone(), source, disk: Disk::of(directory) }
+    }
+
+    /// Never blocks: whatever the kernel has not cached is looked up on another thread.
+    pub(crate) async fn find(self: &Arc<Self>, lookup: Lookup) -> io::Result<Found> {
+        if let Ok(found) = self.find_with(Access::Cached, &lookup) {
+            return Ok(found);
+        }
+        let site = Arc::clone(self);
+        self.disk.run(move || site.find_with(Access::Blocking, &lookup)).await
+    }
+
+    /// Returns the HTML page for `directory`, whose URL has the path `title`.
+    pub(crate) async fn list(&self, directory: Directory, title: String) -> io::Result<Vec<u8>> {
+        self.disk.run(move || directory.list(&title)).await
+    }
+
+    /// Whether `spa` stands in for this path. A name such as `/users/j.doe` has no known extension.
+    pub(crate) fn is_page(&self, path: &FilePath) -> bool {
+        let media_type =
+            media_type::of(&path.relative, &self.spec.types).filter(|_| !path.has_trailing_slash);
+        media_type.is_none_or(|media_type| media_type.starts_with("text/html"))
+    }
+
+    /// Returns the root or the bundle, as the spec has it.
+    fn name(&self) -> String {
+        self.spec.bundle().map(|id| id.to_string()).or_else(|| self.spec.root.clone()).unwrap_or_default()
+    }
+
+    /// Fails unless the files are available. Blocks.
+    fn check(&self) -> io::Result<()> {
+        match &self.source {
+            // The lookup of any name fails unless the directory is searchable.
+            Source::Root(root) => root.open()?.open(".flotilla".as_ref()).map(drop),
+            Source::Bundle { slot, .. } => slot.check().map(drop),
+        }
+    }
+
+    fn find_with(&self, access: Access, lookup: &Lookup) -> io::Result<Found> {
+        let tree = match (&self.source, access) {
+            (Source::Root(root), Access::Cached) => {
+                Tree::Root(root.open_cached().ok_or(io::ErrorKind::WouldBlock)?)
+            }
+            (Source::Root(root), Access::Blocking) => Tree::Root(root.open()?),
+            (Source::Bundle { slot, .. }, _) => Tree::of_bundle(slot, access)?,
+        };
+        if let Some(path) = &lookup.path {
+            if let Some(found) = self.find_own(&tree, path, lookup)? {
+                return Ok(found);
+            }
+            if let Some(asset) = self.find_in_neighbours(access, path, lookup)? {
+                return Ok(Found::File(asset));
+            }
+        }
+        let fixed = |name: Option<&String>| match name {
+            Some(name) => open_file(&tree, Path::new(name.trim_start_matches('/')), lookup),
+            None => Ok(None),
+        };
+        let is_page = || lookup.may_be_page && lookup.path.as_ref().is_some_and(|path| self.is_page(path));
+        Ok(match fixed(self.spec.spa.as_ref().filter(|_| is_page()))? {
+            Some(index) => Found::File(index),
+            None => fixed(self.spec.not_found.as_ref())?.map_or(Found::Nothing, Found::Page),
+        })
+    }
+
+    fn find_own(&self, tree: &Tree, path: &FilePath, lookup: &Lookup) -> io::Result<Option<Found>> {
+        let FilePath { relative, has_trailing_slash } = path;
+        if !has_trailing_slash {
+            match tree.open(relative)? {
+                Some(Node::File(content)) => {
+                    return Ok(Some(Found::File(best_variant(tree, relative, content, lookup)?)));
+                }
+                Some(Node::Directory(_)) => {}
+                None => return Ok(None),
+            }
+        }
+        let mut indexes = self.spec.index.iter().map(|name| open_file(tree, &relative.join(name), lookup));
+        let found = match indexes.find_map(Result::transpose).transpose()? {
+            Some(index) => Some(Found::File(index)),
+            None if self.spec.listing => match tree.open(relative)? {
+                Some(Node::Directory(directory)) => Some(Found::Listing(directory)),
+                Some(Node::File(_)) | None => None,
+            },
+            None => None,
+        };
+        Ok(found.map(|found| if lookup.is_directory_url { found } else { Found::Directory }))
+    }
+
+    /// A page of another version, from another node or from before a rollout, loads that version's assets.
+    fn find_in_neighbours(
+        &self,
+        access: Access,
+        path: &FilePath,
+        lookup: &Lookup,
+    ) -> io::Result<Option<Representation>> {
+        let Source::Bundle { store, route, hashed, .. } = &self.source else { return Ok(None) };
+        let is_html =
+            media_type::of(&path.relative, &self.spec.types).is_some_and(|it| it.starts_with("text/html"));
+        let name = [b"/", path.relative.as_os_str().as_encoded_bytes()].concat();
+        if is_html || path.has_trailing_slash || !hashed.is_match(&name) {
+            return Ok(None);
+        }
+        for slot in store.neighbours().load().get(route).into_iter().flatten() {
+            match Tree::of_bundle(slot, access).and_then(|tree| open_file(&tree, &path.relative, lookup)) {
+                Ok(None) => {}
+                // The next one may have it too.
+                Err(_) if access == Access::Blocking => {}
+                found => return found,
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl fmt::Debug for Site {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.spec.fmt(f)
+    }
+}
+
+fn open_file(tree: &Tree, path: &Path, lookup: &Lookup) -> io::Result<Option<Representation>> {
+    tree.open_file(path)?.map(|content| best_variant(tree, path, content, lookup)).transpose()
+}
+
+fn best_variant(tree: &Tree, path: &Path, original: Content, lookup: &Lookup) -> io::Result<Representation> {
+    for &coding in &lookup.codings {
+        let mut name = path.as_os_str().to_owned();
+        name.push(match coding {
+            ContentCoding::Brotli => ".br",
+            ContentCoding::Zstd => ".zst",
+            ContentCoding::Gzip => ".gz",
+        });
+        match tree.open_file(name.as_ref()) {
+            Ok(Some(content)) => {
+                return Ok(Representation { content, path: path.to_owned(), coding: Some(coding) });
+            }
+            Err(error) if error.kind() != io::ErrorKind::PermissionDenied => return Err(error),
+            Ok(None) | Err(_) => {}
+        }
+    }
+    Ok(Representation { content: original, path: path.to_owned(), coding: None })
+}

@@ -1,0 +1,59 @@
+//! The `files` action of a route.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use crate::{
+    BundleId, ContentCoding, Upload,
+    table::{Table, days, secs, texts},
+};
+
+/// A name that ends in a hash as Vite, webpack, esbuild and Parcel write it, or a directory in which a framework has only those.
+const HASHED: &str = r"([.-][\w-]{8}|[./_-][0-9a-f]{8,})(\.\w+)+$|/(_next/static|_nuxt|_app/immutable)/";
+
+/// Serves the file that the request's path names, after the route's `rewrite`.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
+#[non_exhaustive]
+pub struct Files {
+    /// Directory on each node, below one of its `[files]` roots; set either this or upload.
+    #[setting(example = r#""/srv/www/shop""#)]
+    pub root: Option<String>,
+    /// Directory in that of the spec, which is uploaded as a bundle; or `sha256:…` for one that has been.
+    #[setting(example = r#""dist""#)]
+    pub upload: Option<Upload>,
+    /// Files that stand for their directory; the first that exists is served.
+    #[setting(default = texts(["index.html"]))]
+    pub index: Vec<String>,
+    /// `true`: list a directory that has no index file.
+    pub listing: bool,
+    /// Codings to serve from FILE.br, FILE.zst and FILE.gz, in order of preference.
+    #[setting(example = r#"["br", "gzip"]"#)]
+    pub precompressed: Vec<ContentCoding>,
+    /// Media types by extension, in addition to the built-in ones.
+    #[setting(example = r#"{ log = "text/plain; charset=iso-8859-1" }"#)]
+    pub types: BTreeMap<String, String>,
+    /// File to serve with status 200 for a missing page, but not for a missing script or image.
+    #[setting(example = r#""/index.html""#)]
+    pub spa: Option<String>,
+    /// File to serve with status 404.
+    #[setting(example = r#""/404.html""#)]
+    pub not_found: Option<String>,
+    /// `true`: the route matches only a GET or HEAD whose file exists.
+    pub fall_through: bool,
+    /// `true`: clients get 404, and only the `X-Accel-Redirect` of a target reaches the files.
+    pub internal: bool,
+    /// Regex for the paths of hashed assets, which the bundles of neighbouring versions serve too.
+    #[setting(default = HASHED.to_owned())]
+    pub hashed: String,
+    /// How long those of a version are served after its end.
+    #[setting(default = secs(3600), range = secs(0)..=days(30))]
+    pub keep_hashed: Duration,
+}
+
+impl Files {
+    pub fn bundle(&self) -> Option<BundleId> {
+        match self.upload.as_ref()? {
+            Upload::Bundle(id) => Some(*id),
+            Upload::Directory(_) => None,
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The gRPC services of bundles: `Bundles` receives one on the leader, and `PeerBundles` copies it to the other members.
+
+use std::{collections::BTreeSet, io, pin::Pin};
+
+use flotilla_api::v1::{
+    self, bundles_client::BundlesClient, bundles_server::Bundles, peer_bundles_server::PeerBundles,
+};
+use flotilla_raft_store::Change;
+use flotilla_spec::BundleId;
+use futures_util::{Stream, TryStreamExt as _};
+use tonic::{Code, Request, Response, Status};
+
+use super::{caller_context::CallerContext, forward::on_leader, peers, spawn_blocking};
+use crate::{api::context::NodeContext, bundles, error::status, security::teams};
+
+const PART_BYTES_MAX: usize = 2 << 20;
+
+pub(super) struct Service {
+    pub(super) shared: NodeContext,
+}
+
+#[tonic::async_trait]
+impl Bundles for Service {
+    async fn put_bundle(
+        &self,
+        request: Request<v1::PutBundleRequest>,
+    ) -> Result<Response<v1::PutBundleReply>, Status> {
+        let (caller, request) = on_leader!(self, request, BundlesClient::new, put_bundle);
+        let (v1::PutBundleRequest { offset, data, .. }, id) = (&request, parse(&request.bundle)?);
+        if data.len() > PART_BYTES_MAX {
+            return Err(Status::invalid_argument(format!("a part has at most {PART_BYTES_MAX} bytes")));
+        }
+        if *offset == 0 {
+            caller.authorize("upload a bundle", |scope, fleet| {
+                scope.team().map_or(Ok(()), |team| teams::check_bundle_size(fleet, team, id))
+            })?;
+        }
+        let bundles = &self.shared.bundles;
+        caller.changed.record(!data.is_empty());
+        let stored = bundles.append(&caller.control.replica, id, request.offset, request.data).await;
+        let stored = stored.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => not_stored(
+                &format!("the upload is damaged: {error}"),
+                "apply again once nothing writes to the directory",
+            ),
+            _ => no_space(&format!("{}: {error}", caller.member.name)),
+        })?;
+        let replicated = match stored == id.size {
+            true => bundles.replicate(&caller, id).await.map_err(|nodes| no_space(&nodes))?,
+            false => 0,
+        };
+        Ok(Response::new(v1::PutBundleReply { stored, replicated, complete: replicated == id.size }))
+    }
+}
+
+#[tonic::async_trait]
+impl PeerBundles for peers::Service {
+    async fn replicate(
+        &self,
+        request: Request<v1::BundleRequest>,
+    ) -> Result<Response<v1::ReplicateReply>, Status> {
+        self.check_envelope(request.get_ref().envelope.as_ref())?;
+        Ok(Response::new(self.shared.bundles.request(parse(&request.get_ref().bundle)?).await))
+    }
+
+    type ReadStream = Pin<Box<dyn Stream<Item = Result<v1::BundlePart, Status>> + Send>>;
+
+    async fn read(&self, request: Request<v1::BundleRequest>) -> Result<Response<Self::ReadStream>, Status> {
+        let v1::BundleRequest { envelope, bundle, offset } = request.into_inner();
+        self.check_envelope(envelope.as_ref())?;
+        let parts = self.shared.bundles.read(parse(&bundle)?, offset);
+        Ok(Response::new(Box::pin(parts.map_ok(|data| v1::BundlePart { data }))))
+    }
+}
+
+/// Fails unless a majority has each bundle that `change` is the first to name.
+pub(super) async fn require_stored(
+    shared: &NodeContext,
+    caller: &CallerContext,
+    change: &Change,
+) -> Result<(), Status> {
+    let Change::ApplyApps { apps } = change.inner() else { return Ok(()) };
+    let named = BTreeSet::from_iter(apps.iter().flat_map(|app| app.spec.bundles()));
+    if named.is_empty() {
+        return Ok(());
+    }
+    let fleet = caller.fleet();
+    for id in spawn_blocking(move || Ok(&named - &bundles::referenced(&fleet))).await? {
+        if shared.bundles.replicate(caller, id).await != Ok(id.size) {
+            let message = format!("the bundle {id} is not on a majority of the nodes");
+            return Err(not_stored(
+                &message,
+                "name its directory in `upload`, and apply the spec with the CLI",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn parse(name: &str) -> Result<BundleId, Status> {
+    name.parse().map_err(Status::invalid_argument)
+}
+
+fn no_space(nodes: &str) -> Status {
+    not_stored(
+        &format!("failed to store the bundle on {nodes}"),
+        "free space in the data directory, and try again",
+    )
+}
+
+fn not_stored(message: &str, help: &str) -> Status {
+    status(Code::FailedPrecondition, message, "E0531", help)
+}
