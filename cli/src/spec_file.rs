@@ -293,7 +293,9 @@ fn parse<'a>(
         Ok(specs) if errors.is_empty() => {
             // What a node would reject is reported at the name of its app.
             let rejected = |app: &AppSpec| {
-                let message = flotilla_node::check_compiles(app).err()?;
+                let message = flotilla_node::check_compiles(app)
+                    .err()
+                    .or_else(|| missing_page(app, &packs.borrow()))?;
                 let (document, index) = texts.iter().enumerate().find_map(|(number, document)| {
                     let read = |_, file: &str, max| read(number, file, max);
                     let own =
@@ -320,6 +322,16 @@ fn parse<'a>(
         }
     }
     Err(errors)
+}
+
+/// Finds a page that a route names but does not upload. Nothing would notice that before the clients.
+fn missing_page(app: &AppSpec, packs: &BTreeMap<PathBuf, Pack>) -> Option<String> {
+    app.route.iter().flat_map(|route| &route.files).find_map(|files| {
+        let pack = packs.values().find(|pack| Some(pack.id) == files.bundle())?;
+        let mut pages = files.spa.iter().chain(&files.not_found);
+        let page = pages.find(|page| pack.index.find(page.trim_start_matches('/').as_bytes()).is_none())?;
+        Some(format!("{} has no file {page}", pack.directory.display()))
+    })
 }
 
 /// Renders spec file errors: with source snippets on a terminal, and as one line each otherwise.

@@ -205,13 +205,13 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     ),
     (
         "they run at the start or the end of the process, or in the CLI",
-        "core/src/compat core/src/config core/src/config/check core/src/config/paths core/src/host/local_socket
+        "core/src/compat core/src/config core/src/config/check core/src/config/files core/src/config/paths core/src/host/local_socket
          src/node src/node/start src/node/upgrade/control_socket
          src/node/upgrade/executable_path src/node/upgrade/supervisor src/standalone",
     ),
     (
         "`Disk::run`, unless the kernel has the data cached",
-        "proxy/src/net/raw_io proxy/src/static_files/root proxy/src/static_files/sys",
+        "proxy/src/net/raw_io proxy/src/static_files/root proxy/src/static_files/sys proxy/src/static_files/tree",
     ),
     (
         "they read only /proc",

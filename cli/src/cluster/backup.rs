@@ -27,7 +27,7 @@ pub(crate) struct Args {
     /// File to write the backup to, or - for stdout
     #[arg(value_name = "FILE|-")]
     file: String,
-    /// Also write the backup if the cluster has no leader; it may then lack the latest changes
+    /// Also write the backup if the cluster has no leader or has lost a bundle; it may then lack the latest changes
     #[arg(long)]
     allow_stale: bool,
 }
@@ -71,6 +71,13 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::new(Exit::NoLeader, message)
             .help("try again when the cluster has a leader, or write to a new file with --allow-stale"));
     }
+    if received.listed.lacks_current && !args.allow_stale {
+        let message =
+            "nothing was written: no reachable node has an intact copy of a bundle that an app serves";
+        return Err(Failure::new(Exit::Failed, message).code("E0531").help(
+            "`flotilla status` names the app: apply it again, or write to a new file with --allow-stale",
+        ));
+    }
     if let Some(copy) = backup_file::preserve_foreign(&args.file, &backup.head)? {
         globals
             .output
@@ -93,6 +100,6 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         globals.output.note(text(globals.output.stderr));
         return Ok(Exit::Done);
     }
-    globals.output.emit("Backup", || backup_file::as_json(backup), text)?;
+    globals.output.emit("Backup", || backup_file::as_json(&received), text)?;
     Ok(Exit::Done)
 }

@@ -8,7 +8,7 @@ use std::{
 
 use flotilla_api::{
     backup::{self, BYTES_MAX, Backup, BackupError},
-    v1::BackupHead,
+    v1::{BackupBundles, BackupHead},
 };
 use flotilla_bundle::Verifier;
 use flotilla_spec::BundleId;
@@ -30,8 +30,7 @@ pub(super) struct BackupFile {
     pub(super) bytes: Vec<u8>,
     /// Each with its offset in `file`.
     pub(super) bundles: Vec<(BundleId, u64)>,
-    /// Bundles that the backup lacks.
-    pub(super) missing: Vec<String>,
+    pub(super) listed: BackupBundles,
     pub(super) file: File,
 }
 
@@ -167,7 +166,7 @@ fn read_state(mut file: File) -> io::Result<Result<BackupFile, BackupError>> {
         bundles.push((id, offset));
         offset += id.size;
     }
-    Ok(backup::read(&bytes).map(|backup| BackupFile { backup, bytes, bundles, missing: list.missing, file }))
+    Ok(backup::read(&bytes).map(|backup| BackupFile { backup, bytes, bundles, listed: list, file }))
 }
 
 fn read_limited(reader: impl io::Read) -> io::Result<Vec<u8>> {
@@ -178,11 +177,9 @@ fn read_limited(reader: impl io::Read) -> io::Result<Vec<u8>> {
 
 impl BackupFile {
     pub(super) fn warn_of_missing(&self, output: &Output) {
-        for id in &self.missing {
-            output.eprint(&format!(
-                "! the backup lacks the bundle {id}, of which {} had no copy",
-                self.backup.head.node
-            ));
+        for id in &self.listed.missing {
+            output
+                .eprint(&format!("! the backup lacks the bundle {id}, of which no node had an intact copy"));
         }
     }
 }
@@ -219,7 +216,7 @@ pub(super) fn describe_keys(head: &BackupHead, style: Style) -> String {
     )
 }
 
-pub(super) fn as_json(backup: &Backup) -> Value {
+pub(super) fn as_json(BackupFile { backup, listed, .. }: &BackupFile) -> Value {
     let head = &backup.head;
     json!({
         "clusterId": head.cluster_id,
@@ -228,7 +225,8 @@ pub(super) fn as_json(backup: &Backup) -> Value {
         "time": rfc3339(head.time_ms),
         "node": head.node,
         "version": head.version,
-        "complete": !head.unled,
+        "complete": !head.unled && !listed.lacks_current,
+        "missingBundles": listed.missing,
         "sha256": backup.digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>(),
         "apps": json::list(&head.apps, |app| {
             json!({ "name": app.name, "version": app.version, "listen": app.listen, "past": app.past })

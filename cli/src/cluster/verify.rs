@@ -34,9 +34,9 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     const COLUMNS: [&str; 4] = ["APP", "VERSION", "HISTORY", "LISTEN"];
     let file = backup_file::read(&args.file)?;
     file.warn_of_missing(&globals.output);
-    let backup = file.backup;
+    let backup = &file.backup;
     if let Some(path) = &args.recovery_key {
-        recovery_key::decrypt(&backup, path)?;
+        recovery_key::decrypt(backup, path)?;
         globals.output.note(format!("✓ {} decrypts the backup", path.display()));
     }
     let row = |app: &BackupApp| {
@@ -49,7 +49,7 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     };
     globals.output.emit(
         "Backup",
-        || backup_file::as_json(&backup),
+        || backup_file::as_json(&file),
         |style| {
             let head = &backup.head;
             let mut out = format!("{} intact: {}\n", style.green("✓"), backup_file::describe(head));

@@ -13,7 +13,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use flotilla_spec::BundleId;
 
 use crate::{
-    Bundle, Verifier,
+    Bundle, Loan, RouteKey, Verifier,
     bundle::{DAMAGED, Stamp},
     lock,
 };
@@ -24,10 +24,8 @@ const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
 
 static STORES: Mutex<BTreeMap<PathBuf, Weak<Shared>>> = Mutex::new(BTreeMap::new());
 
-/// A route's app and name, and the bundle that it serves.
-pub type RouteKey = (String, String, BundleId);
-/// For each route, the bundles that it has in other versions of its app, the newest first.
-pub type Neighbours = BTreeMap<RouteKey, Vec<Arc<Slot>>>;
+/// For each route, the bundles of other versions of its app, the newest first.
+pub type Neighbours = BTreeMap<RouteKey, Vec<(Arc<Slot>, Loan)>>;
 
 #[derive(Clone)]
 pub struct Store(Arc<Shared>);

@@ -47,6 +47,11 @@ pub fn referenced(fleet: &Fleet) -> BTreeSet<BundleId> {
     past.chain(fleet.generations.values().map(|it| &it.spec)).flat_map(|spec| spec.bundles()).collect()
 }
 
+/// Returns those of the versions that serve or roll out.
+pub fn live(fleet: &Fleet) -> BTreeSet<BundleId> {
+    fleet.live_generations().flat_map(|(_, generation)| generation.spec.bundles()).collect()
+}
+
 impl Bundles {
     pub fn new(config: &Config) -> Self {
         Self { store: Store::at(&directory(config)), ledger: Mutex::default(), requested: Notify::new() }
@@ -84,13 +89,16 @@ impl Bundles {
         let applied = replica.fleet();
         let named = &referenced(&applied) | &referenced(served);
         let newest = if served.index > applied.index { served } else { &applied };
-        let with_slots =
-            |(route, ids): (_, Vec<_>)| (route, ids.into_iter().map(|id| self.store.slot(id)).collect());
-        let found = if named.is_empty() { BTreeMap::new() } else { neighbours::of(newest, replica.now()) };
-        self.store.neighbours().store(Arc::new(found.into_iter().map(with_slots).collect()));
-        let live = (!named.is_empty()).then(|| newest.live_generations()).into_iter().flatten();
+        let neighbours =
+            if named.is_empty() { BTreeMap::new() } else { neighbours::of(newest, replica.now()) };
+        let mut urgent = if named.is_empty() { BTreeSet::new() } else { live(newest) };
+        urgent.extend(neighbours.values().flatten().map(|(id, _)| id));
+        let with_slot = |(id, loan)| (self.store.slot(id), loan);
+        let neighbours =
+            neighbours.into_iter().map(|(route, loans)| (route, loans.into_iter().map(with_slot).collect()));
+        self.store.neighbours().store(Arc::new(neighbours.collect()));
         let view = View {
-            urgent: live.flat_map(|(_, generation)| generation.spec.bundles()).collect(),
+            urgent,
             named,
             // A failure shows in the fetches.
             on_disk: self.store.list().unwrap_or_default(),

@@ -1,12 +1,15 @@
 //! The file server: finds the file for a request, and describes it as a response. `http::forward::files` sends it.
 
 use std::{
+    ffi::OsString,
     fmt, io,
+    os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
 };
 
 use flotilla_bundle::{RouteKey, Slot, Store};
+use flotilla_http::percent::decoded_bytes;
 use flotilla_spec::{ContentCoding, Files};
 use regex::bytes::Regex;
 
@@ -41,7 +44,7 @@ pub(crate) struct Site {
 
 enum Source {
     Root(Root),
-    Bundle { slot: Arc<Slot>, store: Store, route: RouteKey, hashed: Regex },
+    Bundle { slot: Arc<Slot>, store: Store, hashed: Regex },
 }
 
 /// What a request is looking for.
@@ -54,6 +57,8 @@ pub(crate) struct Lookup {
     pub(crate) may_be_page: bool,
     /// The precompressed codings that the client accepts, the best one first.
     pub(crate) codings: Vec<ContentCoding>,
+    /// See [`Site::lenders`].
+    pub(crate) lenders: Vec<Arc<Slot>>,
 }
 
 pub(crate) enum Found {
@@ -69,7 +74,7 @@ pub(crate) enum Found {
 pub(crate) struct Representation {
     content: Content,
     /// Without the suffix of `coding`.
-    path: PathBuf,
+    pub(crate) path: PathBuf,
     coding: Option<ContentCoding>,
 }
 
@@ -79,12 +84,9 @@ impl Site {
             FileSource::Root { path, allowed_by } => {
                 (Source::Root(Root::new(path, allowed_by.clone())), path.as_ref())
             }
-            FileSource::Bundle { directory, route } => {
+            FileSource::Bundle { directory, id } => {
                 let store = Store::at(directory);
-                (
-                    Source::Bundle { slot: store.slot(route.2), store, route: route.clone(), hashed },
-                    directory.as_path(),
-                )
+                (Source::Bundle { slot: store.slot(*id), store, hashed }, directory.as_path())
             }
         };
         Site { spec: settings.spec.clone(), source, disk: Disk::of(directory) }
@@ -109,6 +111,40 @@ impl Site {
         let media_type =
             media_type::of(&path.relative, &self.spec.types).filter(|_| !path.has_trailing_slash);
         media_type.is_none_or(|media_type| media_type.starts_with("text/html"))
+    }
+
+    /// Returns the bundles of other versions that may have a hashed asset which this one lacks. `url` is the request's path
+    /// before the rewrite.
+    pub(crate) fn lenders(
+        &self,
+        path: &FilePath,
+        host: &str,
+        url: &str,
+        route: impl FnOnce() -> RouteKey,
+    ) -> Vec<Arc<Slot>> {
+        let Source::Bundle { slot, store, hashed } = &self.source else { return Vec::new() };
+        let name = path.relative.as_os_str().as_encoded_bytes();
+        if path.has_trailing_slash
+            || slot.opened().is_some_and(|bundle| bundle.index.find(name).is_some())
+            || !hashed.is_match(&[b"/", name].concat())
+            || media_type::of(&path.relative, &self.spec.types).is_some_and(|it| it.starts_with("text/html"))
+        {
+            return Vec::new();
+        }
+        let decoded = |text: &str| {
+            PathBuf::from(OsString::from_vec(decoded_bytes(text).map(|(byte, _)| byte).collect()))
+        };
+        let (host, requested) = (host.to_ascii_lowercase(), decoded(url));
+        let neighbours = store.neighbours().load();
+        let loans = neighbours.get(&route()).into_iter().flatten();
+        let granted = loans
+            .filter(|(_, loan)| loan.covers(&host, url, |prefix| requested.starts_with(decoded(prefix))));
+        granted.map(|(slot, _)| Arc::clone(slot)).collect()
+    }
+
+    /// Whether no operation on its disk has finished since one timed out.
+    pub(crate) fn is_hung(&self) -> bool {
+        self.disk.is_hung.load(Relaxed)
     }
 
     /// Returns the root or the bundle, as the spec has it.
@@ -137,7 +173,7 @@ impl Site {
             if let Some(found) = self.find_own(&tree, path, lookup)? {
                 return Ok(found);
             }
-            if let Some(asset) = self.find_in_neighbours(access, path, lookup)? {
+            if let Some(asset) = borrow(access, path, lookup)? {
                 return Ok(Found::File(asset));
             }
         }
@@ -163,7 +199,7 @@ impl Site {
                 None => return Ok(None),
             }
         }
-        let mut indexes = self.spec.index.iter().map(|name| open_file(tree, &relative.join(name), lookup));
+        let mut indexes = self.spec.indexes().map(|name| open_file(tree, &relative.join(name), lookup));
         let found = match indexes.find_map(Result::transpose).transpose()? {
             Some(index) => Some(Found::File(index)),
             None if self.spec.listing => match tree.open(relative)? {
@@ -174,31 +210,19 @@ impl Site {
         };
         Ok(found.map(|found| if lookup.is_directory_url { found } else { Found::Directory }))
     }
+}
 
-    /// A page of another version, from another node or from before a rollout, loads that version's assets.
-    fn find_in_neighbours(
-        &self,
-        access: Access,
-        path: &FilePath,
-        lookup: &Lookup,
-    ) -> io::Result<Option<Representation>> {
-        let Source::Bundle { store, route, hashed, .. } = &self.source else { return Ok(None) };
-        let is_html =
-            media_type::of(&path.relative, &self.spec.types).is_some_and(|it| it.starts_with("text/html"));
-        let name = [b"/", path.relative.as_os_str().as_encoded_bytes()].concat();
-        if is_html || path.has_trailing_slash || !hashed.is_match(&name) {
-            return Ok(None);
+/// A page of another version, from another node or from before a rollout, loads that version's assets.
+fn borrow(access: Access, path: &FilePath, lookup: &Lookup) -> io::Result<Option<Representation>> {
+    let mut result = Ok(None);
+    for slot in &lookup.lenders {
+        match Tree::of_bundle(slot, access).and_then(|tree| open_file(&tree, &path.relative, lookup)) {
+            Ok(None) => {}
+            Err(error) => result = Err(error),
+            found => return found,
         }
-        for slot in store.neighbours().load().get(route).into_iter().flatten() {
-            match Tree::of_bundle(slot, access).and_then(|tree| open_file(&tree, &path.relative, lookup)) {
-                Ok(None) => {}
-                // The next one may have it too.
-                Err(_) if access == Access::Blocking => {}
-                found => return found,
-            }
-        }
-        Ok(None)
     }
+    result
 }
 
 impl fmt::Debug for Site {

@@ -103,6 +103,23 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
 }
 
 #[tokio::test]
+async fn a_later_version_lends_no_file_that_an_earlier_one_has_guarded() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    build(&fleet, &[("app-12345678.js", "old"), ("private/pay-20261231.csv", "secret")]);
+    let guard = "[{ match.path_prefix = '/private', access.allow = ['192.0.2.0/24'], files.upload = 'dist' }, { files";
+    fleet
+        .apply(&format!("{}\naccess.allow = ['127.0.0.0/8']", APP.replace("[{ files", guard)))
+        .await
+        .assert_exit(0);
+    build(&fleet, &[("index.html", "")]);
+    fleet.apply(&format!("{APP}\naccess.allow = ['127.0.0.0/8', '::1']")).await.assert_exit(0);
+    wait_for(&fleet, 0, "/app-12345678.js", "200 old").await;
+    for path in ["/private/pay-20261231.csv", "/%70rivate//pay-20261231.csv"] {
+        assert_eq!(get(&fleet, 0, path).await.unwrap(), "404 not found\n");
+    }
+}
+
+#[tokio::test]
 async fn a_damaged_or_lost_copy_is_never_served_and_is_replaced() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     build(&fleet, &[("a", "intact"), ("z", "last")]);
@@ -130,10 +147,32 @@ async fn a_damaged_or_lost_copy_is_never_served_and_is_replaced() {
     .await;
     wait_for(&fleet, 2, "/a", "200 intact").await;
     wait_for(&fleet, 2, "/z", "503").await;
+    eventually("all nodes know of the damage", SOON, async || {
+        let output = run(&fleet, "cluster backup fra.flotilla").await;
+        assert_ne!(output.code, Some(0), "{output}");
+        if output.stderr.contains("--allow-stale") { Ok(()) } else { Err(output) }
+    })
+    .await;
     fleet.apply(APP).await.assert_exit(0).assert_contains("uploaded");
     for node in 0..3 {
         wait_for(&fleet, node, "/z", "200 last").await;
     }
+}
+
+#[tokio::test]
+async fn a_leader_that_cannot_store_a_bundle_backs_up_that_of_another_node() {
+    let fleet = TestFleet::start(PROGRAM, 3).await;
+    build(&fleet, &[("index.html", "one")]);
+    pad(&fleet, 3 << 20);
+    fleet.apply(APP).await.assert_exit(0);
+    let directory = fleet.node(fleet.leader().await).data_dir().join("bundles");
+    // A link to nowhere cannot be created as a directory.
+    std::os::unix::fs::symlink("none/none", directory.with_extension("link")).unwrap();
+    let (link, cwd) = (directory.with_extension("link"), rustix::fs::CWD);
+    rustix::fs::renameat_with(cwd, link, cwd, &directory, rustix::fs::RenameFlags::EXCHANGE).unwrap();
+    let backup = run(&fleet, "cluster backup fra.flotilla -o json").await.assert_exit(0).json();
+    assert_eq!((&backup["complete"], &backup["missingBundles"]), (&true.into(), &serde_json::json!([])));
+    assert!(fleet.directory().join("fra.flotilla").metadata().unwrap().len() > 3 << 20);
 }
 
 #[tokio::test]
@@ -182,6 +221,17 @@ async fn a_team_uploads_only_within_its_quota_and_its_own_directory() {
     let team = run(&fleet, "team grant shop --max-bundle-size 0").await.assert_exit(0);
     assert!(team.stdout.contains("quotas: none"), "{team}");
 
+    run(&fleet, "team add blog --port 8081").await.assert_exit(0);
+    let other = User::add(&fleet, "bob", "--role deployer --team blog", 0).await;
+    let spec = user.run("app get site -o toml").await.stdout.replace("site", "blog").replace("8080", "8081");
+    let apply = format!("app apply -f {}", fleet.file("blog.toml", &spec));
+    other.run(&apply).await.assert_exit(1).assert_contains("outside team blog");
+
+    fleet
+        .apply(&APP.replace("listing = true", "spa = '/app.html'"))
+        .await
+        .assert_exit(2)
+        .assert_contains("has no file /app.html");
     std::os::unix::fs::symlink("/etc", fleet.directory().join("link")).unwrap();
     for directory in ["link", "/etc", "../x"] {
         fleet.apply(&APP.replace("dist", directory)).await.assert_exit(2).assert_contains("inside");

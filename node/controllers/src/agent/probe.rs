@@ -198,9 +198,17 @@ pub(super) fn pending(probes: &[spec::Probe], reports: &[ProbeReport]) -> Option
 }
 
 /// Repeats the health checks and readiness probes of a generation now. Returns whether an endpoint of each pool and all
-/// probes pass.
+/// probes pass, and its files are available.
 pub async fn recheck(proxy: &Proxy, config: &Config, key: &GenerationKey, spec: &spec::AppSpec) -> bool {
     let (app, generation, since) = (key.0.as_str(), key.1.0, tokio::time::Instant::now());
+    let mut targets = proxy
+        .status_of([app])
+        .into_iter()
+        .filter(|one| one.generation == generation)
+        .flat_map(|one| one.targets);
+    if targets.any(|target| target.pool == flotilla_proxy::FILES_POOL) {
+        return false;
+    }
     // An endpoint that fails a recheck is down at once.
     let is_down = |pool: &String| {
         let status = proxy.status_of([app]).into_iter().filter(|one| one.generation == generation);

@@ -31,7 +31,7 @@ pub(super) enum Action {
 pub(super) struct View {
     /// By any version.
     pub(super) named: BTreeSet<BundleId>,
-    /// Named by a version that serves or rolls out.
+    /// Named by a version that serves, rolls out or lends its assets.
     pub(super) urgent: BTreeSet<BundleId>,
     /// With whether the copy is whole.
     pub(super) on_disk: BTreeMap<BundleId, bool>,

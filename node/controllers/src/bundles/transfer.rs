@@ -3,9 +3,12 @@
 use std::{io, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{BundleRequest, ReplicateReply, peer_bundles_client::PeerBundlesClient};
-use flotilla_raft_store::NodeId;
+use flotilla_raft_store::{Member, NodeId};
 use flotilla_spec::BundleId;
-use futures_util::{Stream, StreamExt as _, stream, stream::FuturesUnordered};
+use futures_util::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream, FuturesUnordered},
+};
 use rand::seq::SliceRandom as _;
 use tokio::{
     task::spawn_blocking,
@@ -23,6 +26,8 @@ const PART_TIMEOUT: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bundles leave this much of the disk to the Raft log, which refuses changes below half of it.
 const RESERVED_BYTES: u64 = 128 << 20;
+
+type Parts = BoxStream<'static, Result<Vec<u8>, Status>>;
 
 impl Bundles {
     /// Stores a part, and returns how much of the bundle the node has. Refuses at once what the disk could not finish.
@@ -67,6 +72,56 @@ impl Bundles {
         })
     }
 
+    /// Returns a bundle from this node's copy, and from other nodes where that is missing or damaged.
+    pub fn read_anywhere(&self, replica: Arc<Replica>, id: BundleId) -> Parts {
+        let sources = (0, self.read(id, 0).boxed(), peers(&replica).into_iter(), replica);
+        let parts = stream::try_unfold(sources, move |(offset, mut parts, mut peers, replica)| async move {
+            if offset >= id.size {
+                return Ok(None);
+            }
+            loop {
+                if let Some(Ok(data)) = parts.next().await {
+                    let offset = offset + data.len() as u64;
+                    return Ok(Some((data, (offset, parts, peers, replica))));
+                }
+                let (node, member) = peers
+                    .next()
+                    .ok_or_else(|| Status::data_loss(format!("no node has an intact copy of {id}")))?;
+                let next = read_from(&replica, (node, &member.cluster_address), id, offset).await;
+                parts = next.unwrap_or_else(|_| stream::empty().boxed());
+            }
+        });
+        parts.boxed()
+    }
+
+    /// Whether any node has a whole copy without known damage.
+    pub async fn is_available(&self, replica: &Replica, id: BundleId) -> bool {
+        if self.request(id).await.stored == id.size {
+            return true;
+        }
+        let mut replies = FuturesUnordered::from_iter(
+            peers(replica).into_iter().map(|(node, _)| self.ask(replica, node, id)),
+        );
+        while let Some((_, reply)) = replies.next().await {
+            if reply.is_some_and(|reply| reply.stored == id.size) {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn ask(&self, replica: &Replica, node: NodeId, id: BundleId) -> (NodeId, Option<ReplicateReply>) {
+        let reply = async {
+            if node == replica.me() {
+                return Some(self.request(id).await);
+            }
+            let mut client =
+                PeerBundlesClient::new(replica.peers.channel(node, PeerChannel::Forwarded).ok()?);
+            Some(client.replicate(request(replica, node, id, 0)).await.ok()?.into_inner())
+        };
+        (node, timeout(CALL_TIMEOUT, reply).await.ok().flatten())
+    }
+
     /// Has this node fetch a bundle, and returns how far it is.
     pub async fn request(&self, id: BundleId) -> ReplicateReply {
         let error = self.ledger().request(id, Instant::now()).unwrap_or_default();
@@ -86,22 +141,10 @@ impl Bundles {
     pub async fn replicate(&self, replica: &Replica, id: BundleId) -> Result<u64, String> {
         let voters =
             Vec::from_iter(replica.raft.metrics().borrow().membership_config.membership().voter_ids());
-        let ask = async |node| {
-            if node == replica.me() {
-                return Some(self.request(id).await);
-            }
-            let mut client =
-                PeerBundlesClient::new(replica.peers.channel(node, PeerChannel::Forwarded).ok()?);
-            Some(client.replicate(request(replica, node, id, 0)).await.ok()?.into_inner())
-        };
-        let mut replies = FuturesUnordered::new();
-        for &node in &voters {
-            let reply = timeout(CALL_TIMEOUT, ask(node));
-            replies.push(async move { (node, reply.await) });
-        }
+        let mut replies = FuturesUnordered::from_iter(voters.iter().map(|node| self.ask(replica, *node, id)));
         let (majority, mut stored, mut errors) = (voters.len() / 2 + 1, Vec::new(), Vec::new());
         while let Some((node, reply)) = replies.next().await {
-            match reply.ok().flatten() {
+            match reply {
                 Some(reply) if reply.error.is_empty() => stored.push(reply.stored),
                 Some(reply) => errors.push(format!("{}: {}", replica.fleet().node_name(node), reply.error)),
                 None => {}
@@ -119,11 +162,7 @@ impl Bundles {
 
     /// Completes this node's copy from the other members, each continuing where the last has failed.
     pub(super) async fn fetch(&self, replica: &Arc<Replica>, id: BundleId) -> io::Result<()> {
-        let fleet = replica.fleet();
-        let mut peers = Vec::from_iter(fleet.current_members().filter(|(node, _)| *node != replica.me()));
-        peers.shuffle(&mut rand::rng());
-        peers.sort_by_key(|(node, _)| (fleet.absences.contains_key(node), Some(*node) != replica.leader()));
-        for (node, member) in peers {
+        for (node, member) in peers(replica) {
             match self.fetch_from(replica, (node, &member.cluster_address), id).await {
                 Ok(Ok(())) => return Ok(()),
                 Ok(Err(error)) => {
@@ -148,20 +187,13 @@ impl Bundles {
         id: BundleId,
     ) -> io::Result<anyhow::Result<()>> {
         let mut stored = self.append(replica, id, 0, Vec::new()).await?;
-        let open = async {
-            // On a connection of its own, it delays no log entry.
-            let mut client = PeerBundlesClient::new(replica.peers.connector.channel(address)?);
-            anyhow::Ok(
-                timeout(CALL_TIMEOUT, client.read(request(replica, node, id, stored))).await??.into_inner(),
-            )
-        };
-        let (mut parts, mut offset) = match open.await {
+        let (mut parts, mut offset) = match read_from(replica, (node, address), id, stored).await {
             Ok(parts) => (parts, stored),
-            Err(error) => return Ok(Err(error)),
+            Err(error) => return Ok(Err(error.into())),
         };
         while stored < id.size {
-            let data = match timeout(PART_TIMEOUT, parts.message()).await {
-                Ok(Ok(Some(part))) => part.data,
+            let data = match parts.next().await {
+                Some(Ok(data)) => data,
                 ended => return Ok(Err(anyhow::anyhow!("the transfer has ended early: {ended:?}"))),
             };
             let length = data.len() as u64;
@@ -173,6 +205,35 @@ impl Bundles {
         }
         Ok(Ok(()))
     }
+}
+
+/// Returns the other members, those first that are most likely to have a new bundle.
+fn peers(replica: &Replica) -> Vec<(NodeId, Member)> {
+    let fleet = replica.fleet();
+    let others = fleet.current_members().filter(|(node, _)| *node != replica.me());
+    let mut peers = Vec::from_iter(others.map(|(node, member)| (node, Member::clone(member))));
+    peers.shuffle(&mut rand::rng());
+    peers.sort_by_key(|(node, _)| (fleet.absences.contains_key(node), Some(*node) != replica.leader()));
+    peers
+}
+
+async fn read_from(
+    replica: &Replica,
+    (node, address): (NodeId, &str),
+    id: BundleId,
+    offset: u64,
+) -> Result<Parts, Status> {
+    let late = |_| Status::deadline_exceeded("the node does not respond");
+    // On a connection of its own, it delays no log entry.
+    let channel =
+        replica.peers.connector.channel(address).map_err(|error| Status::unavailable(error.to_string()))?;
+    let opened =
+        timeout(CALL_TIMEOUT, PeerBundlesClient::new(channel).read(request(replica, node, id, offset))).await;
+    let parts = stream::try_unfold(opened.map_err(late)??.into_inner(), move |mut parts| async move {
+        let part = timeout(PART_TIMEOUT, parts.message()).await.map_err(late)??;
+        Ok(part.map(|part| (part.data, parts)))
+    });
+    Ok(parts.boxed())
 }
 
 fn request(replica: &Replica, to: NodeId, id: BundleId, offset: u64) -> BundleRequest {

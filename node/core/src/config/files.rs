@@ -24,8 +24,8 @@ impl FilesSection {
                 format!("[files] roots: {root:?} must be an absolute path without `..`")
             });
             for (setting, directory) in private {
-                let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-                problems.require(!directory.starts_with(root) && !root.starts_with(&directory), || {
+                let (real, directory) = (real_path(root), real_path(directory));
+                problems.require(!directory.starts_with(&real) && !real.starts_with(&directory), || {
                     format!("[files] roots: {root:?} overlaps with {setting}, so an app could publish the node's keys")
                 });
             }
@@ -34,13 +34,23 @@ impl FilesSection {
     }
 }
 
+/// Follows the links in as much of the path as exists.
+fn real_path(path: &Path) -> PathBuf {
+    let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |start: &Path| Some(start.canonicalize().ok()?.join(path.strip_prefix(start).ok()?));
+    path.ancestors().find_map(resolve).unwrap_or(path)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::config::ConfigFile;
 
     #[test]
     fn a_root_is_absolute_and_apart_from_the_keys() {
+        let disk = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/etc", disk.path().join("link")).unwrap();
         for (root, expected) in [
+            (disk.path().join("link/tls/new").to_str().unwrap(), "overlaps with [certificates] directory"),
             ("/srv/www", ""),
             ("/var/lib/flotilla-sites", ""),
             ("www", "must be an absolute path"),

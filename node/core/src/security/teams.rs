@@ -11,7 +11,7 @@ use flotilla_proxy::{GroupConfig, Networks, certificate::CertificateInfo};
 use flotilla_raft_store::{Fleet, Grant, Object, Origin, Quota, Team};
 
 mod audit;
-mod bundle_quota;
+mod bundles;
 mod conflicts;
 mod denial;
 #[cfg(any(test, feature = "testing"))]
@@ -26,7 +26,7 @@ mod tests;
 mod visibility;
 
 pub use audit::{ResolvedName, lost_traffic, new_violations, violations};
-pub use bundle_quota::{check_bundle_size, replace_bundle_quota};
+pub use bundles::{check_bundle_size, replace_bundle_quota};
 pub use conflicts::default_app_hosts;
 pub use denial::Denial;
 use grants::check_grants;

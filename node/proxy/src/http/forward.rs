@@ -397,11 +397,10 @@ pub(crate) async fn serve_request<C: Downstream>(
             return Err(ProxyError::Overloaded);
         }
         // Replace untrusted headers, normalise, and match route.
-        let missed_before = match exchange.worker_config.local.generation.router.has_fall_through {
-            true => Box::pin(files::skip_missing(connection, exchange, &bufs.request, &parsed)).await?,
-            false => 0,
+        let mut destination = match exchange.worker_config.local.generation.router.depends_on_files {
+            true => Box::pin(files::match_route_by_file(connection, exchange, bufs, parsed)).await?,
+            false => match_route(connection, exchange, bufs, parsed, 0)?,
         };
-        let mut destination = match_route(connection, exchange, bufs, parsed, missed_before)?;
         // Access.
         // A probe tests the targets, so neither the cache nor a limit applies to it.
         let is_probe = exchange.worker_config.shared.is_probe_listener;

@@ -55,7 +55,7 @@ pub(crate) enum FileSource {
     },
     Bundle {
         directory: PathBuf,
-        route: flotilla_bundle::RouteKey,
+        id: spec::BundleId,
     },
 }
 
@@ -98,7 +98,7 @@ impl RouteSettings {
             headers,
             query,
             closes: route.respond.as_ref().is_some_and(|respond| respond.close),
-            action: Action::take_from(&mut route, app, node),
+            action: Action::take_from(&mut route, node),
             response_rules: take(&mut route.response_rule),
             request_headers: edits(&take(&mut route.request_headers)),
             response_headers: edits(&take(&mut route.response_headers)),
@@ -200,13 +200,10 @@ impl RouteSettings {
 }
 
 impl Action {
-    fn take_from(route: &mut Route, app: &AppSpec, node: &NodeSettings) -> Self {
+    fn take_from(route: &mut Route, node: &NodeSettings) -> Self {
         if let Some(spec) = route.files.take() {
             let source = match (spec.bundle(), spec.root.clone().unwrap_or_default()) {
-                (Some(id), _) => FileSource::Bundle {
-                    directory: node.bundles.clone(),
-                    route: (app.name.to_string(), route.name.clone(), id),
-                },
+                (Some(id), _) => FileSource::Bundle { directory: node.bundles.clone(), id },
                 (None, path) => FileSource::Root { allowed_by: node.allowing_root(&path), path },
             };
             return Self::Files(Box::new(FilesSettings { spec, source }));

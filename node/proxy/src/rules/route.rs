@@ -10,6 +10,7 @@ use regex::bytes::Regex;
 pub(crate) mod alternate_encodings;
 mod ambiguity;
 mod expression;
+mod index_files;
 mod matcher;
 mod path_index;
 mod pool_cookie;
@@ -29,6 +30,8 @@ use crate::{
 };
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
+use index_files::Guard;
+pub(crate) use index_files::Substitution;
 use matcher::{Matchers, Role, compile_route_pattern};
 pub(crate) use matcher::{RouteRequest, compile_pattern};
 use path_index::RuleList;
@@ -58,7 +61,8 @@ pub(crate) struct Router {
     /// The index of the pool for requests that match no route, if there is one.
     default: Option<usize>,
     accepts_connect: bool,
-    pub(crate) has_fall_through: bool,
+    /// Whether the route of a request may depend on which files exist.
+    pub(crate) depends_on_files: bool,
     /// Whether any of the app's routes has a match condition that may depend on the request path.
     depends_on_path: bool,
     /// Whether the app's rate limit counts requests separately for each route. If so, two routes with identical
@@ -135,6 +139,7 @@ struct Rule {
     accepts_connect: bool,
     /// The route's own index if it has `fall_through`, and otherwise `usize::MAX`; see [`RouteRequest::missed_before`].
     miss_index: usize,
+    guard: Guard,
     /// The route's header, query and CEL conditions. Boxed, because most routes have none.
     matchers: Option<Box<Matchers>>,
     action: RuleAction,
@@ -189,7 +194,7 @@ impl Router {
             any_host: RuleList::default(),
             default: pool(DEFAULT_POOL),
             accepts_connect: routes.iter().any(|route| route.spec.connect),
-            has_fall_through: false,
+            depends_on_files: false,
             depends_on_path: routes
                 .iter()
                 .any(|route| !route.paths.is_empty() || route.spec.matches.expr.is_some()),
@@ -198,8 +203,9 @@ impl Router {
         for (index, (route, role)) in routes.iter().zip(Role::of_each(routes, filters)).enumerate() {
             let mut rule = Rule::compile(route, role, pool, form)?;
             if rule.site().is_some_and(|site| site.spec.fall_through) {
-                (rule.miss_index, router.has_fall_through) = (index, true);
+                (rule.miss_index, router.depends_on_files) = (index, true);
             }
+            router.depends_on_files |= index_files::is_shadowed(route, &routes[..index]);
             router.rules.push(rule);
             if route.spec.matches.host.is_empty() {
                 router.any_host.push(index);
@@ -416,6 +422,7 @@ impl Rule {
             methods: methods.collect::<Result<_, _>>()?,
             accepts_connect: route.spec.connect,
             miss_index: usize::MAX,
+            guard: Guard::of(route),
             matchers: Matchers::compile(route, role, form)?.map(Box::new),
             action,
             route_filters: RouteFilters::compile(route, pattern, mirror.transpose()?)

@@ -22,9 +22,10 @@ use super::{
 };
 
 const CHUNK_BYTES: usize = 64 << 10;
+const END_BYTES: usize = 1 << 10;
 
-/// A buffer, and how many bytes were read into it.
-type Chunk = (Vec<u8>, usize);
+/// The state after a read, its buffer, and how many bytes were read.
+type Chunk = (Rest, Vec<u8>, usize);
 
 #[derive(Default)]
 pub(crate) struct FileBody {
@@ -42,6 +43,8 @@ struct Rest {
     disk: Arc<Disk>,
     content: Arc<Content>,
     range: Range<u64>,
+    /// The first and last bytes of a file of several chunks, to tell an append from a longer new version.
+    ends: Option<Vec<u8>>,
 }
 
 impl FileBody {
@@ -54,6 +57,7 @@ impl FileBody {
             disk: Arc::clone(&site.disk),
             content: Arc::new(content),
             range,
+            ends: None,
         });
         FileBody { rest, ..FileBody::default() }
     }
@@ -77,8 +81,8 @@ impl FileBody {
                 let start = || rest.clone().read_on_thread(std::mem::take(&mut self.buffer)).boxed();
                 let result = ready!(self.reading.get_or_insert_with(start).as_mut().poll(cx));
                 self.reading = None;
-                let (buffer, length) = result?;
-                self.buffer = buffer;
+                let length;
+                (*rest, self.buffer, length) = result?;
                 length
             }
         };
@@ -123,28 +127,50 @@ impl FileBody {
 }
 
 impl Rest {
-    async fn read_on_thread(self, mut buffer: Vec<u8>) -> io::Result<Chunk> {
+    async fn read_on_thread(mut self, mut buffer: Vec<u8>) -> io::Result<Chunk> {
         let disk = Arc::clone(&self.disk);
-        disk.run(move || self.read(&mut buffer, Access::Blocking).map(|length| (buffer, length))).await
+        disk.run(move || self.read(&mut buffer, Access::Blocking).map(|length| (self, buffer, length))).await
     }
 
-    fn read(&self, buffer: &mut Vec<u8>, access: Access) -> io::Result<usize> {
-        let (Range { start, end }, (file, base)) = (self.range.clone(), self.content.location());
+    fn read(&mut self, buffer: &mut Vec<u8>, access: Access) -> io::Result<usize> {
+        let Range { start, end } = self.range;
         buffer.resize(usize::try_from(end - start).map_or(CHUNK_BYTES, |left| left.min(CHUNK_BYTES)), 0);
-        let length = match access {
-            Access::Cached => sys::read_cached(file, buffer, base + start)?,
-            Access::Blocking => file.read_at(buffer, base + start)?,
-        };
+        if self.ends.is_none() && end - start > CHUNK_BYTES as u64 && matches!(*self.content, Content::Own(_))
+        {
+            self.ends = Some(self.read_ends(access)?);
+        }
+        let length = self.read_at(buffer, start, access)?;
         // Without the last chunk, the client knows that the response is incomplete.
-        if length == 0 || start + length as u64 == end && self.has_changed()? {
+        if length == 0 || start + length as u64 == end && self.has_changed(access)? {
             return Err(io::Error::other("the file has changed"));
         }
         Ok(length)
     }
 
-    fn has_changed(&self) -> io::Result<bool> {
+    fn has_changed(&self, access: Access) -> io::Result<bool> {
         let Content::Own(file) = &*self.content else { return Ok(false) };
         let (before, now) = (&file.metadata, file.file().metadata()?);
-        Ok(before.len() != now.len() || before.modified()? != now.modified()?)
+        Ok(match &self.ends {
+            Some(ends) if now.len() > before.len() => *ends != self.read_ends(access)?,
+            Some(_) | None => before.len() != now.len() || before.modified()? != now.modified()?,
+        })
+    }
+
+    fn read_ends(&self, access: Access) -> io::Result<Vec<u8>> {
+        let mut ends = vec![0; 2 * END_BYTES];
+        for (end, offset) in ends.chunks_mut(END_BYTES).zip([0, self.content.length() - END_BYTES as u64]) {
+            if self.read_at(end, offset, access)? < END_BYTES {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        Ok(ends)
+    }
+
+    fn read_at(&self, buffer: &mut [u8], offset: u64, access: Access) -> io::Result<usize> {
+        let (file, base) = self.content.location();
+        match access {
+            Access::Cached => sys::read_cached(file, buffer, base + offset),
+            Access::Blocking => file.read_at(buffer, base + offset),
+        }
     }
 }

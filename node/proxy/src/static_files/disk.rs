@@ -26,7 +26,7 @@ static DISKS: Mutex<BTreeMap<PathBuf, Weak<Disk>>> = Mutex::new(BTreeMap::new())
 pub(super) struct Disk {
     threads: Arc<Semaphore>,
     /// Whether no operation has finished since one timed out.
-    is_hung: AtomicBool,
+    pub(super) is_hung: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -175,12 +175,20 @@ async fn nothing_outside_the_root_or_hidden_is_served() {
     symlink("..", tree.path("up")).unwrap();
     symlink("loop", tree.path("loop")).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(tree.path("pipe")).status().unwrap().success());
-    let routes = "route = [{ match.path_prefix = '/admin', respond.status = 403 }, { files.root = 'ROOT' }]";
+    let routes = "route = [{ match.path_prefix = '/admin', respond.status = 403 },
+      { match.path_regex = '^/@staff/', respond.status = 403 }, { files.root = 'ROOT' }]";
+    tree.write("@staff/c", "secret");
+    tree.write("a b", "b");
     let (_proxy, listen) = tree.serve(&[], routes).await;
     expect(listen, &[("/inside", "200 b"), ("/.well-known/x", "200 x"), ("/x/../a//b", "200 b")]).await;
     expect(listen, &[("/%61dmin/c", "403"), ("//admin/c", "403"), ("/a/../admin/c", "403")]).await;
+    expect(
+        listen,
+        &[("/admin%2Fc", "400"), ("/@staff/c", "403"), ("/%40staff/c", "400"), ("/a%20b", "200 b")],
+    )
+    .await;
     let missing = "/relative /absolute /up/secret /up/www/a/b /loop /pipe /../secret /%2e%2e/secret /..%2fsecret /a/b/ \
-        /admin%2Fc /a/..%5c..%5csecret /.env /%2eenv /a/b%00 /a/";
+        /a/..%5c..%5csecret /.env /%2eenv /a/b%00 /a/";
     let long = format!("/{}", "a".repeat(300));
     expect(listen, &Vec::from_iter(missing.split_whitespace().chain([&*long]).map(|path| (path, "404"))))
         .await;
@@ -236,6 +244,29 @@ async fn a_miss_gets_a_page_or_the_index_of_the_app_but_a_script_never_gets_that
 }
 
 #[tokio::test]
+async fn an_index_file_gets_the_route_of_its_own_url() {
+    let tree =
+        Tree::new(&["index.html", "a/index.html", "b/index.html", "c/index.html"].map(|name| (name, name)));
+    let routes = "route = [
+      { match.path = '/index.html', files.root = 'ROOT', response_headers.set.cache-control = 'no-cache' },
+      { match.path = '/a/index.html', access.allow = ['192.0.2.0/24'], files.root = 'ROOT' },
+      { match.path = '/b/index.html', redirect = { status = 301, path = '/b/' } },
+      { match.path = '/c/index.html', access.allow = ['127.0.0.0/8'], files.root = 'ROOT' },
+      { match.path_prefix = '/c', access.deny = ['192.0.2.0/24'], files.root = 'ROOT' },
+      { files = { root = 'ROOT', spa = '/index.html' }, response_headers.set.cache-control = 'max-age=60' }]";
+    let (_proxy, listen) = tree.serve(&[], routes).await;
+    expect(listen, &[("/a/", "403"), ("/a", "301"), ("/b/", "200 b/index.html"), ("/c/", "404")]).await;
+    for path in ["GET /", "GET /deep/link?a", "GET /deep/"] {
+        let (head, body) = fetch(listen, path, "").await;
+        assert_eq!(
+            (&*body, header_value(&head, "cache-control")),
+            ("index.html", Some("no-cache")),
+            "{path}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_precompressed_file_has_its_own_length_and_entity_tag() {
     let tree = Tree::new(&[
         ("a.js", "plain"),
@@ -271,7 +302,7 @@ async fn a_precompressed_file_has_its_own_length_and_entity_tag() {
 #[tokio::test]
 async fn a_request_without_a_file_takes_the_next_route_unchanged_and_is_counted_once() {
     let (tree, origin) = (
-        Tree::new(&[("one/a", "one"), ("two/a", "no"), ("two/b", "two"), ("two/d/c", "")]),
+        Tree::new(&[("one/a", "one"), ("two/a", "no"), ("two/b", "two"), ("two/d/index.html", "")]),
         Origin::mirror().await,
     );
     let routes = "route = [
@@ -284,8 +315,10 @@ async fn a_request_without_a_file_takes_the_next_route_unchanged_and_is_counted_
     expect(listen, &forwarded).await;
     expect(listen, &[("/a", "200 one"), ("/b", "200 two"), ("/admin", "403"), ("/x/..%2Fadmin", "400")])
         .await;
-    let (_, seen) = fetch(listen, "DELETE /a", "").await;
-    assert!(seen.starts_with("DELETE /a "), "{seen}");
+    for (request, headers) in [("DELETE /a", ""), ("GET /d/", ""), ("GET /a", "upgrade: websocket")] {
+        let (_, seen) = fetch(listen, request, headers).await;
+        assert!(seen.starts_with(request), "{seen}");
+    }
 
     let limited = format!("limits.rate = {{ per_second = 2, per = '1h' }}\n{routes}");
     let (_proxy, listen) = tree.serve(&[origin.address], &limited).await;
@@ -347,7 +380,7 @@ async fn a_file_that_changes_during_a_response_gives_a_whole_version_or_an_abort
     const LENGTH: usize = 64 << 20;
     let (tree, old) = (Tree::new(&[]), "a".repeat(LENGTH));
     let (_proxy, listen) = tree.serve(&[], "route = [{ files.root = 'ROOT' }]").await;
-    for change in ["replace", "overwrite", "truncate"] {
+    for change in ["replace", "append", "overwrite", "copy", "truncate"] {
         tree.write("file", &old);
         let mut client = connect(listen).await;
         send(&mut client, "GET /file HTTP/1.1\r\nhost: web\r\nconnection: close\r\n\r\n").await;
@@ -356,11 +389,13 @@ async fn a_file_that_changes_during_a_response_gives_a_whole_version_or_an_abort
         match change {
             "replace" => fs::rename(tree.path("../secret"), tree.path("file")).unwrap(),
             "overwrite" => std::os::unix::fs::FileExt::write_all_at(&file, b"b", LENGTH as u64 - 1).unwrap(),
+            "append" => file.set_len(LENGTH as u64 + 1).unwrap(),
+            "copy" => tree.write("file", &format!("{}bb", &old[1..])),
             _ => file.set_len(LENGTH as u64 / 2).unwrap(),
         }
         let mut body = Vec::new();
         let _aborted = client.read_to_end(&mut body).await;
-        assert_eq!(body.len() == LENGTH, change == "replace", "{change}");
+        assert_eq!(body.len() == LENGTH, matches!(change, "replace" | "append"), "{change}");
         assert!(old.as_bytes().starts_with(&body), "{change}");
     }
 }

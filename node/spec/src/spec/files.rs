@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     BundleId, ContentCoding, Upload,
-    table::{Table, days, secs, texts},
+    table::{Table, days, secs},
 };
 
 /// A name that ends in a hash as Vite, webpack, esbuild and Parcel write it, or a directory in which a framework has only those.
@@ -17,12 +17,12 @@ pub struct Files {
     /// Directory on each node, below one of its `[files]` roots; set either this or upload.
     #[setting(example = r#""/srv/www/shop""#)]
     pub root: Option<String>,
-    /// Directory in that of the spec, which is uploaded as a bundle; or `sha256:…` for one that has been.
+    /// Directory in that of the spec, which is uploaded as a bundle, or the name of a bundle.
     #[setting(example = r#""dist""#)]
     pub upload: Option<Upload>,
-    /// Files that stand for their directory; the first that exists is served.
-    #[setting(default = texts(["index.html"]))]
-    pub index: Vec<String>,
+    /// Files that stand for their directory; default: index.html, but none with fall_through.
+    #[setting(example = r#"["index.html", "index.htm"]"#)]
+    pub index: Option<Vec<String>>,
     /// `true`: list a directory that has no index file.
     pub listing: bool,
     /// Codings to serve from FILE.br, FILE.zst and FILE.gz, in order of preference.
@@ -50,6 +50,12 @@ pub struct Files {
 }
 
 impl Files {
+    /// Returns the names of the index files, in order of preference.
+    pub fn indexes(&self) -> impl Iterator<Item = &str> {
+        let default = (self.index.is_none() && !self.fall_through).then_some("index.html");
+        self.index.iter().flatten().map(String::as_str).chain(default)
+    }
+
     pub fn bundle(&self) -> Option<BundleId> {
         match self.upload.as_ref()? {
             Upload::Bundle(id) => Some(*id),

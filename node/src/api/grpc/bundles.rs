@@ -38,12 +38,20 @@ impl Bundles for Service {
         let bundles = &self.shared.bundles;
         caller.changed.record(!data.is_empty());
         let stored = bundles.append(&caller.control.replica, id, request.offset, request.data).await;
+        // A majority may have it although this disk is full.
+        let stored = match stored {
+            Err(_) if bundles.replicate(&caller, id).await == Ok(id.size) => Ok(id.size),
+            stored => stored,
+        };
         let stored = stored.map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => not_stored(
                 &format!("the upload is damaged: {error}"),
                 "apply again once nothing writes to the directory",
             ),
-            _ => no_space(&format!("{}: {error}", caller.member.name)),
+            _ => not_stored(
+                &format!("failed to store the bundle on the leader {}: {error}", caller.member.name),
+                "free space in its data directory, or run `flotilla cluster transfer-leader`",
+            ),
         })?;
         let replicated = match stored == id.size {
             true => bundles.replicate(&caller, id).await.map_err(|nodes| no_space(&nodes))?,

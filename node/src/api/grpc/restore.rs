@@ -16,7 +16,7 @@ use self::plan::{Clocks, Plan, RestoreIssue};
 use super::{apply::Placer, caller_context::CallerContext, modules, targets};
 use crate::{
     api::{context::ControlPlane, convert},
-    bundles::Bundles,
+    bundles::{self, Bundles},
     error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
@@ -97,17 +97,22 @@ pub(super) async fn backup(
     }
     let fleet = replica.fleet();
     let node = fleet.node_name(replica.me());
-    let (file, included) = run_blocking(move || {
-        let (mut included, mut list) = (Vec::new(), v1::BackupBundles::default());
-        for id in crate::bundles::referenced(&fleet) {
-            if bundles.store.slot(id).stored() == id.size {
-                included.push(id);
-                list.included.push(id.to_string());
-            } else {
-                list.missing.push(id.to_string());
-            }
+    let named = fleet.clone();
+    let (named, live) =
+        run_blocking(move || Ok((bundles::referenced(&named), bundles::live(&named)))).await?;
+    let (mut included, mut list) = (Vec::new(), v1::BackupBundles::default());
+    for id in named {
+        if bundles.is_available(&replica, id).await {
+            included.push(id);
+            list.included.push(id.to_string());
+        } else {
+            list.lacks_current |= live.contains(&id);
+            list.missing.push(id.to_string());
         }
-        let included = included.into_iter().map(move |id| bundles.read(id, 0));
+    }
+    let source = replica.clone();
+    let included = included.into_iter().map(move |id| bundles.read_anywhere(source.clone(), id));
+    let file = run_blocking(move || {
         let (mut head, body) = (head(&fleet, node, is_leader), codec::encode_fleet(&fleet));
         if let Some(recipient) = fleet.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone()) {
             head.encrypted_key = recovery::encrypt_data_key(&replica.credentials, &fleet, &recipient, &body)
@@ -116,7 +121,7 @@ pub(super) async fn backup(
                 })?;
             head.recovery_recipient = recipient;
         }
-        Ok((backup::write_with_bundles(&head, &list, &body), included))
+        Ok(backup::write_with_bundles(&head, &list, &body))
     })
     .await?;
     let parts = (0..file.len()).step_by(backup::PART_BYTES);

@@ -6,7 +6,7 @@ use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
 use flotilla_spec::{AppName, AppSpec, Certificate, Resource, certificate_names};
 
-use super::{Denial, bundle_quota::check_bundle_quota, check_grants, conflicts::Conflicts, pattern::matches};
+use super::{Denial, bundles::check_bundles, check_grants, conflicts::Conflicts, pattern::matches};
 use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
 
 /// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
@@ -106,7 +106,7 @@ impl Scope {
             match team {
                 Some(team) => {
                     team_specs.iter().try_for_each(|spec| check_grants(fleet, team, spec))?;
-                    check_bundle_quota(fleet, team, &team_specs)?;
+                    check_bundles(fleet, team, &team_specs)?;
                 }
                 None if self.apps.is_empty() => continue,
                 None => {}

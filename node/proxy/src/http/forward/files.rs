@@ -6,11 +6,10 @@ use flotilla_http::{
     head::{Head, header_lines::write_line},
     percent::write_encoded,
 };
-use http::Method;
 
 use super::{
     Exchange, RequestBuffers,
-    admit::{identity, rewrite, template_input},
+    admit::{rewrite, template_input},
     request_layers,
     respond::{ResponseKind, discard_body, response_filters, response_headers},
 };
@@ -24,69 +23,23 @@ use crate::{
         middleware::MiddlewareCall,
         upstream::UpstreamResponse,
     },
-    metrics::LocalCounter,
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
         error_page::is_body_header,
-        headers::is_forwardable_header,
-        path,
-        phases::{self, ParsedRequest, RouteAction, RouteMatch},
+        headers::{host_of, is_forwardable_header, without_port},
+        path, phases,
     },
     runtime::clock::Expiry,
     static_files::{FileBody, FilePath, Found, Lookup, Site, response},
 };
 
+mod routing;
 mod send;
 
-const NOT_FOUND: ProxyError = ProxyError::Files(404, "not found\n");
+pub(super) use routing::match_route_by_file;
 
-/// Looks for the file of each `fall_through` route that the request would match, until one has it. Returns the value for
-/// [`RouteMatch::missed_before`].
-pub(super) async fn skip_missing<C: Downstream>(
-    connection: &mut Connection<C>,
-    exchange: &Exchange,
-    request: &Head,
-    parsed: &ParsedRequest,
-) -> Result<usize, ProxyError> {
-    if !matches!(parsed.method, Method::GET | Method::HEAD) {
-        return Ok(usize::MAX);
-    }
-    let (config, mut missed_before) = (&exchange.worker_config, 0);
-    // The request is routed again afterwards, which counts the failures.
-    let (rules, failures) = (config.shared.rules(), LocalCounter::new(metrics::Counter::noop()));
-    loop {
-        let (mut head, mut matched) =
-            (request.clone(), RouteMatch { missed_before, ..RouteMatch::default() });
-        phases::replace_untrusted_headers(
-            rules,
-            &connection.client_info,
-            identity(connection, config),
-            &mut head,
-        );
-        let action =
-            phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched);
-        let (Ok(RouteAction::Files(site)), Some(route)) = (action, matched.route) else {
-            return Ok(missed_before);
-        };
-        let rewritten = rules.router.route_filters(route).map(|filters| {
-            let input = template_input(connection, config, None, None);
-            phases::rewrite(rules, filters, input, &mut head, &mut matched.original_path)
-        });
-        if !site.spec.fall_through {
-            return Ok(missed_before);
-        }
-        let path = FilePath::parse(head.path()).filter(|_| !matches!(rewritten, Some(Err(_))));
-        let lookup = Lookup { path, is_directory_url: false, may_be_page: false, codings: Vec::new() };
-        match in_time(connection, exchange, site.find(lookup)).await? {
-            // The other routes must not fail with the root.
-            Ok(Found::Nothing) | Err(_) => missed_before = route + 1,
-            Ok(Found::File(_) | Found::Page(_) | Found::Listing(_) | Found::Directory) => {
-                return Ok(missed_before);
-            }
-        }
-    }
-}
+const NOT_FOUND: ProxyError = ProxyError::Files(404, "not found\n");
 
 /// Runs the remaining phases for a route with `files`.
 pub(super) async fn serve<C: Downstream>(
@@ -96,7 +49,7 @@ pub(super) async fn serve<C: Downstream>(
 ) -> Result<ResponseKind, ProxyError> {
     let config = Rc::clone(&exchange.worker_config);
     let site = config.local.generation.router.site(exchange.route).filter(|site| !site.spec.internal);
-    let site = site.ok_or(NOT_FOUND)?;
+    let (route, site) = exchange.route.zip(site).ok_or(NOT_FOUND)?;
     if !matches!(bufs.request.method(), b"GET" | b"HEAD") {
         return Err(empty_response(405, &[("Allow", b"GET, HEAD")]));
     }
@@ -109,7 +62,7 @@ pub(super) async fn serve<C: Downstream>(
     rewrite(connection, exchange, bufs)?;
     let layered = request_layers(connection, exchange, &mut bufs.request).await?;
     let RequestBuffers { request, response, .. } = bufs;
-    let body = respond(connection, exchange, site, (request, Some(&url)), response).await?;
+    let body = respond(connection, exchange, (route, site), (request, &url), response).await?;
     finish(connection, exchange, bufs, layered, body).await
 }
 
@@ -147,7 +100,7 @@ pub(super) async fn serve_redirect<C: Downstream>(
         let input = template_input(connection, &config, policy_state.as_deref(), None);
         phases::rewrite(rules, filters, input, &mut head, &mut None)?;
     }
-    let body = respond(connection, exchange, site, (&mut head, None), response).await?;
+    let body = respond(connection, exchange, (route, site), (&mut head, &path), response).await?;
     add_target_headers(&own, response);
     finish(connection, exchange, bufs, layered, body).await
 }
@@ -179,17 +132,16 @@ fn add_target_headers(own: &Head, response: &mut Head) {
     }
 }
 
-/// Finds the file for `request`, and writes the head of its response. `url` is the client's path and query, if that
-/// has named the file.
+/// Finds the file for `request`, and writes the head of its response. `url` is its path and query before the rewrite.
 async fn respond<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
-    site: &Arc<Site>,
-    (request, url): (&mut Head, Option<&str>),
+    (route, site): (usize, &Arc<Site>),
+    (request, url): (&mut Head, &str),
     head: &mut Head,
 ) -> Result<FileBody, ProxyError> {
-    let url = url.map_or(("/", ""), |url| url.split_at(url.find('?').unwrap_or(url.len())));
-    let lookup = lookup(site, request, url.0);
+    let url = url.split_at(url.find('?').unwrap_or(url.len()));
+    let lookup = lookup(exchange, (route, site), request, url.0);
     let is_refused_page = site.spec.spa.is_some()
         && !lookup.may_be_page
         && lookup.path.as_ref().is_some_and(|path| site.is_page(path));
@@ -219,18 +171,23 @@ async fn respond<C: Downstream>(
     }
 }
 
-fn lookup(site: &Site, request: &Head, client_path: &str) -> Lookup {
+fn lookup(exchange: &Exchange, (route, site): (usize, &Site), request: &Head, client_path: &str) -> Lookup {
     let (mut offered, mut codings) = (site.spec.precompressed.clone(), Vec::new());
     while let Some(best) = compress::negotiate(request, &offered) {
         offered.retain(|coding| *coding != best);
         codings.push(best);
     }
     // `strip_prefix` turns `/docs` into `/`, whereas another rewrite to a directory is deliberate.
-    let is_directory_url =
-        client_path.ends_with('/') || request.path().ends_with('/') && request.path() != "/";
+    let is_directory_url = site.spec.internal
+        || client_path.ends_with('/')
+        || request.path().ends_with('/') && request.path() != "/";
     let mut destinations = request.get_all_named(b"sec-fetch-dest");
     let may_be_page = destinations.all(|it| matches!(it, b"document" | b"iframe" | b"frame" | b"empty"));
-    Lookup { path: FilePath::parse(request.path()), is_directory_url, may_be_page, codings }
+    let (path, config) = (FilePath::parse(request.path()), &exchange.worker_config.local.generation.config);
+    let key = || (config.app.to_string(), config.generation, route);
+    let lenders =
+        path.as_ref().map(|path| site.lenders(path, without_port(host_of(request)), client_path, key));
+    Lookup { path, is_directory_url, may_be_page, codings, lenders: lenders.unwrap_or_default() }
 }
 
 async fn finish<C: Downstream>(

@@ -39,9 +39,12 @@ impl Router {
         let (route, is_sent_safe) = match route.destination {
             // No upstream receives the path, so the match on its normal form is final. A redirect may echo the path as
             // sent.
-            RouteDestination::DirectResponse(_) | RouteDestination::Files(_) => {
+            RouteDestination::DirectResponse(_) => (route, sent == request.path || is_safe(sent)),
+            // The file server decodes the path, as a target would.
+            RouteDestination::Files(_) if is_safe(request.path) => {
                 (route, sent == request.path || is_safe(sent))
             }
+            RouteDestination::Files(_) => return Err(BadRequest::AmbiguousPath),
             RouteDestination::Pool(_) | RouteDestination::Split(_) if is_safe(request.path) => {
                 (route, path::has_same_interpretations(sent, request.path) || is_safe(sent))
             }

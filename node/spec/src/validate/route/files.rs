@@ -45,7 +45,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 }
 
 fn validate_table(path: &str, files: &Files, findings: &mut Findings) {
-    let Files { index, types, spa, not_found, precompressed, .. } = files;
+    let (Files { types, spa, not_found, precompressed, .. }, index) =
+        (files, Vec::from_iter(files.indexes()));
     validate_source(path, files, findings);
     validate_regex(&format!("{path}.hashed"), &files.hashed, findings);
     files.check_ranges(path, findings);

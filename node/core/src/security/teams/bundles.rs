@@ -1,8 +1,8 @@
-//! A team's quota of bundles. Unlike the other quotas, the leader enforces it, because it is stored as a [`Grant`].
+//! Which bundles a team may name. Unlike its other quotas, the leader enforces that of bundles, because it is stored as a [`Grant`].
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use flotilla_raft_store::{Fleet, Grant, Object, Team};
+use flotilla_raft_store::{App, Fleet, Grant, Object, Team};
 use flotilla_spec::{AppName, AppSpec, BundleId};
 
 use super::Denial;
@@ -21,7 +21,17 @@ pub fn check_bundle_size(fleet: &Fleet, team: &str, bundle: BundleId) -> Result<
     check(fleet, team, || (usage(fleet, team, &[]), bundle.size))
 }
 
-pub(super) fn check_bundle_quota(fleet: &Fleet, team: &str, changed: &[&AppSpec]) -> Result<(), Denial> {
+pub(super) fn check_bundles(fleet: &Fleet, team: &str, changed: &[&AppSpec]) -> Result<(), Denial> {
+    // Names of bundles are in plans and logs, so knowing one does not prove having its files.
+    for id in BTreeSet::from_iter(changed.iter().flat_map(|spec| spec.bundles())) {
+        let names_it =
+            |app: &&Arc<App>| app.history.iter().any(|entry| entry.spec.bundles().any(|it| it == id));
+        let is_own = |app: &Arc<App>| fleet.teams.team_of_app(&app.spec.name) == Some(team);
+        if fleet.apps.values().filter(names_it).map(is_own).max() == Some(false) {
+            let message = format!("the bundle {id} belongs to an app outside team {team}");
+            return Err(Denial::conflict(message, "if the files are your own, change or add one"));
+        }
+    }
     check(fleet, team, || (usage(fleet, team, &[]), usage(fleet, team, changed)))
 }
 
