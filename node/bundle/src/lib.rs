@@ -12,7 +12,6 @@ use std::{
 
 mod bundle;
 mod index;
-mod loan;
 mod pack;
 mod residency;
 mod store;
@@ -22,10 +21,9 @@ mod verifier;
 
 pub use bundle::Bundle;
 pub use index::{Entry, Index};
-pub use loan::{Loan, RouteKey};
 pub use pack::Pack;
 pub use residency::WINDOW_BYTES;
-pub use store::{Neighbours, Slot, Store};
+pub use store::{Slot, Store};
 pub use verifier::Verifier;
 
 /// A larger directory is refused. A node needs about 100 bytes of memory for each file that it serves.

@@ -9,11 +9,11 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use arc_swap::{ArcSwap, ArcSwapOption};
+use arc_swap::ArcSwapOption;
 use flotilla_spec::BundleId;
 
 use crate::{
-    Bundle, Loan, RouteKey, Verifier,
+    Bundle, Verifier,
     bundle::{DAMAGED, Stamp},
     lock,
 };
@@ -24,16 +24,12 @@ const UNSYNCED_BYTES_MAX: u64 = 16 << 20;
 
 static STORES: Mutex<BTreeMap<PathBuf, Weak<Shared>>> = Mutex::new(BTreeMap::new());
 
-/// For each route, the bundles of other versions of its app, the newest first.
-pub type Neighbours = BTreeMap<RouteKey, Vec<(Arc<Slot>, Loan)>>;
-
 #[derive(Clone)]
 pub struct Store(Arc<Shared>);
 
 struct Shared {
     directory: PathBuf,
     slots: Mutex<BTreeMap<BundleId, Arc<Slot>>>,
-    neighbours: ArcSwap<Neighbours>,
 }
 
 /// The place of one bundle in a store, whether or not it has a copy.
@@ -52,13 +48,10 @@ impl Store {
     /// All callers in a process share the store of a directory, which is created by the first write.
     pub fn at(directory: &Path) -> Store {
         let mut stores = lock(&STORES);
-        let shared = stores.get(directory).and_then(Weak::upgrade).unwrap_or_else(|| {
-            Arc::new(Shared {
-                directory: directory.into(),
-                slots: Mutex::default(),
-                neighbours: ArcSwap::default(),
-            })
-        });
+        let shared = stores
+            .get(directory)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Shared { directory: directory.into(), slots: Mutex::default() }));
         stores.insert(directory.into(), Arc::downgrade(&shared));
         Store(shared)
     }
@@ -77,10 +70,6 @@ impl Store {
             failure: Mutex::default(),
         };
         Arc::clone(lock(&self.0.slots).entry(id).or_insert_with(|| Arc::new(new())))
-    }
-
-    pub fn neighbours(&self) -> &ArcSwap<Neighbours> {
-        &self.0.neighbours
     }
 
     /// Returns the bundles that have any file, and whether that is a whole copy.

@@ -4,13 +4,14 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use flotilla_bundle::Store;
-use flotilla_raft_store::{Fleet, LastKnownGood};
+use flotilla_proxy::{Lender, Lenders, LendingVersion, NodeSettings, Proxy};
+use flotilla_raft_store::{Fleet, LastKnownGood, Timestamp};
 use flotilla_spec::BundleId;
 use tokio::{
     sync::{Notify, watch},
@@ -19,8 +20,11 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use self::plan::{Action, Ledger, View};
-use crate::{config::Config, raft::replica::Replica};
+use self::{
+    neighbours::Version,
+    plan::{Action, Ledger, View},
+};
+use crate::{cluster::observed::GenerationKey, config::Config, raft::replica::Replica};
 
 mod neighbours;
 mod plan;
@@ -32,7 +36,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub struct Bundles {
-    pub store: Store,
+    store: Store,
+    proxy: Proxy,
+    settings: NodeSettings,
+    compiled: Mutex<BTreeMap<GenerationKey, Arc<LendingVersion>>>,
     ledger: Mutex<Ledger>,
     requested: Notify,
 }
@@ -53,8 +60,19 @@ pub fn live(fleet: &Fleet) -> BTreeSet<BundleId> {
 }
 
 impl Bundles {
-    pub fn new(config: &Config) -> Self {
-        Self { store: Store::at(&directory(config)), ledger: Mutex::default(), requested: Notify::new() }
+    /// `secrets` is the directory of the decrypted secrets.
+    pub fn new(config: &Config, proxy: Proxy, secrets: &Path) -> Self {
+        let mut settings = NodeSettings::with_secrets(secrets);
+        settings.bundles = directory(config);
+        let store = Store::at(&settings.bundles);
+        Self {
+            store,
+            proxy,
+            settings,
+            compiled: Mutex::default(),
+            ledger: Mutex::default(),
+            requested: Notify::new(),
+        }
     }
 
     /// `served` is ahead of the replica after a restart without a quorum.
@@ -89,14 +107,8 @@ impl Bundles {
         let applied = replica.fleet();
         let named = &referenced(&applied) | &referenced(served);
         let newest = if served.index > applied.index { served } else { &applied };
-        let neighbours =
-            if named.is_empty() { BTreeMap::new() } else { neighbours::of(newest, replica.now()) };
-        let mut urgent = if named.is_empty() { BTreeSet::new() } else { live(newest) };
-        urgent.extend(neighbours.values().flatten().map(|(id, _)| id));
-        let with_slot = |(id, loan)| (self.store.slot(id), loan);
-        let neighbours =
-            neighbours.into_iter().map(|(route, loans)| (route, loans.into_iter().map(with_slot).collect()));
-        self.store.neighbours().store(Arc::new(neighbours.collect()));
+        let lent = self.update_lenders(newest, replica.now());
+        let urgent = if named.is_empty() { lent } else { &lent | &live(newest) };
         let view = View {
             urgent,
             named,
@@ -110,6 +122,26 @@ impl Bundles {
         };
         self.store.close_unused(&known);
         (actions, known.is_empty())
+    }
+
+    /// Returns the bundles of the versions that lend their assets.
+    fn update_lenders(&self, fleet: &Fleet, now: Timestamp) -> BTreeSet<BundleId> {
+        let mut compiled = self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut before, mut lenders, mut lent) =
+            (std::mem::take(&mut *compiled), Lenders::new(), BTreeSet::new());
+        for app in fleet.apps.keys() {
+            for Version { generation, spec, ended_ago } in neighbours::of(fleet, app, now) {
+                let key = (app.clone(), generation);
+                let compile =
+                    || LendingVersion::new(spec.clone(), generation.0, &self.settings).map(Arc::new);
+                let Some(version) = before.remove(&key).or_else(compile) else { continue };
+                compiled.insert(key, version.clone());
+                lenders.entry(app.to_string()).or_default().push(Lender { version, ended_ago });
+                lent.extend(spec.bundles());
+            }
+        }
+        self.proxy.set_lenders(lenders);
+        lent
     }
 
     async fn execute(self: Arc<Self>, replica: Arc<Replica>, id: BundleId, action: Action) {

@@ -104,6 +104,8 @@ pub use net::{
 };
 pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
+#[doc(hidden)]
+pub use rules::lending::{Lender, Lenders, LendingVersion};
 pub use rules::validate::validate;
 #[doc(hidden)]
 pub use static_files::FILES_POOL;

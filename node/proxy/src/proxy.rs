@@ -238,6 +238,7 @@ impl Proxy {
             overload,
             bans: Arc::new(Bans::new(Arc::clone(&admission))),
             suspensions: Default::default(),
+            lenders: Default::default(),
             admission,
             handshake_limits: HandshakeLimits::from(&config),
             shutdown_idle_millis: AtomicU64::new(0),
@@ -459,6 +460,12 @@ impl Proxy {
             tokio::time::timeout(OWNER_TIMEOUT, search).await.ok()?.ok()?
         };
         self.0.tasks.spawn_on(search, &self.0.control).await.ok()?
+    }
+
+    /// Replaces the versions in whose bundles an app looks for a hashed asset that it lacks.
+    #[doc(hidden)]
+    pub fn set_lenders(&self, lenders: crate::rules::lending::Lenders) {
+        self.0.shared.lenders.store(Arc::new(lenders));
     }
 
     /// Replaces the groups of apps that share a connection limit and allowed upstream networks, keyed by group name. An

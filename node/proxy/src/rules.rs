@@ -14,6 +14,7 @@ pub(crate) mod fixed_response;
 pub(crate) mod headers;
 pub(crate) mod heavy_hitters;
 pub(crate) mod ip_host;
+pub(crate) mod lending;
 pub(crate) mod path;
 pub(crate) mod phases;
 pub(crate) mod policy;

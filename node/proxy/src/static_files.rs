@@ -1,15 +1,12 @@
 //! The file server: finds the file for a request, and describes it as a response. `http::forward::files` sends it.
 
 use std::{
-    ffi::OsString,
     fmt, io,
-    os::unix::ffi::OsStringExt as _,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use flotilla_bundle::{RouteKey, Slot, Store};
-use flotilla_http::percent::decoded_bytes;
+use flotilla_bundle::{Slot, Store};
 use flotilla_spec::{ContentCoding, Files};
 use regex::bytes::Regex;
 
@@ -44,7 +41,7 @@ pub(crate) struct Site {
 
 enum Source {
     Root(Root),
-    Bundle { slot: Arc<Slot>, store: Store, hashed: Regex },
+    Bundle { slot: Arc<Slot>, hashed: Regex },
 }
 
 /// What a request is looking for.
@@ -57,7 +54,7 @@ pub(crate) struct Lookup {
     pub(crate) may_be_page: bool,
     /// The precompressed codings that the client accepts, the best one first.
     pub(crate) codings: Vec<ContentCoding>,
-    /// See [`Site::lenders`].
+    /// The bundles of other versions to try after a miss.
     pub(crate) lenders: Vec<Arc<Slot>>,
 }
 
@@ -85,8 +82,7 @@ impl Site {
                 (Source::Root(Root::new(path, allowed_by.clone())), path.as_ref())
             }
             FileSource::Bundle { directory, id } => {
-                let store = Store::at(directory);
-                (Source::Bundle { slot: store.slot(*id), store, hashed }, directory.as_path())
+                (Source::Bundle { slot: Store::at(directory).slot(*id), hashed }, directory.as_path())
             }
         };
         Site { spec: settings.spec.clone(), source, disk: Disk::of(directory) }
@@ -113,33 +109,19 @@ impl Site {
         media_type.is_none_or(|media_type| media_type.starts_with("text/html"))
     }
 
-    /// Returns the bundles of other versions that may have a hashed asset which this one lacks. `url` is the request's path
-    /// before the rewrite.
-    pub(crate) fn lenders(
-        &self,
-        path: &FilePath,
-        host: &str,
-        url: &str,
-        route: impl FnOnce() -> RouteKey,
-    ) -> Vec<Arc<Slot>> {
-        let Source::Bundle { slot, store, hashed } = &self.source else { return Vec::new() };
+    /// Whether `path` names a hashed asset that this bundle lacks, and that of another version may have.
+    pub(crate) fn may_borrow(&self, path: &FilePath) -> bool {
+        let Source::Bundle { slot, hashed } = &self.source else { return false };
         let name = path.relative.as_os_str().as_encoded_bytes();
-        if path.has_trailing_slash
-            || slot.opened().is_some_and(|bundle| bundle.index.find(name).is_some())
-            || !hashed.is_match(&[b"/", name].concat())
-            || media_type::of(&path.relative, &self.spec.types).is_some_and(|it| it.starts_with("text/html"))
-        {
-            return Vec::new();
-        }
-        let decoded = |text: &str| {
-            PathBuf::from(OsString::from_vec(decoded_bytes(text).map(|(byte, _)| byte).collect()))
-        };
-        let (host, requested) = (host.to_ascii_lowercase(), decoded(url));
-        let neighbours = store.neighbours().load();
-        let loans = neighbours.get(&route()).into_iter().flatten();
-        let granted = loans
-            .filter(|(_, loan)| loan.covers(&host, url, |prefix| requested.starts_with(decoded(prefix))));
-        granted.map(|(slot, _)| Arc::clone(slot)).collect()
+        !path.has_trailing_slash
+            && slot.opened().is_none_or(|bundle| bundle.index.find(name).is_none())
+            && hashed.is_match(&[b"/", name].concat())
+            && !media_type::of(&path.relative, &self.spec.types).is_some_and(|it| it.starts_with("text/html"))
+    }
+
+    pub(crate) fn bundle(&self) -> Option<Arc<Slot>> {
+        let Source::Bundle { slot, .. } = &self.source else { return None };
+        Some(Arc::clone(slot))
     }
 
     /// Whether no operation on its disk has finished since one timed out.

@@ -90,6 +90,7 @@ pub(crate) struct WorkerShared {
     pub(crate) admission: Arc<Admission>,
     pub(crate) bans: Arc<Bans>,
     pub(crate) suspensions: Suspensions,
+    pub(crate) lenders: arc_swap::ArcSwap<crate::rules::lending::Lenders>,
     pub(crate) overload: Overload,
     pub(crate) handshake_limits: HandshakeLimits,
     /// How long an idle connection may stay open while the node stops, in milliseconds; 0 = the node is not stopping.

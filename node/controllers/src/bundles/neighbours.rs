@@ -1,120 +1,33 @@
-//! Decides from which other versions a route may borrow a hashed asset. Performs no I/O.
+//! Decides which versions of an app lend each other their hashed assets. Performs no I/O.
 //!
-//! A version lends a file only where it has served that itself, and behind no kind of guard that the borrower lacks. That
-//! depends only on the replicated state, so a node that has never run a version serves its assets too.
+//! That depends only on the replicated state, so a node that has never run a version serves its assets too.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use flotilla_bundle::{Loan, RouteKey};
 use flotilla_raft_store::{Fleet, GenerationId, GenerationState, RolloutState, Timestamp};
-use flotilla_spec::{ANY_HOST, Access, AppName, AppSpec, BundleId, Listen, Match, Route, claims};
+use flotilla_spec::{AppName, AppSpec};
 
-pub(super) fn of(fleet: &Fleet, now: Timestamp) -> BTreeMap<RouteKey, Vec<(BundleId, Loan)>> {
-    let mut neighbours = BTreeMap::new();
-    for name in fleet.apps.keys() {
-        let with_bundles = fleet.generations_of(name).filter(|(_, it)| it.spec.bundles().next().is_some());
-        let versions = Vec::from_iter(with_bundles.map(|(id, it)| (id, it, ended_ago(fleet, name, id, now))));
-        for (id, own, _) in versions.iter().filter(|(_, it, _)| it.state != GenerationState::Retired) {
-            for (index, route) in own.spec.route.iter().enumerate() {
-                let Some(files) = route.files.as_ref().filter(|files| files.bundle().is_some()) else {
-                    continue;
-                };
-                let recent = versions
-                    .iter()
-                    .rev()
-                    .filter(|(.., ended)| ended.is_none_or(|ago| ago < files.keep_hashed));
-                let all = recent.flat_map(|(_, other, _)| loans((&own.spec, index), &other.spec));
-                let others = all.filter(|(bundle, _)| Some(*bundle) != files.bundle());
-                neighbours.insert((name.to_string(), id.0, index), others.collect());
-            }
-        }
-    }
-    neighbours
+pub(super) struct Version<'a> {
+    pub(super) generation: GenerationId,
+    pub(super) spec: &'a Arc<AppSpec>,
+    pub(super) ended_ago: Option<Duration>,
 }
 
-/// Returns what each route of `lender` has served of the requests that reach the route at `index` of `borrower`.
-fn loans((borrower, index): (&AppSpec, usize), lender: &AppSpec) -> Vec<(BundleId, Loan)> {
-    let (own, earlier) = (&borrower.route[index], &borrower.route[..index]);
-    let Some(hosts) = shared_hosts(borrower, lender) else { return Vec::new() };
-    let is_internal = |route: &Route| route.files.as_ref().is_some_and(|files| files.internal);
-    let may_miss = |route: &Route| route.files.as_ref().is_some_and(|files| files.fall_through);
-    let (mut found, mut except) = (Vec::new(), Vec::new());
-    for route in &lender.route {
-        if earlier.iter().any(|it| it.matches == route.matches && (!may_miss(it) || may_miss(route))) {
-            continue;
-        }
-        let Match { path, path_prefix, other_path_prefixes, .. } = route.matches.clone();
-        let prefixes = Vec::from_iter(path_prefix.iter().chain(&other_path_prefixes).cloned());
-        let is_same = route.matches == own.matches;
-        let is_plain = route.matches == Match { path_prefix, other_path_prefixes, ..Match::default() };
-        if let Some(bundle) = route.files.as_ref().and_then(|files| files.bundle())
-            && (is_same || is_plain)
-            && (&route.rewrite, is_internal(route)) == (&own.rewrite, is_internal(own))
-            && guards(lender, route).is_subset(&guards(borrower, own))
-        {
-            found.push((
-                bundle,
-                Loan { hosts: hosts.clone(), below: prefixes.clone(), except: except.clone() },
-            ));
-            if may_miss(route) {
-                continue;
-            }
-        }
-        // Its other conditions may hold.
-        let covered = Vec::from_iter(prefixes.into_iter().chain(path));
-        if covered.is_empty() || is_same {
-            break;
-        }
-        except.extend(covered);
-    }
-    found
-}
-
-/// Returns the hosts of `lender` on all of the borrower's listeners; `None` if that has a listener which is new or less guarded.
-fn shared_hosts(borrower: &AppSpec, lender: &AppSpec) -> Option<Vec<String>> {
-    let client_auth =
-        |it: &Listen| it.tls.as_ref().filter(|tls| tls.client_ca.is_some()).map(|tls| tls.client_auth);
-    let mut hosts = BTreeSet::from([ANY_HOST.to_owned()]);
-    for own in &borrower.listen {
-        let other = lender.listen.iter().find(|other| {
-            (other.address, other.port, other.protocol) == (own.address, own.port, own.protocol)
-                && client_auth(other).is_none_or(|mode| Some(mode) == client_auth(own))
-        })?;
-        let served = claims(lender, other);
-        if served != claims(borrower, own) && !served.contains(ANY_HOST) {
-            hosts = if hosts.contains(ANY_HOST) { served } else { &hosts & &served };
-        }
-    }
-    Some(hosts.into_iter().collect())
-}
-
-/// Names the kinds of guards of a route. An edited list of addresses or users remains the same kind.
-fn guards<'a>(spec: &'a AppSpec, route: &'a Route) -> BTreeSet<(&'static str, &'a str)> {
-    let of = |access: &Access| {
-        let Access { allow, deny, basic, jwt, forward, ext_authz, api_key, oidc, signer: _, inherit: _ } =
-            access;
-        [
-            ("allow", !allow.is_empty()),
-            ("deny", !deny.is_empty()),
-            ("basic", basic.is_some()),
-            ("jwt", jwt.is_some()),
-            ("forward", forward.is_some()),
-            ("ext_authz", ext_authz.is_some()),
-            ("api_key", api_key.is_some()),
-            ("oidc", oidc.is_some()),
-        ]
+/// Returns the versions with bundles that a node may run or borrow from, the newest first; none if there is only one.
+pub(super) fn of<'a>(fleet: &'a Fleet, app: &'a AppName, now: Timestamp) -> Vec<Version<'a>> {
+    let all = || fleet.generations_of(app).filter(|(_, it)| it.spec.bundles().next().is_some());
+    let is_on_nodes = |state| {
+        matches!(state, GenerationState::Staged | GenerationState::Serving | GenerationState::Draining)
     };
-    let levels = [("route", Some(&route.access)), ("app", route.access.inherit.then_some(&spec.access))];
-    let access = levels.into_iter().flat_map(|(level, access)| {
-        access.into_iter().flat_map(of).filter(|(_, is_set)| *is_set).map(move |(kind, _)| (level, kind))
-    });
-    let is_run = |filter: &&flotilla_spec::Filter| {
-        route.filter.as_ref().map_or(filter.enabled, |own| own.contains(&filter.name))
-    };
-    access.chain(spec.filter.iter().filter(is_run).map(|filter| ("filter", filter.name.as_str()))).collect()
+    let routes = all().filter(|(_, it)| is_on_nodes(it.state)).flat_map(|(_, it)| &it.spec.route);
+    let keep = routes.flat_map(|route| &route.files).map(|files| files.keep_hashed).max().unwrap_or_default();
+    let mut versions = Vec::from_iter(all().filter_map(|(generation, it)| {
+        let ended_ago = ended_ago(fleet, app, generation, now);
+        let is_needed = is_on_nodes(it.state) || ended_ago.is_none_or(|ago| ago < keep);
+        is_needed.then_some(Version { generation, spec: &it.spec, ended_ago })
+    }));
+    versions.reverse();
+    if versions.len() > 1 { versions } else { Vec::new() }
 }
 
 /// Returns `None` while a node may serve the generation, or is about to.
@@ -138,89 +51,39 @@ fn ended_ago(fleet: &Fleet, app: &AppName, id: GenerationId, now: Timestamp) -> 
 
 #[cfg(test)]
 mod tests {
+    use flotilla_spec::BundleId;
+
     use super::*;
-    use crate::balancer::testing::{NODES, Scenario};
+    use crate::{
+        balancer::testing::{NODES, Scenario},
+        testing::app,
+    };
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    /// Applies a version whose routes have these prefixes, and bundles of these sizes.
-    fn apply(scenario: &mut Scenario, routes: &[(&str, u64)], more: &str) {
-        let route = |&(prefix, size): &(&str, u64)| {
-            let id = BundleId { digest: [0; 32], size };
-            format!(r#"{{"match":{{"path_prefix":"{prefix}"}},"files":{{"upload":"{id}"}}}}"#)
-        };
-        let routes = Vec::from_iter(routes.iter().map(route)).join(",");
-        scenario.apply("web", r#""http:80""#, &format!(r#","route":[{routes}]{more}"#), &NODES);
+    fn apply(scenario: &mut Scenario, size: u64) {
+        let route =
+            format!(r#","route":[{{"files":{{"upload":"{}"}}}}]"#, BundleId { digest: [0; 32], size });
+        scenario.apply("web", r#""http:80""#, &route, &NODES);
     }
 
-    /// Returns what the route with the bundle of this size may borrow.
-    fn sizes(scenario: &Scenario, size: u64) -> Vec<u64> {
-        let fleet = &scenario.log.fleet;
-        let is_route = |(app, id, index): &RouteKey| {
-            let spec = &fleet.generations[&(AppName::parse(app).unwrap(), GenerationId(*id))].spec;
-            spec.route[*index].files.as_ref().unwrap().bundle().unwrap().size == size
-        };
-        let all = of(fleet, scenario.log.now).into_iter().filter(|(route, _)| is_route(route));
-        all.flat_map(|(_, loans)| loans).map(|(id, _)| id.size).collect()
+    fn ended_ago(scenario: &Scenario) -> Vec<Option<Duration>> {
+        of(&scenario.log.fleet, &app("web"), scenario.log.now).iter().map(|it| it.ended_ago).collect()
     }
 
     #[test]
-    fn a_version_is_a_neighbour_from_its_apply_until_an_hour_after_its_end() {
+    fn a_version_ends_when_a_later_one_has_taken_over() {
         let mut scenario = Scenario::default();
-        apply(&mut scenario, &[("/a", 1)], "");
+        apply(&mut scenario, 1);
         scenario.roll_out("web");
-        apply(&mut scenario, &[("/a", 2)], "");
+        assert_eq!(ended_ago(&scenario), []);
+        apply(&mut scenario, 2);
         scenario.log.advance_time(9 * HOUR);
-        assert_eq!((sizes(&scenario, 1), sizes(&scenario, 2)), (vec![2], vec![1]));
-        apply(&mut scenario, &[("/a", 3)], "");
+        apply(&mut scenario, 3);
+        assert_eq!(ended_ago(&scenario), [None; 3]);
         scenario.roll_out("web");
         scenario.log.advance_time(HOUR / 2);
-        assert_eq!(sizes(&scenario, 3), [2, 1]);
-        scenario.log.advance_time(HOUR / 2);
-        apply(&mut scenario, &[("/a", 4)], "");
-        assert_eq!(sizes(&scenario, 4), [3]);
-    }
-
-    #[test]
-    fn a_version_lends_only_what_it_has_served_to_such_a_client() {
-        let spec = |text: &str| {
-            let files = format!("files.upload = '{}'", BundleId { digest: [0; 32], size: 1 });
-            let listen = if text.contains("listen") { "" } else { "listen = ['http:80']" };
-            let text = format!(
-                "[[app]]\nname = 'a'\ntargets = ['a:1']\n{listen}\n{}",
-                text.replace("FILES", &files)
-            );
-            flotilla_spec::parse(&text, flotilla_spec::Format::Toml).unwrap().remove(0)
-        };
-        let (all, allow) =
-            ("route = [{ FILES }]", |net| format!("access.allow = ['{net}']\nroute = [{{ FILES }}]"));
-        let after = |first: &str| format!("route = [{{ {first} }}, {{ FILES }}]");
-        let private = after("match.path_prefix = '/x', access.allow = ['::1'], FILES");
-        let regex = after("match.path_regex = '^/x', respond.status = 403");
-        let hosts = |hosts: &str| format!("hosts = [{hosts}]\n{all}");
-        // The lender, the borrower with its last route, and whether that gets a.test/x/1, a.test/y/1 and b.test/y/1.
-        for (lender, borrower, expected) in [
-            (all, all, [true; 3]),
-            (&private, all, [false, true, true]),
-            (&after("match.path = '/x/1', respond.status = 403"), all, [false, true, true]),
-            (&after("match.path_prefix = '/x', FILES"), all, [true; 3]),
-            (all, "route = [{ match.path_prefix = '/y', FILES }]", [true; 3]),
-            (&regex, all, [false; 3]),
-            (&regex, &regex, [true; 3]),
-            (&allow("::1"), &allow("::2"), [true; 3]),
-            (&allow("::1"), all, [false; 3]),
-            (all, &allow("::1"), [true; 3]),
-            ("route = [{ rewrite.add_prefix = '/public', FILES }]", all, [false; 3]),
-            (&format!("listen = ['http:81']\n{all}"), all, [false; 3]),
-            (&hosts("'a.test'"), &hosts("'a.test', 'b.test'"), [true, true, false]),
-        ] {
-            let own = spec(borrower);
-            let loans = loans((&own, own.route.len() - 1), &spec(lender));
-            let is_lent = |(host, path): (&str, &str)| {
-                loans.iter().any(|(_, loan)| loan.covers(host, path, |prefix| path.starts_with(prefix)))
-            };
-            let seen = [("a.test", "/x/1"), ("a.test", "/y/1"), ("b.test", "/y/1")].map(is_lent);
-            assert_eq!(seen, expected, "{lender}\nto {borrower}");
-        }
+        apply(&mut scenario, 4);
+        assert_eq!(ended_ago(&scenario), [None, None, Some(HOUR / 2), Some(HOUR / 2)]);
     }
 }

@@ -152,6 +152,8 @@ impl Rest {
         let (before, now) = (&file.metadata, file.file().metadata()?);
         Ok(match &self.ends {
             Some(ends) if now.len() > before.len() => *ends != self.read_ends(access)?,
+            // It was read at once, right after it was opened.
+            None if now.len() > before.len() => false,
             Some(_) | None => before.len() != now.len() || before.modified()? != now.modified()?,
         })
     }

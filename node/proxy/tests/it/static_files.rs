@@ -401,6 +401,22 @@ async fn a_file_that_changes_during_a_response_gives_a_whole_version_or_an_abort
 }
 
 #[tokio::test]
+async fn the_end_of_a_log_is_served_while_it_grows() {
+    let tree = Tree::new(&[("log", &"a".repeat(100))]);
+    let (_proxy, listen) = tree.serve(&[], "route = [{ files.root = 'ROOT' }]").await;
+    let (mut log, (_stop, stopped)) =
+        (fs::File::options().append(true).open(tree.path("log")).unwrap(), std::sync::mpsc::channel::<()>());
+    std::thread::spawn(move || {
+        while stopped.try_recv() == Err(std::sync::mpsc::TryRecvError::Empty) {
+            std::io::Write::write_all(&mut log, b"a").unwrap();
+        }
+    });
+    for _ in 0..100 {
+        assert_eq!(fetch(listen, "GET /log", "range: bytes=-9").await.1, "a".repeat(9));
+    }
+}
+
+#[tokio::test]
 async fn a_request_body_is_never_taken_for_a_request() {
     let tree = Tree::new(&[("a", "a"), ("b", "smuggled")]);
     let (_proxy, listen) = tree.serve(&[], "route = [{ files.root = 'ROOT' }]").await;

@@ -2,10 +2,12 @@
 
 use std::{future::poll_fn, io, pin::pin, rc::Rc, sync::Arc, task::Poll};
 
+use flotilla_bundle::Slot;
 use flotilla_http::{
     head::{Head, header_lines::write_line},
     percent::write_encoded,
 };
+use http::Method;
 
 use super::{
     Exchange, RequestBuffers,
@@ -23,12 +25,15 @@ use crate::{
         middleware::MiddlewareCall,
         upstream::UpstreamResponse,
     },
+    metrics::LocalCounter,
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
         error_page::is_body_header,
-        headers::{host_of, is_forwardable_header, without_port},
+        headers::is_forwardable_header,
+        lending::{self, Borrower},
         path, phases,
+        route::RouteRequest,
     },
     runtime::clock::Expiry,
     static_files::{FileBody, FilePath, Found, Lookup, Site, response},
@@ -141,7 +146,7 @@ async fn respond<C: Downstream>(
     head: &mut Head,
 ) -> Result<FileBody, ProxyError> {
     let url = url.split_at(url.find('?').unwrap_or(url.len()));
-    let lookup = lookup(exchange, (route, site), request, url.0);
+    let lookup = lookup(connection, exchange, (route, site), request, url.0);
     let is_refused_page = site.spec.spa.is_some()
         && !lookup.may_be_page
         && lookup.path.as_ref().is_some_and(|path| site.is_page(path));
@@ -171,7 +176,13 @@ async fn respond<C: Downstream>(
     }
 }
 
-fn lookup(exchange: &Exchange, (route, site): (usize, &Site), request: &Head, client_path: &str) -> Lookup {
+fn lookup<C>(
+    connection: &Connection<C>,
+    exchange: &Exchange,
+    (route, site): (usize, &Site),
+    request: &Head,
+    client_path: &str,
+) -> Lookup {
     let (mut offered, mut codings) = (site.spec.precompressed.clone(), Vec::new());
     while let Some(best) = compress::negotiate(request, &offered) {
         offered.retain(|coding| *coding != best);
@@ -183,11 +194,27 @@ fn lookup(exchange: &Exchange, (route, site): (usize, &Site), request: &Head, cl
         || request.path().ends_with('/') && request.path() != "/";
     let mut destinations = request.get_all_named(b"sec-fetch-dest");
     let may_be_page = destinations.all(|it| matches!(it, b"document" | b"iframe" | b"frame" | b"empty"));
-    let (path, config) = (FilePath::parse(request.path()), &exchange.worker_config.local.generation.config);
-    let key = || (config.app.to_string(), config.generation, route);
-    let lenders =
-        path.as_ref().map(|path| site.lenders(path, without_port(host_of(request)), client_path, key));
-    Lookup { path, is_directory_url, may_be_page, codings, lenders: lenders.unwrap_or_default() }
+    let path = FilePath::parse(request.path());
+    let lenders = match path.as_ref().is_some_and(|path| site.may_borrow(path)) {
+        true => lenders(connection, exchange, route, request, client_path),
+        false => Vec::new(),
+    };
+    Lookup { path, is_directory_url, may_be_page, codings, lenders }
+}
+
+fn lenders<C>(
+    Connection { worker, client_info: client, .. }: &Connection<C>,
+    exchange: &Exchange,
+    route: usize,
+    head: &Head,
+    path: &str,
+) -> Vec<Arc<Slot>> {
+    let (config, failures) =
+        (&exchange.worker_config.local.generation.config, LocalCounter::new(metrics::Counter::noop()));
+    let request = RouteRequest { path, ..RouteRequest::new(head, &Method::GET, client, &failures) }
+        .with_sent_path(path);
+    let borrower = Borrower { generation: config.generation, route, request, client };
+    lending::bundles(worker.shared.lenders.load().get(&*config.app).map_or(&[], Vec::as_slice), &borrower)
 }
 
 async fn finish<C: Downstream>(

@@ -77,12 +77,13 @@ async fn find_route<C: Downstream>(
             Some(Err(_)) => None,
             // The other routes must not fail with the disk.
             _ if site.spec.fall_through && site.is_hung() => None,
-            _ => match in_time(connection, exchange, site.find(lookup(exchange, (route, site), &head, &url)))
-                .await
-            {
-                Err(ProxyError::Aborted) => return Err(ProxyError::Aborted),
-                result => result.ok().and_then(Result::ok),
-            },
+            _ => {
+                let lookup = lookup(connection, exchange, (route, site), &head, &url);
+                match in_time(connection, exchange, site.find(lookup)).await {
+                    Err(ProxyError::Aborted) => return Err(ProxyError::Aborted),
+                    result => result.ok().and_then(Result::ok),
+                }
+            }
         };
         let file_url = match found {
             Some(Found::File(file)) => url_of(&file.path, &url, head.path()),
