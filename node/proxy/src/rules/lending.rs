@@ -235,8 +235,13 @@ mod tests {
         ] {
             assert_eq!(borrows(&[lender(old, 1, None), lender(new, 2, None)]), expected, "{old}\nto {new}");
         }
-        for (minutes, expected) in [(59, true), (60, false)] {
-            let ended_ago = Some(Duration::from_secs(minutes * 60));
+    }
+
+    #[test]
+    fn lending_ends_on_time() {
+        let all = "route = [{ FILES }]";
+        for (millis, expected) in [(3_599_999, true), (3_600_000, false)] {
+            let ended_ago = Some(Duration::from_millis(millis));
             assert_eq!(borrows(&[lender(all, 1, ended_ago), lender(all, 2, None)]), [expected; 3]);
         }
     }

@@ -134,6 +134,7 @@ const TESTS: &[(&str, &str, &str)] = &[
         "proxy/src/cache/freshness.rs",
         "configured_lifetimes_keep_their_milliseconds",
     ),
+    ("files.keep_hashed", "proxy/src/rules/lending.rs", "lending_ends_on_time"),
     ("filter.timeout", "filter/src/instance.rs", "a_timeout_is_never_early_and_at_most_two_ticks_late"),
     ("autoscale.cooldown", "controllers/src/coordinator/autoscale/tests.rs", "the_cooldown_ends_on_time"),
     (
