@@ -171,6 +171,8 @@ async fn no_request_fails_while_the_agent_of_all_instances_restarts() {
 
     let load = Load::http_keep_alive([web], "/").clients(2).per_second(100).start();
     consul.kill().await;
+    // This check has never had an output, so only a failed query tells a restart from a failure of the instance.
+    wait_for_stale_targets(&fleet, "consul", 2).await;
     consul.restart().await;
     fleet.node(0).wait_for_log("the health of all Consul instances is unknown").await;
     wait_for_targets(web, &[2]).await;
