@@ -51,15 +51,18 @@ async fn find_route<C: Downstream>(
     let (config, mut missed_before) = (&exchange.worker_config, 0);
     // The request is routed again afterwards, which counts the failures.
     let (rules, failures) = (config.shared.rules(), LocalCounter::new(metrics::Counter::noop()));
-    loop {
-        let (mut head, mut matched) =
-            (request.clone(), RouteMatch { missed_before, ..RouteMatch::default() });
+    let trial = |connection: &Connection<C>, request: &Head, missed_before| {
+        let mut head = request.clone();
         phases::replace_untrusted_headers(
             rules,
             &connection.client_info,
             identity(connection, config),
             &mut head,
         );
+        (head, RouteMatch { missed_before, ..RouteMatch::default() })
+    };
+    loop {
+        let (mut head, mut matched) = trial(connection, request, missed_before);
         let action =
             phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched);
         let (Ok(RouteAction::Files(site)), Some(route)) = (action, matched.route) else {
@@ -95,14 +98,7 @@ async fn find_route<C: Downstream>(
             Some(Found::Nothing) | None => None,
         };
         let Some(file_url) = file_url else { return Ok(missed_before) };
-        let (mut head, mut matched) =
-            (request.clone(), RouteMatch { missed_before, ..RouteMatch::default() });
-        phases::replace_untrusted_headers(
-            rules,
-            &connection.client_info,
-            identity(connection, config),
-            &mut head,
-        );
+        let (mut head, mut matched) = trial(connection, request, missed_before);
         head.set_path(&file_url);
         drop(phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched));
         match matched
