@@ -94,6 +94,9 @@ on 2 sh -c 'cat /proc/[0-9]*/task/*/comm 2>/dev/null || true' | grep -x proxy-2
 
 echo "== No node is touched while another is down."
 on 3 systemctl stop flotilla
+# A stopping node waits only briefly for the leader to receive its last report.
+is_missed() { { on 2 flotilla --addr 10.0.0.12 status || true; } | grep -E 'n3 is (stopped|down)'; }
+await is_missed
 refute play 2 --limit n2 -e flotilla_health_retries=1
 refute grep 'Copy the package' "$dir/play.log"
 refute play 2 --limit n2 -e 'flotilla_health_retries=1 flotilla_address=127.0.0.2'

@@ -32,7 +32,7 @@ pub(super) enum NodeStatus<'a> {
 pub(super) fn status<'a>(fleet: &Fleet, observed: Option<&'a ObservedState>, node: NodeId) -> NodeStatus<'a> {
     let Some(observed) = observed else { return NodeStatus::Unknown(NO_LEADER) };
     if let Some(report) = observed.recent_report(node) {
-        return NodeStatus::Reporting(report);
+        return if report.stopping { NodeStatus::Stopped } else { NodeStatus::Reporting(report) };
     }
     // An absence is replicated, so a new leader does not have to wait for it again.
     match fleet.absences.get(&node) {

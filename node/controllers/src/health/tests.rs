@@ -186,6 +186,15 @@ fn a_dead_node_is_one_problem_and_its_last_report_is_ignored() {
 }
 
 #[test]
+fn a_node_is_stopped_as_soon_as_it_announces_that() {
+    let mut scenario = Scenario::new();
+    scenario.node(NODES[2]).stopping = true;
+    let problem =
+        format!("warning node_stopped: node n3 is stopped: it was shut down without a drain; {AT_RISK}");
+    scenario.check("degraded | healthy healthy stopped | healthy healthy", &[&problem]);
+}
+
+#[test]
 fn a_new_leader_knows_only_the_recorded_absences_and_no_leader_knows_nothing() {
     let mut scenario = Scenario::new().kill(NODES[2]);
     scenario.observed.leader_for = Duration::ZERO;
