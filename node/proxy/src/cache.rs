@@ -5,7 +5,7 @@
 //! so that no group can evict another's responses.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst},
@@ -228,12 +228,17 @@ impl Caches {
 
     /// Applies a purge to the HTTP cache of `app`. The purge's paths must already be normalised. Blocks while it scans
     /// the cached responses.
-    pub(crate) fn purge(&self, app: &str, purge: &Purge) {
+    pub(crate) fn purge(&self, app: &str, mut purge: Purge) {
         let app = self.state().apps.get(app).and_then(Weak::upgrade);
         let Some(app) = app else { return };
+        for url in purge.urls.clone() {
+            let Some((path, query)) = url.path.split_once('?') else { continue };
+            let keyed = |kept: String| UrlPattern { path: [path, &kept].concat(), ..url.clone() };
+            purge.urls.extend(app.keyed_queries(query).into_iter().map(keyed));
+        }
         // The app may have been in another group, and may return to it.
         for partition in self.partitions() {
-            partition.purge(app.id, purge, app.millis_at(Instant::now()));
+            partition.purge(app.id, &purge, app.millis_at(Instant::now()));
         }
     }
 
@@ -388,13 +393,18 @@ impl AppCache {
         partition.invalidate(key);
         let url = key::split_key(key, self.id).and_then(|(_, url)| std::str::from_utf8(url).ok());
         let Some((_, query)) = url.and_then(|url| url.split_once('?')) else { return };
+        for kept in self.keyed_queries(query) {
+            partition.invalidate(&[&key[..key.len() - query.len() - 1], kept.as_bytes()].concat());
+        }
+    }
+
+    /// Returns what each `cache.key` of the app that drops parameters leaves of `query`, with its `?`.
+    fn keyed_queries(&self, query: &str) -> BTreeSet<String> {
         let policies = Vec::from_iter(
             self.policies.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(Weak::upgrade),
         );
-        for policy in policies.iter().filter(|policy| key::filters_query(&policy.rules.key)) {
-            let kept = key::filter_query(query, &policy.rules.key, &[]);
-            partition.invalidate(&[&key[..key.len() - query.len() - 1], kept.as_bytes()].concat());
-        }
+        let keys = policies.iter().map(|policy| &policy.rules.key).filter(|key| key::filters_query(key));
+        keys.map(|key| key::filter_query(query, key, &[])).collect()
     }
 }
 

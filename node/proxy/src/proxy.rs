@@ -365,7 +365,7 @@ impl Proxy {
             let [path, query] = url.path_and_query();
             url.path = crate::cache::key::canonical([&crate::rules::path::normalize(path), query]).concat();
         }
-        self.0.caches.purge(app, &purge);
+        self.0.caches.purge(app, purge);
     }
 
     /// Sets the ACME challenge responses that are served on all ports, replacing the previous ones.

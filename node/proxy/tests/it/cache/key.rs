@@ -1,5 +1,7 @@
 //! Tests `cache.key` and `cache.lifetime`.
 
+use flotilla_proxy::{Purge, UrlPattern};
+
 use crate::{
     any_client::{Client, Site, VERSIONS},
     support::*,
@@ -105,6 +107,20 @@ async fn a_post_on_a_route_without_a_cache_invalidates_the_keyed_url() {
 
     client.request("POST", "/form", &[("content-length", "0"), ("destination", "/?saved=1")], None).await;
     assert!(!is_hit(&client, "/", &[]).await);
+}
+
+#[tokio::test]
+async fn a_purge_finds_a_url_with_parameters_that_do_not_count() {
+    let origin = Origin::mirror().await;
+    let site =
+        Site::with_spec(&origin, "", "cache = { default_ttl = '1h', key.drop_query = ['utm_*'] }").await;
+    let client = site.client(VERSIONS[0]).await;
+    for path in ["/?id=1&utm_a=1", "/?id=2"] {
+        client.get(path, &[]).await;
+    }
+    let urls = Vec::from_iter(UrlPattern::parse("/?utm_b=2&id=1"));
+    site.proxy.purge_cache("web", Purge { urls, ..Purge::default() });
+    assert_eq!([is_hit(&client, "/?id=1", &[]).await, is_hit(&client, "/?id=2", &[]).await], [false, true]);
 }
 
 #[tokio::test]
