@@ -10,7 +10,8 @@ use super::{
 };
 
 /// The headers that describe the body, which a 304 omits (RFC 9110 §15.4.5). Others, such as those of CORS, still apply.
-const BODY_HEADERS: [&[u8]; 9] = [
+/// `Content-Type` is removed later, because response rules and compression depend on it.
+const BODY_HEADERS: [&[u8]; 8] = [
     b"accept-ranges",
     b"content-digest",
     b"content-disposition",
@@ -18,7 +19,6 @@ const BODY_HEADERS: [&[u8]; 9] = [
     b"content-language",
     b"content-length",
     b"content-range",
-    b"content-type",
     b"repr-digest",
 ];
 

@@ -246,8 +246,13 @@ fn write_head<C: Downstream>(
     if let Some(state) = policy_state {
         state.rate_limit_headers.apply(response);
     }
-    if coding == CodingChoice::VaryOnly && response.status() == 304 {
-        Conditions::of(request).keep_weak_etag(response);
+    if response.status() == 304 {
+        if coding == CodingChoice::VaryOnly {
+            Conditions::of(request).keep_weak_etag(response);
+        }
+        if upstream_response.is_none() {
+            response.remove_named(b"content-type");
+        }
     }
     compress::update_headers(coding, response);
     let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });
