@@ -46,6 +46,9 @@ async fn a_version_whose_root_is_missing_or_not_allowed_gets_no_traffic() {
         if output.stdout.contains("www/one") { Ok(()) } else { Err(output.to_string()) }
     })
     .await;
+    // The old process lacks the root too, so it is no reason to keep that process.
+    let config = fleet.directory().join(fleet.node(0).name()).join("node.toml");
+    fleet.cli(["node", "upgrade", "-f", config.to_str().unwrap()]).await.assert_exit(0);
 }
 
 #[tokio::test]

@@ -49,7 +49,7 @@ reasons! {
     ClientTimeout "client_timeout",
     /// The request or session ended because an idle timeout expired.
     Idle "idle",
-    /// The target closed the connection in the middle of its response, or reset the session.
+    /// The target closed the connection in the middle of its response, or reset the session; or a file changed while it was sent.
     TargetBroke "target_broke",
     /// The target closed the connection without a response, or sent an invalid one (502).
     TargetFailed "target_failed",

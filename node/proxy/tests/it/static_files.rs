@@ -5,6 +5,7 @@ use std::{
     net::SocketAddr,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
+    process::Command,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -15,7 +16,7 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::{
     any_client::{Site, VERSIONS},
-    behind_haproxy_nginx,
+    behind_haproxy_nginx, namespace,
     support::*,
 };
 
@@ -51,14 +52,22 @@ impl Tree {
     /// Serves `settings` over plain HTTP, on a node that allows this tree.
     async fn serve(&self, targets: &[SocketAddr], settings: &str) -> (Proxy, SocketAddr) {
         let ((_, listen), proxy) = (app(Protocol::Http, &[]), proxy());
+        serve_resolved(&proxy, &self.spec(listen, targets, settings), 1, &self.node()).await;
+        (proxy, listen)
+    }
+
+    fn node(&self) -> NodeSettings {
         let mut node = NodeSettings::default();
         node.file_roots = Some(vec![self.0.path().into()]);
-        let targets = Vec::from_iter(targets.iter().map(ToString::to_string));
-        let app = format!(
-            "[[app]]\nname = 'web'\nlisten = ['http:{listen}']\ntargets = {targets:?}\ncheck = 'none'"
-        );
-        serve_resolved(&proxy, &format!("{app}\n{}", self.fill(settings)), 1, &node).await;
-        (proxy, listen)
+        node
+    }
+
+    fn spec(&self, listen: SocketAddr, targets: &[SocketAddr], settings: &str) -> String {
+        let (targets, settings) =
+            (Vec::from_iter(targets.iter().map(ToString::to_string)), self.fill(settings));
+        format!(
+            "[[app]]\nname = 'web'\nlisten = ['http:{listen}']\ntargets = {targets:?}\ncheck = 'none'\n{settings}"
+        )
     }
 }
 
@@ -264,6 +273,69 @@ async fn an_index_file_gets_the_route_of_its_own_url() {
             "{path}"
         );
     }
+}
+
+#[tokio::test]
+async fn the_guard_of_a_page_applies_below_an_added_prefix() {
+    let tree = Tree::new(&[("site/index.html", "page"), ("site/a.js", "script")]);
+    let routes = "route = [
+      { match.path = '/index.html', respond.status = 403 },
+      { rewrite.add_prefix = '/site', files = { root = 'ROOT', spa = '/site/index.html' } }]";
+    let (_proxy, listen) = tree.serve(&[], routes).await;
+    expect(listen, &[("/", "403"), ("/deep/link", "403"), ("/a.js", "200 script")]).await;
+}
+
+#[tokio::test]
+async fn a_rule_for_a_media_type_applies_to_a_304() {
+    let tree = Tree::new(&[("index.html", "page")]);
+    let routes = "response_rule = [{ type = ['text/html'], set.cache-control = 'no-cache' }]
+        route = [{ files.root = 'ROOT', response_headers.set.x-route = '1' }]";
+    let (_proxy, listen) = tree.serve(&[], routes).await;
+    let (head, _) = fetch(listen, "GET /", &format!("if-modified-since: {MODIFIED}")).await;
+    let headers = ["cache-control", "content-type"].map(|name| header_value(&head, name));
+    assert_eq!((status(&head), headers), (304, [Some("no-cache"), None]));
+}
+
+#[tokio::test]
+async fn requests_fall_through_while_a_root_hangs() {
+    if !namespace::is_inside("static_files::requests_fall_through_while_a_root_hangs", &["mount", "umount"]) {
+        return;
+    }
+    namespace::run("ip link set lo up");
+    let (tree, origin) = (Tree::new(&[("a", "file")]), Origin::mirror().await);
+    let routes = "timeouts.response_header = '2s'
+        route = [{ files = { root = 'ROOT', fall_through = true } }]";
+    let (proxy, listen) = tree.serve(&[origin.address], routes).await;
+    expect(listen, &[("/a", "200 file")]).await;
+
+    // A FUSE mount whose server never responds.
+    let server = fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
+    let mounted = Command::new("mount")
+        .args([
+            "--internal-only",
+            "--types=fuse",
+            "--options=fd=0,rootmode=40000,user_id=0,group_id=0",
+            "hung",
+        ])
+        .arg(tree.path(""))
+        .stdin(server.try_clone().unwrap())
+        .status();
+    assert!(mounted.unwrap().success());
+    let until_noticed = async {
+        while root_problem(&proxy).is_none() {
+            expect(listen, &[("/a", "200 GET /a ")]).await;
+        }
+    };
+    tokio::time::timeout(6 * TIMEOUT, until_noticed).await.unwrap();
+    // Without a deadline, a request that waited for the disk would outlast the client.
+    let patient = tree.spec(listen, &[origin.address], &routes.replace("2s", "1h"));
+    serve_resolved(&proxy, &patient, 2, &tree.node()).await;
+    expect(listen, &[("/a", "200 GET /a ")]).await;
+
+    drop(server);
+    namespace::run(&tree.fill("umount --lazy --no-canonicalize ROOT"));
+    eventually("the root is back", || root_problem(&proxy).is_none()).await;
+    expect(listen, &[("/a", "200 file")]).await;
 }
 
 #[tokio::test]

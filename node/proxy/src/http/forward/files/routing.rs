@@ -118,14 +118,45 @@ async fn find_route<C: Downstream>(
 fn url_of(file: &Path, url: &str, path: &str) -> Option<String> {
     let requested = FilePath::parse(path).map(|it| it.relative).filter(|requested| requested != file)?;
     let (directory, name) = match url.strip_suffix('/').filter(|_| file.parent() == Some(&requested)) {
-        Some(directory) => (directory, file.file_name()?),
-        None => (url.strip_suffix(path)?, file.as_os_str()),
+        Some(directory) => (directory, Path::new(file.file_name()?)),
+        None => {
+            // The rewrite has replaced what comes before the segments that both end with.
+            let mut tails = url.match_indices('/').map(|(start, _)| &url[start..]);
+            let kept = tails.find(|tail| path.ends_with(tail)).map_or(0, str::len);
+            let name = match &path[..path.len() - kept] {
+                "" | "/" => file,
+                added => file.strip_prefix(FilePath::parse(added)?.relative).ok()?,
+            };
+            (&url[..url.len() - kept], name)
+        }
     };
     let mut own = format!("{directory}/").into_bytes();
     write_encoded(
-        name.as_encoded_bytes(),
+        name.as_os_str().as_encoded_bytes(),
         |byte| byte.is_ascii_graphic() && !b"%?#\"<>`".contains(&byte),
         &mut own,
     );
     String::from_utf8(own).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_url_of_a_file_undoes_the_prefixes_of_the_rewrite() {
+        for (url, path, file, expected) in [
+            ("/a", "/a", "a", None),
+            ("/a/", "/a/", "a/index.html", Some("/a/index.html")),
+            ("/a/b", "/a/b", "index.html", Some("/index.html")),
+            ("/app/a/b", "/a/b", "index.html", Some("/app/index.html")),
+            ("/a/b", "/site/a/b", "site/index.html", Some("/index.html")),
+            ("/app/a", "/my%20site/a", "my site/a b.html", Some("/app/a%20b.html")),
+            ("/app/a", "/sites/app/a", "sites/app/index.html", Some("/app/index.html")),
+            ("/app", "/site", "site/index.html", Some("/app/index.html")),
+            ("/a", "/site/a", "index.html", None),
+        ] {
+            assert_eq!(url_of(file.as_ref(), url, path).as_deref(), expected, "{url} {path}");
+        }
+    }
 }
