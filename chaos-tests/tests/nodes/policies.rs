@@ -727,6 +727,22 @@ Request   GET /%61dmin?x=1 HTTP/1.1
 }
 
 #[tokio::test]
+async fn explain_shows_the_pool_and_the_check_of_a_session() {
+    let fleet = TestFleet::empty(PROGRAM);
+    let spec = "[[app]]\nname = 'db'\nlisten = [5432, { port = 5433, pool = 'replicas' }]\ntargets = ['a:1', 'b:1']
+        balance = 'failover'\ncheck.type = 'postgres'\naccess.allow = ['10.0.0.0/8']\npool.replicas.targets = ['c:1']";
+    let (file, cli) = (fleet.file("db.toml", spec), fleet.cli_with_program(PROGRAM.as_ref(), &[]));
+    let explain = async |url, client| cli.run(["app", "explain", "-f", &file, url, "--client", client]).await;
+    let output = explain("tcp://db:5432", "10.0.0.1").await.assert_exit(0);
+    let output =
+        output.assert_contains(r#"["a:1","b:1"]"#).assert_contains("failover").assert_contains("postgres");
+    assert!(!output.stdout.contains("Route"), "{output}");
+    explain("tcp://db:5433", "10.0.0.1").await.assert_exit(0).assert_contains(r#"["c:1"]"#);
+    explain("tcp://db:5432", "192.0.2.1").await.assert_exit(0).assert_contains("address is denied");
+    explain("udp://db:5432", "10.0.0.1").await.assert_exit(2).assert_contains("no UDP port 5432");
+}
+
+#[tokio::test]
 #[ignore = "long scenario"]
 async fn explain_lists_client_authentication_and_removes_a_forged_certificate() {
     let fleet = TestFleet::empty(PROGRAM);

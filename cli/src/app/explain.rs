@@ -21,17 +21,19 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 ///
 /// Prints the normalised path, the matching route and why earlier routes do not match, the policies that apply, and the
 /// pool with the request that its targets receive. Authentication, rate limits and filters are listed but not run.
+/// For a TCP or UDP session, it prints the policies and the pool.
 #[derive(Debug, clap::Args)]
 #[command(
     allow_missing_positional = true,
     after_help = "Examples:
   flotilla app explain web 'GET http://web.example//admin?x=1'
-  flotilla app explain -f web.toml 'POST http://web.example/login' -H 'x-canary: 1' --client 10.0.0.7"
+  flotilla app explain -f web.toml 'POST http://web.example/login' -H 'x-canary: 1' --client 10.0.0.7
+  flotilla app explain postgres tcp://db.example:5432"
 )]
 pub(crate) struct Args {
     /// Name of the app; optional if --file has only one
     app: Option<String>,
-    /// Method and URL of the request; the default method is GET
+    /// Method and URL of the request; the default method is GET. For a session, tcp://HOST:PORT or udp://HOST:PORT
     request: String,
     /// Read the app from a spec file, a directory or - for stdin, instead of the fleet; may be repeated
     #[arg(short, long, value_name = "FILE|DIR|-")]
@@ -56,7 +58,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let explanation = flotilla_node::explain(&app, &request).map_err(|error| {
         Failure::new(Exit::Usage, format!("failed to explain the request for app `{}`: {error}", app.name))
             .help(
-                "only HTTP requests can be explained: write 'GET https://HOST/PATH', with a scheme and a host that the app serves",
+                "write 'GET https://HOST/PATH', with a scheme and a host that the app serves, or 'tcp://HOST:PORT' for a session",
             )
     })?;
     globals.output.emit(
@@ -173,7 +175,6 @@ fn render(app: &AppSpec, explanation: &Explanation, style: Style) -> String {
         })
     };
     section("App", vec![format!("{}, port {}", app.name, explanation.port)]);
-    section("Path", vec![explanation.path.clone()]);
     let skipped = app.route.iter().zip(&explanation.skipped).map(|(route, SkippedRoute { name, unmet })| {
         let conditions = &json!(route)["match"];
         let unmet = conditions
@@ -191,7 +192,10 @@ fn render(app: &AppSpec, explanation: &Explanation, style: Style) -> String {
         .route
         .as_ref()
         .map_or("no route matches".to_owned(), |route| format!("{} matches", route.name));
-    section("Route", skipped.chain([matched]).collect());
+    if !explanation.path.is_empty() {
+        section("Path", vec![explanation.path.clone()]);
+        section("Route", skipped.chain([matched]).collect());
+    }
     section("Policies", settings(policies(app, explanation)).collect());
     match &explanation.outcome {
         Outcome::Forwarded(pools) => {
@@ -201,6 +205,7 @@ fn render(app: &AppSpec, explanation: &Explanation, style: Style) -> String {
                 section("Request", head.lines().map(str::to_owned).collect());
             }
         }
+        Outcome::Response { status: 0, body, .. } => section("Rejected", vec![body.clone()]),
         Outcome::Response { status, head, body } => {
             let lines = head.lines().chain(body.lines()).map(str::to_owned);
             section("Response", [format!("{status} from the proxy")].into_iter().chain(lines).collect());

@@ -42,12 +42,13 @@ use crate::{
     static_files::FilePath,
 };
 
+mod session;
+
 /// A hypothetical HTTP request for which the proxy's routing decisions are to be explained.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub method: String,
-    /// The `http` or `https` URL of the simulated request whose routing is to be explained. Its path is used as
-    /// written, without normalisation.
+    /// An `http` or `https` URL, whose path is used as written, or `tcp://HOST:PORT` or `udp://HOST:PORT` for a session.
     pub url: String,
     /// The headers of the request to explain, as name and value pairs.
     pub headers: Vec<(String, String)>,
@@ -61,7 +62,7 @@ pub struct Request {
 pub struct Explanation {
     /// The proxy port that would receive the hypothetical request whose routing is being explained.
     pub port: u16,
-    /// The request path that routes and policies are evaluated against.
+    /// The request path that routes and policies are evaluated against; empty for a session.
     pub path: String,
     /// The routes that were tried and did not match the request, in order.
     pub skipped: Vec<SkippedRoute>,
@@ -92,7 +93,7 @@ pub enum Outcome {
     /// The request is forwarded to an upstream pool, or to one of several pools in a weighted traffic split.
     Forwarded(Vec<PoolRequest>),
     /// The proxy responds to the request itself instead of forwarding it. `head` holds the response headers in HTTP/1.1
-    /// format.
+    /// format. A rejected session has the status 0, and the reason in `body`.
     Response { status: u16, head: String, body: String },
 }
 
@@ -150,8 +151,11 @@ impl App {
 }
 
 fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
-    let (text, is_secure, number) = serialize(request)?;
     let config = &app.settings;
+    if let Some(explanation) = session::simulate(config, request) {
+        return explanation;
+    }
+    let (text, is_secure, number) = serialize(request)?;
     // A load balancer may listen on another port than the nodes.
     let ports = || {
         config.ports.iter().filter(|port| port.protocol == Protocol::Http && port.tls.is_some() == is_secure)
