@@ -4,11 +4,11 @@
 //! framing rules need; `headers` applies those rules. Headers keep their order, case and bytes; added headers are
 //! appended. Pure.
 
-use std::{borrow::Cow, mem::MaybeUninit};
+use std::borrow::Cow;
 
-use httparse::{Header, Status};
 use memchr::memchr;
 
+use self::scanner::{RequestLine, Scanner, Stop};
 use crate::{
     byte_set::ByteSet,
     pool::{Recycle, take_cleared},
@@ -19,6 +19,7 @@ pub mod header_lines;
 pub(crate) mod header_list;
 pub mod protected;
 pub mod response;
+mod scanner;
 
 /// Maximum length of a request line, in bytes. RFC 9112 §3 recommends at least 8,000.
 pub(crate) const REQUEST_LINE_MAX: usize = 16 * 1024;
@@ -236,30 +237,32 @@ impl Head {
     pub fn parse_request(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
         let Some(skipped) = leading_empty_lines(bytes)? else { return Ok(None) };
         let message = &bytes[skipped..];
-        let mut header_buf = [const { MaybeUninit::uninit() }; HEADER_COUNT_MAX];
-        let mut request = httparse::Request::new(&mut []);
-        let used = match request.parse_with_uninit_headers(message, &mut header_buf) {
-            Ok(Status::Complete(used)) => used,
-            Ok(Status::Partial) => return check_partial(message, max),
-            Err(error) => return Err(classify_error(error, message)),
+        let mut scanner = Scanner::new(message);
+        let scanned = match scanner.request_line() {
+            Ok(line) => scanner.headers(&mut self.slots, HEADER_COUNT_MAX).map(|framing| (line, framing)),
+            Err(stop) => Err(stop),
         };
-        let method = request.method.expect("a complete request has a method");
-        let target = request.path.expect("a complete request has a target").as_bytes();
+        let (RequestLine { method, target, is_http10 }, framing) = match scanned {
+            Ok(scanned) => scanned,
+            Err(stop) => return classify(stop, message).map_or_else(|| check_partial(message, max), Err),
+        };
+        let used = scanner.at;
         // 10: two spaces and `HTTP/1.1`.
         if method.len() + target.len() + 10 > REQUEST_LINE_MAX {
-            return Err(MalformedHead::RequestLineTooLong);
+            return self.refuse(MalformedHead::RequestLineTooLong);
         }
         if skipped + used > max {
-            return Err(MalformedHead::HeadTooLarge);
+            return self.refuse(MalformedHead::HeadTooLarge);
         }
-        self.reset(&message[..used], request.version == Some(0));
-        self.method = span_in(message, method.as_bytes());
-        self.target = span_in(message, target);
-        if !TARGET_CHARS.contains_all(target) {
+        self.fill(&message[..used], framing, is_http10);
+        (self.method, self.target) = (method, target);
+        if !TARGET_CHARS.contains_all(self.slice(target)) {
             return Err(MalformedHead::InvalidTarget);
         }
-        self.parse_target()?;
-        self.index_headers(message, used, self.target.end as usize + 9, request.headers)?;
+        self.parse_target();
+        if scanner.has_bare_line_feed {
+            return Err(MalformedHead::BareLineFeed);
+        }
         Ok(Some(skipped + used))
     }
 
@@ -588,30 +591,39 @@ impl Head {
         out.extend_from_slice(&self.bytes[run]);
     }
 
-    /// Clears the parsed start line and headers for a new HTTP message, and fills their buffer with a copy of `bytes`.
-    fn reset(&mut self, bytes: &[u8], is_http10: bool) {
-        self.recycle();
+    /// Starts a new message, whose headers the scanner has put into `slots`.
+    #[inline(always)]
+    fn fill(&mut self, bytes: &[u8], framing: FramingInfo, is_http10: bool) {
+        *self = Head {
+            bytes: take_cleared(&mut self.bytes),
+            slots: std::mem::take(&mut self.slots),
+            protected: take_cleared(&mut self.protected),
+            framing,
+            is_http10,
+            ..Head::default()
+        };
         self.bytes.extend_from_slice(bytes);
-        self.is_http10 = is_http10;
+    }
+
+    /// Drops the scanned headers of a message that is too large to copy.
+    #[cold]
+    fn refuse(&mut self, reason: MalformedHead) -> Result<Option<usize>, MalformedHead> {
+        self.recycle();
+        Err(reason)
     }
 
     /// Splits an absolute-form request target into authority and path (RFC 9112 §3.2.2). A target in neither absolute
     /// form nor origin form is left for later request validation.
-    fn parse_target(&mut self) -> Result<(), MalformedHead> {
+    fn parse_target(&mut self) {
         self.path = self.target;
         let target = self.slice(self.target);
         if target.first() == Some(&b'/') {
-            return if target.is_ascii() || std::str::from_utf8(target).is_ok() {
-                Ok(())
-            } else {
-                Err(MalformedHead::InvalidTarget)
-            };
+            return;
         }
-        std::str::from_utf8(target).map_err(|_| MalformedHead::InvalidTarget)?;
         let scheme = [&b"http://"[..], b"https://"].into_iter().find(|scheme| {
             target.len() >= scheme.len() && target[..scheme.len()].eq_ignore_ascii_case(scheme)
         });
-        let Some(scheme) = scheme else { return Ok(()) };
+        let Some(scheme) = scheme else { return };
         let start = self.target.start as usize + scheme.len();
         let rest = &target[scheme.len()..];
         let end = rest.iter().position(|byte| matches!(byte, b'/' | b'?')).unwrap_or(rest.len());
@@ -626,45 +638,6 @@ impl Head {
             self.bytes.extend_from_within(path);
             self.path = span(begin, self.bytes.len());
         }
-        Ok(())
-    }
-
-    /// Records the position of each request header, and rejects bare LFs. `used` is the length of the request line and
-    /// headers in bytes, and `line` is the offset at which the request line should end.
-    fn index_headers(
-        &mut self,
-        message: &[u8],
-        used: usize,
-        line: usize,
-        headers: &[Header<'_>],
-    ) -> Result<(), MalformedHead> {
-        check_no_del(&message[..used])?;
-        let mut all_crlf = message[line..].starts_with(b"\r\n") && message[..used].ends_with(b"\r\n\r\n");
-        for header in headers {
-            let start = offset(message, header.name.as_bytes());
-            all_crlf &= message[..start].ends_with(b"\r\n");
-            self.index_header(message, header);
-        }
-        if all_crlf { Ok(()) } else { Err(MalformedHead::BareLineFeed) }
-    }
-
-    fn index_header(&mut self, message: &[u8], header: &Header<'_>) {
-        let name = span_in(message, header.name.as_bytes());
-        // For an empty value the parser may return a slice from anywhere.
-        let value = if header.value.is_empty() {
-            span(name.end as usize + 1, name.end as usize + 1)
-        } else {
-            span_in(message, header.value)
-        };
-        let end = value.end as usize;
-        let is_canonical = value.start == name.end + 2
-            && message[name.end as usize + 1] == b' '
-            && message.get(end..end + 2) == Some(b"\r\n");
-        let kind = header_kind(header.name.as_bytes());
-        if kind != KnownHeader::Other {
-            self.framing.record(kind, header.value);
-        }
-        self.slots.push(HeaderSlot { name, value, kind, is_canonical });
     }
 
     #[inline]
@@ -695,6 +668,7 @@ impl KnownHeader {
 }
 
 impl FramingInfo {
+    #[inline]
     fn record(&mut self, kind: KnownHeader, value: &[u8]) {
         self.present |= kind.bit();
         match kind {
@@ -707,6 +681,7 @@ impl FramingInfo {
                 self.transfer_encoding_count = self.transfer_encoding_count.saturating_add(1);
                 self.is_chunked = value.eq_ignore_ascii_case(b"chunked");
             }
+            KnownHeader::Connection if value == b"keep-alive" => self.options.keep_alive = true,
             KnownHeader::Connection => tokens(value).for_each(|token| self.options.record(token)),
             KnownHeader::Other
             | KnownHeader::KeepAlive
@@ -747,6 +722,7 @@ pub fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Classifies a header by its name, case-insensitively.
+#[inline]
 pub fn header_kind(name: &[u8]) -> KnownHeader {
     match name.len() {
         2 if has_prefix(name, b"te") => KnownHeader::Te,
@@ -806,12 +782,6 @@ fn retain_slots(slots: &mut Vec<HeaderSlot>, keep: impl Fn(&HeaderSlot) -> bool)
     slots.truncate(kept);
 }
 
-/// Rejects an HTTP message head that contains the DEL byte (0x7F), which not every parser treats as a control character
-/// (RFC 9110 §5.5).
-fn check_no_del(head: &[u8]) -> Result<(), MalformedHead> {
-    if memchr(0x7f, head).is_some() { Err(MalformedHead::Syntax) } else { Ok(()) }
-}
-
 /// Writes a status code as three digits, the only form that a status line allows.
 pub(crate) fn write_status(status: u16, out: &mut Vec<u8>) {
     let digit = |value: u16| b'0' + u8::try_from(value % 10).expect("a digit fits in u8");
@@ -866,14 +836,16 @@ pub fn check_partial(message: &[u8], max: usize) -> Result<Option<usize>, Malfor
     if message.len() >= max { Err(MalformedHead::HeadTooLarge) } else { Ok(None) }
 }
 
-fn classify_error(error: httparse::Error, message: &[u8]) -> MalformedHead {
-    if matches!(error, httparse::Error::TooManyHeaders) {
-        return MalformedHead::TooManyHeaders;
-    }
-    // This affects only logs and metrics: the connection is closed in either case.
-    match memchr(b'\n', message) {
-        Some(end) if end == 0 || message[end - 1] != b'\r' => MalformedHead::BareLineFeed,
-        Some(_) | None => MalformedHead::Syntax,
+/// Returns `None` if more bytes may complete the message.
+fn classify(stop: Stop, message: &[u8]) -> Option<MalformedHead> {
+    match stop {
+        Stop::Incomplete => None,
+        Stop::TooManyHeaders => Some(MalformedHead::TooManyHeaders),
+        // This affects only logs and metrics: the connection is closed in either case.
+        Stop::Invalid => Some(match memchr(b'\n', message) {
+            Some(end) if end == 0 || message[end - 1] != b'\r' => MalformedHead::BareLineFeed,
+            Some(_) | None => MalformedHead::Syntax,
+        }),
     }
 }
 
@@ -900,16 +872,6 @@ pub fn escape_target(target: &str) -> Cow<'_, str> {
 #[inline]
 fn slice(bytes: &[u8], span: Span) -> &[u8] {
     &bytes[span.start as usize..span.end as usize]
-}
-
-fn span_in(message: &[u8], part: &[u8]) -> Span {
-    let start = offset(message, part);
-    span(start, start + part.len())
-}
-
-/// Returns the byte offset of `part` within the HTTP message buffer `message`, of which it must be a subslice.
-fn offset(message: &[u8], part: &[u8]) -> usize {
-    part.as_ptr().addr() - message.as_ptr().addr()
 }
 
 #[allow(clippy::cast_possible_truncation, reason = "the bytes of a head are bounded far below 2^32")]

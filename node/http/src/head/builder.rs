@@ -13,7 +13,7 @@ use super::{
     header_list::{has_control_character, is_same_authority, write_trailer},
     parse_content_length,
 };
-use crate::byte_set::ByteSet;
+use crate::{byte_set::ByteSet, pool::Recycle as _};
 
 /// Size of a header in addition to its name and value, for the header list size limit (RFC 9113 §6.5.2).
 const HEADER_OVERHEAD_BYTES: usize = 32;
@@ -55,7 +55,7 @@ impl<'a> HeadBuilder<'a> {
     /// Clears `head` and starts building a new request in it from decoded HTTP/2 or HTTP/3 headers. `max` is the header
     /// list size limit, in bytes.
     pub fn new(head: &'a mut Head, cookies: &'a mut Vec<u8>, max: usize) -> HeadBuilder<'a> {
-        head.reset(&[], false);
+        head.recycle();
         cookies.clear();
         HeadBuilder {
             head,
@@ -225,7 +225,7 @@ impl Head {
     /// until `:status` is received.
     #[inline]
     pub fn begin_response(&mut self) {
-        self.reset(&[], false);
+        self.recycle();
     }
 
     /// Adds a header to the response head that is being built. `max` is the head's size limit, in bytes of HTTP/1.1

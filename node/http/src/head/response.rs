@@ -4,14 +4,11 @@
 //! re-serialised for the client. Deviations that leave no doubt about the framing are repaired. Conflicting lengths,
 //! folded lines, invalid header names, NUL and a bare CR are rejected.
 
-use std::mem::MaybeUninit;
-
-use httparse::{Header, ParserConfig, Status};
 use memchr::memchr;
 
 use super::{
-    HEADER_COUNT_MAX, Head, KnownHeader, MalformedHead, Span, check_no_del, classify_error, header_kind,
-    parse_content_length, span_in,
+    Head, KnownHeader, MalformedHead, classify, header_kind, parse_content_length,
+    scanner::{Scanner, StatusLine},
 };
 
 /// Maximum number of headers in a response. More cause a 502.
@@ -21,46 +18,36 @@ impl Head {
     /// Parses the response head at the start of `bytes`. Returns its length in bytes, or `None` if it is incomplete.
     #[inline]
     pub fn parse_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
-        let mut headers = [const { MaybeUninit::uninit() }; HEADER_COUNT_MAX];
-        self.parse_response_with(&ParserConfig::default(), bytes, max, &mut headers)
-            .or_else(|_| self.parse_irregular_response(bytes, max))
+        self.parse_regular_response(bytes, max).or_else(|_| self.parse_irregular_response(bytes, max))
     }
 
     #[cold]
     fn parse_irregular_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
         let mut repaired = bytes.to_vec();
         repair(&mut repaired);
-        let mut config = ParserConfig::default();
-        config.allow_multiple_spaces_in_response_status_delimiters(true);
-        self.parse_response_with(&config, &repaired, max, &mut Box::new_uninit_slice(HEADERS_MAX))
+        self.parse_regular_response(&repaired, max)
     }
 
-    fn parse_response_with<'b>(
-        &mut self,
-        config: &ParserConfig,
-        bytes: &'b [u8],
-        max: usize,
-        headers: &mut [MaybeUninit<Header<'b>>],
-    ) -> Result<Option<usize>, MalformedHead> {
-        let mut response = httparse::Response::new(&mut []);
-        let used = match config.parse_response_with_uninit_headers(&mut response, bytes, headers) {
-            Ok(Status::Complete(used)) => used,
-            Ok(Status::Partial) if bytes.len() >= max => return Err(MalformedHead::HeadTooLarge),
-            Ok(Status::Partial) => return Ok(None),
-            Err(error) => return Err(classify_error(error, bytes)),
+    /// Lines may end with a bare LF: they are forwarded to the client with CR LF.
+    fn parse_regular_response(&mut self, bytes: &[u8], max: usize) -> Result<Option<usize>, MalformedHead> {
+        let mut scanner = Scanner::new(bytes);
+        let scanned = match scanner.status_line() {
+            Ok(line) => scanner.headers(&mut self.slots, HEADERS_MAX).map(|framing| (line, framing)),
+            Err(stop) => Err(stop),
         };
+        let (StatusLine { status, reason, is_http10 }, framing) = match scanned {
+            Ok(scanned) => scanned,
+            Err(stop) => {
+                let too_large = (bytes.len() >= max).then_some(MalformedHead::HeadTooLarge);
+                return classify(stop, bytes).or(too_large).map_or(Ok(None), Err);
+            }
+        };
+        let used = scanner.at;
         if used > max {
-            return Err(MalformedHead::HeadTooLarge);
+            return self.refuse(MalformedHead::HeadTooLarge);
         }
-        check_no_del(&bytes[..used])?;
-        self.reset(&bytes[..used], response.version == Some(0));
-        self.status = response.code.expect("a complete response has a status");
-        let reason = response.reason.unwrap_or_default();
-        self.reason = if reason.is_empty() { Span::default() } else { span_in(bytes, reason.as_bytes()) };
-        // Lines may end with a bare LF: they are forwarded to the client with CR LF.
-        for header in response.headers.iter() {
-            self.index_header(bytes, header);
-        }
+        self.fill(&bytes[..used], framing, is_http10);
+        (self.status, self.reason) = (status, reason);
         if self.framing.content_length_count > u8::from(self.framing.content_length.is_some()) {
             self.merge_content_lengths();
         }
