@@ -118,6 +118,7 @@ fn init_logging(config: &Config) -> anyhow::Result<FlushOnDrop> {
 }
 
 fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<()> {
+    allocator::disable_huge_pages();
     let config = apply_fd_limit(config);
     let exporter = metrics::install(config.series_max)?;
     let settings = ProxyConfig {

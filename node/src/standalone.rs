@@ -58,6 +58,7 @@ impl Standalone {
     /// that specs refer to. Raises the process's open file limit to the hard limit.
     pub fn start(config: ProxyConfig, certificates: PathBuf, logs: PathBuf) -> anyhow::Result<Self> {
         fd_limit::raise_nofile();
+        allocator::disable_huge_pages();
         let proxy = Proxy::start_with(
             ProxyConfig { give_back: allocator::release_memory, ..config },
             extensions::registered(None),

@@ -600,3 +600,10 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
     })
     .await;
 }
+
+#[tokio::test]
+async fn a_node_gets_no_transparent_huge_pages_whatever_the_host_is_set_to() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let status = fs::read_to_string(format!("/proc/{}/status", fleet.node(0).pid())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}
