@@ -335,7 +335,9 @@ impl<C: Downstream> Connection<C> {
             };
             // Boxed, so that an idle connection does not store this future. Reallocating memory that was just freed is
             // nearly free, but 900 bytes for each of 50,000 connections add up.
-            let keep_alive = Box::pin(serve_request(self, &mut bufs)).await;
+            // With the allocation first, the future is built in place instead of copied.
+            let keep_alive =
+                Box::into_pin(Box::write(Box::new_uninit(), serve_request(self, &mut bufs))).await;
             self.worker.request_buffers.put(bufs);
             self.forwarded_permit
                 .take_if(|_| !matches!(keep_alive, KeepAlive::Close(CloseAction::Tunnel(_))));
@@ -410,9 +412,8 @@ impl<C: Downstream> Connection<C> {
         self.deadline.timer.set_generation(0);
         self.is_draining = self.worker.should_drain(self.drain_order);
         let idle = if self.is_draining { self.worker.drain_idle_timeout() } else { self.idle_timeout };
-        self.deadline.set_hard_deadline(self.worker.clock.after(idle));
         let wait = if self.may_park() { parking::PARK_AFTER } else { idle };
-        self.deadline.start(&self.worker.clock, TimeoutKind::NextRequest, wait);
+        self.deadline.start_limited(&self.worker.clock, TimeoutKind::NextRequest, wait, idle);
     }
 
     fn may_park(&self) -> bool {
@@ -433,8 +434,7 @@ impl<C: Downstream> Connection<C> {
     fn start_head_timeout(&mut self, kind: TimeoutKind) {
         let timeout = self.port_limits().head_timeout;
         // The hard deadline equals the timeout, so a head that trickles in does not get more time with each byte.
-        self.deadline.set_hard_deadline(self.worker.clock.after(timeout));
-        self.deadline.start(&self.worker.clock, kind, timeout);
+        self.deadline.start_limited(&self.worker.clock, kind, timeout, timeout);
     }
 
     fn port_limits(&self) -> PortLimits {

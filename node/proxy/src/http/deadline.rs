@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::runtime::clock::{Clock, Expiry, NEVER, Timer, millis};
+use crate::runtime::clock::{Clock, Expiry, NEVER, Timer, timeout_millis};
 
 /// The kind of timeout that is running on a client connection, named after the event that it waits for. It determines
 /// what happens when the deadline expires.
@@ -70,8 +70,23 @@ impl Deadline {
     #[inline]
     pub(crate) fn start(&mut self, clock: &Clock, kind: TimeoutKind, timeout: Duration) {
         self.kind = kind;
-        self.timeout_ms = if timeout.is_zero() { NEVER } else { millis(timeout) };
+        self.timeout_ms = timeout_millis(timeout);
         self.extend(clock);
+    }
+
+    /// Like [`Self::start`], with a hard deadline after `limit`; zero = none.
+    #[inline]
+    pub(crate) fn start_limited(
+        &mut self,
+        clock: &Clock,
+        kind: TimeoutKind,
+        timeout: Duration,
+        limit: Duration,
+    ) {
+        let now = clock.after_millis(0);
+        (self.kind, self.timeout_ms) = (kind, timeout_millis(timeout));
+        self.hard_deadline = now.saturating_add(timeout_millis(limit));
+        clock.set(&self.timer, now.saturating_add(self.timeout_ms).min(self.hard_deadline));
     }
 
     /// Extends the connection's inactivity deadline after data was transferred.

@@ -117,7 +117,7 @@ impl Clock {
     /// Returns the deadline that lies the duration `after` in the future, in milliseconds of the worker's clock.
     /// Returns `NEVER` if `after` is zero, which disables the timeout.
     pub(crate) fn after(&self, after: Duration) -> u64 {
-        self.after_millis(if after.is_zero() { NEVER } else { millis(after) })
+        self.after_millis(timeout_millis(after))
     }
 
     /// Reads the system's clock, because [`Clock::now`] is up to a tick behind, and the deadline would be as much too early.
@@ -305,6 +305,12 @@ impl Clock {
         entry.scheduled.set(tick);
         self.wheel.borrow_mut()[slot_index(tick)].push(Rc::clone(entry));
     }
+}
+
+/// Zero disables a timeout, and becomes [`NEVER`].
+#[inline]
+pub(crate) fn timeout_millis(timeout: Duration) -> u64 {
+    if timeout.is_zero() { NEVER } else { millis(timeout) }
 }
 
 impl Timer {
