@@ -29,6 +29,8 @@ pub(super) enum FailureKind {
     Refused,
     /// The connect has timed out or found no route.
     Unreachable,
+    /// The server has no connection left for the check, but works for the clients that it has.
+    Full,
     Other,
 }
 
@@ -73,6 +75,11 @@ impl Health {
         Self { is_presumed: true, ..Self::unchecked() }
     }
 
+    /// Returns the state of an endpoint that is down in the pool or process that this one replaces.
+    pub(super) fn presumed_down() -> Self {
+        Self::excluded("it was down before the last change or reload")
+    }
+
     /// Whether the endpoint is up without a passed check of its own. It is reported as unchecked, so that a process that
     /// cannot reach its targets does not take over. A pass, `fall` failures or a refused connection end that.
     pub(super) fn is_presumed(&self) -> bool {
@@ -105,6 +112,9 @@ impl Health {
     /// endpoint serves traffic, or is reported as down, without delay. Returns whether the user-visible status changed.
     pub(super) fn record(&mut self, result: CheckResult, rise: u32, fall: u32) -> bool {
         let before = (self.available, self.last_error.take(), self.is_presumed);
+        let is_harmless =
+            |error: &CheckError| error.kind == FailureKind::Full && self.available == Some(true);
+        let result = result.or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) });
         let passed = result.is_ok();
         self.last_error = result.err();
         self.opposite_streak = if self.available == Some(passed) { 0 } else { self.opposite_streak + 1 };

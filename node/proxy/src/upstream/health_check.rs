@@ -99,6 +99,9 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
         match (result, stage) {
             // The endpoint keeps its state until it can be checked.
             (Ok(Err(error)), _) if error.reason == SHORTAGE => tokio::time::sleep(SHORTAGE_DELAY).await,
+            (Ok(Err(error)), _) if error.reason == protocols::FULL => {
+                return Err(CheckError { kind: FailureKind::Full, ..error });
+            }
             (Ok(Err(error)), Stage::Step(step)) => {
                 return Err(format!("step {step}: {}", error.reason).into());
             }

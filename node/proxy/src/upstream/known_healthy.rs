@@ -28,6 +28,11 @@ pub(super) fn id(app: &str, pool: &PoolSettings, host: &str, address: &Address) 
     BuildHasherDefault::<DefaultHasher>::new().hash_one((app, host, check, connection))
 }
 
+/// Marks the endpoint with this [`id`] as down in a failover pool, where one pass must not bring all traffic back.
+pub(super) fn down_id(id: u64) -> u64 {
+    !id
+}
+
 /// Identifies the choice of a failover pool, which is passed on in the same way.
 pub(super) fn active_id(app: &str, pool: &str, server: &Address) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(("active", app, pool, server.to_string()))

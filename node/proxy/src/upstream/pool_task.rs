@@ -110,7 +110,7 @@ pub(super) struct PoolTask {
 /// The state of one upstream endpoint: its health, and the reasons why it may get no traffic.
 struct EndpointState {
     health: Health,
-    /// Held while the endpoint passes its checks.
+    /// Held while the endpoint passes its checks, and in a failover pool also while it is down.
     healthy_guard: Option<HealthyGuard>,
     /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
     /// settings share one check.
@@ -392,18 +392,18 @@ impl PoolTask {
                     } else if is_checked && !self.checking.contains(address) {
                         self.due.insert((Instant::now(), address.clone()));
                     }
-                    let was_healthy = is_checked
-                        && self.upstream.services.healthy.contains(known_healthy::id(
-                            &self.app,
-                            &self.config,
-                            &target.host,
-                            address,
-                        ));
+                    let known = &self.upstream.services.healthy;
+                    let id =
+                        is_checked.then(|| known_healthy::id(&self.app, &self.config, &target.host, address));
+                    let was_healthy = id.is_some_and(|id| known.contains(id));
+                    let was_down = self.config.balance.is_failover
+                        && id.is_some_and(|id| known.contains(known_healthy::down_id(id)));
                     let unnamed = NamedAddress { name: None, ..address.clone() };
                     let slow_start =
                         self.inherited.remove(address).or_else(|| self.inherited.remove(&unnamed));
                     let health = match (exclusion, is_checked) {
                         (Some(reason), _) => Health::excluded(reason),
+                        (None, true) if was_down => Health::presumed_down(),
                         (None, true) if was_healthy => Health::presumed(),
                         (None, true) => Health::default(),
                         (None, false) => Health::unchecked(),
@@ -422,7 +422,7 @@ impl PoolTask {
                         stats: EndpointStats::for_pool(&self.config, self.workers, &self.outcome_notify),
                         session_token: self.config.check.close_sessions.then(Arc::default),
                         removal: target.source.is_some().then(Arc::default),
-                        starting_since: (target.is_discovered && !was_healthy).then_some(now),
+                        starting_since: (target.is_discovered && !was_healthy && !was_down).then_some(now),
                         ejection: Ejection::default(),
                         circuit: Circuit::default(),
                     }
@@ -700,11 +700,15 @@ impl PoolTask {
         }
         let before = health.available();
         let has_changed = health.record(result, needed, needed);
-        let insert = || {
-            self.upstream.services.healthy.insert(known_healthy::id(&self.app, &self.config, host, address))
-        };
-        *healthy_guard =
-            (health.available() == Some(true)).then(|| healthy_guard.take().unwrap_or_else(insert));
+        if before != health.available() || healthy_guard.is_none() {
+            let id = || known_healthy::id(&self.app, &self.config, host, address);
+            let id = match health.available() {
+                Some(true) => Some(id()),
+                Some(false) if self.config.balance.is_failover => Some(known_healthy::down_id(id())),
+                Some(false) | None => None,
+            };
+            *healthy_guard = id.map(|id| self.upstream.services.healthy.insert(id));
+        }
         if let (Some(false), Some(true), Some(stats)) = (before, health.available(), stats) {
             // The requests failed before the endpoint recovered.
             stats.reset_failures();

@@ -209,6 +209,50 @@ async fn mariadb_counts_no_error_and_logs_nothing_of_a_passed_check() {
     assert_eq!(site.check("type = 'mysql', user = 'flotilla'").await, Ok(()), "a full server works");
 }
 
+/// Returns the first line of the reply.
+async fn redis(session: &mut tokio::net::TcpStream, command: &str) -> String {
+    send(session, format!("{command}\r\n")).await;
+    let mut reply = Vec::new();
+    while !reply.ends_with(b"\r\n") {
+        reply.extend(receive(session, 1).await);
+    }
+    String::from_utf8(reply).unwrap().trim_end().to_owned()
+}
+
+#[tokio::test]
+async fn a_redis_primary_keeps_its_clients_when_it_is_full_or_a_former_primary_returns() {
+    let Some(_) = peers::program("redis-server") else { return };
+    let (former, current, proxy, listen) = (Site::new(), Site::new(), proxy(), free_addr());
+    let start = async |site: &Site| {
+        site.start("exec redis-server --bind HOST --port PORT --save ''", "Ready to").await
+    };
+    let _current = start(&current).await;
+    let settings = "balance = 'failover'
+        check = { type = 'redis', role = 'primary', interval = '50ms', timeout = '8s', fall = 1, close_sessions = true }";
+    let spec = tcp_spec(listen, &[former.address, current.address], settings);
+    serve_resolved(&proxy, &spec, 1, &NodeSettings::default()).await;
+    let has_health = |expected: [bool; 2]| {
+        let targets = proxy.status().remove(0).targets;
+        targets.iter().map(|target| target.endpoints.first()?.available).eq(expected.map(Some))
+    };
+    eventually("the second is the primary", || has_health([false, true])).await;
+    let mut session = connect(listen).await;
+    assert_eq!(redis(&mut session, "INCR a").await, ":1");
+
+    let _former = start(&former).await;
+    eventually("both claim the role", || has_health([true, true])).await;
+    assert_eq!(redis(&mut connect(listen).await, "INCR a").await, ":2");
+
+    assert_eq!(redis(&mut session, "CONFIG SET maxclients 1").await, "+OK");
+    assert_eq!(current.check("type = 'redis'").await, Ok(()));
+    assert_fails(current.check("type = 'redis', role = 'primary'").await, "no connection left");
+    assert_fails(
+        proxy.check_targets("web", &[current.address.to_string()].into()).await,
+        "no connection left",
+    );
+    assert_eq!(redis(&mut session, "INCR a").await, ":3");
+}
+
 #[tokio::test]
 async fn redis_passes_only_the_check_of_its_role() {
     let Some(_) = peers::program("redis-server") else { return };

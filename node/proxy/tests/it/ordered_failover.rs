@@ -53,6 +53,11 @@ impl Node {
     }
 
     async fn serve(&self, generation: u64, databases: &[Database], settings: &str) {
+        serve_resolved(&self.proxy, &self.spec(databases, settings), generation, &NodeSettings::default())
+            .await;
+    }
+
+    fn spec(&self, databases: &[Database], settings: &str) -> String {
         let targets = Vec::from_iter(databases.iter().map(|database| database.origin.address));
         let settings = format!(
             "balance.policy = 'failover'\n{settings}
@@ -60,8 +65,7 @@ impl Node {
             interval = '20ms'\ntimeout = '10s'\nrise = 1\nfall = 1\nclose_sessions = true",
             self.bit
         );
-        let spec = tcp_spec(self.listen, &targets, &settings);
-        serve_resolved(&self.proxy, &spec, generation, &NodeSettings::default()).await;
+        tcp_spec(self.listen, &targets, &settings)
     }
 
     /// Waits until the node has this view of the databases, and returns one of ten sessions that all reach `name`.
@@ -132,6 +136,25 @@ async fn without_failback_the_choice_outlasts_a_change_and_a_reload_until_a_drai
     successor.proxy.set_weights("web", &[(all[1].origin.address.to_string(), 0)].into());
     assert_closed(on_b).await;
     successor.expect([true, true, true], b'a').await;
+}
+
+#[tokio::test]
+async fn a_target_that_is_down_needs_all_its_passes_after_a_reload() {
+    let (all, node, successor) = (databases().await, Node::new(1), Node::new(1));
+    node.serve(1, &all, "").await;
+    all[0].fails.store(1, SeqCst);
+    node.expect([false, true, true], b'b').await;
+    let presumed = successor.proxy.presume_healthy(&node.proxy.healthy_endpoints());
+    all[0].fails.store(0, SeqCst);
+    let spec = successor.spec(&all, "").replace("rise = 1", "rise = 100").replace("20ms", "1m");
+    serve_resolved(&successor.proxy, &spec, 1, &NodeSettings::default()).await;
+    eventually("the first target has passed a check", || {
+        let first = successor.proxy.status().remove(0).targets.remove(0).endpoints.pop();
+        first.is_some_and(|first| first.available.is_some() && first.last_error.is_none())
+    })
+    .await;
+    drop(presumed);
+    successor.expect([false, true, true], b'b').await;
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use super::{
 };
 
 pub(super) const INVALID: &str = "the response is not in the protocol of the check";
+pub(super) const FULL: &str = "the server has no connection left to show its role";
 const NO_TLS: &str = "the server does not offer TLS";
 const QUOTED_CHARS_MAX: usize = 160;
 
@@ -135,6 +136,13 @@ async fn send_packet(connection: &mut Connection, sequence: u8, payload: &[u8]) 
 }
 
 pub(super) async fn redis(connection: &mut Connection, check: &Check) -> Result<(), String> {
+    match redis_session(connection, check).await {
+        Err(reason) if reason == FULL && check.role.is_none() => Ok(()),
+        result => result,
+    }
+}
+
+async fn redis_session(connection: &mut Connection, check: &Check) -> Result<(), String> {
     if let Some(password) = &check.password {
         let password = text_or_secret(password)?;
         let user = check.user.iter().map(String::as_bytes);
@@ -168,6 +176,7 @@ async fn command(connection: &mut Connection, words: &[&[u8]]) -> Result<Result<
     connection.send(&request).await?;
     match connection.take_through(b"\r\n").await?.trim_ascii_end() {
         [b'+', text @ ..] => Ok(Ok(text.to_vec())),
+        error if error.starts_with(b"-ERR max number of clients") => Err(FULL.to_owned()),
         [b'-', error @ ..] => Ok(Err(quote(error))),
         [b'$', digits @ ..] => {
             let count: usize = String::from_utf8_lossy(digits).parse().map_err(|_| INVALID)?;

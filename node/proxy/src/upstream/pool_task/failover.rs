@@ -8,6 +8,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
+use flotilla_spec::ReplicationRole;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -121,7 +122,9 @@ impl PoolTask {
         let mut shared = lock(&shared);
         let current = self.current(&servers, &shared);
         let states = Vec::from_iter(servers.iter().map(Server::state));
-        let failback = self.config.balance.failback;
+        // A former primary that restarts claims that role until it is demoted, and what it accepts until then is lost.
+        let failback =
+            self.config.balance.failback && self.config.check.role != Some(ReplicationRole::Primary);
         // A predecessor may have stayed on a server whose name is not resolved here yet.
         let must_wait = !failback && current.is_none() && servers.iter().any(|server| server.id().is_none());
         let chosen = choose(&states, current, failback).filter(|_| !must_wait).map(|index| &servers[index]);
