@@ -57,10 +57,23 @@ pub(super) fn filters_query(key: &CacheKey) -> bool {
     key.keep_query.is_some() || !key.drop_query.is_empty()
 }
 
+pub(crate) fn drops_parameter(request: &Head, key: &CacheKey) -> bool {
+    let count = |query: &str| query::pairs(query).count();
+    filters_query(key) && count(&filter_query(request.query(), key, &[])) < count(request.query())
+}
+
+/// Some targets ignore the case of a name, and take `page[]` for `page`.
+fn may_be_among(name: &[u8], patterns: &[String]) -> bool {
+    let (name, patterns) =
+        (name.to_ascii_lowercase(), Vec::from_iter(patterns.iter().map(|it| it.to_ascii_lowercase())));
+    let stem = name.split(|byte| *byte == b'[').next().unwrap_or_default();
+    query::is_among(&name, &patterns) || query::is_among(stem, &patterns)
+}
+
 pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> String {
     let counts = |name: Vec<u8>| match &key.keep_query {
         _ if query::is_among(&name, own) => true,
-        Some(names) => query::is_among(&name, names) || Credentials::may_be_in(&name),
+        Some(names) => may_be_among(&name, names) || Credentials::may_be_in(&name),
         None if Credentials::may_be_in(&name) => !key.drop_query.iter().any(|exact| exact.as_bytes() == name),
         None => !query::is_among(&name, &key.drop_query),
     };

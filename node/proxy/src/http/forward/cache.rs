@@ -185,8 +185,18 @@ pub(super) fn look_up<C: Downstream>(
                 && pool.sticky_session(&connection.worker, request).is_some()
     };
     let is_get = matches!(request.method(), b"GET" | b"HEAD") && !cache.is_unsafe;
+    let input = || super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
+    // The key cannot tell the users apart that lack an identity which it relies on.
+    let lacks_identity = |part: &Placeholder| {
+        let is_identity = match part {
+            Placeholder::Header(name) => generation.config.summary.identity_headers.contains(name),
+            other => other.is_identity(),
+        };
+        is_identity && input().value(part, request).is_empty()
+    };
     if !is_get
         || is_excluded
+        || is_authenticated && policy.key_parts.iter().any(lacks_identity)
         || routed.body != Framing::Length(0)
         || !cache.read_headers(request, is_from_proxy)
     {
@@ -207,13 +217,8 @@ pub(super) fn look_up<C: Downstream>(
         is_secure: client_info.is_secure(),
     };
     if !policy.key_parts.is_empty() {
-        let input = super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
-        key::write_parts(
-            &policy.key_parts,
-            request,
-            |part| input.owned_value(part, request),
-            &mut cache.identity,
-        );
+        let value_of = |part: &Placeholder| input().owned_value(part, request);
+        key::write_parts(&policy.key_parts, request, value_of, &mut cache.identity);
     }
     let filters = route.and_then(|route| generation.router.route_filters(route));
     let own_parameters = filters.map_or(&[][..], |filters| filters.rewrite.added_parameters());

@@ -5,6 +5,7 @@ use flotilla_proxy::{Purge, UrlPattern};
 use crate::{
     any_client::{Client, Site, VERSIONS},
     support::*,
+    tls_support::TestCa,
 };
 
 async fn is_hit(client: &Client, path: &str, headers: &[(&str, &str)]) -> bool {
@@ -39,7 +40,12 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
         ("/k?page=1&a=1", &[], false),
         ("/k?b=1&page=1", &[("x-lang", "de")], true),
         ("/k?page=1&p%61ge=2", &[], false),
+        ("/k?page=1&Page=2", &[], false),
+        ("/k?page=1&page[]=2", &[], false),
         ("/k?page=1", &[("x-b", "1")], false),
+        ("/moved?utm_a=1", &[("x-status", "301")], false),
+        ("/moved", &[("x-status", "301")], false),
+        ("/moved", &[], true),
     ] {
         assert_eq!(is_hit(&client, path, headers).await, expected, "{path} {headers:?}");
     }
@@ -107,6 +113,31 @@ async fn a_post_on_a_route_without_a_cache_invalidates_the_keyed_url() {
 
     client.request("POST", "/form", &[("content-length", "0"), ("destination", "/?saved=1")], None).await;
     assert!(!is_hit(&client, "/", &[]).await);
+}
+
+#[tokio::test]
+async fn users_who_lack_the_identity_in_the_key_share_nothing() {
+    let origin = Origin::mirror().await;
+    let (_directory, ca) = TestCa::new().root_file();
+    let listener = format!("tls.client_ca = {ca:?}\ntls.client_auth = 'optional'");
+    for (auth_header, key, is_stored) in [
+        ("x-user: ann", "headers = ['x-user']", true),
+        ("x-other: ann", "headers = ['x-user']", false),
+        ("x-user: ann", "template = '{client_cert_san}'", false),
+    ] {
+        let allowed =
+            format!("HTTP/1.1 200 OK\r\n{auth_header}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+        let auth = Origin::respond_once(allowed, AfterResponse::Close).await;
+        let settings = format!(
+            "access.forward = {{ targets = ['{}'], copy = ['x-user'] }}
+            cache = {{ default_ttl = '1h', key.{key} }}\nroute = [{{ share_cache = true }}]",
+            auth.address
+        );
+        let site = Site::with_spec(&origin, &listener, &settings).await;
+        let client = site.client(VERSIONS[0]).await;
+        client.get("/", &[]).await;
+        assert_eq!(is_hit(&client, "/", &[]).await, is_stored, "{auth_header} {key}");
+    }
 }
 
 #[tokio::test]
