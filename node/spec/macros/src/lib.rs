@@ -70,7 +70,7 @@ fn deserialize(Table { name, settings, has_short_form, .. }: &Table) -> TokenStr
     };
     let implementation = match has_short_form {
         false => quote!(impl<'de> serde::Deserialize<'de> for #name { #function }),
-        true => quote!(impl<'de> #name { #[doc(hidden)] pub #function }),
+        true => quote!(impl<'de> #name { #[doc = "Reads the table, but not the short form."] pub #function }),
     };
     quote! {
         #(#defaults)*
