@@ -71,9 +71,23 @@ pub(super) fn warnings(spec: &AppSpec, app: &Node) -> Vec<String> {
 fn replaced_tls(spec: &AppSpec, app: &Node) -> Vec<String> {
     let Some(defaults) = written(app, "tls") else { return Vec::new() };
     let secure = || spec.listen.iter().zip(listeners(app)).filter(|(listen, _)| listen.tls.is_some());
-    let is_unused = secure().all(|(_, source)| {
-        matches!(source.get("tls").map(|tls| &tls.value), Some(Value::Table(own)) if !own.is_empty())
+    let own = |source: &Node| {
+        let table =
+            source.get("tls").filter(|tls| matches!(&tls.value, Value::Table(own) if !own.is_empty()));
+        table.map(|table| decode::<Tls>(table).is_ok_and(|own| own == Tls::default()))
+    };
+    // Released versions give such a listener the app's table, and it may rely on the `client_ca` there.
+    let is_ignored = |source: &Node| own(source) == Some(true);
+    let ignored =
+        secure().filter(|(listen, source)| is_ignored(source) && listen.tls != Some(Tls::default()));
+    let ignored = ignored.map(|(listen, _)| {
+        format!(
+            "the `tls` of `{}` has only default values, so the app's `tls` applies instead: also write its \
+             `certificate`, `acme` or `internal` there",
+            listen.short()
+        )
     });
+    let is_unused = secure().all(|(_, source)| own(source) == Some(false));
     let lacks_ca = |tls: &Tls| written(defaults, "client_ca").is_some() && tls.client_ca.is_none();
     let replaced = secure().filter(|(listen, _)| is_unused || listen.tls.as_ref().is_some_and(lacks_ca));
     replaced
@@ -83,6 +97,7 @@ fn replaced_tls(spec: &AppSpec, app: &Node) -> Vec<String> {
                 listen.short()
             )
         })
+        .chain(ignored)
         .collect()
 }
 

@@ -40,6 +40,11 @@ fn a_setting_without_effect_is_reported() {
         (own, "tls.min_version = '1.3'", "the `tls` of"),
         (&format!("{own}, 'https:444'"), "tls.client_ca = 'staff'", "the `tls` of"),
         (&format!("{own}, 'https:444'"), "tls.min_version = '1.3'", ""),
+        (
+            "'https:443', { port = 444, tls.min_version = '1.2' }",
+            "tls.min_version = '1.3'",
+            "the `tls` of `tls:444` has only default values",
+        ),
         ("'https:443'", "tls.client_auth = 'require'", "error: `client_auth` has no effect"),
         ("{ port = 443, tls.client_auth = 'require' }", "", "error: `client_auth` has no effect"),
         ("'https:443'", "tls = { client_auth = 'require', client_ca = 'staff' }", ""),
