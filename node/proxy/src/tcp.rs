@@ -184,7 +184,7 @@ pub(crate) async fn serve_with_preamble(
         return;
     };
     let record = config.log_session(&worker, || {
-        let tls = preamble.client.tls.as_ref().and_then(|tls| tls.version);
+        let tls = preamble.client.tls.as_ref();
         (Some(preamble.client.peer.ip()), client.tcp().local_addr().map_or(0, |local| local.port()), tls)
     });
     let attempt_log = record.as_deref().map(|record| &record.attempt_log);

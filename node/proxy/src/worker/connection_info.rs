@@ -31,15 +31,19 @@ impl DownstreamInfo {
         listener: &ListenerState,
         local_address: impl FnOnce() -> Option<SocketAddr>,
     ) -> Arc<ConnectionInfo> {
-        static LAST_ID: AtomicU64 = AtomicU64::new(0);
         let local = self.local.or_else(|| listener.address.is_unspecified().then(local_address).flatten());
         let local = local.unwrap_or(SocketAddr::new(listener.address, listener.port));
         Arc::new(ConnectionInfo {
-            id: LAST_ID.fetch_add(1, Relaxed) + 1,
+            id: next_connection_id(),
             local: SocketAddr::new(local.ip().to_canonical(), local.port()),
             tls: self.tls.clone(),
         })
     }
+}
+
+pub(super) fn next_connection_id() -> u64 {
+    static LAST_ID: AtomicU64 = AtomicU64::new(0);
+    LAST_ID.fetch_add(1, Relaxed) + 1
 }
 
 impl ConnectionInfo {

@@ -3,28 +3,45 @@
 use std::{net::IpAddr, time::Duration};
 
 use flotilla_http::head::Head;
+use flotilla_spec::template::Placeholder;
 use tokio::time::Instant;
 
-use super::generation::WorkerConfig;
+use super::{connection_info::next_connection_id, generation::WorkerConfig};
 use crate::{
     access_log::{Reason, RecordBuilder, trace::Span},
-    config::TlsVersion,
-    rules::headers::{self, ClientInfo},
+    rules::{
+        connection_info::TlsSession,
+        headers::{self, ClientInfo},
+        rewrite::TemplateInput,
+    },
     worker::Worker,
 };
 
+/// A session has no request, so only the placeholders of TLS have a value.
+fn session_value(placeholder: &Placeholder, tls: Option<&TlsSession>) -> Vec<u8> {
+    if !matches!(placeholder, Placeholder::TlsSni | Placeholder::TlsVersion | Placeholder::TlsCipher) {
+        return Vec::new();
+    }
+    let mut client = ClientInfo::new(([0; 4], 0).into(), 0, true);
+    client.tls = tls.and_then(|tls| tls.version);
+    TemplateInput { tls, ..TemplateInput::new(&client) }.owned_value(placeholder, &Head::default())
+}
+
 impl WorkerConfig {
     /// Starts the access log record of a TCP or UDP session. The callback `client` returns the client's address, the
-    /// port and the TLS version, and is called only if the session is recorded.
-    pub(crate) fn log_session(
+    /// port and the TLS session, and is called only if the session is recorded.
+    pub(crate) fn log_session<'a>(
         &self,
         worker: &Worker,
-        client: impl FnOnce() -> (Option<IpAddr>, u16, Option<TlsVersion>),
+        client: impl FnOnce() -> (Option<IpAddr>, u16, Option<&'a TlsSession>),
     ) -> Option<Box<RecordBuilder>> {
         let mut record = self.is_logged(worker).then(|| self.new_record(worker))?;
         let (client, port, tls) = client();
         record.begin_session(self.shared.protocol);
-        record.set_client(client.map(|client| client.to_canonical()), port, tls);
+        record.set_client(client.map(|client| client.to_canonical()), port, tls.and_then(|tls| tls.version));
+        if record.has_template() {
+            record.capture_for_template(|part| session_value(part, tls), next_connection_id(), 1);
+        }
         Some(record)
     }
 

@@ -5,6 +5,7 @@ use std::fs;
 use crate::{
     any_client::{Site, VERSIONS},
     support::*,
+    tls_support::{TestCa, tls},
 };
 
 async fn log_lines(site: &Site, count: usize) -> Vec<String> {
@@ -125,6 +126,23 @@ async fn a_log_template_has_the_user_the_connection_and_the_times_of_the_target(
         assert!(first[4..7].iter().all(|time| time.parse::<f64>().is_ok()), "{first:?}");
         assert_eq!(second.join(" "), format!(r#"- {} 2 401 - - - "-" /c"#, first[1]));
     }
+}
+
+#[tokio::test]
+async fn a_log_template_has_the_handshake_of_a_session() {
+    let (echo, ca, proxy, listen) = (Origin::echo().await, TestCa::new(), proxy(), free_addr());
+    ca.issue("web", &["web.test"]);
+    let settings = "tls.certificate = 'web'
+        log = { output = 'file:web.log', template = '{tls_sni} {tls_version} {method} {connection}' }";
+    let mut node = flotilla_proxy::NodeSettings::default();
+    (node.certificates, node.logs) = (ca.directory.path().into(), ca.directory.path().into());
+    serve_resolved(&proxy, &tcp_spec(listen, &[echo.address], settings).replace("'tcp:", "'tls:"), 1, &node)
+        .await;
+    drop(tls(&ca.client().connector(), listen, "web.test").await.unwrap());
+    let read = || fs::read_to_string(ca.directory.path().join("web.log")).unwrap_or_default();
+    eventually("the line is written", || read().ends_with('\n')).await;
+    let connection = read().trim_end().strip_prefix("web.test TLSv1.3 - ").map(str::parse::<u64>);
+    assert!(matches!(connection, Some(Ok(1..))), "{}", read());
 }
 
 #[tokio::test]
