@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use flotilla_spec::ReplicationRole;
+
 use super::weighted_index::scale;
 
 /// Limits the interval while an endpoint is only presumed to be up, because a rollout or reload waits for it.
@@ -57,6 +59,8 @@ pub(super) struct Health {
     opposite_streak: u32,
     last_error: Option<CheckError>,
     is_presumed: bool,
+    /// Whether its last failed check found a working server of the other role.
+    had_other_role: bool,
 }
 
 impl Health {
@@ -95,6 +99,10 @@ impl Health {
         self.last_error.as_ref().map(|error| error.reason.as_str())
     }
 
+    pub(super) fn had_other_role(&self) -> bool {
+        self.had_other_role
+    }
+
     pub(super) fn has_failed_with(&self, kind: FailureKind) -> bool {
         self.last_error.as_ref().is_some_and(|error| error.kind == kind)
     }
@@ -117,6 +125,9 @@ impl Health {
         let result = result.or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) });
         let passed = result.is_ok();
         self.last_error = result.err();
+        if let Some(error) = &self.last_error {
+            self.had_other_role = ReplicationRole::is_mismatch(&error.reason);
+        }
         self.opposite_streak = if self.available == Some(passed) { 0 } else { self.opposite_streak + 1 };
         let needed = match (self.available, passed) {
             (None, _) => 1,

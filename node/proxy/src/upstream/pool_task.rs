@@ -112,6 +112,8 @@ struct EndpointState {
     health: Health,
     /// Held while the endpoint passes its checks, and in a failover pool also while it is down.
     healthy_guard: Option<HealthyGuard>,
+    /// When it changed to the role of its check, without having been down in between.
+    promoted_at: Option<Instant>,
     /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
     /// settings share one check.
     shared_check: Option<Arc<SharedCheck>>,
@@ -411,6 +413,7 @@ impl PoolTask {
                     EndpointState {
                         health,
                         healthy_guard: None,
+                        promoted_at: None,
                         shared_check: None,
                         subscription: None,
                         is_suspended: false,
@@ -684,6 +687,7 @@ impl PoolTask {
         let Some(EndpointState {
             health,
             healthy_guard,
+            promoted_at,
             host,
             slow_start_since,
             session_token,
@@ -714,6 +718,7 @@ impl PoolTask {
             stats.reset_failures();
         }
         if before != health.available() {
+            *promoted_at = (health.available() == Some(true) && health.had_other_role()).then(Instant::now);
             *slow_start_since = before.map(|_| Instant::now()).or(*slow_start_since);
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
             {

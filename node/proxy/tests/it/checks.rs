@@ -220,7 +220,7 @@ async fn redis(session: &mut tokio::net::TcpStream, command: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_redis_primary_keeps_its_clients_when_it_is_full_or_a_former_primary_returns() {
+async fn a_redis_primary_keeps_its_clients_until_a_replica_is_promoted_although_it_is_full_or_has_a_rival() {
     let Some(_) = peers::program("redis-server") else { return };
     let (former, current, proxy, listen) = (Site::new(), Site::new(), proxy(), free_addr());
     let start = async |site: &Site| {
@@ -251,6 +251,13 @@ async fn a_redis_primary_keeps_its_clients_when_it_is_full_or_a_former_primary_r
         "no connection left",
     );
     assert_eq!(redis(&mut session, "INCR a").await, ":3");
+
+    let mut admin = connect(former.address).await;
+    assert_eq!(redis(&mut admin, &current.expand("REPLICAOF HOST PORT")).await, "+OK");
+    eventually("the first is a replica", || has_health([false, true])).await;
+    assert_eq!(redis(&mut admin, "REPLICAOF NO ONE").await, "+OK");
+    assert_eq!(read_to_end(&mut session).await.unwrap_or_default(), b"");
+    assert_eq!(redis(&mut connect(listen).await, "INCR a").await, ":1");
 }
 
 #[tokio::test]

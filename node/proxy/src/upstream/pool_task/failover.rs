@@ -123,11 +123,13 @@ impl PoolTask {
         let current = self.current(&servers, &shared);
         let states = Vec::from_iter(servers.iter().map(Server::state));
         // A former primary that restarts claims that role until it is demoted, and what it accepts until then is lost.
-        let failback =
-            self.config.balance.failback && self.config.check.role != Some(ReplicationRole::Primary);
+        let has_one_primary = self.config.check.role == Some(ReplicationRole::Primary);
+        let failback = self.config.balance.failback && !has_one_primary;
+        let promoted = self.last_promoted(&servers).filter(|_| has_one_primary);
         // A predecessor may have stayed on a server whose name is not resolved here yet.
         let must_wait = !failback && current.is_none() && servers.iter().any(|server| server.id().is_none());
-        let chosen = choose(&states, current, failback).filter(|_| !must_wait).map(|index| &servers[index]);
+        let chosen = promoted.or_else(|| choose(&states, current, failback).filter(|_| !must_wait));
+        let chosen = chosen.map(|index| &servers[index]);
         if let Some(server) = chosen {
             self.activate(server, &mut shared);
         } else if self.decides(&shared)
@@ -152,6 +154,17 @@ impl PoolTask {
             ..Selection::default()
         };
         (endpoints, selection, displaced)
+    }
+
+    /// Returns the index of the server that was last seen to turn from a replica into a primary, if it is still up.
+    fn last_promoted(&self, servers: &[Server]) -> Option<usize> {
+        let promoted_at = |server: &Server| {
+            let up = server.addresses.iter().filter(|(_, state)| *state == State::Up);
+            up.filter_map(|(address, _)| self.endpoints[address].promoted_at).max()
+        };
+        let promotions =
+            servers.iter().enumerate().filter_map(|(index, server)| Some((promoted_at(server)?, index)));
+        promotions.max().map(|(_, index)| index)
     }
 
     /// Returns the index of the server that had the traffic last.
