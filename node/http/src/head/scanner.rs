@@ -106,7 +106,10 @@ impl<'a> Scanner<'a> {
     #[inline(always)]
     fn header(&mut self) -> Result<HeaderSlot, Stop> {
         let is_blank = |byte| matches!(byte, b' ' | b'\t');
-        let name = self.word(|byte| TOKEN.contains(byte), b':')?;
+        let start = self.at;
+        self.at += token_bytes(&self.bytes[start..]);
+        let name = span(start, self.at);
+        self.next(|byte| byte == b':' && name.len() > 0)?;
         let has_space = self.peek()? == b' ';
         self.at += usize::from(has_space);
         let has_more_blanks = self.skip(is_blank).len() > 0;
@@ -188,6 +191,12 @@ impl<'a> Scanner<'a> {
     fn peek(&self) -> Result<u8, Stop> {
         self.bytes.get(self.at).copied().ok_or(Stop::Incomplete)
     }
+}
+
+/// Inlined, its loop would find no free registers.
+#[inline(never)]
+fn token_bytes(bytes: &[u8]) -> usize {
+    bytes.iter().position(|byte| !TOKEN.contains(*byte)).unwrap_or(bytes.len())
 }
 
 /// Returns how many bytes come before the first control character. DEL is one (RFC 9110 §5.5).
