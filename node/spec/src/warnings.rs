@@ -1,8 +1,8 @@
 //! Warnings about settings that are valid but risky or without effect. Performs no I/O.
 
 use crate::{
-    Access, AppSpec, ClientAuth, Limits, Listen, Protocol, RedirectHttps, Retry, Route, Scheme, Tls,
-    TlsVersion, UpstreamTls, protocols,
+    Access, AppSpec, CacheKey, ClientAuth, Limits, Listen, Override, Protocol, RedirectHttps, Retry, Route,
+    Scheme, Tls, TlsVersion, UpstreamTls, protocols,
 };
 
 mod identity_headers;
@@ -37,6 +37,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .chain(ports_without_routes(spec))
         .chain(exempt_routes(spec))
         .chain(unused_schemes(spec))
+        .chain(replaced_cache_keys(spec))
         .chain(routes_without_head(spec))
         .chain(bypassed_splits(spec))
         .chain(unused_filters(spec))
@@ -49,6 +50,22 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
 fn unused_settings(spec: &AppSpec) -> impl Iterator<Item = String> {
     let unused = protocols::unused_settings(spec).into_iter().filter(|unused| !unused.is_error);
     unused.map(|unused| format!("{}: {}", unused.message, unused.help))
+}
+
+fn replaced_cache_keys(spec: &AppSpec) -> impl Iterator<Item = String> {
+    let separates =
+        |key: &CacheKey| !(key.headers.is_empty() && key.cookies.is_empty() && key.template.is_empty());
+    let loses_key = move |route: &Route| {
+        separates(&spec.cache_rules.key)
+            && matches!(route.cache, Override::Set(_))
+            && !separates(&route.cache_rules.key)
+    };
+    spec.route.iter().enumerate().filter(move |(_, route)| loses_key(route)).map(|(index, route)| {
+        format!(
+            "the `cache` of route `{}` replaces the app's, so clients that the app's `cache.key` keeps apart share its responses: repeat the key there",
+            route.label(index)
+        )
+    })
 }
 
 fn unused_schemes(spec: &AppSpec) -> impl Iterator<Item = String> {

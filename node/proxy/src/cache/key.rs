@@ -16,7 +16,7 @@ use flotilla_spec::{
 };
 
 use super::freshness::Credentials;
-use crate::query;
+use crate::{model::AppSettings, query};
 
 /// Number of bytes at the start of a cache key that identify the app.
 const APP_BYTES: usize = size_of::<u64>();
@@ -57,9 +57,12 @@ pub(super) fn filters_query(key: &CacheKey) -> bool {
     key.keep_query.is_some() || !key.drop_query.is_empty()
 }
 
-pub(crate) fn drops_parameter(request: &Head, key: &CacheKey) -> bool {
+/// Whether `response` is a redirect, which often adds, repeats or removes parameters, and the key drops one of `request`.
+pub(crate) fn may_depend_on_dropped(response: &Head, request: &Head, key: &CacheKey) -> bool {
     let count = |query: &str| query::pairs(query).count();
-    filters_query(key) && count(&filter_query(request.query(), key, &[])) < count(request.query())
+    matches!(response.status(), 300..=303 | 307 | 308)
+        && filters_query(key)
+        && count(&filter_query(request.query(), key, &[])) < count(request.query())
 }
 
 /// Some targets ignore the case of a name, and take `page[]` for `page`.
@@ -90,6 +93,29 @@ pub(super) fn parts(key: &CacheKey) -> Vec<Placeholder> {
     });
     let headers = key.headers.iter().map(|name| Placeholder::Header(name.to_ascii_lowercase()));
     headers.chain(key.cookies.iter().cloned().map(Placeholder::Cookie)).chain(of_template).collect()
+}
+
+/// Whether a request lacks one of the identities among `parts`, or all of the credentials. The key would then not tell its
+/// user from others.
+pub(crate) fn lacks_identity(
+    parts: &[Placeholder],
+    app: &AppSettings,
+    has_value: impl Fn(usize, &Placeholder) -> bool,
+) -> bool {
+    let tokens = || app.access_configs().filter_map(|access| access.spec.jwt.as_ref());
+    let is_identity = |part: &Placeholder| match part {
+        Placeholder::Header(name) => app.summary.identity_headers.contains(name),
+        other => other.is_identity(),
+    };
+    let is_credential = |part: &Placeholder| match part {
+        Placeholder::Header(name) => tokens().any(|jwt| jwt.header.eq_ignore_ascii_case(name)),
+        Placeholder::Cookie(name) => tokens().any(|jwt| jwt.cookie.as_ref() == Some(name)),
+        _ => false,
+    };
+    let mut all = parts.iter().enumerate();
+    let credentials = all.clone().filter(|(_, part)| is_credential(part));
+    credentials.map(|(index, part)| has_value(index, part)).max() == Some(false)
+        || all.any(|(index, part)| is_identity(part) && !has_value(index, part))
 }
 
 /// Appends the values of `parts`, with every repetition and alias that a target might read instead.

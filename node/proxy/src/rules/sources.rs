@@ -26,8 +26,11 @@ fn add_sources(filters: Option<&RouteFilters>, key_parts: &[Placeholder], respon
     let mut templates = Vec::new();
     if let Some(RouteFilters { request, rewrite, response: edits, .. }) = filters {
         // A target need not name `Authorization` (RFC 9111 §3.5).
-        let varies =
-            |name: &str| name.eq_ignore_ascii_case("authorization") || varies_on(response, name.as_bytes());
+        let varies = |name: &str| {
+            let mut of_key = key_parts.iter().filter_map(header_of).chain([&b"authorization"[..]]);
+            of_key.any(|other| other.eq_ignore_ascii_case(name.as_bytes()))
+                || varies_on(response, name.as_bytes())
+        };
         templates
             .extend(request.named_templates().filter(|(name, _)| varies(name)).map(|(_, template)| template));
         templates.extend(rewrite.templates().chain(edits.templates()));

@@ -246,3 +246,25 @@ async fn a_secret_is_in_use_once_a_reload_has_returned() {
     proxy.reload_files().await;
     assert_eq!([status_for(listen, "Bearer old").await, status_for(listen, "Bearer new").await], [401, 200]);
 }
+
+#[tokio::test]
+async fn a_cache_key_on_the_header_of_a_token_shares_nothing_among_users_of_its_cookie() {
+    let (proxy, origin, listen) = (proxy(), Origin::mirror().await, free_addr());
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&keys, KEYS).unwrap();
+    let settings = format!(
+        "check = 'none'\naccess.jwt = {{ jwks = {:?}, algorithms = ['hs256'], cookie = 't' }}
+        cache = {{ default_ttl = '1h', key.headers = ['authorization'] }}\nroute = [{{ share_cache = true }}]",
+        keys.path()
+    );
+    let spec = tcp_spec(listen, &[origin.address], &settings).replace("'tcp:", "'http:");
+    serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+    let [ann, bob] = ["ann", "bob"].map(|user| format!("cookie: t={}", &token_of(user)[7..]));
+    let bearer = format!("authorization: {}", token());
+    for (header, is_hit) in [(&ann, false), (&bob, false), (&bearer, false), (&bearer, true)] {
+        let mut client = connect(listen).await;
+        send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{header}\r\n\r\n")).await;
+        let (head, _) = read_response(&mut client).await;
+        assert_eq!((status(&head), head.contains("; hit")), (200, is_hit), "{head}");
+    }
+}

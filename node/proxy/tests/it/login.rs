@@ -245,3 +245,24 @@ async fn login_cookies_are_forwarded_again_once_the_generation_with_the_login_is
     eventually("the generation is removed", || proxy.status().len() == 1).await;
     assert_eq!(header_value(&browser.get("/", "*/*").await.1, "cookie"), Some("flotilla-oidc-inner=1"));
 }
+
+#[tokio::test]
+async fn a_cache_key_on_cookies_has_that_of_the_login() {
+    let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
+    let (secret, listen) = (client_secret(), free_addr());
+    let settings = format!(
+        "check = 'none'\nhosts = ['web.test/app']\nroute = [{{ share_cache = true }}]
+        cache = {{ default_ttl = '1h', key.headers = ['cookie'] }}
+        [app.access.oidc]\nissuer = 'http://{}'\nclient_id = 'web'\nclient_secret = {:?}
+        userinfo = false\nheaders.x-user = '{{claim.sub}}'",
+        provider.address,
+        secret.path()
+    );
+    let spec = tcp_spec(listen, &[origin.address], &settings).replace("'tcp:", "'http:");
+    serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+    for user in ["ann", "bob"] {
+        let mut browser = Browser { listen, cookies: BTreeMap::new() };
+        assert_eq!(browser.open("/app/".to_owned(), user, 0).await.1, 200);
+        assert_eq!(header_value(&browser.get("/app/", "*/*").await.1, "x-user"), Some(user));
+    }
+}

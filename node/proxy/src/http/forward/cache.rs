@@ -88,6 +88,8 @@ pub(super) struct CacheExchange {
     shares_cache: bool,
     /// The original head of an authenticated request, as the client sent it; `None` for other requests.
     sent_request: Option<Head>,
+    /// Which parts of `cache.key` had a value before the route's edits; empty if it has none.
+    had_key_parts: Vec<bool>,
     conditions: Conditions,
     destination: Destination,
     /// The stale cached response that matches the request, if there is one.
@@ -186,17 +188,12 @@ pub(super) fn look_up<C: Downstream>(
     };
     let is_get = matches!(request.method(), b"GET" | b"HEAD") && !cache.is_unsafe;
     let input = || super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
-    // The key cannot tell the users apart that lack an identity which it relies on.
-    let lacks_identity = |part: &Placeholder| {
-        let is_identity = match part {
-            Placeholder::Header(name) => generation.config.summary.identity_headers.contains(name),
-            other => other.is_identity(),
-        };
-        is_identity && input().value(part, request).is_empty()
+    let has_value = |index: usize, part: &Placeholder| {
+        cache.had_key_parts.get(index) == Some(&true) || !input().value(part, request).is_empty()
     };
     if !is_get
         || is_excluded
-        || is_authenticated && policy.key_parts.iter().any(lacks_identity)
+        || is_authenticated && key::lacks_identity(&policy.key_parts, &generation.config, has_value)
         || routed.body != Framing::Length(0)
         || !cache.read_headers(request, is_from_proxy)
     {
@@ -219,6 +216,10 @@ pub(super) fn look_up<C: Downstream>(
     if !policy.key_parts.is_empty() {
         let value_of = |part: &Placeholder| input().owned_value(part, request);
         key::write_parts(&policy.key_parts, request, value_of, &mut cache.identity);
+        // Authentication may have removed a part, such as the cookie of a login.
+        if let Some(sent) = &cache.sent_request {
+            key::write_parts(&policy.key_parts, sent, |_| Vec::new(), &mut cache.identity);
+        }
     }
     let filters = route.and_then(|route| generation.router.route_filters(route));
     let own_parameters = filters.map_or(&[][..], |filters| filters.rewrite.added_parameters());
@@ -242,6 +243,10 @@ pub(super) fn look_up<C: Downstream>(
     let lookup = cache.lookup(policy, request, now);
     let resource = policy.app.partition.load().get(lookup.key);
     let stored = resource.as_ref().and_then(|all| all.select(lookup.selector, request, lookup.credentials));
+    if stored.is_some_and(|stored| key::may_depend_on_dropped(&stored.head, request, &policy.rules.key)) {
+        cache.forward(ForwardReason::Bypass);
+        return Next::Forward;
+    }
     let usable = match stored.map(|stored| (stored, lookup.staleness(stored))) {
         Some((stored, None)) => return cache.respond(stored, CacheResult::Hit, now, bufs),
         Some((stored, Some(staleness))) if staleness < stored.metadata.freshness.while_revalidating => {
@@ -441,6 +446,8 @@ impl CacheExchange {
             |part| input.owned_value(part, request),
             &mut self.identity,
         );
+        self.had_key_parts =
+            policy.key_parts.iter().map(|part| !input.value(part, request).is_empty()).collect();
         if edits.rewrite.changes_query() && Credentials::may_be_in_query(request.query()) {
             self.credentials = self.credentials.max(Credentials::Cookie);
         }

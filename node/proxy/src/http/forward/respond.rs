@@ -94,7 +94,7 @@ pub(super) fn response_headers<C: Downstream>(
     routed: Option<&RoutedRequest>,
     upstream_response: Option<UpstreamResponse>,
 ) -> Result<ResponseKind, ProxyError> {
-    let RequestBuffers { request, response, download, policy_state, .. } = bufs;
+    let RequestBuffers { request, response, download, policy_state, auth_headers, .. } = bufs;
     let local = &exchange.worker_config.local;
     if let Some(page) = error_page::for_upstream_response(&exchange.policy().error_pages, request, response) {
         // The page keeps the target's other headers.
@@ -102,6 +102,7 @@ pub(super) fn response_headers<C: Downstream>(
             route_filters.response.apply(response, response_values(policy_state.as_deref()));
         }
         add_affinity_cookies(connection, exchange, routed, upstream_response.as_ref(), response);
+        mark_sources(exchange, policy_state.as_deref(), auth_headers, response);
         let page = error_page::replace(page, response);
         if let Some(upstream_response) = upstream_response {
             discard_body(
@@ -123,6 +124,30 @@ pub(super) fn response_headers<C: Downstream>(
         Some(upstream_response) => ResponseKind::Body(upstream_response, plan),
         None => ResponseKind::Cached(plan),
     })
+}
+
+/// Tells the caches in front what a response depends on.
+#[inline]
+fn mark_sources(
+    exchange: &Exchange,
+    policy_state: Option<&super::RequestPolicyState>,
+    auth_headers: &mut crate::http::auth::HeaderMutations,
+    response: &mut Head,
+) {
+    let policy = exchange.policy();
+    let (filters, key_parts) =
+        (exchange.route_filters(), policy.cache.as_ref().map_or(&[][..], |cache| &cache.key_parts));
+    // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
+    if sources::mark_response(filters, key_parts, response)
+        || !policy.auth.is_empty()
+            && exchange.worker_config.local.generation.config.varies_on_identity(
+                response,
+                policy_state.map_or(&[], |state| state.authz_headers.as_slice()),
+            )
+    {
+        add_vary(response, b"Authorization, Cookie");
+        auth_headers.make_private(response);
+    }
 }
 
 /// Whether the client and upstream connections can be reused after a response, and how the response body is sent.
@@ -226,19 +251,7 @@ fn write_head<C: Downstream>(
         route_filters.response.apply(response, response_values(policy_state.as_deref()));
     }
     add_affinity_cookies(connection, exchange, routed, upstream_response, response);
-    let (filters, key_parts) =
-        (exchange.route_filters(), policy.cache.as_ref().map_or(&[][..], |cache| &cache.key_parts));
-    // Other caches see neither the identity nor which header it came from. The browser's must notice a new login.
-    if sources::mark_response(filters, key_parts, response)
-        || !policy.auth.is_empty()
-            && exchange.worker_config.local.generation.config.varies_on_identity(
-                response,
-                policy_state.as_ref().map_or(&[], |state| state.authz_headers.as_slice()),
-            )
-    {
-        add_vary(response, b"Authorization, Cookie");
-        auth_headers.make_private(response);
-    }
+    mark_sources(exchange, policy_state.as_deref(), auth_headers, response);
     auth_headers.apply_to_response(response);
     if let Some(cors) = policy.cors.as_ref().filter(|_| !exchange.is_preflight) {
         cors.apply(policy_state.as_ref().and_then(|state| state.origin.as_deref()), response);

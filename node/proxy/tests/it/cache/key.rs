@@ -46,6 +46,7 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
         ("/moved?utm_a=1", &[("x-status", "301")], false),
         ("/moved", &[("x-status", "301")], false),
         ("/moved", &[], true),
+        ("/moved?utm_a=1", &[], false),
     ] {
         assert_eq!(is_hit(&client, path, headers).await, expected, "{path} {headers:?}");
     }
@@ -122,6 +123,11 @@ async fn users_who_lack_the_identity_in_the_key_share_nothing() {
     let listener = format!("tls.client_ca = {ca:?}\ntls.client_auth = 'optional'");
     for (auth_header, key, is_stored) in [
         ("x-user: ann", "headers = ['x-user']", true),
+        (
+            "x-user: ann",
+            "headers = ['x-user'] }\nrequest_headers = { set.x-name = '{header.x-user}', remove = ['x-user']",
+            true,
+        ),
         ("x-other: ann", "headers = ['x-user']", false),
         ("x-user: ann", "template = '{client_cert_san}'", false),
     ] {
@@ -173,14 +179,16 @@ async fn caches_in_front_learn_where_the_values_of_placeholders_came_from() {
           {{ match.path = '/moved', redirect.path = '/{{header.x-user}}' }},
           {{ match.path = '/bearer', request_headers.set.authorization = 'Bearer {{cookie.a}}' }},
           {{ match.path = '/key', cache.key.headers = ['x-user'] }},
+          {{ match.path = '/derived', request_headers.set.x-name = '{{header.x-user}}', cache.key.headers = ['x-name'] }},
+          {{ match.path = '/page', response_headers.set.x-me = '{{header.x-user}}', error_page = [{{ body = 'a', targets = true }}] }},
           {{ match.path = '/lang', request_headers.set = {{ x-copy = '{{cookie.lang}}', x-other = '{{header.x-user}}' }} }},
         ]",
         auth.address
     );
     let site = Site::with_spec(&origin, "", &settings).await;
     let client = site.client(VERSIONS[0]).await;
-    for path in ["/user", "/prefix", "/key", "/echo", "/address", "/fixed", "/moved"] {
-        let response = client.get(path, &[]).await;
+    for path in ["/user", "/prefix", "/key", "/echo", "/address", "/fixed", "/moved", "/derived", "/page"] {
+        let response = client.get(path, &[("x-status", if path == "/page" { "500" } else { "200" })]).await;
         let mut lines = response.headers.get_all("cache-control").iter();
         assert!(lines.any(|line| line.to_str().unwrap().contains("private")), "{path}: {response:?}");
     }

@@ -223,9 +223,8 @@ impl OwnFetch {
         // The client may have logged in on another stream since the lookup.
         self.traits.forbids_storing |= upstream.is_private();
         let status = response.status();
-        // A redirect often repeats the query, or leads to the same URL without it, which would then loop.
-        self.traits.forbids_storing |= matches!(status, 300..=303 | 307 | 308)
-            && key::drops_parameter(request, &self.fetch.policy().rules.key);
+        self.traits.forbids_storing |=
+            key::may_depend_on_dropped(response, request, &self.fetch.policy().rules.key);
         if let Some(stale) = self.stale.take_if(|_| ends_stale_serving(status)) {
             self.fetch.remove(&stale);
         }
