@@ -1,6 +1,7 @@
 //! `flotilla app …`: manages the apps that the fleet serves.
 
 pub(crate) mod apply;
+mod compare;
 mod delete;
 mod describe;
 mod edit;
@@ -36,6 +37,7 @@ pub(crate) enum AppCommand {
     Validate(validate::Args),
     Schema(schema::Args),
     Convert(convert::Args),
+    Compare(compare::Args),
     Apply(apply::Args),
     Plan(plan::Args),
     Explain(explain::Args),
@@ -58,6 +60,7 @@ pub(crate) fn run(command: AppCommand, globals: &GlobalArgs) -> Result<Exit, Fai
         AppCommand::Validate(args) => validate::run(&args, globals),
         AppCommand::Schema(args) => schema::run(&args, globals),
         AppCommand::Convert(args) => convert::run(&args, globals),
+        AppCommand::Compare(args) => globals.block_on(compare::run(args, globals)),
         AppCommand::Apply(args) => globals.block_on(apply::run(args, globals)),
         AppCommand::Plan(args) => globals.block_on(plan::run(args, globals)),
         AppCommand::Explain(args) => globals.block_on(explain::run(args, globals)),

@@ -12,6 +12,7 @@ extern crate flotilla_panics as tokio;
 mod fake_fleet;
 
 mod command_line;
+mod compare;
 #[cfg(target_os = "linux")]
 mod dev;
 mod files;
