@@ -8,7 +8,7 @@ use flotilla_convert::{Conversion, Reader, SourceError, SourceFile, read_from_di
 
 type Converter = fn(&SourceFile, Reader<'_>) -> Result<Conversion, SourceError>;
 
-const LANGUAGES: &[(&str, Converter)] = &[];
+const LANGUAGES: &[(&str, Converter)] = &[("haproxy", flotilla_convert::haproxy::convert)];
 
 fn main() -> ExitCode {
     match convert() {

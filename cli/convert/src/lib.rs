@@ -4,6 +4,7 @@
 //! files come from a [`Reader`]. No directive is dropped silently: each one is converted or has a [`Note`].
 
 // The languages.
+pub mod haproxy;
 
 // Input.
 mod include;

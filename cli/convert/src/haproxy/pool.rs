@@ -1,0 +1,256 @@
+//! Converts a backend to the fields of a pool: targets, balancing, the health check and the connections to them.
+
+use super::{
+    acl, check,
+    config::Section,
+    context::Context,
+    lexer::Line,
+    server::{self, Server},
+};
+use crate::table::{Table, Value};
+
+/// Options that decide how a server is reached or judged. A pool has them once, for all its targets.
+const SHARED_OPTIONS: [&str; 13] = [
+    "addr",
+    "agent-check",
+    "alpn",
+    "ca-file",
+    "check-send-proxy",
+    "check-ssl",
+    "crt",
+    "port",
+    "proto",
+    "sni",
+    "ssl",
+    "verify",
+    "verifyhost",
+];
+const SHARED_TUNING: [&str; 6] = ["check", "fall", "inter", "maxconn", "rise", "slowstart"];
+
+/// Why a backend has no pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum NoPool {
+    NoServer,
+    FailsClosed,
+}
+
+/// `port` is that of the listener. With `preferred`, which comes from `use-server`, the other servers become backups.
+pub(super) fn convert<'a>(
+    cx: &mut Context<'a>,
+    backend: &'a Section,
+    port: u16,
+    preferred: Option<&str>,
+) -> Result<Table, NoPool> {
+    let mut servers = server::servers(cx, backend, port);
+    // The server whose options stand for all.
+    let model = servers
+        .iter()
+        .find(|server| server.has("check"))
+        .or(servers.first())
+        .cloned()
+        .ok_or(NoPool::NoServer)?;
+    servers.retain(|server| is_compatible(cx, server, &model));
+    let preferred = preferred.filter(|name| servers.iter().any(|server| server.name == *name));
+    let is_backup = |server: &Server<'_>| preferred.map_or(server.has("backup"), |name| server.name != name);
+
+    let mut balance = balance(cx, backend, &servers, &model);
+    let is_failover = balance.get("policy") == Some(&"failover".into());
+    let mut pool = Table::new().with("targets", targets(cx, &servers, &is_backup, is_failover));
+    if let Some(period) = model.duration(cx, "slowstart").filter(|_| !is_failover) {
+        balance.set("slow_start", period);
+    }
+    match &balance.entries[..] {
+        _ if servers.len() == 1 && !is_dynamic(&model) && balance.get("sticky_cookie").is_none() => {}
+        [(_, policy)] => pool.set("balance", policy.clone()),
+        _ => pool.set("balance", balance),
+    }
+    if model.has("check") {
+        let mut check =
+            check::convert(cx, backend, &model).map_err(|(line, reason)| close(cx, line, reason))?;
+        if model.get("on-marked-down") == Some("shutdown-sessions") && !backend.is_http() {
+            check.set("close_sessions", true);
+        }
+        if model.has("on-marked-up") && !is_failover {
+            cx.unsupported(model.line, "`on-marked-up` is left out; it needs `balance = \"failover\"`");
+        }
+        pool.set("check", check);
+    } else {
+        pool.set("check", "none");
+    }
+    if servers.len() > 1 && !is_failover {
+        // Outlier detection is on by default here, and off in HAProxy.
+        let limit = if model.has("observe") { model.number(cx, "error-limit").unwrap_or(10) } else { 0 };
+        pool.set("outlier.consecutive_failures", limit);
+    }
+    if let Some(limit) = model.number(cx, "maxconn").filter(|limit| *limit > 0) {
+        pool.set("limits.target_hard", limit);
+    }
+    if let Some(version) = model.proxy_protocol() {
+        if backend.is_http() {
+            return Err(close(
+                cx,
+                model.line,
+                "HTTP targets get no PROXY header; let the server read `X-Forwarded-For`",
+            ));
+        }
+        if model.has("ssl") {
+            return Err(close(cx, model.line, "a PROXY header cannot be combined with TLS to the targets"));
+        }
+        if model.has("send-proxy-v2-ssl") || model.has("send-proxy-v2-ssl-cn") {
+            cx.difference(model.line, "the PROXY header may lack the TLS details");
+        }
+        pool.set("upstream.send_proxy", version);
+    }
+    if model.has("ssl") {
+        pool.set("upstream.tls", model.tls(cx));
+    }
+    if backend.is_http() && model.get("proto") == Some("h2") {
+        pool.set("upstream.protocol", "http2");
+    } else if model.get("proto") == Some("fcgi") {
+        return Err(close(cx, model.line, "FastCGI is not supported; let the application serve HTTP"));
+    } else if backend.is_http()
+        && model.has("ssl")
+        && !model.get("alpn").is_some_and(|alpn| alpn.contains("h2"))
+    {
+        pool.set("upstream.protocol", "http1");
+    }
+    Ok(pool)
+}
+
+fn close(cx: &mut Context<'_>, line: &Line, reason: &str) -> NoPool {
+    cx.fails_closed(line, &format!("the backend gets no traffic: {reason}"));
+    NoPool::FailsClosed
+}
+
+fn is_dynamic(server: &Server<'_>) -> bool {
+    server.line.is("server-template")
+}
+
+fn is_compatible(cx: &mut Context<'_>, server: &Server<'_>, model: &Server<'_>) -> bool {
+    let differs = |option: &&&str| server.get(option) != model.get(option);
+    let in_proxy_protocol = (server.proxy_protocol() != model.proxy_protocol()).then_some(&"send-proxy");
+    if let Some(option) = SHARED_OPTIONS.iter().find(differs).or(in_proxy_protocol) {
+        let reason = format!(
+            "the server is left out: its `{option}` differs from that of `{}`, and a pool has only one",
+            model.name
+        );
+        cx.fails_closed(server.line, &reason);
+        return false;
+    }
+    if let Some(option) = SHARED_TUNING.iter().find(differs) {
+        cx.difference(
+            server.line,
+            &format!("a pool has only one `{option}`, so that of `{}` applies", model.name),
+        );
+    }
+    true
+}
+
+fn targets(
+    cx: &mut Context<'_>,
+    servers: &[Server<'_>],
+    is_backup: &dyn Fn(&Server<'_>) -> bool,
+    is_failover: bool,
+) -> Vec<Value> {
+    let weights: Vec<_> = servers.iter().map(|server| server.number(cx, "weight").unwrap_or(1)).collect();
+    let is_weighted =
+        weights.contains(&0) || !is_failover && weights.iter().any(|weight| *weight != weights[0]);
+    let has_primary = !servers.iter().all(is_backup);
+    let mut targets = Vec::new();
+    for (index, (server, weight)) in servers.iter().zip(weights).enumerate() {
+        if servers[..index].iter().any(|earlier| earlier.address == server.address) {
+            cx.difference(server.line, "an earlier server has the same address, which is listed once");
+            continue;
+        }
+        let mut target = Table::new().with("address", server.address.as_str());
+        if is_weighted && (weight == 0 || !is_failover) {
+            target.set("weight", weight);
+        }
+        if has_primary && is_backup(server) {
+            target.set("backup", true);
+        }
+        targets.push(if target.entries.len() == 1 { server.address.as_str().into() } else { target.into() });
+    }
+    targets
+}
+
+fn balance<'a>(
+    cx: &mut Context<'a>,
+    backend: &'a Section,
+    servers: &[Server<'_>],
+    model: &Server<'_>,
+) -> Table {
+    let policy = |name: &str| Table::new().with("policy", name);
+    let line = cx.take(backend, "balance");
+    let mut balance = line.map_or(policy("round_robin"), |line| algorithm(cx, line, servers, model));
+    for line in cx.take_all(backend, "stick") {
+        match (line.word(1), line.word(2), line.words.contains(&"if".to_owned())) {
+            ("on" | "match" | "store-request", "src", false) => {
+                cx.difference(
+                    line,
+                    "a hash of the client's address replaces the table, so clients move once",
+                );
+                balance = policy("maglev");
+            }
+            ("on", "dst" | "dst_port", false) if model.has("check") => {
+                balance = policy("failover").with("failback", false)
+            }
+            _ => cx.unsupported(
+                line,
+                "sessions do not stick by this key; use `balance.sticky_cookie` or `hash_on`",
+            ),
+        }
+    }
+    let cookie = cx.take(backend, "cookie").filter(|line| {
+        let has_values = servers.iter().any(|server| server.has("cookie"))
+            || line.words.iter().any(|word| word == "dynamic");
+        backend.is_http() && has_values
+    });
+    let backups: Vec<_> = servers.iter().filter(|server| server.has("backup")).collect();
+    if let ([_, second, ..], None) = (&backups[..], cx.take(backend, "option allbackups")) {
+        let is_failover = balance.get("policy") == Some(&"failover".into());
+        if !is_failover && servers.len() - backups.len() <= 1 && model.has("check") && cookie.is_none() {
+            balance = policy("failover");
+        } else if !is_failover {
+            cx.difference(second.line, "all backups are used at once, as with `option allbackups`");
+        }
+    }
+    match cookie {
+        Some(line) if balance.get("policy") == Some(&"failover".into()) => {
+            cx.unsupported(line, "with `failover`, clients do not stay on their server");
+        }
+        Some(line) => {
+            // In the other modes, the cookie is the application's own.
+            let is_own = line.words.iter().any(|word| word == "insert");
+            balance.set("sticky_cookie", if is_own { line.word(1) } else { "srv" });
+            cx.difference(line, "the sticky cookie has Flotilla's values and attributes, so sessions move once; the application's own cookies are not changed");
+        }
+        None => {}
+    }
+    balance
+}
+
+fn algorithm(cx: &mut Context<'_>, line: &Line, servers: &[Server<'_>], model: &Server<'_>) -> Table {
+    let policy = |name: &str| Table::new().with("policy", name);
+    let mut differs = |balance: Table, message: &str| {
+        if servers.len() > 1 {
+            cx.difference(line, message);
+        }
+        balance
+    };
+    let hash = "the hash function is another one, so keys move to other servers once";
+    match acl::call(line.word(1)) {
+        ("" | "roundrobin" | "static-rr", _) => policy("round_robin"),
+        ("leastconn", _) => policy("least_conn"),
+        ("random", _) => policy("p2c"),
+        ("first", _) if model.has("check") && !model.has("maxconn") => policy("failover"),
+        ("source", _) => differs(policy("maglev"), hash),
+        ("uri", _) => differs(policy("maglev").with("hash_on", "path"), hash),
+        ("hdr", name) => {
+            differs(policy("maglev").with("hash_on", format!("header:{}", name.to_ascii_lowercase())), hash)
+        }
+        _ => {
+            differs(policy("round_robin"), "this algorithm is replaced by round robin; see load-balancing.md")
+        }
+    }
+}

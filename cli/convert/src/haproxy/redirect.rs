@@ -1,0 +1,45 @@
+//! Converts `redirect` and `http-request redirect`.
+
+use super::{action::Response, context::Context, format, lexer::Line};
+use crate::table::Table;
+
+const UNSUPPORTED: &str = "this redirect is not supported; write a `redirect` route for it";
+
+pub(super) fn parse(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Result<Response, &'static str> {
+    let (mut status, mut target, mut uri, mut headers) = (302_u16, None, "{uri}", Table::new());
+    let mut words = words.iter().copied();
+    while let Some(word) = words.next() {
+        match word {
+            "code" => status = words.next().and_then(|code| code.parse().ok()).ok_or(UNSUPPORTED)?,
+            "location" | "prefix" | "scheme" => target = words.next().map(|value| (word, value)),
+            "drop-query" if uri == "{uri}" => uri = "{path}",
+            "append-slash" if uri == "{path}" => uri = "{path}/",
+            "set-cookie" | "clear-cookie" => {
+                let cookie = words.next().and_then(format::literal).ok_or(UNSUPPORTED)?;
+                let expiry = if word == "clear-cookie" { " Max-Age=0;" } else { "" };
+                headers.set("set-cookie", format!("{cookie}; path=/;{expiry}"));
+            }
+            _ => return Err(UNSUPPORTED),
+        }
+    }
+    let (kind, value) = target.ok_or(UNSUPPORTED)?;
+    // Only `http-request redirect` expands samples.
+    let value =
+        if line.is("redirect") { format::literal(value).map(str::to_owned) } else { format::template(value) };
+    let location = match (kind, value.ok_or(UNSUPPORTED)?) {
+        ("scheme", scheme) if uri == "{uri}" && headers.is_empty() && scheme == "https" => {
+            cx.difference(
+                line,
+                "the redirect goes to port 443, whereas HAProxy keeps a port in the `Host` header",
+            );
+            return Ok(Response::Redirect(Table::new().with("status", status).with("scheme", scheme)));
+        }
+        ("scheme", scheme) => format!("{scheme}://{{host}}{uri}"),
+        ("prefix", prefix) if prefix == "/" => uri.to_owned(),
+        ("prefix", prefix) => prefix + uri,
+        (_, location) => location,
+    };
+    // A `redirect` route would make the URL absolute and keep the query, which HAProxy does not.
+    headers.entries.insert(0, ("location".to_owned(), location.into()));
+    Ok(Response::Fixed(Table::new().with("status", status).with("headers", headers)))
+}

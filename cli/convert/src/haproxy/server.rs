@@ -1,0 +1,213 @@
+//! Parses `server` lines, with the options of the `default-server` lines before them.
+
+use std::collections::BTreeMap;
+
+use super::{config::Section, context::Context, lexer::Line, units};
+use crate::table::Table;
+
+const FLAGS: [&str; 11] = [
+    "agent-check",
+    "backup",
+    "check",
+    "check-send-proxy",
+    "check-ssl",
+    "disabled",
+    "send-proxy",
+    "send-proxy-v2",
+    "send-proxy-v2-ssl",
+    "send-proxy-v2-ssl-cn",
+    "ssl",
+];
+const OPTIONS: [&str; 21] = [
+    "addr",
+    "alpn",
+    "ca-file",
+    "check-sni",
+    "cookie",
+    "crt",
+    "error-limit",
+    "fall",
+    "inter",
+    "maxconn",
+    "observe",
+    "on-marked-down",
+    "on-marked-up",
+    "port",
+    "proto",
+    "rise",
+    "slowstart",
+    "sni",
+    "verify",
+    "verifyhost",
+    "weight",
+];
+const TUNING_FLAGS: [&str; 13] = [
+    "allow-0rtt",
+    "force-tlsv12",
+    "force-tlsv13",
+    "no-ssl-reuse",
+    "no-sslv3",
+    "no-tls-tickets",
+    "no-tlsv10",
+    "no-tlsv11",
+    "non-stick",
+    "ssl-reuse",
+    "stick",
+    "tfo",
+    "tls-tickets",
+];
+const TUNING_OPTIONS: [&str; 25] = [
+    "agent-addr",
+    "agent-inter",
+    "agent-port",
+    "agent-send",
+    "check-alpn",
+    "ciphers",
+    "ciphersuites",
+    "downinter",
+    "fastinter",
+    "guid",
+    "id",
+    "init-addr",
+    "max-reuse",
+    "on-error",
+    "pool-low-conn",
+    "pool-max-conn",
+    "pool-purge-delay",
+    "resolve-net",
+    "resolve-opts",
+    "resolve-prefer",
+    "resolvers",
+    "ssl-max-ver",
+    "ssl-min-ver",
+    "tcp-ut",
+    "ws",
+];
+const LEFT_OUT_OPTIONS: [&str; 5] = ["maxqueue", "minconn", "proxy-v2-options", "source", "usesrc"];
+
+#[derive(Clone, Debug)]
+pub(super) struct Server<'a> {
+    pub(super) line: &'a Line,
+    pub(super) name: &'a str,
+    /// In the form of a target.
+    pub(super) address: String,
+    /// A flag has the empty value.
+    options: BTreeMap<&'a str, &'a str>,
+}
+
+/// `port` is that of the listener, which a server without a port of its own gets.
+pub(super) fn servers<'a>(cx: &mut Context<'a>, backend: &'a Section, port: u16) -> Vec<Server<'a>> {
+    let defaults = cx.take_all(backend, "default-server");
+    let mut lines = [cx.take_all(backend, "server"), cx.take_all(backend, "server-template")].concat();
+    lines.sort_by_key(|line| &line.position);
+    let mut servers = Vec::new();
+    for line in lines {
+        let address_index = if line.is("server") { 2 } else { 3 };
+        let earlier =
+            defaults.iter().filter(|default| default.position < line.position).map(|default| (*default, 1));
+        let mut server =
+            Server { line, name: line.word(1), address: String::new(), options: BTreeMap::new() };
+        let parsed = earlier
+            .chain([(line, address_index + 1)])
+            .try_for_each(|(line, skip)| server.read_options(cx, line, skip));
+        match parsed.and_then(|()| address(line.word(address_index), port)) {
+            Err(reason) => cx.fails_closed(line, &format!("the server is left out: {reason}")),
+            Ok(_) if server.has("disabled") => {
+                cx.difference(line, "a disabled server is left out; add it with `flotilla target add`")
+            }
+            Ok(address) => servers.push(Server { address, ..server }),
+        }
+    }
+    servers
+}
+
+impl<'a> Server<'a> {
+    pub(super) fn has(&self, option: &str) -> bool {
+        self.options.contains_key(option)
+    }
+
+    pub(super) fn get(&self, option: &str) -> Option<&'a str> {
+        self.options.get(option).copied()
+    }
+
+    pub(super) fn number(&self, cx: &mut Context<'_>, option: &str) -> Option<u64> {
+        cx.parsed(self.line, self.get(option)?, |text| text.parse::<u32>().ok().map(u64::from))
+    }
+
+    pub(super) fn duration(&self, cx: &mut Context<'_>, option: &str) -> Option<std::time::Duration> {
+        cx.parsed(self.line, self.get(option)?, units::duration)
+    }
+
+    pub(super) fn proxy_protocol(&self) -> Option<&'static str> {
+        let is_v2 = self.options.keys().any(|option| option.starts_with("send-proxy-v2"));
+        if is_v2 { Some("v2") } else { self.has("send-proxy").then_some("v1") }
+    }
+
+    /// Returns the fields of `upstream.tls`, for the traffic or for a check.
+    pub(super) fn tls(&self, cx: &mut Context<'_>) -> Table {
+        let mut tls = Table::new();
+        let fixed_sni = self.get("sni").and_then(|sni| sni.strip_prefix("str(")?.strip_suffix(')'));
+        let name = self.get("verifyhost").or(fixed_sni);
+        name.into_iter().for_each(|name| tls.set("server_name", name));
+        let verify = self.get("verify").or_else(|| cx.global("ssl-server-verify").map(|line| line.word(1)));
+        if verify == Some("none") {
+            tls.set("insecure_accept_any_certificate", true);
+        } else if let Some(ca) = self.get("ca-file").filter(|ca| *ca != "@system-ca") {
+            let ca = cx.resolve("ca-base", ca);
+            tls.set("ca", cx.secret(&ca));
+        }
+        if name.is_none() && (verify != Some("none") || self.has("sni")) {
+            cx.difference(self.line, "the server's own host is sent in SNI, and a verified certificate must cover it; otherwise set `upstream.tls.server_name`");
+        }
+        if let Some(certificate) = self.get("crt") {
+            let certificate = cx.resolve("crt-base", certificate);
+            tls.set("certificate", cx.secret(&certificate));
+        }
+        tls
+    }
+
+    fn read_options(&mut self, cx: &mut Context<'_>, line: &'a Line, skip: usize) -> Result<(), String> {
+        let mut words = line.words.iter().skip(skip).map(String::as_str);
+        while let Some(option) = words.next() {
+            let mut value = || words.next().ok_or(format!("`{option}` needs a value"));
+            match option.strip_prefix("no-").or((option == "enabled").then_some("disabled")) {
+                Some(flag) if FLAGS.contains(&flag) => drop(self.options.remove(flag)),
+                _ if FLAGS.contains(&option) => drop(self.options.insert(option, "")),
+                _ if OPTIONS.contains(&option) => drop(self.options.insert(option, value()?)),
+                _ if TUNING_FLAGS.contains(&option) => {}
+                _ if TUNING_OPTIONS.contains(&option) => drop(value()?),
+                _ if LEFT_OUT_OPTIONS.contains(&option) => {
+                    value()?;
+                    cx.unsupported(line, &format!("`{option}` is left out"));
+                }
+                _ if option == "track" => {
+                    return Err(
+                        "`track` is not supported; give this backend the check of the tracked one".to_owned()
+                    );
+                }
+                _ => return Err(format!("`{option}` is not supported")),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn address(text: &str, listener_port: u16) -> Result<String, String> {
+    let (host, port) = match text.split_once('@').unwrap_or(("", text)) {
+        ("" | "unix", path) if path.starts_with('/') => return Ok(format!("unix:{path}")),
+        ("" | "ipv4" | "ipv6" | "tcp" | "tcp4" | "tcp6", rest) => units::host_and_port(rest),
+        (family, _) => return Err(format!("`{family}@` addresses are not supported")),
+    };
+    let port = match port {
+        _ if host.starts_with('_') => return Ok(format!("srv:{host}")),
+        "" => Some(listener_port),
+        offset if offset.starts_with(['+', '-']) => {
+            offset.parse().ok().and_then(|offset| listener_port.checked_add_signed(offset))
+        }
+        port => port.parse().ok(),
+    };
+    match port.filter(|port| *port != 0 && !["", "*", "0.0.0.0", "::"].contains(&host)) {
+        Some(port) => Ok(units::join_host_and_port(host, port)),
+        None => Err("a target needs a host and a port".to_owned()),
+    }
+}

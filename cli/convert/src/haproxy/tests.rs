@@ -1,0 +1,341 @@
+//! Tests of whole conversions. The tests of the `flotilla` binary compare converted apps with a real HAProxy.
+
+use std::io;
+
+use crate::{Conversion, NoteKind, SourceError, SourceFile};
+
+const FILES: [(&str, &str); 4] = [
+    ("/hosts.map", "# tenants\na.example api\nb.example api\nc.example missing\n"),
+    ("/blocked.lst", "192.0.2.0/24\n\n2001:db8::/48\n"),
+    ("/503.http", "HTTP/1.0 503 Service Unavailable\r\nContent-Type: text/plain\r\n\r\nBack soon\n"),
+    ("/mtls.list", "/a.pem [verify required ca-file /ca.pem] a.example\n"),
+];
+
+/// `;` separates lines.
+fn try_convert(text: &str) -> Result<Conversion, SourceError> {
+    let reader = |path: &str| match FILES.iter().find(|(name, _)| *name == path) {
+        Some((_, content)) => Ok(vec![(path.to_owned(), content.as_bytes().to_vec())]),
+        None => Err(io::ErrorKind::NotFound.into()),
+    };
+    super::convert(&SourceFile::decode("f", text.replace("; ", "\n").as_bytes())?, &reader)
+}
+
+fn frontend(mode: &str, lines: &str) -> Conversion {
+    let backends = "backend app; server a 10.0.0.1:80; backend api; server b 10.0.0.2:80";
+    try_convert(&format!(
+        "defaults; mode {mode}; {backends}; frontend web; bind :::80; default_backend app; {lines}"
+    ))
+    .unwrap()
+}
+
+fn backend(lines: &str) -> Conversion {
+    try_convert(&format!("listen db; bind :::5432; {lines}")).unwrap()
+}
+
+/// Asserts that the specs are valid, and have these texts in this order, apart from spacing and comments.
+#[track_caller]
+fn check(conversion: &Conversion, expected: &[&str]) {
+    assert_eq!(conversion.errors, [""; 0], "{}", conversion.specs);
+    let lines = conversion.specs.lines().filter(|line| !line.starts_with('#'));
+    let specs = lines.flat_map(str::split_whitespace).collect::<Vec<_>>().join(" ");
+    expected.iter().fold(specs.as_str(), |rest, text| {
+        rest.split_once(text)
+            .unwrap_or_else(|| panic!("`{text}` is missing or out of order:\n{}", conversion.specs))
+            .1
+    });
+}
+
+fn lines_with(conversion: &Conversion, kind: NoteKind) -> Vec<&str> {
+    conversion.notes.iter().filter(|note| note.kind == kind).map(|note| note.directive.as_str()).collect()
+}
+
+#[test]
+fn a_site_with_a_redirect_to_https_becomes_one_short_app() {
+    let conversion = try_convert(
+        "global; crt-base /etc/ssl; daemon; defaults; mode http; timeout connect 5s
+         frontend shop; bind :80,:::80; bind :443,:::443 ssl crt shop.pem
+           http-request set-header X-Forwarded-Proto https if { ssl_fc }
+           http-request redirect scheme https code 301 unless { ssl_fc }
+           default_backend web
+         backend web; option httpchk GET /healthz; server a 10.0.0.1:80 check",
+    )
+    .unwrap();
+    let expected = r#"# f:7: frontend shop
+# f:13: backend web
+[[app]]
+name     = "shop"
+listen   = ["http:80", "https:443"]
+tls      = { certificate = "shop" }
+targets  = ["10.0.0.1:80"]
+check    = { type = "http", path = "/healthz", interval = "2s" }
+timeouts = { connect = "5s" }
+
+# f:11: http-request redirect scheme https code 301 unless { ssl_fc }
+[[app.route]]
+match    = { scheme = "http" }
+redirect = { status = 301, scheme = "https" }
+"#;
+    assert_eq!(conversion.specs, expected);
+    assert_eq!(conversion.commands[0].to_string(), "flotilla cert import shop --cert /etc/ssl/shop.pem");
+    assert_eq!(lines_with(&conversion, NoteKind::Tuning), ["daemon"]);
+    assert!(conversion.is_complete());
+}
+
+#[test]
+fn a_proxy_inherits_the_latest_defaults_or_the_named_ones() {
+    let conversion = try_convert(
+        "defaults base; timeout connect 1s; timeout server 2s; defaults web from base; mode http
+         defaults; timeout connect 3s; default-server check
+         listen a from web; bind :::1; timeout server 4s; server a 10.0.0.1:80
+         listen b; bind :::2; server a 10.0.0.1; listen c; bind :::3; server a 10.0.0.1:+2 no-check",
+    );
+    check(
+        &conversion.unwrap(),
+        &[
+            r#"["http:1"]"#,
+            r#"connect = "1s", response_header = "4s""#,
+            r#"[2] targets = ["10.0.0.1:2"] check = { interval = "2s" } timeouts = { connect = "3s", tcp_idle = "0s" }"#,
+            r#"[3] targets = ["10.0.0.1:5"] check = "none""#,
+        ],
+    );
+}
+
+#[test]
+fn http_rules_become_routes_in_the_order_of_execution() {
+    for (lines, expected) in [
+        (
+            "use_backend api if { path /a }; redirect location /x if { path /b }; http-request deny if { path /c }",
+            &[
+                r#"path = "/c" } respond = { status = 403 }"#,
+                r#"location = "/x""#,
+                r#"path = "/a" } pool = "api""#,
+            ][..],
+        ),
+        (
+            "http-request set-header X-A 1 if METH_POST; use_backend api if { hdr(host) -i a.example }",
+            &[
+                r#"methods = ["POST"], host = ["a.example"] } pool = "api" request_headers"#,
+                r#"["POST"] } pool = "app" request_headers"#,
+                r#"{ host = ["a.example"] } pool = "api" [["#,
+            ],
+        ),
+        (
+            "http-request allow if { path /a }; http-request deny",
+            &[r#"{ path = "/a" }"#, "respond = { status = 403 }"],
+        ),
+        ("acl a path /a; acl a path_beg /a/; use_backend api if a", &[r#"path_prefix = "/a""#]),
+        ("use_backend api if { path_beg -i /a /b.c }", &[r"path_regex = '(?i)^(/a|/b\.c)'"]),
+        (
+            "use_backend api if { path /a } || !{ hdr_beg(host) api. }",
+            &[r#"request.path == "/a" || !(request.host.startsWith("api."))"#],
+        ),
+        (
+            "use_backend %[req.hdr(host),lower,map(/hosts.map)]",
+            &[r#"host = ["a.example", "b.example"] } pool = "api""#],
+        ),
+        (
+            "http-request set-var(txn.h) hdr(host); use_backend api if { var(txn.h) -m str -i a.example }",
+            &[r#"host = ["a.example"]"#],
+        ),
+        (
+            "http-request deny if { src -f /blocked.lst }",
+            &[r#"access = { deny = ["192.0.2.0/24", "2001:db8::/48"] }"#],
+        ),
+        (
+            "http-request deny if { path /a } !{ src 10.0.0.0/8 }",
+            &[r#"{ path = "/a" } access = { allow = ["10.0.0.0/8"] }"#],
+        ),
+        (
+            "http-request deny unless { src 10.0.0.0/8 }; http-request deny unless { src 192.0.2.1 }",
+            &[r#"deny = ["0.0.0.0/0", "::/0"]"#],
+        ),
+        (
+            "http-request del-header X-A; http-request add-header X-A %[src]",
+            &[r#"set = { x-a = "{client_ip}" }"#],
+        ),
+        ("http-request set-header X-User %[ssl_c_s_dn(cn)]", &[r#"remove = ["x-user"]"#]),
+        ("http-request set-header Host a.internal", &[r#"upstream = { host = "a.internal" }"#]),
+        (r"http-request replace-path /a/(.*) /\1x", &[r#"regex = "^.*?/a/(.*)", replace = "/${1}x""#]),
+        (
+            "http-response set-header X-A 1 if { status 200:299 }",
+            &[r#"set = { x-a = "1" }, status = ["200-299"]"#],
+        ),
+        ("errorfile 503 /503.http", &[r#"status = [503], type = "text/plain", body = "Back soon\n""#]),
+        ("stats enable", &[r#""/haproxy""#, r#"name.matches("^stats")"#, "respond = { status = 404 }"]),
+        (
+            "stick-table type ip size 1k store http_req_rate(10s); http-request track-sc0 src
+             http-request deny deny_status 429 if { sc_http_req_rate(0) gt 20 }",
+            &[r#"rate = [{ per_second = 20, per = "10s" }]"#],
+        ),
+        (
+            "http-request auth realm r if { path /a } !{ http_auth(staff) }; userlist staff; user ann insecure-password pw",
+            &[r#"{ path = "/a" } access = { basic = { file = "secret:staff", realm = "r" } }"#],
+        ),
+    ] {
+        let conversion = frontend("http", lines);
+        check(&conversion, expected);
+        assert!(conversion.is_complete(), "{lines}: {:?}", conversion.report());
+    }
+}
+
+#[test]
+fn unsupported_http_guards_close_the_requests_that_they_may_apply_to() {
+    let (some, all) =
+        (r#"match = { path = "/a" } respond = { status = 503 }"#, "[[app.route]] respond = { status = 503 }");
+    for (lines, expected) in [
+        ("http-request deny if { path /a } !{ ssl_c_used }", some),
+        ("http-request lua.auth if { path /a }", some),
+        ("use_backend api if { path /a } { rand(9) lt 1 }", some),
+        ("use_backend gone if { path /a }", some),
+        ("http-request allow if { path /a } { var(txn.ok) -m bool }; http-request deny", some),
+        ("http-request deny if { path /a } || { path_reg ^/(?!x) }", all),
+        ("http-request deny unless { src -f /missing }", all),
+        ("http-request deny unless undefined", all),
+        ("http-request deny unless { var(txn.p) -m str /a }; http-request set-var(txn.p) path", all),
+        ("http-request set-path /x%[path]; http-request deny if { path /x/a }", all),
+        ("http-request redirect scheme https unless { hdr(x-forwarded-proto) https }", all),
+        ("acl office src \"${OFFICE}\"; http-request deny unless office", all),
+        (".if defined(PRIVATE); http-request deny; .endif", all),
+        ("tcp-request connection reject if { src_get_gpc0 gt 0 }", all),
+        ("http-response deny if { status 200 }", all),
+        ("filter spoe config /waf.conf", all),
+        ("block if TRUE", all),
+    ] {
+        let conversion = frontend("http", lines);
+        check(&conversion, &[expected]);
+        assert!(!conversion.is_complete(), "{lines}");
+        assert!(expected == some || !conversion.specs.contains("targets"), "{}", conversion.specs);
+    }
+}
+
+#[test]
+fn independent_conditional_edits_cannot_exhaust_the_memory() {
+    let rules: Vec<_> =
+        (0..40).map(|n| format!("http-request set-header X-{n} 1 if {{ hdr(y-{n}) 1 }}")).collect();
+    assert_eq!(lines_with(&frontend("http", &rules.join("; ")), NoteKind::FailsClosed), ["frontend web"]);
+}
+
+#[test]
+fn clients_behind_the_proxy_protocol_cannot_choose_the_address_that_rules_see() {
+    let conversion = frontend("http", "bind :::81 accept-proxy; http-request deny unless { src 10.0.0.0/8 }");
+    check(&conversion, &[r#"proxy_protocol = "require", trusted_proxies = ["127.0.0.1"]"#]);
+    assert!(!conversion.is_complete());
+}
+
+#[test]
+fn tcp_rules_become_ip_lists_and_routes_by_server_name_or_close_the_app() {
+    let closed = r#"deny = ["0.0.0.0/0", "::/0"]"#;
+    for (lines, expected) in [
+        (
+            "tcp-request connection accept if { src 10.0.0.0/8 }; tcp-request connection reject",
+            r#"allow = ["10.0.0.0/8"]"#,
+        ),
+        (
+            "tcp-request content accept if { req.ssl_hello_type 1 }; use_backend api if { req.ssl_sni -m end .a.example }",
+            r#"[app.pool.default] targets = ["10.0.0.1:80"] check = "none" [[app.route]] match = { host = ["*.a.example"] }"#,
+        ),
+        (
+            "bind :::81; use_backend api if { dst_port 81 }",
+            r#"name = "web-81" listen = [81] targets = ["10.0.0.2:80"]"#,
+        ),
+        ("use_backend api if { src 10.0.0.0/8 }", closed),
+        ("tcp-request content reject unless { req.ssl_hello_type 1 }", closed),
+    ] {
+        let conversion = frontend("tcp", lines);
+        check(&conversion, &[expected]);
+        assert_eq!(conversion.is_complete(), expected != closed, "{lines}");
+    }
+}
+
+#[test]
+fn a_backend_keeps_its_balancing_and_its_check() {
+    let server = "server a 10.0.0.1:1 check";
+    for (lines, expected) in [
+        (
+            format!("{server}; server b 10.0.0.2:1 check weight 3"),
+            &["weight = 1", "weight = 3", "round_robin", "consecutive_failures = 0"][..],
+        ),
+        (
+            format!("{server}; server b b:1 check backup; server c c:1 check backup"),
+            &[r#"balance = "failover""#],
+        ),
+        (
+            format!("option allbackups; {server}; server b b:1 check backup; server c c:1 check backup"),
+            &["round_robin"],
+        ),
+        (format!("option httpchk; {server}"), &[r#"path = "/", method = "OPTIONS""#]),
+        (
+            format!(r"option httpchk GET /h HTTP/1.1\r\nHost:\ a.example; {server}"),
+            &[r#"path = "/h", host = "a.example""#],
+        ),
+        (format!("option httpchk; http-check expect ! rstatus ^5; {server}"), &[r#"expect = ["200-499"]"#]),
+        (
+            format!("option httpchk GET /; http-check expect string ok; {server}"),
+            &[r#"body = "ok""#, r#"["200-599"]"#],
+        ),
+        (
+            format!(r"option tcp-check; tcp-check send PING\r\n; tcp-check expect string +PONG; {server}"),
+            &[r#"[{ send = "PING\r\n", expect = "+PONG" }]"#],
+        ),
+        (format!("{server} port 2 send-proxy-v2"), &[r#"port = 2, interval = "2s", send_proxy = "off""#]),
+        (format!("{server} port 2 ssl verify none"), &[r#"port = 2, interval = "2s", tls = false"#]),
+        (
+            format!("{server} ssl ca-file /ca.pem verifyhost db"),
+            &[r#"tls = { server_name = "db", ca = "secret:ca" }"#],
+        ),
+        (format!("{server} on-marked-down shutdown-sessions"), &["close_sessions = true"]),
+    ] {
+        let conversion = backend(&lines);
+        check(&conversion, expected);
+        assert!(conversion.is_complete(), "{lines}");
+    }
+}
+
+#[test]
+fn a_server_or_a_port_is_left_out_if_what_protects_it_cannot_be_converted() {
+    for lines in [
+        "server a 10.0.0.1:1 check port 2; server b 10.0.0.9:1 check port 3",
+        "server a 10.0.0.1:1; server b 10.0.0.9:1 ssl",
+        "server b 10.0.0.9:1 ssl send-proxy",
+        "option external-check; server b 10.0.0.9:1 check",
+        "server a 10.0.0.1:1; bind 10.0.0.9:1 ssl crt-list /mtls.list",
+        "server a 10.0.0.1:1; bind 10.0.0.9:1 interface eth1",
+    ] {
+        let conversion = backend(lines);
+        assert!(!conversion.specs.contains("10.0.0.9"), "{}", conversion.specs);
+        assert_eq!(lines_with(&conversion, NoteKind::FailsClosed).len(), 1, "{lines}");
+    }
+}
+
+#[test]
+fn a_stats_listener_is_left_out_and_its_password_is_not_repeated() {
+    let conversion = frontend(
+        "http",
+        "listen stats; bind :9000; stats auth ann:hunter2; userlist a; user ann password hunter2",
+    );
+    assert!(conversion.is_complete());
+    assert_eq!(lines_with(&conversion, NoteKind::Unsupported), ["listen stats", "stats auth"]);
+    assert!(!format!("{conversion:?}").contains("hunter2") && !conversion.specs.contains("9000"));
+}
+
+#[test]
+fn conditional_blocks_follow_the_variables_of_the_configuration() {
+    let conversion = try_convert(
+        r#"global; setenv PORT 81; unsetenv OLD; listen a; server a 10.0.0.1:1
+           .if defined(OLD) || !streq("$PORT",81); bind :::1; .elif defined(PORT) && (0 || 1); bind ":::$PORT"; .else; bind :::2; .endif"#,
+    );
+    check(&conversion.unwrap(), &["listen = [81]"]);
+}
+
+#[test]
+fn a_file_that_haproxy_would_reject_is_rejected_with_its_line() {
+    for (text, expected) in [
+        ("server {; listen 80", "f:1: expected a section, such as `global` or `frontend`"),
+        ("global; .if 1", "f:2: this `.if` has no `.endif`"),
+        ("global; .else", "f:2: `.else` has no `.if`"),
+        ("global; .if a(b)", "f:2: failed to evaluate the condition"),
+        ("frontend a from b", "f:1: no earlier `defaults` section is named `b`"),
+    ] {
+        assert_eq!(try_convert(text).unwrap_err().to_string(), expected);
+    }
+}
