@@ -76,6 +76,9 @@ pub(super) fn body<'a>(
                 if let Some(hosts) = hosts {
                     if !hosts.is_empty() {
                         table.set("match.host", hosts);
+                        if listener.tls.is_none() {
+                            cx.difference(line, "clients of this port must begin with a TLS handshake; others do not reach the default backend");
+                        }
                     }
                     table.set("pool", body.add_pool(cx, backend, pool));
                     body.routes.push(output::Section { comments: vec![line.origin()], table });
