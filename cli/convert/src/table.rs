@@ -29,6 +29,12 @@ impl Table {
         }
     }
 
+    pub(crate) fn set_if_some(&mut self, path: &str, value: Option<impl Into<Value>>) {
+        if let Some(value) = value {
+            self.set(path, value);
+        }
+    }
+
     pub(crate) fn with(mut self, path: &str, value: impl Into<Value>) -> Self {
         self.set(path, value);
         self

@@ -125,8 +125,8 @@ impl Listener<'_> {
             };
         }
         let mut table = Table::new().with("port", self.port).with("protocol", protocol);
-        address.into_iter().for_each(|address| table.set("address", address));
-        self.tls.iter().for_each(|tls| table.set("tls", tls.clone()));
+        table.set_if_some("address", address);
+        table.set_if_some("tls", self.tls.clone());
         if !self.trusted_proxies.is_empty() {
             table.set("proxy_protocol", "require");
             table.set("trusted_proxies", self.trusted_proxies.clone());
@@ -244,10 +244,10 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
     if verify != "none" {
         let ca = cx.resolve("ca-base", ca.ok_or("`verify` needs a `ca-file`")?);
         tls.set("client_ca", cx.secret(&ca));
-        crl.into_iter().for_each(|crl| {
+        if let Some(crl) = crl {
             let crl = cx.resolve("ca-base", crl);
             tls.set("client_crl", cx.secret(&crl));
-        });
+        }
         if verify == "optional" {
             tls.set("client_auth", "optional");
         }

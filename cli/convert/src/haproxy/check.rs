@@ -56,7 +56,7 @@ pub(super) fn convert<'a>(
         Some(line) => protocol(cx, backend, line, &mut connection)?,
         None => Table::new(),
     };
-    connection.port.into_iter().for_each(|port| check.set("port", port));
+    check.set_if_some("port", connection.port);
     let interval = server
         .duration(cx, "inter")
         .unwrap_or(Duration::from_secs(2))
@@ -70,11 +70,11 @@ pub(super) fn convert<'a>(
     }
     for (option, default) in [("rise", 2), ("fall", 3)] {
         let count = server.number(cx, option).filter(|count| *count != default);
-        count.into_iter().for_each(|count| check.set(option, count.clamp(1, 100)));
+        check.set_if_some(option, count.map(|count| count.clamp(1, 100)));
     }
     if connection.is_tls && (!server.has("ssl") || server.has("check-sni")) {
         check.set("tls", server.tls(cx));
-        server.get("check-sni").into_iter().for_each(|name| check.set("tls.server_name", name));
+        check.set_if_some("tls.server_name", server.get("check-sni"));
     } else if !connection.is_tls && server.has("ssl") {
         check.set("tls", false);
     }

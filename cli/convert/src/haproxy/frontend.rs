@@ -175,9 +175,10 @@ fn merge_https_redirect(groups: &mut Vec<(Vec<Listener<'_>>, Body)>) {
 fn listen(listeners: &[Listener<'_>], protocol: &str) -> Table {
     let mut all_tls = listeners.iter().filter_map(|listener| listener.tls.as_ref());
     let shared_tls = all_tls.next().filter(|first| all_tls.all(|tls| tls == *first));
-    let table = Table::new()
+    let mut table = Table::new()
         .with("listen", listeners.iter().map(|it| it.value(protocol, shared_tls)).collect::<Vec<_>>());
-    shared_tls.into_iter().fold(table, |table, tls| table.with("tls", tls.clone()))
+    table.set_if_some("tls", shared_tls.cloned());
+    table
 }
 
 fn app<'a>(

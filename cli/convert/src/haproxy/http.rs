@@ -67,7 +67,7 @@ pub(super) fn body<'a>(
             respond(response, &mut section);
         }
         let mut access = route.edits.ip_rules.table();
-        route.edits.basic.iter().for_each(|basic| access.set("basic", basic.clone()));
+        access.set_if_some("basic", route.edits.basic.clone());
         set_unless_empty(&mut section.table, "access", access);
         if let Outcome::Forward(backend, _) = route.outcome {
             let own = response::error_pages(cx, &[frontend, backend]);
@@ -105,9 +105,9 @@ fn forward<'a>(
         NoPool::NoServer => Response::NoServer,
         NoPool::FailsClosed => Response::FailsClosed,
     })?;
-    route.edits.host.iter().for_each(|host| pool.set("upstream.host", host.as_str()));
+    pool.set_if_some("upstream.host", route.edits.host.as_deref());
     table.set("pool", body.add_pool(cx, backend, pool));
-    route.edits.rewrite.iter().for_each(|rewrite| table.set("rewrite", rewrite.clone()));
+    table.set_if_some("rewrite", route.edits.rewrite.clone());
     set_unless_empty(table, "request_headers", route.edits.headers.table());
     if !rules.is_empty() {
         table.set("response_rule", rules);

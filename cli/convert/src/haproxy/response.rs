@@ -56,7 +56,8 @@ pub(super) fn rules<'a>(
                 if !rules.last().is_some_and(fits) {
                     rules.push((statuses, HeaderEdits::default()));
                 }
-                rules.last_mut().into_iter().for_each(|(_, edits)| edits.apply(&name, edit.clone()));
+                let (_, edits) = rules.last_mut().expect("a rule fits or has been added");
+                edits.apply(&name, edit);
             }
             _ => {
                 cx.fails_closed(

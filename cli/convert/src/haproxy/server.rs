@@ -148,7 +148,7 @@ impl<'a> Server<'a> {
         let mut tls = Table::new();
         let fixed_sni = self.get("sni").and_then(|sni| sni.strip_prefix("str(")?.strip_suffix(')'));
         let name = self.get("verifyhost").or(fixed_sni);
-        name.into_iter().for_each(|name| tls.set("server_name", name));
+        tls.set_if_some("server_name", name);
         let verify = self.get("verify").or_else(|| cx.global("ssl-server-verify").map(|line| line.word(1)));
         if verify == Some("none") {
             tls.set("insecure_accept_any_certificate", true);

@@ -12,7 +12,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30 * 86_400);
 pub(super) fn of_frontend<'a>(cx: &mut Context<'a>, frontend: &'a Section, table: &mut Table) {
     if let Some(line) = cx.take(frontend, "maxconn") {
         let limit = cx.parsed(line, line.word(1), |text| text.parse::<u32>().ok()).filter(|limit| *limit > 0);
-        limit.into_iter().for_each(|limit| table.set("limits.max_connections", u64::from(limit)));
+        table.set_if_some("limits.max_connections", limit.map(u64::from));
     }
     let has_global_log = cx.global("log").is_some();
     if let Some(line) = cx.take(frontend, "log").filter(|line| has_global_log || line.word(1) != "global") {
@@ -31,9 +31,7 @@ pub(super) fn of_http_frontend<'a>(cx: &mut Context<'a>, frontend: &'a Section, 
     }
     let idle = cx.timeout(frontend, "http-keep-alive").or(request).or(client);
     for (field, timeout) in [("request_header", request), ("request_body", client), ("idle", idle)] {
-        timeout
-            .into_iter()
-            .for_each(|timeout| table.set(&format!("timeouts.{field}"), timeout.min(IDLE_MAX)));
+        table.set_if_some(&format!("timeouts.{field}"), timeout.map(|timeout| timeout.min(IDLE_MAX)));
     }
 }
 
@@ -49,12 +47,9 @@ pub(super) fn of_http_backend<'a>(
         route.set("timeouts.response_header", server.min(IDLE_MAX));
         route.set("timeouts.stream_idle", server.min(IDLE_MAX));
     }
-    tunnel_timeout(cx, frontend, backend)
-        .into_iter()
-        .for_each(|timeout| route.set("timeouts.tunnel", timeout));
-    retry(cx, backend).into_iter().for_each(|retry| route.set("retry", retry));
-    let compression = compression(cx, backend).or_else(|| compression(cx, frontend));
-    compression.into_iter().for_each(|compression| route.set("compression", compression));
+    route.set_if_some("timeouts.tunnel", tunnel_timeout(cx, frontend, backend));
+    route.set_if_some("retry", retry(cx, backend));
+    route.set_if_some("compression", compression(cx, backend).or_else(|| compression(cx, frontend)));
     for line in [frontend, backend].into_iter().flat_map(|proxy| proxy.all("http-request cache-use")) {
         if line.words.len() > 3 {
             cx.unsupported(line, "nothing is cached; give the routes that the condition means a `cache`");
