@@ -4,11 +4,11 @@
 
 use std::{env, error::Error, fs, process::ExitCode};
 
-use flotilla_convert::{Conversion, Reader, SourceError, SourceFile, read_from_disk};
+use flotilla_convert::{Conversion, Reader, SourceError, SourceFile, haproxy, nginx, read_from_disk};
 
 type Converter = fn(&SourceFile, Reader<'_>) -> Result<Conversion, SourceError>;
 
-const LANGUAGES: &[(&str, Converter)] = &[("haproxy", flotilla_convert::haproxy::convert)];
+const LANGUAGES: &[(&str, Converter)] = &[("haproxy", haproxy::convert), ("nginx", nginx::convert)];
 
 fn main() -> ExitCode {
     match convert() {

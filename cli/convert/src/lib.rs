@@ -5,6 +5,7 @@
 
 // The languages.
 pub mod haproxy;
+pub mod nginx;
 
 // Input.
 mod include;
@@ -18,6 +19,10 @@ mod output;
 mod render;
 mod setup;
 mod table;
+
+#[cfg(test)]
+#[path = "../../../chaos-tests/fuzz/replay.rs"]
+mod replay;
 
 pub use conversion::Conversion;
 pub use include::{Reader, read_from_disk};

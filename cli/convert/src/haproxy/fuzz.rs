@@ -28,13 +28,9 @@ pub fn haproxy_config(data: &[u8]) {
 }
 
 #[cfg(test)]
-#[path = "../../../../chaos-tests/fuzz/replay.rs"]
-mod replay;
-
-#[cfg(test)]
 mod tests {
     #[test]
     fn a_file_is_rejected_with_its_line_or_every_directive_is_accounted_for() {
-        super::replay::replay("haproxy_config", 200, super::haproxy_config);
+        crate::replay::replay("haproxy_config", 200, super::haproxy_config);
     }
 }

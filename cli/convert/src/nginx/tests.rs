@@ -1,0 +1,331 @@
+//! Tests of whole conversions. The end-to-end tests compare one with the real nginx.
+
+use std::io;
+
+use crate::{Conversion, NoteKind, SourceFile, include::glob_matches};
+
+fn convert_with(text: &str, files: &[(&str, &str)]) -> Conversion {
+    let reader = |pattern: &str| {
+        let matching = files.iter().filter(|(name, _)| glob_matches(pattern, name));
+        let found: Vec<_> =
+            matching.map(|(name, text)| ((*name).to_owned(), text.as_bytes().to_vec())).collect();
+        if found.is_empty() && !pattern.contains('*') {
+            Err(io::ErrorKind::NotFound.into())
+        } else {
+            Ok(found)
+        }
+    };
+    let conversion =
+        super::convert(&SourceFile::decode("n.conf", text.as_bytes()).unwrap(), &reader).unwrap();
+    assert_eq!(conversion.errors, [""; 0], "{text}\n{}", conversion.specs);
+    conversion
+}
+
+fn convert(text: &str) -> Conversion {
+    convert_with(text, &[])
+}
+
+/// Returns the specs on one line, without comments and alignment.
+fn flat(conversion: &Conversion) -> String {
+    conversion
+        .specs
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .flat_map(str::split_whitespace)
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+/// Checks that a configuration is converted completely, to specs that have the texts in this order.
+#[track_caller]
+fn check(text: &str, expected: &[&str]) {
+    let conversion = convert(text);
+    assert!(conversion.is_complete(), "{text}\n{:#?}", conversion.report());
+    let specs = flat(&conversion);
+    expected.iter().fold(specs.as_str(), |rest, part| {
+        rest.split_once(part)
+            .unwrap_or_else(|| panic!("`{part}` is missing or misplaced in\n{}", conversion.specs))
+            .1
+    });
+}
+
+#[track_caller]
+fn check_server(body: &str, expected: &[&str]) {
+    check(&format!("server {{ {body} }}"), expected);
+}
+
+#[test]
+fn the_plain_and_the_tls_server_of_a_site_become_one_app() {
+    let conversion = convert(
+        "upstream shop { server 10.0.0.1:3000 weight=2; server 10.0.0.2:3000; }
+        server { listen 80; server_name shop.example; return 301 https://$host$request_uri; }
+        server {
+            listen 443 ssl;
+            server_name shop.example;
+            ssl_certificate /tls/shop.pem;
+            ssl_certificate_key /tls/shop.key;
+            location / { proxy_pass http://shop; proxy_set_header Host $host; proxy_set_header X-Real-IP $remote_addr; }
+        }",
+    );
+    let expected = r#"# n.conf:2: server
+# n.conf:3: server
+[[app]]
+name             = "shop-example"
+listen           = ["http:80", "https:443"]
+hosts            = ["shop.example"]
+tls              = { certificate = "shop-example" }
+targets          = [{ address = "10.0.0.1:3000", weight = 200 }, "10.0.0.2:3000"]
+check            = "none"
+balance          = "round_robin"
+limits           = { max_body_size = "1MiB" }
+timeouts         = { connect = "1m", response_header = "1m", stream_idle = "1m" }
+request_headers  = { set = { x-real-ip = "{client_ip}" } }
+response_headers = { remove = ["server"] }
+
+# n.conf:2: server
+[[app.route]]
+match    = { scheme = "http" }
+redirect = { status = 301, scheme = "https" }
+"#;
+    assert_eq!(conversion.specs, expected);
+    let commands = Vec::from_iter(conversion.commands.iter().map(ToString::to_string));
+    assert_eq!(commands, ["flotilla cert import shop-example --cert /tls/shop.pem --key /tls/shop.key"]);
+}
+
+#[test]
+fn routes_are_in_the_order_in_which_nginx_chooses_a_location() {
+    check_server(
+        r"location / { return 200 root; } location /a { return 200 a; } location /a/b { return 200 ab; }
+        location ~ \.x$ { return 200 regex; } location ^~ /s/ { return 200 final; } location = /e { return 200 exact; }",
+        &["\"exact\"", "\"final\"", "\"regex\"", "\"ab\"", "\"a\"", "\"root\""],
+    );
+}
+
+#[test]
+fn the_uri_of_proxy_pass_replaces_the_location() {
+    for (location, rewrite) in [
+        ("/a/ { proxy_pass http://t/; }", r#"rewrite = { strip_prefix = "/a" }"#),
+        ("/a/ { proxy_pass http://t/b/; }", r#"rewrite = { strip_prefix = "/a", add_prefix = "/b" }"#),
+        ("/a { proxy_pass http://t/b; }", r#"rewrite = { regex = "^/a(.*)$", replace = "/b${1}" }"#),
+        ("= /a { proxy_pass http://t/b; }", r#"rewrite = { regex = "^.*$", replace = "/b" }"#),
+        ("/a { set $t t; proxy_pass http://$t/b; }", r#"replace = "/b", query = { remove = ["*"] }"#),
+        (
+            "/a/ { rewrite ^/a(/.*) $1 break; proxy_pass http://t/ignored/; }",
+            r#"rewrite = { strip_prefix = "/a" }"#,
+        ),
+    ] {
+        check_server(&format!("proxy_redirect off; location {location}"), &[rewrite]);
+    }
+}
+
+#[test]
+fn a_target_gets_the_name_in_proxy_pass_as_its_host_by_default() {
+    check(
+        "upstream app { server a:1; } server { location / { proxy_pass http://app; } }",
+        &[r#"upstream = { host = "app" }"#],
+    );
+    check_server(
+        "location / { proxy_pass https://a; } location /b { proxy_pass http://b; proxy_set_header Host $http_host; }",
+        &[
+            r#"["a:443"]"#,
+            r#"host = "target""#,
+            "[app.pool.b]",
+            r#"host = "client""#,
+            "tls = { enabled = false }",
+        ],
+    );
+}
+
+#[test]
+fn headers_of_a_location_replace_those_of_the_server() {
+    let conversion = convert(
+        "server { add_header A 1 always; proxy_set_header B 2; location / { proxy_pass http://t; }
+        location /x { add_header C 3 always; proxy_set_header D 4; proxy_pass http://t; } }",
+    );
+    let specs = flat(&conversion);
+    let has =
+        |part: &str| ["a = \"1\"", "b = \"2\"", "c = \"3\"", "d = \"4\""].map(|header| part.contains(header));
+    let parts: Vec<_> = specs.split("[[app.route]]").map(has).collect();
+    assert_eq!(parts, [[false; 4], [false, false, true, true], [true, true, false, false]]);
+}
+
+#[test]
+fn ordered_address_rules_become_lists_in_which_deny_wins() {
+    for (rules, access) in [
+        (
+            "deny 10.0.0.1; allow 10.0.0.0/8; deny all;",
+            r#"access = { allow = ["10.0.0.0/8"], deny = ["10.0.0.1"] }"#,
+        ),
+        ("allow 10.0.0.0/26; deny 10.0.0.0/24;", r#"access = { deny = ["10.0.0.64/26", "10.0.0.128/25"] }"#),
+        ("deny all; allow 10.0.0.1;", "respond = { status = 403 }"),
+    ] {
+        check_server(&format!("location / {{ {rules} proxy_pass http://t; }}"), &[access]);
+    }
+}
+
+#[test]
+fn idioms_become_their_equivalents() {
+    check_server(
+        "root /w; location / { try_files $uri $uri/ /index.html; }",
+        &[r#"files = { root = "/w", spa = "/index.html" }"#],
+    );
+    check_server(
+        "root /w; error_page 404 /404.html;",
+        &[r#"files = { root = "/w", not_found = "/404.html" }"#],
+    );
+    check_server(
+        "root /w; location / { if (!-f $request_filename) { proxy_pass http://t; } }",
+        &[r#"["t:80"]"#, r#"files = { root = "/w", fall_through = true }"#],
+    );
+    check_server(
+        "location / { error_page 418 = @t; return 418; } location @t { proxy_pass http://t; }",
+        &[r#"["t:80"]"#],
+    );
+    check_server("rewrite ^(.+)/$ $1 permanent;", &[r#"path_regex = "^/(.*)/$""#, r#"path = "/${1}""#]);
+    check_server(
+        "location / { proxy_pass http://t; } location /p/ { internal; alias /d/; }",
+        &["accel_redirect = true", r#"files = { root = "/d", internal = true }"#],
+    );
+    check_server(
+        "location / { auth_request /a; auth_request_set $u $upstream_http_x_user; proxy_set_header X-User $u; proxy_pass http://t; }
+        location = /a { internal; proxy_pass http://auth/verify; }",
+        &[r#"["auth:80"]"#, r#"path = "/verify""#, r#"copy = ["x-user"]"#],
+    );
+}
+
+#[test]
+fn a_stream_server_becomes_a_tcp_or_udp_app() {
+    check(
+        "server { listen 5432; proxy_pass db:5432; proxy_protocol on; }",
+        &["listen = [5432]", r#"["db:5432"]"#, r#"send_proxy = "v1""#],
+    );
+    check(
+        "stream { map $ssl_preread_server_name $to { hostnames; .a.example a:443; default b:443; }
+        server { listen 443; ssl_preread on; proxy_pass $to; } }",
+        &[r#"targets = ["b:443"]"#, r#"match = { host = ["a.example", "*.a.example"] } pool = "a-443""#],
+    );
+}
+
+#[test]
+fn only_a_whole_configuration_shows_which_server_is_the_default() {
+    let servers = "server { server_name a; return 204; } server { server_name b; return 204; }";
+    assert!(flat(&convert(servers)).contains(r#"hosts = ["a"]"#));
+    let whole = flat(&convert(&format!("http {{ {servers} }}")));
+    assert!(!whole.contains(r#"hosts = ["a"]"#) && whole.contains(r#"hosts = ["b"]"#), "{whole}");
+}
+
+#[test]
+fn what_guards_or_routes_requests_and_is_unsupported_fails_closed() {
+    for guard in [
+        "fastcgi_pass unix:/run/php;",
+        "access_by_lua_block { check() }",
+        "some_firewall on;",
+        "include missing.conf;",
+        "if ($args ~ secret) { return 403; }",
+        "if ($args ~ secret) { set $bad 1; } if ($bad) { return 403; }",
+        "if (-f /run/maintenance) { return 503; }",
+        "auth_request /nowhere;",
+        "limit_req zone=unknown;",
+        "allow office; deny all;",
+        "proxy_pass http://$arg_host;",
+        "proxy_pass http://t$arg_suffix;",
+        "root /w/$host;",
+        "return 999;",
+    ] {
+        let conversion = convert(&format!("server {{ root /w; location /x {{\n{guard} }} }}"));
+        let specs = flat(&conversion);
+        assert!(
+            specs.contains(r#"match = { path_regex = "^/x" } respond = { status = 503 }"#),
+            "{guard}: {specs}"
+        );
+        assert!(specs.ends_with(r#"[[app.route]] files = { root = "/w" }"#), "{guard}: {specs}");
+        assert!(!conversion.is_complete(), "{guard}");
+    }
+}
+
+#[test]
+fn the_source_of_a_script_is_not_served_as_an_index() {
+    let conversion =
+        convert(r"server { root /w; index index.php index.htm; location ~ \.php$ { fastcgi_pass a:9000; } }");
+    assert!(flat(&conversion).ends_with(
+        r#"respond = { status = 503 } [[app.route]] files = { root = "/w", index = ["index.htm"] }"#
+    ));
+}
+
+#[test]
+fn the_default_server_does_not_get_the_names_of_an_unsupported_pattern() {
+    let conversion =
+        convert("server { listen 80 default_server; return 204; } server { server_name admin.*; deny all; }");
+    assert!(
+        flat(&conversion).contains(r#"request.host.matches("(?i)^admin\\.")' } respond = { status = 503 }"#),
+        "{}",
+        conversion.specs
+    );
+    assert!(!conversion.is_complete());
+}
+
+#[test]
+fn conditions_that_multiply_are_bounded() {
+    let tests: String = (0..40).map(|n| format!("if ($arg_a{n}) {{ set $v {n}; }}")).collect();
+    let conversion = super::convert(
+        &SourceFile::decode("n", format!("server {{ {tests} return 200 $v; }}").as_bytes()).unwrap(),
+        &|_| Ok(vec![]),
+    );
+    assert!(conversion.unwrap().notes.iter().any(|note| note.message.contains("too many routes")));
+}
+
+#[test]
+fn every_directive_has_a_note() {
+    let conversion =
+        convert("server {\nsendfile on;\nlimit_rate 1k;\ncharset koi8-r;\nreturn 404;\nsecure_link $a;\n}");
+    let kinds: Vec<_> = conversion
+        .notes
+        .iter()
+        .map(|note| (note.position.line, note.kind))
+        .filter(|(line, _)| *line > 1)
+        .collect();
+    let expected = [
+        NoteKind::Tuning,
+        NoteKind::Unsupported,
+        NoteKind::Difference,
+        NoteKind::Converted,
+        NoteKind::FailsClosed,
+    ];
+    assert_eq!(kinds, Vec::from_iter((2..).zip(expected)));
+}
+
+#[test]
+fn a_header_that_cannot_be_set_is_not_taken_from_the_client() {
+    for value in ["$geoip_country", "'{host}'", "secret:key"] {
+        check_server(
+            &format!("location / {{ proxy_set_header X-A {value}; proxy_pass http://t; }}"),
+            &[r#"remove = ["x-a"]"#],
+        );
+    }
+}
+
+#[test]
+fn includes_come_from_the_reader_or_from_the_dump() {
+    let (main, site) = (
+        "http {\ninclude conf.d/*.conf; }",
+        "\nserver { include proxy_params; location / { proxy_pass http://t; } }",
+    );
+    let read = convert_with(main, &[("conf.d/a.conf", site), ("conf.d/b.bak", "invalid")]);
+    assert!(
+        read.specs.starts_with("# conf.d/a.conf:2: server\n") && read.specs.contains("x-real-ip"),
+        "{}",
+        read.specs
+    );
+    let dump = format!(
+        "nginx: configuration file n.conf test is successful\n# configuration file n.conf:\n{main}\n\n# configuration file conf.d/a.conf:\n{site}\n"
+    );
+    assert_eq!(convert(&format!("\u{feff}{}", dump.replace('\n', "\r\n"))).specs, read.specs);
+}
+
+#[test]
+fn a_file_that_includes_itself_is_an_error() {
+    let file = SourceFile::decode("n.conf", b"include n.conf;").unwrap();
+    let error =
+        super::convert(&file, &|name| Ok(vec![(name.to_owned(), b"include n.conf;".to_vec())])).unwrap_err();
+    assert_eq!(error.to_string(), "n.conf:1: the includes are too deep or too large");
+}
