@@ -1,237 +1,100 @@
 //! `flotilla app convert`: converts the configuration of another proxy to app specs.
 
+mod fproxy;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
     fs,
-    path::PathBuf,
+    io::{self, Read as _},
+    path::{Path, PathBuf},
 };
 
-use flotilla_spec::{
-    AppName, AppSpec, Diagnostic, Format, Listen, Target, conflicts, decode_text, file_to_toml, parse,
-    validate,
-};
-use serde::Deserialize;
-use serde_json::Value;
+use flotilla_convert::{Conversion, NoteKind, SourceError, SourceFile, haproxy, nginx, read_from_disk};
 
 use crate::{
     exit::{Exit, Failure},
     globals::GlobalArgs,
 };
 
+/// More input is an error: it is not a configuration.
+const INPUT_BYTES_MAX: u64 = 64 << 20;
+
 /// Convert the configuration of another proxy to app specs
 ///
-/// Prints the specs to stdout, and a note to stderr for each setting that was changed or dropped. Exits with 1 if the
-/// specs must be corrected before they can be applied.
+/// Prints the specs to stdout. Prints to stderr a note for each directive that behaves differently or is left out, and
+/// the commands and node settings that the specs need. Where a directive that guards or routes requests cannot be
+/// converted, the specs reject those requests. Exits with 1 in that case, and if the specs must be corrected before they
+/// can be applied.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
+  flotilla app convert --from nginx nginx.conf > apps.toml
+  nginx -T | flotilla app convert --from nginx - > apps.toml
+  flotilla app convert --from haproxy haproxy.cfg > apps.toml
   flotilla app convert --from fproxy config.json > apps.toml
   flotilla app convert --from fproxy config.json | flotilla app apply -f -")]
 pub(crate) struct Args {
     /// Proxy that the file was written for
     #[arg(long, value_enum)]
     from: SourceProxy,
-    /// Configuration file to convert
+    /// Configuration file to convert, or - for stdin
     file: PathBuf,
 }
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 enum SourceProxy {
+    /// nginx.conf with its includes, a file with only server blocks, or the output of `nginx -T`
+    Nginx,
+    /// haproxy.cfg
+    Haproxy,
     /// The JSON file of fproxy, a small TCP proxy
     Fproxy,
 }
 
-#[derive(Debug, PartialEq)]
-struct Conversion {
-    apps: Vec<AppSpec>,
-    /// Notes on how the converted app specs differ from the other proxy's original configuration, each with its reason.
-    notes: Vec<String>,
-    /// Validation errors in the app specs converted from another proxy's configuration, which the user must correct.
-    errors: Vec<String>,
-}
-
 pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let name = args.file.display();
-    let bytes =
-        fs::read(&args.file).map_err(|error| Failure::usage(format!("failed to read {name}: {error}")))?;
-    let text = decode_text(&bytes).map_err(|diagnostic| diagnostic_failure(&name.to_string(), diagnostic))?;
-    let converted = match args.from {
-        SourceProxy::Fproxy => convert_fproxy(&text),
-    }
-    .map_err(|error| match parse(&text, Format::Json) {
-        // The spec parser gives a better error for a file that is not valid JSON.
-        Err(mut errors) if error.is_syntax() => diagnostic_failure(&name.to_string(), errors.remove(0)),
-        Ok(_) | Err(_) => Failure::usage(format!("{name} is not a valid fproxy configuration: {error}")),
-    })?;
-    globals.output.print_file(&file_to_toml(&converted.apps))?;
-    for note in &converted.notes {
-        globals.output.note(format!("note: {note}"));
-    }
-    match converted.errors.as_slice() {
-        [] => Ok(Exit::Done),
-        errors => Err(errors.iter().fold(
-            Failure::new(Exit::Failed, "the specs must be corrected before they can be applied"),
-            |failure, message| failure.help(message.clone()),
-        )),
-    }
-}
-
-fn diagnostic_failure(name: &str, diagnostic: Diagnostic) -> Failure {
-    let Diagnostic { code, message, help, line, column, span: _ } = diagnostic;
-    let failure = Failure::usage(format!("{name}:{line}:{column}: {message}")).code(code);
-    help.into_iter().fold(failure, Failure::help)
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Fproxy {
-    apps: Vec<FproxyApp>,
-    #[serde(flatten)]
-    rest: BTreeMap<String, Value>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct FproxyApp {
-    name: String,
-    ports: Vec<u16>,
-    targets: Vec<String>,
-    #[serde(flatten)]
-    rest: BTreeMap<String, Value>,
-}
-
-fn convert_fproxy(text: &str) -> Result<Conversion, serde_json::Error> {
-    let Fproxy { apps: old, rest } = serde_json::from_str(text)?;
-    let mut apps = Vec::new();
-    let mut notes: Vec<_> = rest.keys().map(|key| unsupported_key_note(key, "")).collect();
-    let mut taken = BTreeSet::new();
-    for FproxyApp { name: old_name, ports, targets, rest } in old {
-        let name = app_name(&old_name, &taken);
-        if name.as_str() != old_name {
-            notes.push(format!(
-                "app `{old_name}` was renamed to `{name}`: app names must be unique DNS labels"
-            ));
-        }
-        notes.extend(rest.keys().map(|key| unsupported_key_note(key, &format!(" of app `{name}`"))));
-        taken.insert(name.clone());
-        apps.push(AppSpec {
-            listen: ports.into_iter().map(Listen::with_defaults).collect(),
-            targets: targets.into_iter().map(Target::with_defaults).collect(),
-            ..AppSpec::with_defaults(name)
-        });
-    }
-    let violations = apps
-        .iter()
-        .enumerate()
-        .flat_map(|(index, app)| validate(app).into_iter().map(move |violation| (index, violation)));
-    let errors = violations
-        .chain(conflicts(&apps))
-        .map(|(index, violation)| {
-            format!("app `{}`, `{}`: {}", apps[index].name, violation.path, violation.message)
-        })
-        .collect();
-    Ok(Conversion { apps, notes, errors })
-}
-
-fn unsupported_key_note(key: &str, location: &str) -> String {
-    format!("`{key}`{location} has no equivalent and was dropped")
-}
-
-/// Returns the name for an app converted from another proxy's configuration: the DNS label closest to `name` that is
-/// not taken yet.
-fn app_name(name: &str, taken: &BTreeSet<AppName>) -> AppName {
-    let mut label = String::new();
-    for c in name.chars().map(|c| c.to_ascii_lowercase()) {
-        match c {
-            'a'..='z' | '0'..='9' => label.push(c),
-            // A run of other characters becomes one `-`, or is dropped at the start.
-            _ if label.is_empty() || label.ends_with('-') => {}
-            _ => label.push('-'),
-        }
-    }
-    // Leave space for a numeric suffix: a DNS label has at most 63 characters.
-    label.truncate(58);
-    let label = match label.trim_end_matches('-') {
-        "" => "app",
-        label => label,
+    let (name, bytes) = read(&args.file)?;
+    let convert = match args.from {
+        SourceProxy::Nginx => nginx::convert,
+        SourceProxy::Haproxy => haproxy::convert,
+        SourceProxy::Fproxy => return fproxy::run(&name, &bytes, globals),
     };
-    let exact = AppName::parse(name).ok();
-    let numbered = (2..).map(|number| format!("{label}-{number}"));
-    exact
-        .into_iter()
-        .chain([label.to_owned()].into_iter().chain(numbered).filter_map(|label| AppName::parse(&label).ok()))
-        .find(|name| !taken.contains(name))
-        .expect("there are more suffixes than apps")
+    let conversion = SourceFile::decode(&name, &bytes)
+        .and_then(|file| convert(&file, &read_from_disk))
+        .map_err(source_failure)?;
+    globals.output.print_file(&conversion.specs)?;
+    // The notes are part of the result, so `--quiet` keeps them.
+    for line in conversion.report() {
+        globals.output.eprint(&line);
+    }
+    if conversion.is_complete() { Ok(Exit::Done) } else { Err(incomplete(&conversion)) }
 }
 
-#[cfg(test)]
-mod tests {
-    use flotilla_spec::Protocol;
-
-    use super::*;
-
-    const SAMPLE_CONFIG: &str = include_str!("../testdata/fproxy.json");
-
-    #[test]
-    fn the_fproxy_sample_config_becomes_three_apps_on_twelve_ports() {
-        let Conversion { apps, notes, errors } = convert_fproxy(SAMPLE_CONFIG).unwrap();
-        assert_eq!((notes, errors), (vec![], vec![]));
-        assert_eq!(
-            apps.iter().map(|app| app.name.as_str()).collect::<Vec<_>>(),
-            ["five-thousand", "six-thousand", "seven-thousand"]
-        );
-        let listen: Vec<_> = apps.iter().flat_map(|app| &app.listen).collect();
-        assert_eq!(listen.len(), 12);
-        assert!(listen.iter().all(|listen| listen.protocol == Protocol::Tcp));
-        assert_eq!(apps.iter().map(|app| app.targets.len()).sum::<usize>(), 7);
-        assert_eq!(parse(&file_to_toml(&apps), Format::Toml).unwrap(), apps);
-        // The unconverted file is also a valid spec.
-        assert_eq!(parse(SAMPLE_CONFIG, Format::Json).unwrap(), apps);
+/// Returns the name of the input for messages, and its content.
+fn read(path: &Path) -> Result<(String, Vec<u8>), Failure> {
+    let is_stdin = path == Path::new("-");
+    let name = if is_stdin { "<stdin>".to_owned() } else { path.display().to_string() };
+    let mut bytes = Vec::new();
+    let result = match is_stdin {
+        true => io::stdin().lock().take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes),
+        false => fs::File::open(path).and_then(|file| file.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes)),
+    };
+    match result {
+        Ok(length) if length as u64 <= INPUT_BYTES_MAX => Ok((name, bytes)),
+        Ok(_) => Err(Failure::usage(format!("failed to read {name}: it is larger than 64 MiB"))),
+        Err(error) => Err(Failure::usage(format!("failed to read {name}: {error}"))),
     }
+}
 
-    #[test]
-    fn a_name_becomes_the_closest_dns_label_and_stays_unique() {
-        let mut taken = BTreeSet::new();
-        for (old, new) in [
-            ("web", "web"),
-            ("Web", "web-2"),
-            ("Web Shop (EU)", "web-shop-eu"),
-            ("web_shop_eu", "web-shop-eu-2"),
-            ("…", "app"),
-            ("", "app-2"),
-            ("web-3", "web-3"),
-            ("WEB", "web-4"),
-        ] {
-            let name = app_name(old, &taken);
-            assert_eq!(name.as_str(), new, "{old}");
-            taken.insert(name);
-        }
-        assert_eq!(app_name(&"x".repeat(200), &taken).as_str().len(), 58);
-    }
+fn source_failure(error: SourceError) -> Failure {
+    let failure = Failure::usage(error.to_string());
+    error.help.into_iter().fold(failure, Failure::help)
+}
 
-    #[test]
-    fn unconvertible_settings_are_reported() {
-        let text = r#"{ "Debug": true, "Apps": [
-            { "Name": "a_b", "Ports": [80, 80], "Targets": ["nohost"], "Sticky": 1 },
-            { "Name": "c", "Ports": [80], "Targets": [] }
-        ] }"#;
-        let Conversion { apps, notes, errors } = convert_fproxy(text).unwrap();
-        assert_eq!(apps.len(), 2);
-        assert_eq!(
-            notes,
-            [
-                "`Debug` has no equivalent and was dropped",
-                "app `a_b` was renamed to `a-b`: app names must be unique DNS labels",
-                "`Sticky` of app `a-b` has no equivalent and was dropped",
-            ]
-        );
-        assert_eq!(
-            errors,
-            [
-                "app `a-b`, `listen[1].port`: port 80 is listed twice for the same address",
-                "app `a-b`, `targets[0].address`: `nohost` is not a target: it has no port",
-                "app `c`, `targets`: the app has no targets",
-                "app `c`, `listen[0].port`: app `a-b` listens on port 80 too",
-            ]
-        );
-    }
+fn incomplete(conversion: &Conversion) -> Failure {
+    let fails_closed = conversion.notes.iter().any(|note| note.kind == NoteKind::FailsClosed);
+    let failure = match conversion.errors.is_empty() {
+        true => Failure::new(Exit::Failed, "the specs reject requests that the other proxy may serve"),
+        false => Failure::new(Exit::Failed, "the specs must be corrected before they can be applied"),
+    };
+    let advice =
+        fails_closed.then(|| "resolve each note that says `fails closed` before you move traffic".to_owned());
+    conversion.errors.iter().cloned().chain(advice).fold(failure, Failure::help)
 }

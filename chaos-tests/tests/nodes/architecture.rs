@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The workspace crates that each workspace crate may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 19] = [
     ("flotilla-panics-macros", &[]),
     ("flotilla-panics", &["flotilla-panics-macros"]),
     ("flotilla-test-summary", &[]),
@@ -17,6 +17,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
     ("flotilla-spec", &["flotilla-spec-macros"]),
     ("flotilla-api", &[]),
     ("flotilla-bundle", &["flotilla-spec"]),
+    ("flotilla-convert", &["flotilla-spec"]),
     ("flotilla-filter", &[]),
     ("flotilla-http", &[]),
     ("flotilla-oidc", &[]),
@@ -54,7 +55,10 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 18] = [
             "flotilla-node-controllers",
         ],
     ),
-    ("flotilla-cli", &["flotilla-spec", "flotilla-api", "flotilla-bundle", "flotilla-node"]),
+    (
+        "flotilla-cli",
+        &["flotilla-spec", "flotilla-api", "flotilla-bundle", "flotilla-convert", "flotilla-node"],
+    ),
     (
         "flotilla-chaos-tests",
         &[

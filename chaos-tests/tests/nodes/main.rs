@@ -16,6 +16,7 @@ mod canary;
 mod cli_habits;
 mod cluster;
 mod containers;
+mod convert;
 mod dashboard;
 mod deploy;
 mod dev;

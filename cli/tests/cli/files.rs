@@ -212,3 +212,24 @@ fn a_proxy_serves_many_clients_despite_a_low_soft_limit_on_open_files() {
     });
     clients.collect::<Vec<_>>().iter().for_each(|client| send_requests(client, 1));
 }
+
+#[test]
+fn convert_reads_stdin_and_its_exit_code_says_whether_the_specs_are_complete() {
+    for (from, input, code, message) in [
+        ("nginx", "\u{feff}server {\r\n\treturn 204;\r\n}\r\n", 0, ""),
+        (
+            "nginx",
+            "server {\nlocation / { fastcgi_pass a:1; } }",
+            1,
+            "<stdin>:2: fails closed: `fastcgi_pass a:1`",
+        ),
+        ("nginx", "server {\nlisten 80 }", 2, "<stdin>:2: the directive does not end with `;`"),
+        ("haproxy", "listen db\n bind :5432\n server a 10.0.0.1:5432\n", 0, ""),
+    ] {
+        let output = offline(&["app", "convert", "--from", from, "-"], input.as_bytes());
+        assert_eq!(output.status.code(), Some(code), "{input}: {}", stderr(&output));
+        assert!(stderr(&output).contains(message), "{input}: {}", stderr(&output));
+        let validated = offline(&["app", "validate", "-f", "-"], &output.stdout);
+        assert_eq!(validated.status.success(), code != 2, "{input}: {}", stderr(&validated));
+    }
+}
