@@ -172,7 +172,7 @@ impl<'a> Router<'a> {
             purpose: Purpose::Authorization,
             ..request.clone()
         };
-        let routes = self.find_location(subrequest)?;
+        let routes = self.find_location(subrequest);
         let unconvertible = || {
             auth.unconvertible("its location does not forward to one constant URL without a query. Write `access.forward` by hand")
         };

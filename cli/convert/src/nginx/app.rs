@@ -20,8 +20,10 @@ use crate::{
 /// Validation reports errors in stages, and a rejected route can invalidate the one before it.
 const REPAIRS_MAX: usize = 8;
 
+type Reset = fn() -> Value;
+
 /// What a pool must say if only the app has the field, because it would inherit that.
-const RESETS: [(&str, fn() -> Value); 4] = [
+const RESETS: [(&str, Reset); 4] = [
     ("upstream.host", || "client".into()),
     ("upstream.protocol", || "auto".into()),
     ("upstream.tls", || Table::new().with("enabled", false).into()),

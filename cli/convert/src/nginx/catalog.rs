@@ -40,11 +40,11 @@ const TUNING: &str = "user pid daemon master_process worker_* events load_module
     brotli_window ssl_session_* ssl_prefer_server_ciphers ssl_dhparam ssl_early_data ssl_stapling_* ssl_trusted_certificate
     ssl_certificate_cache ssl_conf_command ssl_engine ssl_handshake_timeout http2_* http3_* quic_* autoindex_exact_size
     autoindex_localtime charset_types recursive_error_pages limit_req_log_level limit_conn_log_level limit_rate_after
-    underscores_in_headers ignore_invalid_headers max_ranges sub_filter_* disable_symlinks
+    underscores_in_headers ignore_invalid_headers max_ranges sub_filter_*
     fastcgi_* uwsgi_* scgi_* memcached_* lua_* geoip* js_import js_path js_set js_var perl_set perl_modules perl_require";
 
 /// What directives that neither guard nor route requests become. With the argument `off`, they have no effect.
-const LISTED: [(NoteKind, &str, &str); 19] = [
+const LISTED: [(NoteKind, &str, &str); 20] = [
     (NoteKind::Difference, "limit_req_status limit_conn_status", "requests above a limit get 429"),
     (
         NoteKind::Difference,
@@ -58,6 +58,7 @@ const LISTED: [(NoteKind, &str, &str); 19] = [
         "proxy_cache_use_stale",
         "a stale response is served for a minute while no target responds; see `cache.stale_if_unreachable`",
     ),
+    (NoteKind::Difference, "disable_symlinks", "a relative link that stays inside the root is followed"),
     (NoteKind::Difference, "autoindex_format", "a listing is always HTML"),
     (NoteKind::Difference, "ntlm", "connections that carry an NTLM login are always private to their client"),
     (
@@ -200,6 +201,13 @@ pub(super) fn audit(directives: &[Directive], parent: &str, notes: &Notes) {
     for directive in directives.iter().filter(|directive| directive.name != "include") {
         let (kind, message) = match (parent, directive.name.as_str()) {
             ("upstream", "keepalive_timeout" | "keepalive_requests") => (NoteKind::Tuning, ""),
+            (
+                "location",
+                "keepalive_timeout" | "keepalive_requests" | "set_real_ip_from" | "real_ip_header",
+            ) => (
+                NoteKind::Unsupported,
+                "the setting applies to a whole app, so only that of the `server` is converted",
+            ),
             _ => classify(directive),
         };
         notes.add(kind, directive, message);

@@ -57,6 +57,13 @@ impl Test {
             (_, Self::Prefix(prefix)) if self.prefixes().iter().all(|own| own.starts_with(prefix)) => {
                 Some(true)
             }
+            (_, Self::Matches(pattern))
+                if pattern
+                    .as_prefix()
+                    .is_some_and(|prefix| self.prefixes().iter().all(|own| own.starts_with(&prefix))) =>
+            {
+                Some(true)
+            }
             _ => (!self.prefixes().iter().any(overlap)).then_some(false),
         }
     }

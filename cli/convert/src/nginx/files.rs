@@ -1,7 +1,9 @@
 //! Converts `root`, `alias`, `index` and `internal` to routes with `files`.
 
 use super::{
-    location::{EntryKind, Selector},
+    access::denies_all,
+    catalog,
+    location::{Entry, EntryKind, Selector},
     path_rewrite::{after_prefix, path_table},
     pattern::{Pattern, escape},
     request::Request,
@@ -81,7 +83,12 @@ impl<'a> Router<'a> {
                     Pattern::new(&format!("^{}(/.*)$", escape(prefix))).ok_or_else(unconvertible)?;
                 return file(base.constant().ok_or_else(unconvertible)?, Piece::Group(pattern, 1).into());
             }
-            Some(prefix) => base.join(&after_prefix(uri, prefix).unwrap_or(uri.clone())),
+            Some(prefix) => {
+                if prefix.ends_with('/') && !base.start().ends_with('/') {
+                    self.notes.difference(directive, "unlike its location, it has no trailing slash. File names are appended to it as in nginx, but its index is served");
+                }
+                base.join(&after_prefix(uri, prefix).unwrap_or(uri.clone()))
+            }
             None => base.clone(),
         };
         let (root, _) = base.start().rsplit_once('/').ok_or_else(unconvertible)?;
@@ -199,25 +206,52 @@ impl<'a> Router<'a> {
     fn index(&self, scope: &Scope<'a>, request: &Request<'a>) -> Vec<String> {
         let directives = scope.all(&["index"]);
         let mut names = Vec::from_iter(directives.is_empty().then(|| "index.html".to_owned()));
-        let directory = Selector::of(scope.location()).prefix().unwrap_or_default().trim_end_matches('/');
         for (directive, name) in
             directives.iter().flat_map(|directive| directive.args.iter().map(move |name| (directive, name)))
         {
-            let probe = Request { path: Template::text(&format!("{directory}/{name}")), ..request.clone() };
-            let mut candidates = self.entries.iter().filter(|entry| entry.kind != EntryKind::AddSlash);
-            let entry = candidates.find(|entry| matches!(self.open_conditions(entry, &probe), Ok(Some(_))));
             if name.contains(['/', '$']) {
                 self.notes.unsupported(
                     directive,
                     "an index is the constant name of a file in the requested directory",
                 );
-            } else if entry.is_some_and(|entry| entry.scope.handler().is_some()) {
-                self.notes.fails_closed(directive, &format!("nginx passes `{name}` to an application, so it is not an index here. Write a route for the directories that have one"));
+            } else if self.is_handled_elsewhere(name, scope, request) {
+                self.notes.fails_closed(directive, &format!("nginx passes `{name}` to an application or rejects it, so it is not an index here. Write a route for the directories that have one"));
             } else {
                 names.push(name.clone());
             }
         }
         names
+    }
+
+    /// Whether a location for single files, such as `~ \.php$`, does something else with an index file than to send it.
+    fn is_handled_elsewhere(&self, name: &str, scope: &Scope<'a>, request: &Request<'a>) -> bool {
+        let own = Selector::of(scope.location());
+        let probe = Request {
+            path: Template::text(&format!("{}/{name}", own.path().unwrap_or_default().trim_end_matches('/'))),
+            ..request.clone()
+        };
+        let is_candidate = |entry: &&Entry<'a>| {
+            entry.kind != EntryKind::AddSlash
+                && (own.path().is_some() || Selector::of(entry.scope.block()).prefix().is_none())
+        };
+        let entry = self
+            .entries
+            .iter()
+            .filter(is_candidate)
+            .find(|entry| matches!(self.open_conditions(entry, &probe), Ok(Some(_))));
+        let is_active = |directive: &Directive| {
+            directive.name.ends_with("_pass")
+                || directive.name == "return"
+                || catalog::reason_to_close(directive).is_some()
+        };
+        entry
+            .filter(|entry| {
+                entry.scope.block().name == "location" && !std::ptr::eq(entry.scope.block(), scope.location())
+            })
+            .is_some_and(|entry| {
+                entry.scope.block().children().iter().any(is_active)
+                    || !matches!(denies_all(&entry.scope), Ok(false))
+            })
     }
 
     /// What a client gets from a location with `internal`. Its files remain available to `X-Accel-Redirect`.

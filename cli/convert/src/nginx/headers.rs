@@ -136,6 +136,10 @@ impl<'a> Router<'a> {
                 self.notes.unsupported(header, "the header is kept. List it in `response_headers.remove`");
             }
             let Some(value) = value.filter(|_| !AUTOMATIC.contains(&name.as_str())) else { continue };
+            if value.contains("{header.") || value.contains("{cookie.") {
+                self.notes
+                    .difference(header, "the request header that the value comes from is added to `Vary`");
+            }
             let is_always = header.arg(2) == "always";
             if is_always {
                 self.notes.difference(

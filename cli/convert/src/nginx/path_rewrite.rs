@@ -7,12 +7,27 @@ use super::{
 };
 use crate::table::Table;
 
+/// Returns the old and the new prefix if `path` is the client's with one replaced by the other.
+pub(super) fn replaced_prefix(path: &Template) -> Option<(String, &str)> {
+    let old = match path.strip_prefix(path.start())?.pieces() {
+        [Piece::Path] => String::new(),
+        [Piece::Group(pattern, 1)] => {
+            pattern.literal_before("(.*)").or_else(|| pattern.literal_before("(/.*)"))?
+        }
+        _ => return None,
+    };
+    Some((old, path.start()))
+}
+
 /// Returns what follows `prefix` in a path that starts with it.
 pub(super) fn after_prefix(path: &Template, prefix: &str) -> Option<Template> {
-    if !path.is_path() {
-        return path.strip_prefix(prefix);
+    if let Some(rest) = path.strip_prefix(prefix) {
+        return Some(rest);
     }
-    let pattern = Pattern::new(&format!("^{}(.*)$", escape(&encode_path(prefix))))?;
+    // The prefix reaches into the part that comes from the client's path.
+    let (old, new) = replaced_prefix(path)?;
+    let pattern =
+        Pattern::new(&format!("^{}(.*)$", escape(&(old + &encode_path(prefix.strip_prefix(new)?)))))?;
     Some(Piece::Group(pattern, 1).into())
 }
 

@@ -106,6 +106,11 @@ impl Pattern {
         Some(escaped.replace('\\', "")).filter(|text| escape(text) == escaped)
     }
 
+    /// Returns the prefix if the pattern matches all texts that have it, as `^/a/(.*)` does.
+    pub(super) fn as_prefix(&self) -> Option<String> {
+        self.literal_before("(.*)").or_else(|| Some(self.literal_before("(/.*)")? + "/"))
+    }
+
     /// Whether a match ends the text and has no slash, as with `\.php$`.
     pub(super) fn is_within_last_segment(&self) -> bool {
         let source = self.source().replace("\\.", "");

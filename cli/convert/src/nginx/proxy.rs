@@ -13,7 +13,7 @@ use super::{
 };
 use crate::table::Table;
 
-const ALWAYS_DIFFERENT: &str = "bodies are streamed, not buffered, and by default a request's may pause for 30 s. Targets get HTTP/1.1, WebSocket upgrades, headers with underscores, and `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`, which replace a client's own unless it is in `trusted_proxies`. A target's `X-Accel-*` headers reach the client";
+const ALWAYS_DIFFERENT: &str = "bodies are streamed, not buffered, and by default a request's may pause for 30 s. Targets get HTTP/1.1, WebSocket upgrades, headers with underscores, and `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`, which replace a client's own unless it is in `trusted_proxies`. An ambiguous path is normalised or rejected. A target's `X-Accel-*` headers reach the client";
 
 /// The argument of `proxy_pass`.
 struct Url {
@@ -73,6 +73,7 @@ impl<'a> Router<'a> {
             pool.table.set("upstream.protocol", if module == "grpc" { "http2" } else { "http1" });
         }
         self.notes.difference(pass, ALWAYS_DIFFERENT);
+        self.note_empty_query(pass);
         for rule in scope.all(&["proxy_redirect"]).into_iter().filter(|rule| rule.args.len() > 1) {
             self.notes.unsupported(rule, "`Location` is not rewritten by this rule. Let the target use `X-Forwarded-Proto` and `-Host`, or see `rewrite.reverse`");
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     condition::{Condition, Subject, Test},
+    path_rewrite::replaced_prefix,
     pattern::{Pattern, escape},
     scope::Scope,
     syntax::Directive,
@@ -217,14 +218,7 @@ fn condition(piece: &Piece, test: &Test) -> Option<Condition> {
 
 /// Returns the test of the client's path that equals a test of `path`, if that is the client's with another prefix.
 fn before_rewrite(path: &Template, test: &Test) -> Option<Test> {
-    let new = path.start();
-    let old = match path.strip_prefix(new)?.pieces() {
-        [Piece::Path] => String::new(),
-        [Piece::Group(pattern, 1)] => {
-            pattern.literal_before("(.*)").or_else(|| pattern.literal_before("(/.*)"))?
-        }
-        _ => return None,
-    };
+    let (old, new) = replaced_prefix(path)?;
     let restore = |text: &String| text.strip_prefix(new).map(|rest| format!("{old}{rest}"));
     match test {
         Test::Prefix(prefix) if prefix.len() > new.len().max(1) => restore(prefix).map(Test::Prefix),

@@ -98,6 +98,12 @@ impl<'a> Router<'a> {
         }
     }
 
+    pub(super) fn note_empty_query(&self, directive: &Directive) {
+        if directive.args.iter().any(|arg| arg.contains("?$args") || arg.contains("?$query_string")) {
+            self.notes.difference(directive, "the `?` is left out if the query is empty");
+        }
+    }
+
     fn local_route(&self, status: u16, scope: &Scope<'a>, request: &Request<'a>) -> Converted<'a, Route<'a>> {
         let mut route = Route::status(request.origin, status);
         let headers = self.local_headers(status, scope, request, &mut route.captures);
@@ -139,6 +145,7 @@ impl<'a> Router<'a> {
         request: &Request<'a>,
     ) -> Converted<'a, Route<'a>> {
         let mut route = self.local_route(status, scope, request)?;
+        self.note_empty_query(directive);
         let has_headers = route.table.get("respond.headers").is_some();
         let url = with_leading_slash(url);
         let (mut own_captures, mut shared_captures) = (None, route.captures.clone());

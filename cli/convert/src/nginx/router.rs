@@ -91,18 +91,22 @@ impl<'a> Router<'a> {
     }
 
     /// The find-config phase.
-    pub(super) fn find_location(&self, mut request: Request<'a>) -> Converted<'a, Routes<'a>> {
+    pub(super) fn find_location(&self, mut request: Request<'a>) -> Routes<'a> {
         request.rewrite = Rewrite::None;
         let mut branches = Vec::new();
         for entry in &self.entries {
-            let Some(conditions) = self.open_conditions(entry, &request)? else { continue };
+            let conditions = match self.open_conditions(entry, &request) {
+                Ok(Some(conditions)) => conditions,
+                Ok(None) => continue,
+                Err(cause) => return first_match(branches, self.or_close(request.origin, Err(cause))),
+            };
             let mut matching = request.assuming(&conditions);
             if !request.is_internal || !conditions.is_empty() {
                 matching.origin = entry.scope.block();
             }
             let routes = self.or_close(matching.origin, self.enter(entry, matching));
             match conditions.as_slice() {
-                [] => return Ok(first_match(branches, routes)),
+                [] => return first_match(branches, routes),
                 [only] => request.facts.push(only.clone().negated()),
                 _ => {}
             }

@@ -80,8 +80,8 @@ impl<'a> Router<'a> {
 
     fn finish(&self, Cursor { scope, base, request, .. }: Cursor<'a>) -> Converted<'a, Routes<'a>> {
         match (base.block().name.as_str(), request.rewrite) {
-            ("server", _) => self.find_location(request),
-            (_, Rewrite::Pending) => self.find_location(self.count_redirect(request.origin, request)?),
+            ("server", _) => Ok(self.find_location(request)),
+            (_, Rewrite::Pending) => Ok(self.find_location(self.count_redirect(request.origin, request)?)),
             (_, Rewrite::None | Rewrite::Final) => Ok(self.content(&scope, request)),
         }
     }

@@ -253,6 +253,13 @@ fn the_source_of_a_script_is_not_served_as_an_index() {
 }
 
 #[test]
+fn a_rewritten_path_is_followed_to_its_location_as_far_as_that_is_known() {
+    let locations = r"location /a/ { rewrite ^/a/(.*) /b/$1 last; } location /b/ { return 200 b; } location /b/c/ { return 200 c; }";
+    check_server(locations, &[r#""^/a/c/""#, r#"body = "c""#, r#"body = "b""#]);
+    assert!(!convert(&format!("server {{ {locations} location ~ /x/ {{ deny all; }} }}")).is_complete());
+}
+
+#[test]
 fn the_default_server_does_not_get_the_names_of_an_unsupported_pattern() {
     let conversion =
         convert("server { listen 80 default_server; return 204; } server { server_name admin.*; deny all; }");

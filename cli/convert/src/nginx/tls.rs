@@ -49,6 +49,10 @@ pub(super) fn table(server: &Server<'_>, setup: &Setup, notes: &Notes) -> Option
     }
     if scope.is_off("http2") {
         tls.set("alpn", vec!["http/1.1"]);
+    } else if !scope.directives().any(|directive| directive.name == "http2" || directive.has("http2"))
+        && scope.directives().all(|directive| directive.name != "proxy_pass")
+    {
+        notes.difference(scope.block(), "clients can use HTTP/2 too, unless you set `tls.alpn`");
     }
     let Some(verify) = scope.enabled("ssl_verify_client") else { return Some(tls) };
     let Some(ca) = scope.get("ssl_client_certificate").filter(|_| verify.arg(0) != "optional_no_ca") else {
