@@ -138,7 +138,7 @@ impl<'a> Router<'a> {
             let Some(value) = value.filter(|_| !AUTOMATIC.contains(&name.as_str())) else { continue };
             if value.contains("{header.") || value.contains("{cookie.") {
                 self.notes
-                    .difference(header, "the request header that the value comes from is added to `Vary`");
+                    .difference(header, "the response also gets `Vary` for the request header, or `Cache-Control: private`");
             }
             let is_always = header.arg(2) == "always";
             if is_always {
