@@ -259,6 +259,8 @@ fn the_cli_uses_the_node_crate_only_where_it_runs_node_code() {
         assert!(
             matches!(path.as_str(), "node.rs" | "node/upgrade.rs" | "proxy.rs" | "dev.rs" | "app/explain.rs")
                 || path.starts_with("dev/")
+                // Finds the route of a request, as `app explain` does.
+                || path == "app/compare/routes.rs"
                 // Runs the checks of a node on a spec.
                 || path == "spec_file.rs"
                 // Compiled only for tests: they generate the reference docs for node settings and log fields.
