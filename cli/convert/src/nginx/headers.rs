@@ -137,8 +137,10 @@ impl<'a> Router<'a> {
             }
             let Some(value) = value.filter(|_| !AUTOMATIC.contains(&name.as_str())) else { continue };
             if value.contains("{header.") || value.contains("{cookie.") {
-                self.notes
-                    .difference(header, "the response also gets `Vary` for the request header, or `Cache-Control: private`");
+                self.notes.difference(
+                    header,
+                    "the response also gets `Vary` for the request header, or `Cache-Control: private`",
+                );
             }
             let is_always = header.arg(2) == "always";
             if is_always {
