@@ -292,7 +292,10 @@ impl<'w> Acl<'w> {
             "hdr" if has_name => Subject::HeaderValue(name),
             "fhdr" if has_name => Subject::Header(name),
             "cook" if has_name => Subject::Cookie(self.argument.to_owned()),
-            "urlp" | "url_param" if has_name => Subject::Parameter(self.argument.to_owned()),
+            "urlp" | "url_param" if has_name => {
+                cx.difference(line, "a parameter without `=` counts as empty, `;` separates none, and an `expr` sees only the first of a name");
+                Subject::Parameter(self.argument.to_owned())
+            }
             "ssl_sni" | "req_ssl_sni" => Subject::PassedSni,
             "ssl_fc_sni" => Subject::TerminatedSni,
             "nbsrv" | "srv_is_up" => {

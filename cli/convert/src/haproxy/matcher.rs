@@ -57,6 +57,10 @@ fn set_field(table: &mut Table, subject: &Subject, patterns: &[Pattern]) -> bool
     let is_exact = |pattern: &Pattern| pattern.kind == Kind::Exact && !pattern.ignores_case;
     let texts = || patterns.iter().map(|pattern| pattern.text.clone()).collect::<Vec<_>>();
     let regex = || to_regex(subject, patterns);
+    let value_match = || match patterns {
+        [Pattern { kind: Kind::Found, .. }] => Value::from(Table::new().with("present", true)),
+        _ => Table::new().with("regex", regex()).into(),
+    };
     let (field, value): (&str, Value) = match (subject, patterns) {
         (Subject::Host, _) => match hosts(patterns) {
             Some(hosts) => ("host", hosts.into()),
@@ -77,11 +81,10 @@ fn set_field(table: &mut Table, subject: &Subject, patterns: &[Pattern]) -> bool
             None => ("path_regex", regex().into()),
         },
         (Subject::HeaderValue(name) | Subject::Header(name), _) if name != "host" && !name.contains('.') => {
-            let value = match patterns {
-                [Pattern { kind: Kind::Found, .. }] => Table::new().with("present", true),
-                _ => Table::new().with("regex", regex()),
-            };
-            (&format!("headers.{name}"), value.into())
+            (&format!("headers.{name}"), value_match())
+        }
+        (Subject::Parameter(name), _) if super::format::is_token(name) => {
+            (&format!("query.{name}"), value_match())
         }
         _ => return false,
     };

@@ -123,6 +123,7 @@ fn http_rules_become_routes_in_the_order_of_execution() {
             "http-request allow if { path /a }; http-request deny",
             &[r#"{ path = "/a" }"#, "respond = { status = 403 }"],
         ),
+        ("http-request deny if { url_param(a) b }", &[r#"query = { a = { regex = "^b$" } }"#]),
         ("acl a path /a; acl a path_beg /a/; use_backend api if a", &[r#"path_prefix = "/a""#]),
         ("use_backend api if { path_beg -i /a /b.c }", &[r"path_regex = '(?i)^(/a|/b\.c)'"]),
         (
