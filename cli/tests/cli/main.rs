@@ -16,4 +16,6 @@ mod compare;
 #[cfg(target_os = "linux")]
 mod dev;
 mod files;
+#[cfg(target_os = "linux")]
+mod haproxy;
 mod subcommands;
