@@ -90,6 +90,12 @@ impl<'a> Router<'a> {
         if is_named_by_rule && self.reverses_redirects(pass, &rewrite, scope) {
             rewrite.set("reverse", true);
         }
+        if !query.added.is_empty() {
+            self.notes.difference(
+                request.origin,
+                "the added query parameters follow the client's, in alphabetical order",
+            );
+        }
         let query = query_table(&query, &mut captures).map_err(unconvertible)?;
         if !query.is_empty() {
             rewrite.set("query", query);

@@ -282,6 +282,13 @@ fn conditions_that_multiply_are_bounded() {
 }
 
 #[test]
+fn added_query_parameters_are_listed_because_their_order_differs() {
+    let conversion = convert("server { location / { rewrite ^ /a?b=c break; proxy_pass http://t; } }");
+    assert!(flat(&conversion).contains(r#"query = { add = { b = "c" } }"#), "{}", conversion.specs);
+    assert!(conversion.notes.iter().any(|note| note.message.contains("alphabetical order")));
+}
+
+#[test]
 fn every_directive_has_a_note() {
     let conversion =
         convert("server {\nsendfile on;\nlimit_rate 1k;\ncharset koi8-r;\nreturn 404;\nsecure_link $a;\n}");
