@@ -93,7 +93,7 @@ impl<'a> Router<'a> {
         if !query.added.is_empty() {
             self.notes.difference(
                 request.origin,
-                "the added query parameters follow the client's, in alphabetical order",
+                "the added query parameters follow the client's, in alphabetical order and without a trailing `&`",
             );
         }
         let query = query_table(&query, &mut captures).map_err(unconvertible)?;
