@@ -12,7 +12,10 @@ extern crate flotilla_panics as tokio;
 mod fake_fleet;
 
 mod command_line;
+mod compare;
 #[cfg(target_os = "linux")]
 mod dev;
 mod files;
+#[cfg(target_os = "linux")]
+mod haproxy;
 mod subcommands;
