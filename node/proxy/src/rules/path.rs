@@ -139,7 +139,7 @@ pub(crate) fn strip_prefix<'a>(path: &'a str, prefix: &str) -> Option<&'a str> {
 /// also compares it with the path as the client sent it.
 pub(crate) fn contains_non_normal_spelling(pattern: &str) -> bool {
     outside_negated_classes(pattern)
-        .any(|part| part.contains(['%', ';']) || part.contains("//") || !part.is_ascii())
+        .any(|part| part.contains(['%', ';', '#']) || part.contains("//") || !part.is_ascii())
 }
 
 /// Whether a route's path pattern contains `%7E`, a percent-encoded `~`. Such a pattern must also match a literal `~`,
@@ -158,9 +158,9 @@ pub(crate) fn encode_tildes(path: &str) -> impl Iterator<Item = String> {
     escapes.iter().map(|escape| path.replace('~', escape))
 }
 
-/// Returns two alternative spellings of a normalised request path: one with percent-escapes in lower case, and one with
-/// non-ASCII characters decoded. A route's path pattern may be written in either form.
-pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
+/// Returns the other spellings of a normalised request path in which a route's pattern may be written: with escapes in
+/// lower case, with non-ASCII characters decoded, and also with `#`, which no request can have unescaped.
+pub(crate) fn alternate_spellings(normalized: &str) -> [String; 3] {
     let (mut lower, mut decoded, mut at) = (String::new(), Vec::new(), 0);
     for (byte, len) in decoded_bytes(normalized) {
         let text = normalized.as_bytes()[at..at + len].iter().copied();
@@ -170,7 +170,9 @@ pub(crate) fn alternate_spellings(normalized: &str) -> [String; 2] {
         );
         if byte.is_ascii() { decoded.extend(text) } else { decoded.push(byte) }
     }
-    [lower, String::from_utf8_lossy(&decoded).into_owned()]
+    let decoded = String::from_utf8_lossy(&decoded).into_owned();
+    let plain = decoded.replace("%23", "#");
+    [lower, decoded, plain]
 }
 
 /// One way in which an upstream server may interpret a request path, expressed as a set of deviations from the proxy's

@@ -185,11 +185,13 @@ async fn nothing_outside_the_root_or_hidden_is_served() {
     symlink("loop", tree.path("loop")).unwrap();
     assert!(std::process::Command::new("mkfifo").arg(tree.path("pipe")).status().unwrap().success());
     let routes = "route = [{ match.path_prefix = '/admin', respond.status = 403 },
+      { match.path_regex = '/#.*#$', respond.status = 403 },
       { match.path_regex = '^/@staff/', respond.status = 403 }, { files.root = 'ROOT' }]";
     tree.write("@staff/c", "secret");
     tree.write("a b", "b");
     let (_proxy, listen) = tree.serve(&[], routes).await;
     expect(listen, &[("/inside", "200 b"), ("/.well-known/x", "200 x"), ("/x/../a//b", "200 b")]).await;
+    expect(listen, &[("/a/%23b%23", "403")]).await;
     expect(listen, &[("/%61dmin/c", "403"), ("//admin/c", "403"), ("/a/../admin/c", "403")]).await;
     expect(
         listen,

@@ -22,7 +22,8 @@ fn covers(earlier: &Route, later: &Route) -> bool {
         Some(suffix) => narrow.ends_with(suffix),
         None => wide == narrow,
     };
-    covers_path(wide, narrow)
+    !earlier.files.as_ref().is_some_and(|files| files.fall_through)
+        && covers_path(wide, narrow)
         && covers_list(&wide.host, &narrow.host, covers_host)
         && covers_list(&wide.methods, &narrow.methods, String::eq)
         && wide.headers.iter().all(|(name, value)| narrow.headers.get(name) == Some(value))
@@ -56,6 +57,13 @@ fn covers_path(wide: &Match, narrow: &Match) -> bool {
 #[cfg(test)]
 mod tests {
     use crate::{Format, parse};
+
+    #[test]
+    fn a_route_after_one_that_falls_through_is_reachable() {
+        let text = "[[app]]\nname = 'a'\nlisten = ['http:80']
+            route = [{ files = { root = '/a', fall_through = true } }, { respond.status = 404 }]";
+        assert_eq!(crate::warnings(&parse(text, Format::Toml).unwrap()[0]), [""; 0]);
+    }
 
     #[test]
     fn a_route_is_unreachable_only_if_an_earlier_one_matches_all_of_its_requests() {
