@@ -121,10 +121,13 @@ impl Observation {
         let are_both_forwarded = !self.received.is_empty() && !reference.received.is_empty();
         // The feature `templates` sets these headers by the media type.
         let has_type = |it: &Self| it.get("header content-type").is_some();
-        let follow_type = match has_type(self) == has_type(reference) {
-            true => &["header content-type"][..],
-            false => &["header content-type", "header x-asked", "header x-rule"],
-        };
+        // The cache knows the type of its 304, although it does not send it.
+        let has_cache = |it: &Self| status == "304" && it.get("header cache-status").is_some();
+        let follow_type =
+            match has_type(self) == has_type(reference) && !has_cache(self) && !has_cache(reference) {
+                true => &["header content-type"][..],
+                false => &["header content-type", "header x-asked", "header x-rule"],
+            };
         let is_compared = |aspect: &&String| {
             // A 206 and a 304 may have the headers of a 200 (RFC 9110 §15.3.7, §15.4.5).
             let is_optional = follow_type.contains(&aspect.as_str()) && ["206", "304"].contains(&status);
