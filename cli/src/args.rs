@@ -142,6 +142,14 @@ pub(crate) enum CliCommand {
   flotilla cluster user add ann --role deployer --team shop"
     )]
     Team(Box<team::TeamCommand>),
+    /// Manage your customers' own domains
+    #[command(
+        subcommand,
+        after_help = "Examples:
+  flotilla domain add shop.customer.example --app sites --wait
+  flotilla domain list --app sites"
+    )]
+    Domain(crate::domain::DomainCommand),
     /// Manage the TLS certificates that all nodes serve
     #[command(
         subcommand,

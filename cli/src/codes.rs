@@ -522,6 +522,19 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "The change would take the team beyond its quota of apps, hosts, secrets, filter memory or bundles. Delete what is unused, or have an admin raise the quota with `flotilla team grant`. Changes that do not increase the usage are always accepted.",
     ),
     explanation(
+        "E0630",
+        "there is no such domain, or its name is invalid",
+        "A customer's domain is one DNS name such as `shop.example`, without a wildcard, a scheme or a port. A request \
+         has up to 1,000. Members of a team see only the domains of its apps.",
+    ),
+    explanation(
+        "E0631",
+        "the domain conflicts with an app",
+        "Only an app with `domains` in its spec takes domains, and a name belongs to one app, as a domain or in its \
+         `hosts`. `flotilla domain add --move` gives a domain to another app. An app with domains cannot be deleted, \
+         because ordering their certificates again can take weeks.",
+    ),
+    explanation(
         "E0701",
         "unknown path or method",
         "The node's HTTP API has no such path, or the path does not support this method: the `Allow` response header \

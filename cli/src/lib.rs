@@ -37,9 +37,11 @@ mod context;
 mod convert;
 mod debug;
 mod dev;
+mod domain;
 mod events;
 mod explain;
 mod lb;
+mod list_file;
 mod logs;
 mod man;
 mod node;
@@ -177,6 +179,7 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
         CliCommand::Sync(args) => globals.block_on(sync::run(args, globals)),
         CliCommand::Balancer(command) => balancer::run(command, globals),
         CliCommand::Lb(command) => lb::run(command, globals),
+        CliCommand::Domain(command) => globals.block_on(domain::run(command, globals)),
         CliCommand::Cert(command) => globals.block_on(cert::run(command, globals)),
         CliCommand::Team(command) => globals.block_on(team::run(*command, globals)),
         CliCommand::Secret(command) => globals.block_on(secret::run(command, globals)),

@@ -206,6 +206,14 @@ impl Output {
     }
 
     /// Prints the error of a command to stderr, as one line of JSON with `-o json`.
+    /// Asks on the terminal; anything but yes is no.
+    pub(crate) fn confirm(&self, question: &str) -> std::io::Result<bool> {
+        self.eprint(&format!("{question} [y/N]"));
+        let mut input = String::new();
+        std::io::stdin().read_line(&mut input)?;
+        Ok(matches!(input.trim(), "y" | "Y" | "yes"))
+    }
+
     pub(crate) fn error(&self, failure: &Failure) {
         match self.format {
             Format::Json => self.eprint(&json_line("Error", failure.json())),

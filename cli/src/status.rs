@@ -1,13 +1,14 @@
 //! `flotilla status`: the whole fleet on one screen.
 
 use flotilla_api::v1::{
-    BalancerStatus, Certificate, ClusterStatusReply, HealthReply, ListBalancersRequest,
-    ListCertificatesRequest, ListRolloutsRequest, Rollout,
+    BalancerStatus, Certificate, ClusterStatusReply, DomainSummary, HealthReply, ListBalancersRequest,
+    ListCertificatesRequest, ListRolloutsRequest, Rollout, SummarizeDomainsRequest,
 };
 use serde_json::{Value, json};
 
 use crate::{
     client::{certificates, fleet},
+    domain,
     exit::{Exit, Failure},
     globals::GlobalArgs,
     health,
@@ -50,6 +51,8 @@ struct FleetStatus {
     /// The status of the external load balancers; `None` if it is unavailable, for example to a user who is confined to
     /// a team.
     balancers: Option<Vec<BalancerStatus>>,
+    /// `None` if the leader runs version 0.4 or older.
+    domains: Option<DomainSummary>,
 }
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
@@ -89,12 +92,15 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     // A link that has passed the short reply of the leader may lose a longer one.
     let is_current = |health: &HealthReply, _: &HealthReply| health.source == "leader" || cluster.leader == 0;
     let mut health = client.prefer(async || health::fetch(&client).await, is_current).await?;
-    let (rollouts, certificates, balancers) = tokio::join!(
+    let (rollouts, certificates, balancers, domains) = tokio::join!(
         client.read(async |channel| fleet(channel).list_rollouts(ListRolloutsRequest::default()).await),
         client.read(async |channel| certificates(channel)
             .list_certificates(ListCertificatesRequest::default())
             .await),
         client.read(async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await),
+        client.read(async |channel| domain::domains(channel)
+            .summarize_domains(SummarizeDomainsRequest::default())
+            .await),
     );
     let mut rollouts = rollouts?.rollouts;
     health::add_context_to_hints(&mut health.problems, globals);
@@ -105,6 +111,7 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
         rollouts,
         certificates: certificates.ok().map(|reply| reply.certificates),
         balancers: balancers.ok().map(|reply| reply.balancers),
+        domains: domains.ok(),
     })
 }
 
@@ -136,6 +143,7 @@ impl FleetStatus {
         document["apps"] = json::list(&self.health.apps, health::app_json);
         document["rollouts"] = json::list(&self.rollouts, json::rollout);
         document["certificates"] = json!(self.certificates.as_ref().map(|all| json::list(all, certificate)));
+        document["domains"] = json!(self.domains.as_ref().map(domain::render::summary_json));
         document["balancers"] = json!(self.balancers.as_ref().map(|all| json::list(all, balancer)));
         document
     }

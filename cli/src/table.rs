@@ -77,9 +77,9 @@ impl TableCell {
 
 fn state_color(state: &str) -> Option<Color> {
     match state {
-        "serving" | "ready" | "healthy" | "completed" | "done" => Some(Color::Green),
+        "serving" | "ready" | "healthy" | "completed" | "done" | "active" => Some(Color::Green),
         "down" | "critical" | "stopped" | "failed" | "rejected" | "unreachable" | "stalled" | "no quorum"
-        | "rolled back" => Some(Color::Red),
+        | "failing" | "rolled back" => Some(Color::Red),
         "degraded" | "overloaded" | "rolling out" | "rolling back" | "deleting" | "draining" | "cordoned"
         | "paused" | "progressing" | "terminating" | "awaiting promotion" => Some(Color::Yellow),
         _ => None,

@@ -674,8 +674,15 @@ impl Node {
             Arc::new(move |balancer, app, port| observer.routes_to(balancer, app, port));
         tasks.spawn(
             "certificates",
-            certificates::run(replica, config.clone(), routes_to, control.claim_changes.clone()),
+            certificates::run(
+                replica,
+                config.clone(),
+                routes_to,
+                control.claim_changes.clone(),
+                control.domains.clone(),
+            ),
         );
+        tasks.spawn("domains on demand", control.on_demand.clone().run(proxy.clone()));
         tasks.spawn("balancer", balancer::run(balancers.clone()));
         tasks.spawn("balancer without a leader", balancer::leaderless::run(balancers.clone()));
         tasks.spawn("checks", balancer::checks::run(balancers.clone(), config));

@@ -22,8 +22,10 @@ use crate::{ApplyResult, Batch, Fleet, ModulePart};
 pub use crate::compat::codec::*;
 
 mod command;
+mod domain;
 mod fleet;
 pub mod raft;
+pub(crate) mod records;
 mod reply;
 mod restore;
 

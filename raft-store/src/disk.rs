@@ -8,6 +8,7 @@
 //! <dir>/snapshots/*.snap  the two newest snapshots            (snapshot)
 //! <dir>/served.a served.b last known good state               (last_known_good)
 //! <dir>/served.modules/   its WebAssembly modules             (last_known_good)
+//! <dir>/served.records/   its certificates and domains        (last_known_good)
 //! <dir>/lost-N/           stores that were set aside          (set_aside)
 //! ```
 //! A single thread (`writer`) writes the log, the vote and the high-water mark. Each durability rule is explained next

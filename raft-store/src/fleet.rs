@@ -7,7 +7,7 @@
 //!
 //! Each part of the state has a module that defines it and implements the commands that change it: `app` (apps and
 //! their generations), `assignment` (the desired state of each node), `rollout`, `scale`, `member`, `liveness`,
-//! `drain`, `balancer`, `certificate`, `acme`, `module`, `port`, `rejoin`, `restore`, `target`, `team`, `security`.
+//! `drain`, `balancer`, `certificate`, `acme`, `domain`, `module`, `port`, `rejoin`, `restore`, `target`, `team`, `security`.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,11 +24,14 @@ mod audit;
 mod balancer;
 mod certificate;
 mod diff;
+mod domain;
 mod drain;
+pub(crate) mod extension;
 mod grant;
 mod history;
 mod id;
 mod invariants;
+mod issuance;
 mod liveness;
 mod member;
 mod module;
@@ -52,10 +55,19 @@ pub use assignment::{Assignment, Desired, Traffic, traffic};
 pub use audit::{AUDITS_MAX, Audit};
 pub use balancer::{BALANCERS_MAX, Balancer, BalancerKind, Haproxy};
 pub use certificate::{CERTIFICATES_MAX, Certificate, CertificateChange, Origin, Root};
+#[doc(hidden)]
+pub use domain::{
+    DOMAINS_MAX, Dns, Domain, DomainCertificate, DomainChange, DomainCounts, Domains, IssuerChain,
+    RenewalWindow,
+};
 pub use drain::{DRAIN_DEADLINE, DRAIN_QUIET, Drain, DrainPhase};
+#[doc(hidden)]
+pub use extension::Extension;
 pub use grant::{Grant, GrantKind};
 pub use history::{EventId, LostChanges};
 pub use id::{ClusterId, GenerationId, NodeId, Timestamp, WallClockOffset};
+#[doc(hidden)]
+pub use issuance::{Budget, Budgets, Issuance, Pause, PauseScope};
 pub use liveness::{Absence, Presence};
 pub use member::{Availability, Member, VoterPreference};
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
@@ -295,6 +307,9 @@ impl Fleet {
         let initialised = !self.cluster.id.0.is_empty();
         if !initialised && !matches!(change, Change::InitCluster { .. } | Change::FoundCluster { .. }) {
             return Err(Rejection::NotInitialised);
+        }
+        if let Some(extension) = change.extension() {
+            return self.apply_extension(at, extension);
         }
         match change {
             Change::InitCluster { id, name, member } => self.init_cluster(at, id, name, member),

@@ -37,7 +37,7 @@ async fn list_fields(fleet: &TestFleet, command: &str, fields: &[&str]) -> BTree
 }
 
 /// Destroys all nodes, and creates a new cluster on the first one.
-async fn replace_cluster(fleet: &mut TestFleet) {
+pub(crate) async fn replace_cluster(fleet: &mut TestFleet) {
     for node in 0..fleet.nodes().len() {
         fleet.node_mut(node).kill();
         fleet.node_mut(node).wipe();

@@ -43,13 +43,13 @@ fn send(at: SocketAddr, method: &str, path: &str, headers: &[&str], body: Option
     (status.parse().unwrap(), serde_json::from_str(document).unwrap_or_else(|_| document.into()))
 }
 
-fn get(at: SocketAddr, path: &str) -> Value {
+pub(crate) fn get(at: SocketAddr, path: &str) -> Value {
     let (status, document) = send(at, "GET", path, &[], None);
     assert_eq!(status, 200, "{path}: {document}");
     document
 }
 
-fn send_json(at: SocketAddr, method: &str, path: &str, body: &Value) -> Value {
+pub(crate) fn send_json(at: SocketAddr, method: &str, path: &str, body: &Value) -> Value {
     let (status, document) = send(at, method, path, &[JSON], Some(body));
     assert_eq!(status, 200, "{method} {path}: {document}");
     document

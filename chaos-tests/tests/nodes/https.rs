@@ -4,9 +4,11 @@
 pub(crate) mod acme_server;
 mod balancers;
 mod docs;
+mod domains;
 mod hosts;
 pub(crate) mod http3;
 mod internal_ca;
+mod many_domains;
 pub(crate) mod orders;
 mod renewals;
 mod resumption;

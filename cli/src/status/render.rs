@@ -44,6 +44,12 @@ pub(super) fn screen(status: &FleetStatus, output: &Output) -> String {
                 .as_ref()
                 .map(|all| certificates(all, status.cluster.now_ms, output))
                 .unwrap_or_default()
+            + &status
+                .domains
+                .iter()
+                .flat_map(crate::domain::render::summary)
+                .map(|(title, text)| section(title, &text, &[], Vec::new(), output))
+                .collect::<String>()
             + &status.balancers.as_ref().map(|all| balancers(all, output)).unwrap_or_default(),
     ];
     sections.join("\n")
@@ -211,6 +217,7 @@ mod tests {
             rollouts: names().map(|app| Rollout { app, ..Default::default() }).collect(),
             certificates: Some(names().map(|name| Certificate { name, ..Default::default() }).collect()),
             balancers: None,
+            domains: None,
         };
         let render = |format| screen(&status, &Output::new(format, false, true, ColorChoice::Never));
         let text = render(Format::Table);

@@ -11,6 +11,9 @@ pub(crate) struct GrantArgs {
     /// A host name, *.DOMAIN for all names below a domain, or * for all hosts
     #[arg(long)]
     host: Vec<String>,
+    /// Customer domains that the team may add besides its hosts: a name, *.DOMAIN, or * for all that are not granted to others
+    #[arg(long, value_name = "PATTERN")]
+    domain: Vec<String>,
     /// A port to listen on, or a range such as 8000-8099
     #[arg(long)]
     port: Vec<String>,
@@ -60,7 +63,7 @@ pub(crate) struct QuotaArgs {
     /// Maximum number of apps
     #[arg(long, value_name = "COUNT")]
     max_apps: Option<u64>,
-    /// Maximum number of host names across all apps
+    /// Maximum number of host names and domains across all apps
     #[arg(long, value_name = "COUNT")]
     max_hosts: Option<u64>,
     /// Maximum number of secrets and imported certificates
@@ -99,6 +102,7 @@ impl From<GrantArgs> for Vec<Grant> {
     fn from(args: GrantArgs) -> Self {
         let GrantArgs {
             host,
+            domain,
             port,
             target_net,
             secret,
@@ -115,6 +119,7 @@ impl From<GrantArgs> for Vec<Grant> {
         } = args;
         let by_kind = [
             ("host", host),
+            ("domain", domain),
             ("port", port),
             ("target-net", target_net),
             ("secret", secret),

@@ -97,6 +97,10 @@ problem_kinds! {
     LimitsInexact = "limits_inexact" of "cluster",
     /// Something on a node needs a person, such as a file that fails to reload.
     NodeFault = "node_fault" of "node",
+    /// Customer domains of an app get no certificate, or theirs is not renewed.
+    DomainError = "domain_error" of "app",
+    /// An app's `ask` endpoint fails, or approves any name.
+    DomainAsk = "domain_ask" of "app",
 }
 
 impl HealthProblem {

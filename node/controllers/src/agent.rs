@@ -42,6 +42,7 @@ pub(crate) mod awaited;
 mod claims;
 mod compile;
 mod crash_journal;
+mod domains;
 mod drain;
 pub mod extensions;
 pub mod last_known_good;
@@ -123,6 +124,7 @@ pub struct Agent {
     proxy: Proxy,
     node_settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
+    domains: domains::Records,
     records: GenerationRecords,
     crash_journal: CrashJournal,
     /// When this node next checks whether a newly activated app configuration has served traffic for
@@ -182,8 +184,9 @@ impl Agent {
                 probes: Probes::new(proxy.clone(), probes),
                 inherited: BTreeSet::new(),
                 inherited_at: Instant::now(),
+                node_settings: translate::node_settings(config, &secrets, &proxy),
                 proxy,
-                node_settings: translate::node_settings(config, &secrets),
+                domains: domains::Records::default(),
                 secrets,
                 records: GenerationRecords::default(),
                 crash_journal,
@@ -219,6 +222,7 @@ impl Agent {
         loop {
             let fleet = self.desired_state.borrow_and_update().fleet.clone();
             self.secrets.update(&fleet);
+            self.domains.publish(&fleet, &self.secrets, &self.proxy, false);
             if self.desired_state.changed().await.is_err() {
                 return std::future::pending().await;
             }
@@ -243,6 +247,7 @@ impl Agent {
                 let LastKnownGood { identity, fleet } = self.desired_state.borrow_and_update().clone();
                 self.secrets.update(&fleet);
                 let is_first = self.running.borrow().applied == 0;
+                self.domains.publish(&fleet, &self.secrets, &self.proxy, is_first);
                 // Credentials may have been revoked while the node was down, or this process prepared to take over.
                 let trusts = fleet.trust.as_ref().zip(self.applied_fleet.trust.as_ref());
                 let has_missed = self.lag(&self.applied_fleet) != Lag::None

@@ -1,6 +1,6 @@
 //! The certificates that all nodes serve: importing, ordering and signing them, and reporting what they are used for.
 
-use std::{collections::BTreeSet, net::Ipv6Addr, sync::Arc};
+use std::{collections::BTreeSet, net::Ipv6Addr, sync::Arc, time::Duration};
 
 use flotilla_api::v1;
 use flotilla_proxy::certificate::{self, select::Kind, store::Entry};
@@ -17,8 +17,10 @@ use crate::{
 };
 
 mod acme;
+mod budget;
 pub(crate) mod challenge;
 mod desired;
+pub mod domains;
 mod expiry;
 mod handshake;
 mod import;
@@ -61,6 +63,10 @@ pub struct FailingOrder<'a> {
 
 fn timestamp(seconds: i64) -> Timestamp {
     Timestamp(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
+}
+
+fn later(time: Timestamp, duration: Duration) -> Timestamp {
+    Timestamp(time.0.saturating_add(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// Validates a request to import a TLS certificate, and builds the Raft command that stores the certificate.
@@ -221,11 +227,21 @@ pub fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), S
     if settings.external_account.as_ref().is_some_and(|account| is_named(&account.key)) {
         acme::mac_key(content).ok_or("as the key of the external account: it is not base64url")?;
     }
-    Ok(())
+    settings.of_fallback().map_or(Ok(()), |fallback| check_secret(&fallback, name, content))
 }
 
-/// Rejects an app that needs a certificate which the cluster cannot obtain.
+/// Rejects an app that needs a certificate which the cluster cannot obtain, or lists another app's customer domain.
 pub fn check_app(credentials: &Credentials, fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
+    let mut hosts = spec.listen.iter().flat_map(|listen| flotilla_spec::claims(spec, listen));
+    if let Some(host) = hosts.find(|host| fleet.domains().get(host).is_some_and(|it| it.app != spec.name)) {
+        let message = format!("app {} cannot have the host {host}: it is a domain of another app", spec.name);
+        return Err(status(
+            Code::FailedPrecondition,
+            &message,
+            "E0631",
+            "remove it with `flotilla domain remove`",
+        ));
+    }
     if first_missing(fleet, spec).is_none() {
         return Ok(());
     }

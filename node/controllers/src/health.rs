@@ -11,7 +11,14 @@ use flotilla_api::{
 };
 use flotilla_raft_store::{Fleet, NodeId, Timestamp};
 
-use crate::{cluster::observed::ObservedState, coordinator::plan::WaitStatus};
+use crate::{
+    certificates::domains::{
+        Progress,
+        status::{Survey, ask_problems},
+    },
+    cluster::observed::ObservedState,
+    coordinator::plan::WaitStatus,
+};
 
 mod app;
 mod app_problems;
@@ -58,6 +65,7 @@ pub struct HealthInput<'a> {
     /// The external load balancers whose backend lists could not be synchronized with the cluster's nodes.
     pub balancers: &'a [BalancerError],
     pub certificates: &'a v1::ListCertificatesReply,
+    pub domains: &'a Progress,
     /// Returns whether an app is paused or in maintenance mode, with the details of each.
     pub suspension: &'a dyn Fn(&str) -> Option<v1::Suspension>,
     /// Returns whether to include an app in the health reply. Excluded apps are neither named nor counted.
@@ -90,6 +98,8 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
     problems.extend(app_problems::problems(input, &apps));
     problems.extend(certificate_problems(input.certificates, fleet.wall_time(input.now)));
     problems.extend(certificates::file_problems(input).into_iter().filter(|_| input.shows_files));
+    problems.extend(Survey::new(fleet, input.domains, input.now, input.includes_app).problems());
+    problems.extend(ask_problems(input.domains.ask_faults()).filter(|it| (input.includes_app)(&it.subject)));
     problems.extend(input.alarms.iter().map(alarm_problem));
     problems.extend(input.balancers.iter().map(|balancer| balancer_problem(input, balancer)));
     let expired = ExpiredCertificates::new(input.certificates, fleet.wall_time(input.now));

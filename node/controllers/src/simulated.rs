@@ -307,6 +307,7 @@ impl Member {
         let (replica, observed) = (&self.replica, self.reports.observed_if_leader());
         let voters = replica.raft.metrics().borrow().membership_config.membership().voter_ids().collect();
         let input = HealthInput {
+            domains: &Default::default(),
             fleet: &self.fleet(),
             observed: observed.as_ref().filter(|_| replica.is_leading()),
             me: replica.me(),

@@ -257,7 +257,8 @@ fn parse_head(config: &AppSettings, text: &str) -> Result<Result<Head, Malformed
 /// Checks that the app serves the request's host and path on this port, and returns an error if it does not.
 fn check_host(app: &App, port: &PortSettings, head: &Head) -> Result<Result<(), PathError>, ExplainError> {
     let claims = HostClaims::of(app, port);
-    if claims.is_catch_all_if_exclusive || claims.names.contains(&HostClaim::Any) {
+    // Which domains the app has is not part of its spec.
+    if claims.is_catch_all_if_exclusive || port.domains.is_some() || claims.names.contains(&HostClaim::Any) {
         return Ok(Ok(()));
     }
     let mut table = HostRouter::new(port.address(), Arc::default());

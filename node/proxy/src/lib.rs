@@ -20,6 +20,8 @@ mod filesystem;
 mod secret;
 
 pub mod config;
+#[doc(hidden)]
+pub mod domains;
 mod model;
 
 mod app_group;

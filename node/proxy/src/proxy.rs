@@ -515,6 +515,11 @@ impl Proxy {
         self.0.state().set_claims(claims);
     }
 
+    #[doc(hidden)]
+    pub fn domains(&self) -> crate::domains::Domains {
+        self.0.state().claims.published.load().domains.clone()
+    }
+
     pub fn claimants(&self) -> Vec<Claimant> {
         self.0.state().claims.claimants().cloned().collect()
     }

@@ -108,6 +108,10 @@ impl Tls {
         )
     }
 
+    pub(crate) fn covers(&self, host: &str) -> bool {
+        self.current.load().resolver.best(host).is_some()
+    }
+
     pub(crate) fn handshake_rank(&self, host: &str) -> HandshakeRank {
         let source = self.config.certificates.first();
         let is_internal =

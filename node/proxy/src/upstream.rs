@@ -62,6 +62,8 @@ mod weighted_index;
 pub(crate) mod worker_apps;
 
 pub(crate) use pool_task::health_check_transport;
+#[doc(hidden)]
+pub use resolve::{DnsProbe, connect_allowed};
 pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from, resolve_host};
 pub(crate) use weighted_index::{scale, scale_to};

@@ -127,6 +127,9 @@ pub fn resources(spec: &AppSpec) -> Vec<Reference<'_>> {
     log.iter().for_each(|log| list.log(log));
     layers.iter().for_each(|layer| list.add("layers", Resource::Extension(layer)));
     list.placement(placement);
+    if let Some(url) = spec.domains.as_ref().and_then(|domains| domains.ask.as_ref()) {
+        list.add("domains.ask", Resource::Address(host_of_url(url).unwrap_or(url)));
+    }
     let ResponseHeaders { set, add, .. } = response_headers;
     list.header_values("response_headers", set.values().chain(add.values()));
     list.header_edits("request_headers", request_headers);

@@ -15,6 +15,7 @@ mod acme;
 mod cache;
 mod check;
 mod cors;
+mod domains;
 mod error_page;
 mod files;
 mod filter;
@@ -38,6 +39,7 @@ pub use acme::*;
 pub use cache::*;
 pub use check::*;
 pub use cors::*;
+pub use domains::*;
 pub use error_page::*;
 pub use files::*;
 pub use filter::*;
@@ -90,6 +92,9 @@ pub struct AppSpec {
     /// Only in spec files: parsing moves it into `listen`.
     #[setting(on = All, or = "true, 443")]
     pub redirect_https: RedirectHttps,
+    /// Customers' own host names, which `flotilla domain add` gives to the app; off without this table.
+    #[setting(table, on = All, since = 4)]
+    pub domains: Option<CustomerDomains>,
     /// For all requests to targets, before a route's own changes.
     #[setting(table, only_on = Http, same_as = "route.request_headers")]
     pub request_headers: HeaderEdits,

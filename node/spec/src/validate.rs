@@ -7,6 +7,7 @@ mod balance;
 mod cache;
 mod check;
 mod cors;
+mod domains;
 pub(crate) mod error_page;
 mod filter;
 mod findings;
@@ -120,6 +121,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
             )
             .help("remove `key` to count the new connections of each client address");
     }
+    domains::validate(spec, &mut findings);
     udp::validate(spec, &mut findings);
     route::validate(spec, &mut findings);
     placeholder::validate(spec, &mut findings);

@@ -16,6 +16,7 @@ use crate::{
     agent::last_known_good::ServingState,
     api::{auth::AuditQueue, fleet_health::CertificateCache},
     balancer::{Balancers, check_history::SharedChecks, local::LocalReadiness},
+    certificates::domains::{Progress, on_demand::OnDemand},
     cluster::{
         duplicate_identity::DuplicateDetector, handle::MembershipHandle, reports::Reports,
         ticket_keys::SharedTicketKeys,
@@ -84,6 +85,8 @@ pub(crate) struct ControlPlane {
     /// The apps for which this node exports rollout metrics.
     pub(crate) tracked_rollouts: TrackedRollouts,
     pub(crate) certificate_cache: CertificateCache,
+    pub(crate) domains: Arc<Progress>,
+    pub(crate) on_demand: Arc<OnDemand>,
     /// Held from the check that a pool keeps a target until the change is committed.
     pub(crate) target_changes: tokio::sync::Mutex<()>,
     /// Held from the check for conflicts between owners until the change is committed.
@@ -94,14 +97,17 @@ impl ControlPlane {
     pub(crate) fn new(replica: Arc<Replica>, readiness: Arc<LocalReadiness>, config: &Config) -> Self {
         let reports =
             Arc::new(Reports::new(replica.liveness.clone()).watching(replica.peers.pending_appends.clone()));
+        let (domains, claim_changes) = (Arc::<Progress>::default(), Arc::default());
         Self {
+            on_demand: Arc::new(OnDemand::new(replica.clone(), domains.clone(), Arc::clone(&claim_changes))),
+            domains,
             duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             coordinator: Arc::default(),
             balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), readiness, config)),
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
             target_changes: tokio::sync::Mutex::default(),
-            claim_changes: Arc::default(),
+            claim_changes,
             replica,
             reports,
         }

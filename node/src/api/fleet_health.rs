@@ -76,6 +76,7 @@ pub(crate) fn compute(
         alarms: &replica.alarms(),
         balancers: &balancers,
         certificates: &control.certificate_cache.list(&fleet, visibility),
+        domains: &control.domains,
         suspension: &|name| node.restrictions.suspension(name),
         includes_app: &|name| (app.is_empty() || name == app) && visibility.shows_app(&fleet, name),
     })

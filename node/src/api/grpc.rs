@@ -5,8 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_api::RpcMethod;
 use flotilla_api::v1::{
     bundles_server::BundlesServer, cache_server::CacheServer, certificates_server::CertificatesServer,
-    cluster_server::ClusterServer, fleet_health_server::FleetHealthServer, fleet_server::FleetServer,
-    limits_server::LimitsServer, peer_bundles_server::PeerBundlesServer, peer_cache_server::PeerCacheServer,
+    cluster_server::ClusterServer, domains_server::DomainsServer, fleet_health_server::FleetHealthServer,
+    fleet_server::FleetServer, limits_server::LimitsServer, peer_bundles_server::PeerBundlesServer,
+    peer_cache_server::PeerCacheServer, peer_domains_server::PeerDomainsServer,
     peer_limits_server::PeerLimitsServer, peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
     restrictions_peer_server::RestrictionsPeerServer, restrictions_server::RestrictionsServer,
     targets_server::TargetsServer, teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
@@ -35,6 +36,7 @@ mod caller_context;
 mod certificates;
 mod cluster;
 mod compat;
+mod domains;
 mod fan_out;
 mod fleet;
 mod fleet_health;
@@ -85,6 +87,7 @@ pub(crate) fn api_routes(shared: &NodeContext) -> Routes {
         .add_service(limits)
         .add_service(cluster)
         .add_service(certificates)
+        .add_service(DomainsServer::new(domains::Service { shared: shared.clone() }))
         .add_service(teams)
         .add_service(BundlesServer::new(bundles::Service { shared: shared.clone() }))
         .add_service(CacheServer::new(cache::Service { shared: shared.clone() }))
@@ -120,6 +123,7 @@ pub(crate) async fn serve(
         .add_service(peers)
         .add_service(PeerBundlesServer::new(peers::Service { shared: shared.clone() }))
         .add_service(PeerCacheServer::new(peers::Service { shared: shared.clone() }))
+        .add_service(PeerDomainsServer::new(peers::Service { shared: shared.clone() }))
         .add_service(PeerOidcServer::new(peers::Service { shared: shared.clone() }))
         .add_service(TicketKeysServer::new(peers::Service { shared: shared.clone() }))
         .add_service(restrictions)

@@ -8,10 +8,10 @@ use super::{
 };
 use crate::{
     balancer::status::Health,
-    certificates,
+    certificates::{self, domains::status::Survey},
     host::clock,
     security::teams::Visibility,
-    telemetry::metrics::{Exporter, ScrapedMember, observe_health},
+    telemetry::metrics::{Exporter, ScrapedMember, observe_domains, observe_health},
 };
 
 /// Updates the node's gauges for a Prometheus scrape, and returns the metrics exporter that holds their current values.
@@ -26,6 +26,7 @@ pub(crate) fn scrape(node: &NodeContext) -> &Exporter {
     let replica = &control.replica;
     if replica.leader_term().is_some() {
         observe_health(&fleet_health::compute(node, &control, &Visibility::default(), ""));
+        observe_domains(&Survey::new(&replica.fleet(), &control.domains, replica.now(), |_| true).summary());
     }
     let member = ScrapedMember {
         fleet: &replica.fleet(),

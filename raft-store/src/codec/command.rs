@@ -157,6 +157,7 @@ impl From<&Change> for wire::Change {
                 replace: *replace,
             }),
             Change::RemoveBalancer { name } => Self::RemoveBalancer(name.clone()),
+            Change::Tell { source, message } if source.is_empty() => Self::Extension(message.clone()),
             Change::Tell { source, message } => {
                 Self::Tell(wire::Tell { source: source.clone(), message: message.clone() })
             }
@@ -272,6 +273,7 @@ impl TryFrom<wire::Change> for Change {
                 Self::PutBalancer { name, balancer, replace: put.replace }
             }
             wire::Change::RemoveBalancer(name) => Self::RemoveBalancer { name },
+            wire::Change::Extension(json) => read_json::<crate::Extension>(json.as_bytes())?.into(),
             wire::Change::Tell(wire::Tell { source, message }) => Self::Tell { source, message },
             wire::Change::TakeControl(take) => Self::TakeControl {
                 term: take.term,

@@ -12,14 +12,14 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{
     DecodeError, command,
     command::{read_voter_preference, write_voter_preference},
-    corrupt, read_app_name, read_app_spec, read_json, read_module_digest, read_port, required, restore,
-    write_json,
+    corrupt, domain, read_app_name, read_app_spec, read_json, read_module_digest, read_port, required,
+    restore, write_json,
 };
 use crate::{
     Absence, App, Assignment, Audit, CachePurges, Cause, Cluster, ClusterId, CompletedRequest, Controller,
     Event, Fleet, Generation, GenerationId, GenerationState, HistoryEntry, Module, NodeId, PortReservations,
     Promotion, Rollout, RolloutState, Scale, ScaledBy, TargetSetting, Timestamp, VoterPreference,
-    WallClockOffset,
+    WallClockOffset, fleet::extension::ExtendedState,
 };
 
 pub(super) mod wire {
@@ -78,6 +78,11 @@ pub(super) mod wire {
         /// The most recent purges of the HTTP caches, each as JSON.
         #[prost(bytes = "vec", repeated, tag = "141")]
         pub(crate) cache_purges: Vec<Vec<u8>>,
+        #[prost(message, optional, tag = "210")]
+        pub(crate) domains: Option<super::domain::wire::Domains>,
+        /// The budgets of the CAs and the account with the second, as JSON.
+        #[prost(bytes = "vec", optional, tag = "211")]
+        pub(crate) issuance: Option<Vec<u8>>,
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -389,7 +394,10 @@ impl From<&Fleet> for wire::Fleet {
             answer: Some((&last.answer).into()),
             index: last.index,
         });
+        let ExtendedState { domains, issuance } = &fleet.port_reservations.extended;
         Self {
+            domains: domain::write(domains.iter()),
+            issuance: (*issuance != Arc::default()).then(|| write_json(issuance)),
             index: fleet.index,
             cluster: Some(wire::Cluster {
                 id: fleet.cluster.id.0.clone(),
@@ -484,6 +492,9 @@ impl TryFrom<wire::Fleet> for Fleet {
             ports: OrdMap::new(),
             port_reservations: PortReservations::default(),
         };
+        let ExtendedState { domains, issuance } = &mut fleet.port_reservations.extended;
+        domain::read_into(domains, wire.domains)?;
+        *issuance = read_optional(wire.issuance)?.unwrap_or_default();
         for member in wire.members {
             let decoded = required(member.member, "missing member")?.try_into()?;
             fleet.members.insert(NodeId(member.node), Arc::new(decoded));

@@ -6,8 +6,8 @@ use std::fmt;
 use flotilla_spec::{AppName, AppSpec};
 
 use crate::{
-    Availability, CERTIFICATES_MAX, CertificateChange, Change, Fleet,
-    FormatLevel::{self, V0_2, V0_3},
+    Availability, CERTIFICATES_MAX, CertificateChange, Change, Extension, Fleet,
+    FormatLevel::{self, V0_2, V0_3, V0_5},
     Object, OrderChange, RestoreChange, RolloutAction, TargetOverride, Transition, TrustChange,
     VoterPreference,
     schema_version::RequiredVersion,
@@ -46,6 +46,9 @@ impl Change {
     pub(crate) fn properties(&self) -> Properties<'_> {
         let base = Properties::default();
         match self {
+            Self::Tell { source, .. } if source.is_empty() => {
+                base.since(V0_5, "customer domains and a second CA")
+            }
             Self::InitCluster { .. }
             | Self::AddMember { .. }
             | Self::UpdateMember { .. }
@@ -132,6 +135,11 @@ fn of_certificate(change: &CertificateChange) -> Properties<'_> {
             .since(V0_3, format!("more than {CERTIFICATES_MAX} certificates"))
             .in_team(TeamEffect::Put(certificates.iter().map(|(name, _)| object(name)).collect())),
         CertificateChange::Remove { name } => base.in_team(TeamEffect::Remove(object(name))),
+        CertificateChange::Order(
+            OrderChange::Issuer { settings } | OrderChange::SwitchIssuer { settings },
+        ) if settings.has_fields_since_0_5() => {
+            base.since(V0_5, "`max_orders`, `order_period`, `dns_servers` and `fallback` in `[acme]`")
+        }
         CertificateChange::Order(OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. }) => {
             base.since(V0_3, "independent ACME orders")
         }
@@ -272,7 +280,12 @@ impl Fleet {
             Change::PurgeCache(purge) => format!("purge the cache of {}", purge.app),
             Change::PutBalancer { name, .. } => format!("put balancer {name}"),
             Change::RemoveBalancer { name } => format!("remove balancer {name}"),
-            Change::Tell { source, .. } => format!("report the sync from {source}"),
+            Change::Tell { source, .. } => match change.extension() {
+                None => format!("report the sync from {source}"),
+                Some(Extension::Domain(change)) => change.to_string(),
+                Some(Extension::Budgets(_)) => "store the budgets of the CAs".to_owned(),
+                Some(Extension::FallbackAccount(_)) => "store the account with the fallback CA".to_owned(),
+            },
             Change::Trust(change) => match change {
                 TrustChange::Invite { name, .. } => format!("create invitation {name}"),
                 TrustChange::Uninvite { name } => format!("revoke {name}"),

@@ -5,7 +5,8 @@
 //! served.a served.b:  "flotserv" | format u8 | sequence u64 | length u64 | body | SHA-256 of the preceding bytes
 //! ```
 //! The two files are overwritten in place alternately, so the one that is not being written is intact. They are
-//! preallocated, so updates still succeed on a full disk. WebAssembly modules are stored in separate files.
+//! preallocated, so updates still succeed on a full disk. WebAssembly modules, and
+//! large numbers of certificates and domains, are stored in separate files.
 
 use std::{
     fs::{File, OpenOptions},
@@ -18,13 +19,17 @@ use std::{
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 
-use self::modules::ModuleFiles;
+use self::{
+    journal::{Journal, Position},
+    modules::ModuleFiles,
+};
 use super::{
     record::{Identity, NodeRecord},
     sync_dir,
 };
 use crate::{Fleet, codec};
 
+mod journal;
 mod modules;
 
 const NAMES: [&str; 2] = ["served.a", "served.b"];
@@ -52,6 +57,7 @@ pub struct LastKnownGoodFile {
     /// alternately.
     next_slot: usize,
     modules: ModuleFiles,
+    journal: Journal,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -60,6 +66,8 @@ struct Record {
     node: Option<NodeRecord>,
     #[prost(bytes = "vec", tag = "2")]
     fleet: Vec<u8>,
+    #[prost(message, optional, tag = "3")]
+    journal: Option<Position>,
 }
 
 impl LastKnownGoodFile {
@@ -67,14 +75,15 @@ impl LastKnownGoodFile {
     /// state). Writes nothing and never fails: an unreadable file is treated as missing.
     pub fn open(dir: &Path) -> (Self, Option<LastKnownGood>) {
         let paths = NAMES.map(|name| dir.join(name));
-        let mut newest: Option<(u64, usize, LastKnownGood)> = None;
-        let mut modules = ModuleFiles::new(dir);
+        let mut newest: Option<(u64, usize, LastKnownGood, Option<Position>)> = None;
+        let (mut modules, mut journal) = (ModuleFiles::new(dir), Journal::new(dir));
         for (slot, path) in paths.iter().enumerate() {
             match read(path) {
-                Ok(Some((sequence, state))) => {
+                Ok(Some((sequence, state, position))) => {
+                    journal.set_referenced(slot, position);
                     modules.set_referenced(slot, &state.fleet);
                     if newest.as_ref().is_none_or(|(newest_sequence, ..)| *newest_sequence < sequence) {
-                        newest = Some((sequence, slot, state));
+                        newest = Some((sequence, slot, state, position));
                     }
                 }
                 Ok(None) => {}
@@ -85,11 +94,12 @@ impl LastKnownGoodFile {
             }
         }
         match newest {
-            Some((sequence, slot, mut state)) => {
+            Some((sequence, slot, mut state, position)) => {
+                position.into_iter().for_each(|it| journal.load(it, Arc::make_mut(&mut state.fleet)));
                 modules.load(Arc::make_mut(&mut state.fleet));
-                (Self { paths, sequence, next_slot: 1 - slot, modules }, Some(state))
+                (Self { paths, sequence, next_slot: 1 - slot, modules, journal }, Some(state))
             }
-            None => (Self { paths, sequence: 0, next_slot: 0, modules }, None),
+            None => (Self { paths, sequence: 0, next_slot: 0, modules, journal }, None),
         }
     }
 
@@ -102,7 +112,9 @@ impl LastKnownGoodFile {
     /// that store it, and syncs that file before returning.
     pub fn write(&mut self, state: &LastKnownGood) -> io::Result<()> {
         let sequence = self.sequence + 1;
-        let bytes = encode(sequence, &state.identity, &self.modules.store(&state.fleet)?);
+        let mut fleet = self.modules.store(&state.fleet)?;
+        let position = self.journal.store(&mut fleet, sequence)?;
+        let bytes = encode(sequence, &state.identity, &fleet, position);
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -124,13 +136,15 @@ impl LastKnownGoodFile {
         self.sequence = sequence;
         self.modules.set_referenced(self.next_slot, &state.fleet);
         self.modules.remove_unreferenced();
+        self.journal.set_referenced(self.next_slot, position);
+        self.journal.remove_unreferenced();
         self.next_slot = 1 - self.next_slot;
         Ok(())
     }
 }
 
-fn encode(sequence: u64, identity: &Identity, fleet: &Fleet) -> Vec<u8> {
-    let record = Record { node: Some(NodeRecord::new(identity)), fleet: codec::encode_fleet(fleet) };
+fn encode(sequence: u64, identity: &Identity, fleet: &Fleet, journal: Option<Position>) -> Vec<u8> {
+    let record = Record { node: Some(NodeRecord::new(identity)), fleet: codec::encode_fleet(fleet), journal };
     let mut bytes = Vec::with_capacity(HEADER_BYTES + record.encoded_len() + DIGEST_BYTES);
     bytes.extend(MAGIC);
     bytes.push(FORMAT);
@@ -144,13 +158,13 @@ fn encode(sequence: u64, identity: &Identity, fleet: &Fleet) -> Vec<u8> {
 
 /// Reads the sequence number and contents of a last known good state file. Returns `None` if the file is incomplete,
 /// corrupt or in an unknown format.
-fn read(path: &Path) -> io::Result<Option<(u64, LastKnownGood)>> {
+fn read(path: &Path) -> io::Result<Option<(u64, LastKnownGood, Option<Position>)>> {
     let mut bytes = Vec::new();
     File::open(path)?.read_to_end(&mut bytes)?;
     Ok(decode(&bytes))
 }
 
-fn decode(bytes: &[u8]) -> Option<(u64, LastKnownGood)> {
+fn decode(bytes: &[u8]) -> Option<(u64, LastKnownGood, Option<Position>)> {
     let header = bytes.get(..HEADER_BYTES)?;
     if &header[..8] != MAGIC || header[8] != FORMAT {
         return None;
@@ -163,15 +177,21 @@ fn decode(bytes: &[u8]) -> Option<(u64, LastKnownGood)> {
     }
     let record = Record::decode(&bytes[HEADER_BYTES..end]).ok()?;
     let fleet = codec::decode_fleet(&record.fleet).ok()?;
-    Some((read_u64(9)?, LastKnownGood { identity: record.node?.identity(), fleet: Arc::new(fleet) }))
+    Some((
+        read_u64(9)?,
+        LastKnownGood { identity: record.node?.identity(), fleet: Arc::new(fleet) },
+        record.journal,
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use flotilla_spec::ModuleDigest;
+    use flotilla_spec::{AppName, ModuleDigest};
 
     use super::*;
-    use crate::{ClusterId, Module, ModulePart, NodeId, Timestamp};
+    use crate::{
+        Blob, ClusterId, Domain, DomainCertificate, IssuerChain, Module, ModulePart, NodeId, Timestamp,
+    };
 
     fn state_at(index: u64) -> LastKnownGood {
         let identity = Identity {
@@ -198,7 +218,7 @@ mod tests {
         // The third record is in `a`. If that file is corrupted in any way, the second record is used.
         let path = dir.path().join("served.a");
         let intact = std::fs::read(&path).unwrap();
-        let length = encode(3, &state_at(3).identity, &state_at(3).fleet).len();
+        let length = encode(3, &state_at(3).identity, &state_at(3).fleet, None).len();
         for offset in 0..length {
             let mut damaged = intact.clone();
             damaged[offset] ^= 1;
@@ -212,6 +232,78 @@ mod tests {
         file.write(&state_at(9)).unwrap();
         assert_eq!(read(), Some(9));
         assert_eq!(LastKnownGoodFile::open(dir.path()).1, Some(state_at(9)));
+    }
+
+    fn with_domain(mut state: LastKnownGood, number: usize, leaf: String) -> LastKnownGood {
+        let certificate = DomainCertificate {
+            leaf,
+            issuer: IssuerChain { directory: String::new(), pem: "i".repeat(2_000) }.into(),
+            key: Blob(vec![7; 200]),
+            not_before: Timestamp(1),
+            not_after: Timestamp(2),
+            renewal: None,
+            since: Timestamp(1),
+            early_renewals: 0,
+        };
+        let domain = Domain::new(AppName::parse("web").unwrap(), Timestamp(1));
+        let domain = Domain { certificate: Some(certificate), ..domain };
+        Arc::make_mut(&mut state.fleet).domains_mut().insert(&format!("{number}.test"), domain);
+        state
+    }
+
+    fn journals(dir: &Path) -> Vec<(PathBuf, u64)> {
+        let entries = std::fs::read_dir(dir.join("served.records")).unwrap().flatten();
+        entries.map(|entry| (entry.path(), entry.metadata().unwrap().len())).collect()
+    }
+
+    #[test]
+    fn a_certificate_costs_about_its_own_size_also_after_a_restart_and_the_journal_stays_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        let size = || journals(dir.path()).iter().map(|(_, size)| size).sum::<u64>();
+        let state =
+            (0..3_000).fold(state_at(1), |state, number| with_domain(state, number, "a".repeat(1_000)));
+        LastKnownGoodFile::open(dir.path()).0.write(&state).unwrap();
+        let first = size();
+        let (mut file, read) = LastKnownGoodFile::open(dir.path());
+        assert!(read == Some(state));
+        let mut state = with_domain(read.unwrap(), 7, "b".repeat(1_000));
+        file.write(&state).unwrap();
+        assert!((1_200..4_000).contains(&(size() - first)), "{} bytes", size() - first);
+        for round in 0..40 {
+            state = with_domain(state, 7, format!("{round:0>2}").repeat(500_000));
+            file.write(&state).unwrap();
+            assert!(size() < 6 * first, "{} of {first} bytes", size());
+        }
+        Arc::make_mut(&mut state.fleet).domains_mut().remove("8.test");
+        file.write(&state).unwrap();
+        assert!(LastKnownGoodFile::open(dir.path()).1 == Some(state));
+    }
+
+    #[test]
+    fn a_damaged_journal_loses_only_its_rest_and_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut file, _) = LastKnownGoodFile::open(dir.path());
+        let one = with_domain(state_at(1), 1, "a".to_owned());
+        let two = with_domain(one.clone(), 2, "b".to_owned());
+        file.write(&one).unwrap();
+        let (path, end_of_one) = journals(dir.path()).remove(0);
+        file.write(&two).unwrap();
+        let intact = std::fs::read(&path).unwrap();
+        let read = || LastKnownGoodFile::open(dir.path()).1.unwrap();
+        // An append whose state file was never written.
+        std::fs::write(&path, [&intact[..], b"rest"].concat()).unwrap();
+        assert_eq!(read(), two);
+        for offset in usize::try_from(end_of_one).unwrap()..intact.len() {
+            let mut damaged = intact.clone();
+            damaged[offset] ^= 1;
+            for bytes in [&damaged, &intact[..offset]] {
+                std::fs::write(&path, bytes).unwrap();
+                assert!(read() == one, "byte {offset}");
+            }
+        }
+        // The running process notices the truncation too.
+        file.write(&two).unwrap();
+        assert_eq!(read(), two);
     }
 
     #[test]

@@ -110,6 +110,15 @@ pub enum OrderChange {
     },
 }
 
+impl Order {
+    pub(super) fn record_failure(&mut self, problem: &str, not_before: Timestamp, ends: bool) {
+        problem.clone_into(&mut self.problem);
+        self.failures = self.failures.saturating_add(u32::from(ends));
+        self.not_before = not_before;
+        self.open.take_if(|_| ends);
+    }
+}
+
 impl Fleet {
     pub(super) fn change_orders(&mut self, at: LogPosition, change: &OrderChange) -> ApplyResult {
         match change {
@@ -151,10 +160,7 @@ impl Fleet {
                 if order.problem != *problem {
                     self.record_event(at, None, None, event);
                 }
-                order.problem.clone_from(problem);
-                order.failures = order.failures.saturating_add(u32::from(*ends));
-                order.not_before = *not_before;
-                order.open = order.open.filter(|_| !ends);
+                order.record_failure(problem, *not_before, *ends);
                 self.orders.insert(host.clone(), Arc::new(order));
             }
             OrderChange::Ask { host } => {

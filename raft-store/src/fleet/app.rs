@@ -204,6 +204,9 @@ impl Fleet {
         let record = self.apps.get(app).ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })?;
         if !record.deleted {
             self.check_version(app, if_version)?;
+            if self.domains().counts(app).all > 0 {
+                return Err(Rejection::Stale { why: format!("app {app} has domains") });
+            }
             self.supersede(at, app);
             if let Some(record) = self.apps.get_mut(app) {
                 let record = Arc::make_mut(record);

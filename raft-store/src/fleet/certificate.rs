@@ -59,6 +59,7 @@ pub struct Root {
 /// A change to the cluster's certificates.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[expect(clippy::large_enum_variant, reason = "a released variant cannot be boxed")]
 pub enum CertificateChange {
     /// Adds a certificate, or replaces the one of the same name.
     Put {

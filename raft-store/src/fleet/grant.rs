@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 /// team may use.
 const VALUE_BYTES_MAX: usize = 512;
 const BUNDLE_QUOTA: &str = "max-bundle-size";
+const DOMAIN: &str = "domain";
 
 /// A permission that lets a team use certain hosts, ports, nodes or other resources.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -104,6 +105,11 @@ impl Grant {
                 let bytes: u64 = value.parse().map_err(|_| invalid("a number of bytes"))?;
                 Ok(Self::Named(GrantKind::File, format!("{BUNDLE_QUOTA}:{bytes}")))
             }
+            DOMAIN => {
+                let pattern = parse_host(value).filter(|_| !value.contains('/'));
+                let pattern = pattern.ok_or_else(|| invalid("a domain in ASCII, `*.example.com`, or `*`"))?;
+                Ok(Self::Named(GrantKind::File, format!("{DOMAIN}:{}", pattern.value())))
+            }
             "node-label" => {
                 let (key, value) = value.split_once('=').filter(|(key, _)| !key.is_empty()).ok_or_else(|| invalid("KEY=VALUE"))?;
                 Ok(Self::NodeLabel { key: key.to_owned(), value: value.to_owned() })
@@ -134,6 +140,7 @@ impl Grant {
             Self::TargetNet(_) => "target-net",
             Self::NodeLabel { .. } => "node-label",
             Self::Named(..) if self.bundle_quota().is_some() => BUNDLE_QUOTA,
+            Self::Named(..) if self.domain_pattern().is_some() => DOMAIN,
             Self::Named(kind, _) => kind.name(),
         }
     }
@@ -145,6 +152,12 @@ impl Grant {
         name.strip_prefix(BUNDLE_QUOTA)?.strip_prefix(':')?.parse().ok()
     }
 
+    /// Returns the pattern if this allows a team to add customer domains. It is stored like [`Self::bundle_quota`].
+    pub fn domain_pattern(&self) -> Option<&str> {
+        let Self::Named(GrantKind::File, name) = self else { return None };
+        name.strip_prefix(DOMAIN)?.strip_prefix(':')
+    }
+
     /// Returns the value of a team's grant (permission to use a resource, such as a host name or port range) as text,
     /// in the form that [`Grant::parse`] takes.
     pub fn value(&self) -> String {
@@ -152,7 +165,9 @@ impl Grant {
             return bytes.to_string();
         }
         match self {
-            Self::Host(pattern) | Self::Named(_, pattern) => pattern.clone(),
+            Self::Host(pattern) | Self::Named(_, pattern) => {
+                self.domain_pattern().unwrap_or(pattern).to_owned()
+            }
             Self::Ports { first, last } if first == last => first.to_string(),
             Self::Ports { first, last } => format!("{first}-{last}"),
             Self::TargetNet(net) => net.to_string(),

@@ -97,7 +97,11 @@ impl Fleet {
             Arc::make_mut(&mut module).parts.clear();
             state.modules.insert(*digest, module);
         }
-        state.digest()
+        // Hashing every domain would make each change cost as much as all of them.
+        let domains = std::mem::take(state.domains_mut());
+        let mut digest = state.digest();
+        digest.iter_mut().zip(domains.checksum().to_be_bytes()).for_each(|(byte, other)| *byte ^= other);
+        digest
     }
 
     /// Returns the changes that would be lost if this cluster state were replaced with `current`. The two states share

@@ -71,6 +71,7 @@ pub struct PortReservations {
     by_app: OrdMap<AppName, Arc<PortsByNode>>,
     /// An index of the port reservations as (port, node name, app), for lookups by port.
     by_port: OrdSet<(u16, String, String)>,
+    pub(crate) extended: super::extension::ExtendedState,
 }
 
 impl PortReservations {

@@ -51,7 +51,7 @@ pub struct Team {
 #[serde(rename_all = "snake_case")]
 pub enum Quota {
     Apps,
-    /// A quota on the number of host names that a team's apps use. A name that several apps use counts once for each
+    /// A quota on the number of host names and domains that a team's apps use. A name that several apps use counts once for each
     /// app.
     Hosts,
     /// A quota on the combined number of a team's secrets and imported certificates.
@@ -280,6 +280,12 @@ impl Fleet {
             .try_for_each(|team| check_quotas(team, self, |quota| self.usage_with(team, quota, &changed)))
     }
 
+    pub(super) fn check_host_quota(&self, team: &str, before: &Self) -> Result<(), Rejection> {
+        check_quotas(team, before, |quota| {
+            (quota == Quota::Hosts).then(|| self.team_usage(team, quota)).flatten()
+        })
+    }
+
     /// Returns how much of a quota a team would use if the app specs in `changed` were applied. An app's latest spec
     /// can differ from its serving one for a long time, because a rollout can be paused. Whichever of the two uses more
     /// is counted.
@@ -301,7 +307,11 @@ impl Fleet {
             let app = self.live_app(name).ok();
             let wanted = changed.get(name).copied().or(app.map(|app| &*app.spec));
             let serving = app.and_then(|app| self.generation(name, app.serving?).ok());
-            wanted.into_iter().chain(serving.map(|serving| &*serving.spec)).map(spec_usage).max()
+            let domains = if quota == Quota::Hosts { self.domains().counts(name).all as u64 } else { 0 };
+            Some(
+                wanted.into_iter().chain(serving.map(|serving| &*serving.spec)).map(spec_usage).max()?
+                    + domains,
+            )
         };
         Some(self.teams.objects_of(team).filter_map(app_usage).fold(0, u64::saturating_add))
     }

@@ -137,7 +137,8 @@ async fn certificates_and_balancers_are_listed_with_their_errors() {
             &format!("hosts = [\"{name}.example.com\"]\ntls = {{ {tls} = true }}"),
         )
     };
-    fleet.apply(&app("inner", "internal")).await.assert_exit(0);
+    fleet.apply(&(app("inner", "internal") + "\ndomains = {}")).await.assert_exit(0);
+    run(&fleet, "domain add customer.example --app inner --wait").await;
     let acme = format!(
         "{}\n[acme]\ndirectory = \"https://{closed}/dir\"\nterms_agreed = true",
         app("public", "acme")
@@ -153,6 +154,9 @@ async fn certificates_and_balancers_are_listed_with_their_errors() {
     browser.wait_for_text("[data-key='public.example.com']", "not issued").await;
     browser.wait_for_text("[data-key='public.example.com'] .message", &closed.to_string()).await;
     save_screenshot(&mut browser, "certificates").await;
+    browser.click("#navigation a[href='#/domains']").await;
+    browser.wait_for_text("[data-key='customer.example active']", "inner").await;
+    save_screenshot(&mut browser, "domains").await;
     browser.click("#navigation a[href='#/balancers']").await;
     browser.wait_for_text("[data-key=edge] .status", "failing").await;
     browser.wait_for_text("[data-key=edge] .callout", &closed.to_string()).await;

@@ -35,10 +35,12 @@ impl AcmeServer {
 
     /// Starts the test ACME and DNS servers like [`Self::start`], but resolves every host name to the given IP address.
     pub(crate) async fn resolving_to(fleet: &TestFleet, to: IpAddr) -> Option<Self> {
+        Self::start_at(fleet.spare_address(9), fleet.directory().join("authority"), to).await
+    }
+
+    pub(crate) async fn start_at(address: Ipv4Addr, directory: PathBuf, to: IpAddr) -> Option<Self> {
         peers::program("curl")?;
         let (pebble, dns) = (peers::program("pebble")?, peers::program("pebble-challtestsrv")?);
-        let address = fleet.spare_address(9);
-        let directory = fleet.directory().join("authority");
         fs::create_dir_all(&directory).unwrap();
         write_server_certificate(address, &directory);
         let config = serde_json::json!({ "pebble": {
@@ -72,6 +74,18 @@ impl AcmeServer {
     /// The directory with the ACME server's files, including its TLS certificate and key.
     pub(crate) fn directory(&self) -> &Path {
         &self.directory
+    }
+
+    /// Gives a name its own address; with `None`, it has that of all names again.
+    pub(crate) fn set_address(&self, host: &str, address: Option<&str>) {
+        let body = serde_json::json!({ "host": format!("{host}."), "addresses": [address] }).to_string();
+        let url =
+            format!("http://{}:8055/{}-a", self.address, if address.is_some() { "add" } else { "clear" });
+        assert!(Command::new("curl").args(["-sSf", "-d", &body, &url]).status().unwrap().success());
+    }
+
+    pub(crate) fn log(&self) -> String {
+        fs::read_to_string(self.directory.join("log")).unwrap_or_default()
     }
 
     fn spawn(&mut self, mut command: Command) {
@@ -170,7 +184,7 @@ impl Drop for AcmeServer {
             let _reaped = process.wait();
         }
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.directory.join("log")).unwrap_or_default();
+            let log = self.log();
             let lines: Vec<_> = log.lines().collect();
             eprintln!(
                 "---- end of the ACME server's log\n{}",

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{PROGRAM, balancers::support::Process};
 
-fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
+pub(super) fn balancer_ip(fleet: &TestFleet) -> Ipv4Addr {
     fleet.spare_address(8)
 }
 
@@ -41,11 +41,11 @@ async fn check_first_certificate(fleet: &TestFleet, ports: &[u16]) {
     );
     fleet.apply(&(ca.settings("") + &app)).await.assert_exit(0);
     wait_for_https(SocketAddr::from((balancer_ip(fleet), TLS_PORT)), "shop.example", &ca.root(), SOON).await;
-    let log = std::fs::read_to_string(ca.directory().join("log")).unwrap();
+    let log = ca.log();
     assert!(log.contains("set VALID") && !log.contains("set INVALID"), "{log}");
 }
 
-fn start_haproxy(fleet: &TestFleet, program: &Path, proxies: &str) -> Process {
+pub(super) fn start_haproxy(fleet: &TestFleet, program: &Path, proxies: &str) -> Process {
     let config = format!(
         "global\n stats socket ipv4@{}:9999 level admin\ndefaults\n mode tcp\n timeout connect 2s\n timeout client 1m\n \
          timeout server 1m\n{proxies}",

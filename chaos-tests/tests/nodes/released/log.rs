@@ -13,7 +13,7 @@ use super::{from_hex, public_interface, read_fixture};
 /// The protobuf fields that were added to Raft log messages after release 0.1, each with the reason why it is safe in a
 /// cluster that still has 0.1 nodes. Each field needs a reason because those nodes ignore unknown fields, which could
 /// make their replicated state diverge from that of newer nodes.
-const ADDED_FIELDS: [(&str, &str); 45] = [
+const ADDED_FIELDS: [(&str, &str); 48] = [
     ("App 120", "set by a `Change` that is rejected until all members support it"),
     ("Change 40", "rejected until all members support it (`schema_version.rs`)"),
     ("Change 41", "rejected until all members support it"),
@@ -32,6 +32,7 @@ const ADDED_FIELDS: [(&str, &str); 45] = [
     ("Change 140", "rejected until all members support it"),
     ("Change 180", "rejected until all members support it"),
     ("Change 200", "rejected until all members support it"),
+    ("Change 210", "rejected until all members support it"),
     ("Cluster 60", "lists former clusters, for nodes that knew them"),
     ("Cluster 70", "0 until all members support it, as in `TakeControl`"),
     ("Fleet 40", "set by a `Change` that is rejected until all members support it"),
@@ -47,6 +48,8 @@ const ADDED_FIELDS: [(&str, &str); 45] = [
     ("Fleet 140", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 141", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 180", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 210", "set by a `Change` that is rejected until all members support it"),
+    ("Fleet 211", "set by a `Change` that is rejected until all members support it"),
     ("Fleet 70", "local to each member until all members support it"),
     ("HistoryEntry 60", "set by a `Change` that is rejected until all members support it"),
     ("Kind 50", "reply to a `Change` that is rejected until all members support it"),

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_proxy::{AcmeChallenges, App, NodeSettings, Proxy};
-use flotilla_raft_store::{Fleet, NodeId, Order};
+use flotilla_raft_store::{Challenge, Fleet, NodeId, Order};
 use flotilla_spec::{AppSpec, Certificate, ChallengeKind, Listen, SECRET_PREFIX, Tls};
 use imbl::OrdMap;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
@@ -31,6 +31,7 @@ type CertificateAndKey = (CertificateDer<'static>, PrivateKeyDer<'static>);
 pub(super) struct ChallengeResponder {
     /// The ACME orders whose challenge responses this node serves.
     orders: OrdMap<String, Arc<Order>>,
+    of_domains: OrdMap<Arc<str>, Challenge>,
     /// Certificates for ACME `tls-alpn-01` challenges, keyed by the challenge's key authorization.
     certificates: BTreeMap<String, CertificateAndKey>,
     http: ChallengePorts,
@@ -59,9 +60,9 @@ impl ChallengeResponder {
         settings: &NodeSettings,
         secrets: &DecryptedSecrets,
     ) {
-        if !self.orders.ptr_eq(&fleet.orders) {
-            self.orders = fleet.orders.clone();
-            if let Err(error) = self.install_responses(proxy) {
+        if !self.orders.ptr_eq(&fleet.orders) || self.of_domains != *fleet.domains().challenges() {
+            (self.orders, self.of_domains) = (fleet.orders.clone(), fleet.domains().challenges().clone());
+            if let Err(error) = self.install_responses(fleet, proxy) {
                 warn!(error = format!("{error:#}"), "failed to install the ACME challenge responses");
             }
         }
@@ -82,13 +83,10 @@ impl ChallengeResponder {
         }
     }
 
-    fn install_responses(&mut self, proxy: &Proxy) -> anyhow::Result<()> {
+    fn install_responses(&mut self, fleet: &Fleet, proxy: &Proxy) -> anyhow::Result<()> {
         let mut responses = AcmeChallenges::default();
         let mut certificates = BTreeMap::new();
-        for (host, order) in &self.orders {
-            let Some(challenge_response) = order.open.as_ref().and_then(|open| open.proof.as_ref()) else {
-                continue;
-            };
+        for (host, challenge_response) in challenge::pending(fleet) {
             match challenge_response.kind {
                 ChallengeKind::Http => drop(
                     responses
@@ -101,7 +99,7 @@ impl ChallengeResponder {
                         None => tls_alpn_certificate(host, &challenge_response.answer)?,
                     };
                     let (certificate, key) = &certified;
-                    responses.tls.insert(host.clone(), (certificate.clone(), key.clone_key()));
+                    responses.tls.insert(host.to_owned(), (certificate.clone(), key.clone_key()));
                     certificates.insert(challenge_response.answer.clone(), certified);
                 }
                 ChallengeKind::Dns => {}

@@ -99,17 +99,25 @@ fn of_spec(fleet: &Fleet, spec: &AppSpec, node: NodeId, settings: &NodeSettings)
     // The default app of a port names its hosts only in routes. Those of a team need no grant, and so claim nothing.
     let routed = default_app_hosts(spec).filter(|_| fleet.teams.team_of_app(&spec.name).is_none());
     let listed = ListenerHost::all_of(spec).map(|host| of_host(fleet, host, node, settings));
-    listed.chain(routed.map(|host| Claim::new(&host))).collect()
+    let with_domains = ListenerHost::all_of(spec).take_while(|_| spec.domains.is_some());
+    let domains =
+        with_domains.map(|host| reserve(Claim::domains_of(spec.name.as_str()), fleet, host, node, settings));
+    listed.chain(domains).chain(routed.map(|host| Claim::new(&host))).collect()
 }
 
 fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
+    reserve(Claim::new(&host.host), fleet, host, node, settings)
+}
+
+/// Reserves a claim on the port on which `host` is reserved, if it is.
+fn reserve(claim: Claim, fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
     let ListenerHost { host, mut address, is_shareable, regions } = host;
     address.set_ip(settings.listen_address(address.ip()));
     // Another region has its own load balancer, and may serve the same hosts with other apps.
     let member = fleet.members.get(&node);
     let is_in_region = regions.is_empty() || member.is_some_and(|member| regions.contains(&member.region));
     let is_reserved = is_shareable && (is_in_region || !split_claim(&host).1.is_empty());
-    if is_reserved { Claim::new(&host).reserved_on(address) } else { Claim::new(&host) }
+    if is_reserved { claim.reserved_on(address) } else { claim }
 }
 
 #[cfg(test)]

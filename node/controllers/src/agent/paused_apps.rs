@@ -40,7 +40,12 @@ pub struct PausedAppUpdater {
 
 impl PausedAppUpdater {
     pub fn new(proxy: Proxy, config: &Config, secrets: Arc<DecryptedSecrets>) -> Self {
-        Self { proxy, settings: translate::node_settings(config, &secrets), secrets, attempted: Vec::new() }
+        Self {
+            settings: translate::node_settings(config, &secrets, &proxy),
+            proxy,
+            secrets,
+            attempted: Vec::new(),
+        }
     }
 
     /// Switches each paused app to the config generation that the cluster state marks as serving. `me` is the id of

@@ -9,11 +9,16 @@ use flotilla_spec::AppSpec;
 use super::wasm_modules::FilterModules;
 use crate::{config::Config, security::DecryptedSecrets};
 
-pub(super) fn node_settings(config: &Config, secrets: &DecryptedSecrets) -> NodeSettings {
+pub(super) fn node_settings(
+    config: &Config,
+    secrets: &DecryptedSecrets,
+    proxy: &flotilla_proxy::Proxy,
+) -> NodeSettings {
     let mut node = NodeSettings::with_secrets(&secrets.directory());
     node.traffic_address = config.traffic_address;
     node.certificates = config.certificates.clone();
     node.store = secrets.certificates().clone();
+    node.domains = proxy.domains();
     node.sticky_key = secrets.sticky_key().clone();
     node.login_key = secrets.sticky_key().clone();
     node.logs = config.log_directory.clone();

@@ -3,7 +3,7 @@
 
 use std::{path::PathBuf, sync::Arc};
 
-use flotilla_raft_store::{CertificateChange, Change, Fleet, OrderChange};
+use flotilla_raft_store::{CertificateChange, Change, Fleet, Order, OrderChange};
 use tokio::sync::Mutex;
 
 use crate::{certificates::RoutesTo, config::Config, raft::replica::Replica, security};
@@ -29,7 +29,43 @@ pub(super) struct AcmeClient {
     routes_to: RoutesTo,
     /// The API holds this lock from the authorization of an import until it is committed.
     pub(super) claim_changes: Arc<Mutex<()>>,
-    account: Mutex<Option<account::AccountSession>>,
+    /// By `Authority`.
+    accounts: [Mutex<Option<account::AccountSession>>; 2],
+}
+
+/// What an order is for, which decides where its state and its certificate are stored.
+#[derive(Clone, Copy)]
+pub(super) enum Subject<'a> {
+    /// A host in a spec.
+    Host(&'a str),
+    Domain(&'a str),
+}
+
+impl<'a> Subject<'a> {
+    fn host(self) -> &'a str {
+        let (Self::Host(host) | Self::Domain(host)) = self;
+        host
+    }
+
+    pub(super) fn order(self, fleet: &Fleet) -> Option<Order> {
+        match self {
+            Self::Host(host) => fleet.orders.get(host).map(|order| Order::clone(order)),
+            Self::Domain(host) => fleet.domains().get(host)?.order.as_deref().cloned(),
+        }
+    }
+
+    /// The present certificate from ACME, in PEM.
+    fn certificate(self, fleet: &Fleet) -> Option<&str> {
+        match self {
+            Self::Host(host) => {
+                Some(&fleet.certificates.get(&super::desired::ordered_name(fleet, host)?)?.chain)
+            }
+            Self::Domain(host) => {
+                let certificate = fleet.domains().get(host)?.certificate.as_ref()?;
+                (!certificate.issuer.directory.is_empty()).then_some(&certificate.leaf)
+            }
+        }
+    }
 }
 
 impl AcmeClient {
@@ -39,7 +75,7 @@ impl AcmeClient {
         routes_to: RoutesTo,
         claim_changes: Arc<Mutex<()>>,
     ) -> Self {
-        Self { replica, config, routes_to, claim_changes, account: Mutex::default() }
+        Self { replica, config, routes_to, claim_changes, accounts: Default::default() }
     }
 
     /// Reads the cluster secret that `name` refers to if it has the form `secret:NAME`, and otherwise a local file: the

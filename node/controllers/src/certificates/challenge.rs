@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_raft_store::{Assignment, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
+use flotilla_raft_store::{Assignment, Challenge, Desired, Fleet, GenerationId, NodeId, Origin, Timestamp};
 use flotilla_spec::{Acme, AppName, AppSpec, ChallengeKind, Listen, Protocol, ProxyMode};
 
 use super::desired;
@@ -83,6 +83,13 @@ pub(crate) fn waiting_listeners_of<'a>(
     listeners
 }
 
+/// Returns the challenges of all open orders, each with its host.
+pub(crate) fn pending(fleet: &Fleet) -> impl Iterator<Item = (&str, &Challenge)> {
+    let of_hosts =
+        fleet.orders.iter().filter_map(|(host, order)| Some((&**host, order.open.as_ref()?.proof.as_ref()?)));
+    of_hosts.chain(fleet.domains().challenges().iter().map(|(host, challenge)| (&**host, challenge)))
+}
+
 /// Returns the extra listeners that `node` must open for ACME challenges of the type `kind`. None is needed if an app
 /// already serves the challenge port, because the proxy responds to challenges on every app's ports.
 pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Listen> {
@@ -93,8 +100,7 @@ pub(crate) fn ports(fleet: &Fleet, node: NodeId, kind: ChallengeKind) -> Vec<Lis
     // Apps that share a port have the same settings there.
     let mut by_address: BTreeMap<_, _> =
         waiting.map(|waiting| (waiting.listen.address, waiting.listen)).collect();
-    let mut pending = fleet.orders.values().filter_map(|order| order.open.as_ref()?.proof.as_ref());
-    let is_needed = !by_address.is_empty() || pending.any(|challenge| challenge.kind == kind);
+    let is_needed = !by_address.is_empty() || pending(fleet).any(|(_, challenge)| challenge.kind == kind);
     if !is_needed {
         return Vec::new();
     }

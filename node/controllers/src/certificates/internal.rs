@@ -59,7 +59,7 @@ fn create_root(credentials: &Credentials, fleet: &Fleet) -> anyhow::Result<Root>
     Ok(Root { certificate, key: credentials.seal_content(fleet, key.serialize_pem().as_bytes())? })
 }
 
-fn issue(
+pub(super) fn issue(
     credentials: &Credentials,
     fleet: &Fleet,
     batch: Vec<SigningJob>,

@@ -10,7 +10,8 @@ use std::{
 
 use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{
-    Certificate, CertificateChange, Change, Fleet, Issuer, Object, OrderChange, Origin, TeamChange,
+    Budgets, Certificate, CertificateChange, Change, Extension, Fleet, FormatLevel, Issuer, Object,
+    OrderChange, Origin, TeamChange, Timestamp,
 };
 use imbl::{OrdMap, ordmap::DiffItem};
 use tokio::{
@@ -22,13 +23,23 @@ use tracing::warn;
 
 use super::{
     RoutesTo,
-    acme::{self, AcmeClient, RenewalInfo},
+    acme::{self, AcmeClient, RenewalInfo, Subject},
+    budget::{Attempt, Authority, Ledger, OrderRequest, Ticket},
     desired::{self, DesiredCertificates},
+    domains::{
+        self, OrderQueue, Progress,
+        schedule::{Job, Schedule},
+    },
     internal,
-    plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, former_owner, plan},
+    plan::{CertificateValidity, ClockReadings, PlanInputs, SigningJob, Step, former_owner, jitter, plan},
     timestamp,
 };
-use crate::{config::Config, host::clock, raft::replica::Replica, security::app_certificates::host_of_name};
+use crate::{
+    config::Config,
+    host::{blocking, clock},
+    raft::replica::Replica,
+    security::app_certificates::host_of_name,
+};
 
 /// How often the certificate manager checks for due work when nothing has changed, because backoffs and certificates
 /// expire without any event.
@@ -49,6 +60,8 @@ const ALL_TASKS_MAX: usize = 250;
 /// Minimum and maximum delay before a failed update of the ACME account's contact is retried. The CA's `Retry-After` is
 /// clamped to this range.
 const CONTACT_RETRY_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(24 * 3600));
+/// A new leader spreads its first polls of renewal windows over this long for each certificate, up to the usual interval.
+const FIRST_POLL_SPACING: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(6 * 3600));
 
 /// Runs the certificate manager. The task runs on every node, but is active only on the leader.
 pub async fn run(
@@ -56,6 +69,7 @@ pub async fn run(
     config: Arc<Config>,
     routes_to: RoutesTo,
     claim_changes: Arc<Mutex<()>>,
+    progress: Arc<Progress>,
 ) -> anyhow::Result<()> {
     let mut fleet = replica.fleet.clone();
     let mut interval = tokio::time::interval(INTERVAL);
@@ -89,11 +103,11 @@ pub async fn run(
             }
         };
         let started = Instant::now();
-        if let Some(manager) = &mut manager {
-            manager.reconcile();
-        }
-        if started.elapsed() >= SLOW_PLAN {
-            sleep(started.elapsed() * PLAN_PAUSE_FACTOR).await;
+        progress.set_queue(manager.as_mut().map(Manager::reconcile).unwrap_or_default());
+        let elapsed =
+            manager.as_ref().map_or(Duration::ZERO, |it| started.elapsed().saturating_sub(it.schedule_time));
+        if elapsed >= SLOW_PLAN {
+            sleep(elapsed * PLAN_PAUSE_FACTOR).await;
         }
     }
 }
@@ -125,6 +139,10 @@ struct Manager {
     /// The last attempt to update the contact address of the ACME account: the ACME settings that were sent to the CA,
     /// and the time at which to retry. The time is `None` unless the attempt failed.
     contact: Option<(Arc<Issuer>, Option<Instant>)>,
+    ledger: Ledger,
+    schedule: Schedule,
+    /// How long the last update of `schedule` took. It depends on the changes, so a pause would save nothing.
+    schedule_time: Duration,
 }
 
 /// Identifies what a certificate management task works on: a named certificate, the internal CA, or the ACME account's
@@ -132,12 +150,16 @@ struct Manager {
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum TaskKey {
     Name(String),
+    Domain(Arc<str>),
     InternalCa,
     Contact,
+    Budgets,
 }
 
 enum Task {
-    Order(String),
+    Order(String, Ticket),
+    Domains(Job),
+    StoreBudgets(Budgets),
     Forget(String),
     Remove(String),
     Release(String),
@@ -154,12 +176,17 @@ struct TaskResult {
 enum TaskOutcome {
     RenewalInfo(RenewalInfo),
     RetryContactAfter(Duration),
+    Order(String, Ticket, Attempt),
+    Domains(Job, Attempt),
 }
 
 impl Manager {
     fn new(term: u64, client: AcmeClient) -> Self {
         Self {
             term,
+            ledger: Ledger::new(client.replica.fleet().issuance().budgets.clone()),
+            schedule: Schedule::default(),
+            schedule_time: Duration::ZERO,
             client: Arc::new(client),
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
@@ -180,7 +207,7 @@ impl Manager {
             Err(error) => {
                 // The key of the failed task is unknown, so abort all tasks and plan them again.
                 warn!(%error, "a certificate task has failed");
-                self.tasks.abort_all();
+                (self.tasks, self.schedule) = Default::default();
                 self.running.clear();
                 return;
             }
@@ -197,34 +224,54 @@ impl Manager {
             (Some(TaskOutcome::RetryContactAfter(pause)), _) => {
                 self.contact.iter_mut().for_each(|(_, retry)| *retry = Some(Instant::now() + pause));
             }
+            (Some(TaskOutcome::Order(host, ticket, attempt)), _) => {
+                self.ledger.settle(ticket, &host, &attempt, false, self.client.replica.now());
+            }
+            (Some(TaskOutcome::Domains(job, attempt)), _) => {
+                if let Job::Order(host, ticket) = &job {
+                    self.ledger.settle(*ticket, host, &attempt, true, self.client.replica.now());
+                }
+                self.schedule.finish(&job);
+            }
             (Some(TaskOutcome::RenewalInfo(_)) | None, _) => {}
         }
         self.running.remove(&key);
     }
 
-    fn reconcile(&mut self) {
+    fn reconcile(&mut self) -> OrderQueue {
         while let Some(result) = self.tasks.try_join_next() {
             self.finish(result);
         }
         // Read the fleet after joining the finished tasks, so that it includes their changes.
         let fleet = &self.client.replica.fleet();
+        let (started, now) =
+            (Instant::now(), ClockReadings { fleet: self.client.replica.now(), wall: clock::now() });
+        self.ledger.update(fleet.issuer.as_ref().map(|issuer| &issuer.settings), now.fleet);
+        match self.schedule.is_new() && !fleet.domains().is_empty() {
+            true => blocking::in_place(|| self.schedule.update(fleet, now)),
+            false => self.schedule.update(fleet, now),
+        }
+        self.schedule
+            .take_upkeep(&self.ledger, now)
+            .into_iter()
+            .for_each(|job| self.start(Task::Domains(job)));
+        self.schedule_time = started.elapsed();
         if fleet.trust.as_ref().is_none_or(|trust| trust.is_open) {
-            return;
+            return OrderQueue::default();
         }
         let before = std::mem::replace(&mut self.fleet, Arc::clone(fleet));
         if desired::may_differ(fleet, &before, &self.desired) {
             self.desired = desired::for_fleet(fleet);
         }
-        self.refresh_validities(fleet);
+        self.refresh_validities(fleet, before.index == 0);
         self.free_slots = free_slots(self.running.values().map(Instant::elapsed));
-        let now = ClockReadings { fleet: self.client.replica.now(), wall: clock::now() };
-        let mut jobs = Vec::new();
+        let (mut jobs, mut orders) = (Vec::new(), Vec::new());
         for step in plan(PlanInputs { fleet, desired: &self.desired, validities: &self.validities, now }) {
             match step {
                 Step::Sign(job) => jobs.push(job),
                 // Nothing can be ordered without a CA; `missing_reason` reports that to the user.
                 Step::Order(_) if fleet.issuer.is_none() => {}
-                Step::Order(host) => self.start(Task::Order(host)),
+                Step::Order(host) => orders.push(host),
                 Step::Forget(host) => self.start(Task::Forget(host)),
                 Step::Remove(name) => self.start(Task::Remove(name)),
                 Step::Release(name) => self.start(Task::Release(name)),
@@ -233,6 +280,65 @@ impl Manager {
         if !jobs.is_empty() {
             self.start(Task::Sign(jobs));
         }
+        let queued = self.start_orders(fleet, orders, now.fleet) as u64;
+        // Storing them must not end the option of going back to version 0.4.
+        let is_replicated = fleet.cluster.schema_version >= FormatLevel::V0_5.into();
+        if is_replicated && self.ledger.budgets != fleet.issuance().budgets {
+            self.start(Task::StoreBudgets(self.ledger.budgets.clone()));
+        }
+        self.maintain_account(fleet);
+        let pause = self.ledger.pause(now.fleet).map(|pause| pause.reason.clone()).unwrap_or_default();
+        OrderQueue { orders: queued, duration: self.ledger.time_for(queued, now.fleet), pause }
+    }
+
+    /// Starts renewals before first orders, and those of the `hosts` of specs before those of domains. Returns how many
+    /// have to wait.
+    fn start_orders(&mut self, fleet: &Fleet, hosts: Vec<String>, now: Timestamp) -> usize {
+        let (renewals, first): (Vec<_>, _) =
+            hosts.into_iter().partition(|host| desired::ordered_name(fleet, host).is_some());
+        let mut waiting = 0;
+        let stages = [
+            (renewals, Schedule::take_renewal as fn(&mut _, &mut _, _) -> _),
+            (first, Schedule::take_new_order),
+        ];
+        for (hosts, take) in stages {
+            for host in hosts {
+                if self.running.contains_key(&TaskKey::Name(host.clone())) {
+                    continue;
+                }
+                match self.ticket_for(fleet, &host, now) {
+                    Some(ticket) => self.start(Task::Order(host, ticket)),
+                    None => waiting += 1,
+                }
+            }
+            while self.free_slots > 0
+                && let Some(job) = take(&mut self.schedule, &mut self.ledger, now)
+            {
+                self.start(Task::Domains(job));
+            }
+        }
+        waiting + self.schedule.queued_orders()
+    }
+
+    fn ticket_for(&mut self, fleet: &Fleet, host: &str, now: Timestamp) -> Option<Ticket> {
+        let (issuer, order) =
+            (fleet.issuer.as_ref().filter(|_| self.free_slots > 0)?, fleet.orders.get(host));
+        if let Some(open) = order.and_then(|order| order.open.as_ref()) {
+            return Some(Ticket::to_resume(open));
+        }
+        let name = desired::ordered_name(fleet, host);
+        let has_window = name.as_ref().and_then(|name| self.validities.get(name)?.renewal_window).is_some();
+        let is_scheduled = has_window && order.is_none_or(|order| !order.is_asked_for);
+        let request = OrderRequest {
+            host,
+            failures: order.map_or(0, |order| order.failures),
+            is_renewal: name.is_some(),
+            scheduled_by: is_scheduled.then_some(&issuer.settings.directory),
+        };
+        self.ledger.take(request, now).ok()
+    }
+
+    fn maintain_account(&mut self, fleet: &Fleet) {
         let Some(issuer) = &fleet.issuer else { return };
         let now = Instant::now();
         let is_sent = |(sent, retry): &(Arc<Issuer>, Option<Instant>)| {
@@ -251,7 +357,16 @@ impl Manager {
     /// that work is already running. A skipped task is planned again in the next pass.
     fn start(&mut self, task: Task) {
         let key = match &task {
-            Task::Order(name)
+            Task::Domains(job) => {
+                let key = TaskKey::Domain(job.hosts()[0].clone());
+                // The schedule limits its other jobs itself.
+                if !matches!(job, Job::Order(..)) {
+                    return self.spawn(key, task);
+                }
+                key
+            }
+            Task::StoreBudgets(_) => TaskKey::Budgets,
+            Task::Order(name, _)
             | Task::Forget(name)
             | Task::Remove(name)
             | Task::Release(name)
@@ -267,13 +382,20 @@ impl Manager {
         if let Entry::Vacant(entry) = self.running.entry(key.clone()) {
             entry.insert(Instant::now());
             self.free_slots = self.free_slots.saturating_sub(1);
-            let client = self.client.clone();
-            self.tasks.spawn(async move { TaskResult { key, outcome: task.run(&client).await } });
+            self.spawn(key, task);
         }
     }
 
+    fn spawn(&mut self, key: TaskKey, task: Task) {
+        let client = self.client.clone();
+        self.tasks.spawn(async move { TaskResult { key, outcome: task.run(&client).await } });
+    }
+
     /// Updates the cached validity periods of the cluster's certificates by parsing those that have changed.
-    fn refresh_validities(&mut self, fleet: &Fleet) {
+    fn refresh_validities(&mut self, fleet: &Fleet, is_new_leader: bool) {
+        let count = u32::try_from(fleet.certificates.len()).unwrap_or(u32::MAX);
+        let spread =
+            (FIRST_POLL_SPACING.0 * count.saturating_sub(1)).min(FIRST_POLL_SPACING.1) * is_new_leader.into();
         let before = std::mem::replace(&mut self.certificates, fleet.certificates.clone());
         for change in before.diff(&fleet.certificates) {
             let (name, old, new) = match change {
@@ -302,7 +424,8 @@ impl Manager {
             };
             self.validities.insert(name.clone(), validity);
             if new.origin == Origin::Ordered {
-                self.next_renewal_info.insert(name.clone(), Instant::now());
+                let delay = spread / 1000 * u32::try_from(jitter(name)).unwrap_or(0);
+                self.next_renewal_info.insert(name.clone(), Instant::now() + delay);
             }
         }
     }
@@ -320,15 +443,30 @@ impl Task {
     async fn run(self, client: &AcmeClient) -> Option<TaskOutcome> {
         let replica = &client.replica;
         let result = match self {
-            Self::Order(host) => {
-                Box::pin(client.order(&host)).await;
-                Ok(())
+            Self::Order(host, ticket) => {
+                let attempt = Box::pin(client.order(Subject::Host(&host), ticket.authority)).await;
+                return Some(TaskOutcome::Order(host, ticket, attempt));
+            }
+            Self::Domains(job) => {
+                let attempt = match Box::pin(domains::tasks::run(client, &job)).await {
+                    Ok(attempt) => attempt,
+                    Err(error) => {
+                        delay_retry(&error).await;
+                        Attempt::Skipped
+                    }
+                };
+                return Some(TaskOutcome::Domains(job, attempt));
+            }
+            Self::StoreBudgets(budgets) => {
+                acme::propose_change(replica, Extension::Budgets(budgets).into()).await
             }
             Self::RequestRenewalInfo(name) => {
                 return Some(TaskOutcome::RenewalInfo(Box::pin(client.renewal_info(&name)).await));
             }
             Self::UpdateContact => {
-                let failure = Box::pin(client.update_contact()).await.err()?;
+                let [first, fallback] =
+                    Authority::ALL.map(|authority| Box::pin(client.update_contact(authority)));
+                let failure = first.await.and(fallback.await).err()?;
                 warn!(error = failure.message, "failed to update the contact of the ACME account");
                 return Some(TaskOutcome::RetryContactAfter(
                     failure
@@ -348,12 +486,16 @@ impl Task {
             Self::Release(name) => release(client, name).await,
         };
         if let Err(error) = result {
-            warn!(error = format!("{error:#}"), "failed to update the fleet's certificates");
-            // The next plan contains the same task, so delay the retry.
-            sleep(INTERVAL).await;
+            delay_retry(&error).await;
         }
         None
     }
+}
+
+/// The next plan contains the same task.
+async fn delay_retry(error: &anyhow::Error) {
+    warn!(error = format!("{error:#}"), "failed to update the fleet's certificates");
+    sleep(INTERVAL).await;
 }
 
 async fn release(client: &AcmeClient, name: String) -> anyhow::Result<()> {

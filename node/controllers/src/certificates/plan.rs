@@ -9,6 +9,7 @@ use flotilla_spec::ChallengeKind;
 use super::{
     acme::{Cause, Failure},
     desired::{self, Demand, DesiredCertificates},
+    later,
 };
 use crate::security::app_certificates::{INTERNAL_SUFFIX, host_of_name};
 
@@ -25,7 +26,7 @@ const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// An ACME order that has had temporary failures for this long is abandoned and replaced by a new one.
 const STUCK_ORDER_MS: u64 = HOUR_MS;
 /// Maximum `Retry-After` that is honored. Let's Encrypt's rate limits last up to a week.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+pub(super) const RETRY_AFTER_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// A certificate's validity period, and the other inputs that decide when it is renewed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,8 +118,10 @@ pub(super) fn plan(inputs: PlanInputs<'_>) -> Vec<Step> {
             unneeded.extend(order.map(|_| host));
             continue;
         }
-        let is_due =
-            is_requested || own.is_none_or(|(since, validity)| is_due(host, *origin, since, validity, now));
+        let is_due = is_requested
+            || own.is_none_or(|(since, validity)| {
+                renewal_due(host, *origin, since, validity, now) <= now.fleet
+            });
         let step = match origin {
             Origin::Internal => is_due.then(|| Step::Sign(SigningJob { host: host.clone(), name })),
             Origin::Ordered | Origin::Imported => {
@@ -247,24 +250,28 @@ impl CertificateValidity {
     }
 }
 
-/// Whether a certificate is due for renewal. `since` is when it was stored, on the monotonic cluster clock.
-fn is_due(
+/// When a certificate is due for renewal. That and `since`, when it was stored, are on the monotonic cluster clock.
+pub(super) fn renewal_due(
     host: &str,
     origin: Origin,
     since: Timestamp,
     validity: &CertificateValidity,
     now: ClockReadings,
-) -> bool {
-    let is_time = renewal_time(host, validity) <= now.wall;
+) -> Timestamp {
+    let time = later(now.fleet, renewal_time(host, validity).since(now.wall));
     if origin == Origin::Internal {
         // A certificate that is not valid yet was signed while a clock was ahead.
-        return is_time || now.wall < validity.not_before || validity.lacks_authority_key_id;
+        return if now.wall < validity.not_before || validity.lacks_authority_key_id {
+            now.fleet
+        } else {
+            time
+        };
     }
     // Only the CA's window justifies an immediate renewal. Otherwise a clock is wrong, and the next certificate would
     // be due at once too.
     let step = validity.early_renewals + usize::from(validity.usable_window().is_none());
     let delay = RENEWAL_DELAYS_MS[step.min(RENEWAL_DELAYS_MS.len() - 1)].min(validity.lifetime_ms() / 4);
-    is_time && since.0.saturating_add(delay) <= now.fleet.0
+    time.max(Timestamp(since.0.saturating_add(delay)))
 }
 
 /// Returns when to renew a certificate: within the CA's window if there is one, otherwise shortly before two thirds of
@@ -279,12 +286,41 @@ fn renewal_time(host: &str, validity: &CertificateValidity) -> Timestamp {
     }
 }
 
-/// Returns a deterministic number below 1000 for a host (FNV-1a), used as jitter for its certificate's renewal time.
-fn jitter(host: &str) -> u64 {
-    let hash = host.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
-    });
-    (hash >> 32) % 1000
+/// Returns a deterministic number below 1000 for a host, used as jitter for its certificate's renewal time.
+pub(super) fn jitter(host: &str) -> u64 {
+    (hash(host) >> 32) % 1000
+}
+
+/// FNV-1a, which is the same on every node.
+pub(super) fn hash(host: &str) -> u64 {
+    host.bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
+}
+
+/// Like [`retry`], if the CA has not created the order. The ledger then pauses what the failure applies to.
+pub(super) fn retry_refused(
+    failure: &Failure,
+    order: &Order,
+    is_domain: bool,
+    has_fallback: bool,
+    now: Timestamp,
+) -> Retry {
+    let usual = retry(failure, order, now);
+    match (failure.cause, failure.retry_after) {
+        (Cause::Temporary | Cause::RateLimited, _) if has_fallback => {
+            Retry { after: SHORT_RETRY_DELAY, ends_order: false }
+        }
+        // It keeps its place in the queue.
+        (Cause::RateLimited, Some(after)) if is_domain => {
+            Retry { after: after.clamp(Duration::from_secs(1), RETRY_AFTER_MAX), ends_order: false }
+        }
+        // Others get their turn, in case the error is for this name only.
+        (Cause::Temporary, _) if is_domain && order.failures == 0 => Retry { ends_order: true, ..usual },
+        (Cause::Temporary, _) if is_domain => {
+            Retry { after: usual.after.max(backoff(order.failures)), ends_order: true }
+        }
+        _ => usual,
+    }
 }
 
 /// Decides how to retry after an ACME order has failed. `order` is the host's order state before the failure is

@@ -127,6 +127,7 @@ impl Scenario {
         let maintenance = v1::Maintenance { by: "ann".into(), ..Default::default() };
         let suspension = v1::Suspension { pause: None, maintenance: Some(maintenance) };
         evaluate(&HealthInput {
+            domains: &Default::default(),
             fleet: &self.log.fleet,
             observed,
             me: NODES[0],

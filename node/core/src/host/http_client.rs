@@ -86,7 +86,11 @@ impl Remote {
     /// traffic, according to `mark`. If the server is a Flotilla node on the same machine, it reads the mark to decide
     /// which permissions the connection gets.
     pub async fn connect_with_mark(&self, mark: Mark, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
-        let stream = flotilla_proxy::upstream::connect(&self.host, self.port).await?;
+        self.secure(flotilla_proxy::upstream::connect(&self.host, self.port).await?, mark, protocol).await
+    }
+
+    /// Marks a new connection to the server, and starts TLS if the URL has it.
+    pub async fn secure(&self, stream: TcpStream, mark: Mark, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
         stream.set_nodelay(true)?;
         mark.set(&stream);
         let Some(roots) = self.tls.clone() else { return Ok(Either::Left(stream)) };

@@ -84,8 +84,10 @@ pub fn required_hosts(spec: &AppSpec) -> impl Iterator<Item = (String, Origin)> 
 
 /// Returns the names of the secrets that `[acme]` uses.
 pub fn acme_secrets(fleet: &Fleet) -> impl Iterator<Item = &str> {
-    let files = fleet.issuer.iter().flat_map(|issuer| {
-        issuer.settings.external_account.iter().map(|account| &account.key).chain([&issuer.settings.ca])
+    let files = fleet.issuer.iter().map(|issuer| &issuer.settings).flat_map(|first| {
+        let fallback = first.fallback.iter().map(|it| (&it.external_account, &it.ca));
+        let all = fallback.chain([(&first.external_account, &first.ca)]);
+        all.flat_map(|(account, ca)| account.iter().map(|account| &account.key).chain([ca]))
     });
     files.filter_map(|name| name.strip_prefix(super::PREFIX))
 }

@@ -89,6 +89,12 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         }
         RpcMethod::CertificatesNameIssuer => fleet_wide(Operator).http(Put, "/v1/acme"),
         RpcMethod::CertificatesShowRoot => per_team(Viewer).http(Get, "/v1/ca"),
+        RpcMethod::DomainsListDomains => per_team(Viewer).http(Get, "/v1/domains"),
+        RpcMethod::DomainsGetDomain => per_team(Viewer).http(Get, "/v1/domains/{host}"),
+        RpcMethod::DomainsSummarizeDomains => per_team(Viewer).http(Get, "/v1/domain-summary"),
+        RpcMethod::DomainsAddDomains => per_team(Deployer).http(Post, "/v1/apps/{app}/domains"),
+        RpcMethod::DomainsRetryDomains => per_team(Deployer).http(Post, "/v1/domains/retry"),
+        RpcMethod::DomainsRemoveDomains => per_team(Deployer).http(Post, "/v1/domains/remove"),
         RpcMethod::ClusterListSecrets => fleet_wide(Operator).in_team(Deployer).http(Get, "/v1/secrets"),
         RpcMethod::ClusterPutSecret => fleet_wide(Operator).in_team(Deployer).http(Put, "/v1/secrets/{name}"),
         RpcMethod::ClusterRemoveSecret => {
@@ -145,6 +151,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         | RpcMethod::PeerCacheAwaitPurges
         | RpcMethod::PeerBundlesReplicate
         | RpcMethod::PeerBundlesRead
+        | RpcMethod::PeerDomainsAskDomain
         | RpcMethod::PeerOidcClaimRefresh
         | RpcMethod::PeerOidcPublishRefresh
         | RpcMethod::PeerBalance

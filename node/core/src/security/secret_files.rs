@@ -45,6 +45,7 @@ struct DecryptedState {
     secrets: Directory,
     /// The certificates that are currently loaded in the data plane's certificate store.
     certificates: Certificates,
+    key: Option<Arc<DataKey>>,
     failure: Concern,
 }
 
@@ -66,6 +67,7 @@ impl DecryptedSecrets {
             source: None,
             secrets: Directory::create(directory),
             certificates: Certificates::new(),
+            key: None,
             failure: Concern::default(),
         };
         Self {
@@ -84,6 +86,12 @@ impl DecryptedSecrets {
     /// Returns the HMAC key for sticky session cookies, which is the same on all nodes.
     pub fn sticky_key(&self) -> &StickyKey {
         &self.sticky_key
+    }
+
+    /// Returns the cluster's data key as of the last update.
+    #[doc(hidden)]
+    pub fn data_key(&self) -> Option<Arc<DataKey>> {
+        self.lock().key.clone()
     }
 
     pub fn directory(&self) -> PathBuf {
@@ -126,6 +134,7 @@ impl DecryptedSecrets {
         let key = data_key(fleet, &identity).map_err(|error| format!("{error:#}"));
         if let Ok(key) = &key {
             self.sticky_key.derive_from(key.oldest());
+            state.key = Some(Arc::new(key.clone()));
         }
         let key = || -> anyhow::Result<&DataKey> { key.as_ref().map_err(|error| anyhow::anyhow!("{error}")) };
 

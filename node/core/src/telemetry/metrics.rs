@@ -18,7 +18,7 @@ mod process;
 mod registry;
 mod rollouts;
 
-pub use health::observe_health;
+pub use health::{observe_domains, observe_health};
 use registry::Registry;
 pub use registry::samples::Value;
 pub(crate) use registry::samples::{Sample, Samples};
@@ -216,6 +216,11 @@ pub fn record_config_apply(is_ok: bool) {
 /// Counts a failed ACME order. `kind` is `first` for a host's first certificate, or `renewal`.
 pub fn record_acme_order_failure(kind: &'static str) {
     counter!("flotilla_acme_order_failures_total", "kind" => kind).increment(1);
+}
+
+/// Counts a handshake for a name that is no domain yet.
+pub fn record_domain_question(result: &'static str) {
+    counter!("flotilla_domain_questions_total", "result" => result).increment(1);
 }
 
 /// Counts an API call. RPCs between members are not counted.

@@ -235,7 +235,11 @@ impl Port {
             clashes.find(|(claim, other_app)| &***other_app != app && !is_releasing(other_app, claim))?;
         let help = match claim {
             HostClaim::Any => "; one of the two must name its hosts",
-            HostClaim::Exact(_) | HostClaim::Suffix(_) | HostClaim::Prefix(_) | HostClaim::Path(_) => "",
+            HostClaim::Exact(_)
+            | HostClaim::Suffix(_)
+            | HostClaim::Prefix(_)
+            | HostClaim::Path(_)
+            | HostClaim::Domains(_) => "",
         };
         Some(format!("port {port} belongs to app `{other_app}` for {claim}{help}"))
     }

@@ -95,6 +95,8 @@ fn port(port: config::PortConfig) -> PortSettings {
         ..Default::default()
     };
     let tls = port.tls.map(|tls| TlsSettings {
+        domains: None,
+        on_demand_wait: None,
         spec: spec::Tls {
             min_version: tls.min_version,
             alpn: tls.alpn,
@@ -108,7 +110,7 @@ fn port(port: config::PortConfig) -> PortSettings {
         client_ca: tls.client_ca,
         client_crl: tls.client_crl,
     });
-    PortSettings { listen, protocol: port.protocol, tls }
+    PortSettings { listen, protocol: port.protocol, tls, domains: None }
 }
 
 impl From<config::PoolConfig> for PoolSettings {

@@ -11,6 +11,7 @@ use flotilla_spec::{Certificate, CertificateFiles, SECRET_PREFIX};
 use crate::{
     certificate::store::Store,
     config::{CertificateSource, StickyKey},
+    domains::Domains,
 };
 
 /// What an app spec leaves to the machine that serves it. The default directories are relative to the working directory.
@@ -22,6 +23,9 @@ pub struct NodeSettings {
     /// Directory of the certificates that specs refer to by name. One of the same name in `store` takes precedence.
     pub certificates: PathBuf,
     pub store: Store,
+    /// Those of the proxy that will serve the app.
+    #[doc(hidden)]
+    pub domains: Domains,
     /// Authenticates sticky session cookies.
     pub sticky_key: StickyKey,
     /// Encrypts the cookies of OpenID Connect sessions.
@@ -52,6 +56,7 @@ impl NodeSettings {
             traffic_address: None,
             certificates: "certificates".into(),
             store: Store::default(),
+            domains: Domains::default(),
             sticky_key: StickyKey::default(),
             login_key: StickyKey::default(),
             secrets: secrets.to_owned(),

@@ -1,6 +1,6 @@
 //! The ports of an app, and the TLS that they terminate.
 
-use std::{mem::take, net::SocketAddr, path::PathBuf};
+use std::{mem::take, net::SocketAddr, path::PathBuf, time::Duration};
 
 use flotilla_spec::{self as spec, AppSpec, Listen, RedirectHttps, TlsVersion};
 
@@ -8,6 +8,7 @@ use super::NodeSettings;
 use crate::{
     certificate::select::Request,
     config::{CertificateSource, Protocol, ProxyProtocol},
+    domains::AppDomains,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -16,6 +17,7 @@ pub(crate) struct PortSettings {
     pub(crate) listen: Listen,
     pub(crate) protocol: Protocol,
     pub(crate) tls: Option<TlsSettings>,
+    pub(crate) domains: Option<AppDomains>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -25,6 +27,10 @@ pub(crate) struct TlsSettings {
     pub(crate) certificates: Vec<CertificateSource>,
     pub(crate) client_ca: Option<PathBuf>,
     pub(crate) client_crl: Option<PathBuf>,
+    /// Set if the fleet obtains certificates for them.
+    pub(crate) domains: Option<AppDomains>,
+    /// How long a handshake waits for a domain's first certificate, if the app adds domains on demand.
+    pub(crate) on_demand_wait: Option<Duration>,
 }
 
 impl PortSettings {
@@ -53,7 +59,7 @@ impl PortSettings {
                 spec::Protocol::Http => Protocol::Http,
                 spec::Protocol::Udp => Protocol::Udp,
             };
-            let port = Self { listen, protocol, tls };
+            let port = Self { listen, protocol, tls, domains: domains_of(app, written, node) };
             let http3 = written.has_http3().then(|| port.http3());
             ports.extend([port].into_iter().chain(http3));
         }
@@ -105,6 +111,21 @@ impl TlsSettings {
         }
         let [client_ca, client_crl] =
             [tls.client_ca.take(), tls.client_crl.take()].map(|name| Some(node.pem_file(&name?)));
-        Self { spec: spec::Tls { http3: false, ..tls }, certificates, client_ca, client_crl }
+        let domains = domains_of(app, listen, node).filter(|_| request != Request::Any);
+        let on_demand = app.domains.as_ref().filter(|table| table.ask.is_some() && domains.is_some());
+        let on_demand_wait = on_demand.map(|table| table.wait);
+        Self {
+            spec: spec::Tls { http3: false, ..tls },
+            certificates,
+            client_ca,
+            client_crl,
+            domains,
+            on_demand_wait,
+        }
     }
+}
+
+fn domains_of(app: &AppSpec, listen: &Listen, node: &NodeSettings) -> Option<AppDomains> {
+    (app.domains.is_some() && !listen.hosts.is_empty())
+        .then(|| AppDomains { all: node.domains.clone(), app: app.name.clone() })
 }

@@ -1,6 +1,10 @@
 //! Finds the app for a host and a path on a shared port.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use arc_swap::ArcSwap;
 
@@ -11,6 +15,7 @@ use super::{
 };
 use crate::{
     certificate::select::HandshakeRank,
+    domains::{Demand, Domains},
     rules::{
         headers::without_port,
         path,
@@ -51,6 +56,33 @@ impl HostRouter {
         };
         self.choose_for_prefixes(host)
             .map_or_else(|| self.find(&self.ownership.load(), host, None), |(app, _)| Ok(Some(app)))
+    }
+
+    /// Decides whether a handshake waits for a certificate, and for how long at most.
+    pub(crate) fn demand(&self, name: &str, client: IpAddr) -> Option<(Domains, Demand, Duration)> {
+        self.apps.with_domains().next()?;
+        let (mut lower, domains) = ([0; HOST_BYTES_MAX], self.ownership.load().domains.clone());
+        let host = normalize_host(name, &mut lower).filter(|host| !domains.is_settled(host))?;
+        let is_catch_all =
+            |app: &&Arc<PortBinding>| self.catch_all.as_ref().is_some_and(|other| other.id == app.id);
+        let candidates = match (
+            self.find_for_handshake(host).ok()?.filter(|app| !is_catch_all(app)),
+            domains.app_of(host),
+        ) {
+            (None, None) => Vec::from_iter(self.apps.with_domains()),
+            (Some(app), Some(owner))
+                if *app.app == *owner.as_str() && !with_tls(app, |tls| tls.covers(host)) =>
+            {
+                vec![app]
+            }
+            (Some(_) | None, _) => return None,
+        };
+        let on_demand = |app: &Arc<PortBinding>| {
+            Some((Arc::clone(&app.app), with_tls(app, |tls| tls.config.on_demand_wait)?))
+        };
+        let (apps, waits): (Vec<_>, Vec<_>) = candidates.into_iter().filter_map(on_demand).unzip();
+        let wait = waits.into_iter().max()?;
+        Some((domains, Demand { host: host.to_owned(), apps, client }, wait))
     }
 
     /// Returns the client policies of all apps of a host, unless one app has the whole host.
@@ -108,16 +140,23 @@ impl HostRouter {
     /// The narrowest claim owns the traffic, and the narrowest app that its owners admit gets it.
     fn find(&self, ownership: &Ownership, host: &str, path: Option<&str>) -> Found<'_> {
         let mut owners = None;
-        for key in Key::matching(host, path) {
+        let mut try_claim = |key: Key<'_>| {
             let app = self.apps.get(key);
             if app.is_some_and(|app| owners.is_none_or(|owners| ownership.admits(owners, &app.app))) {
-                return Ok(app);
+                return Some(Ok(app));
             }
-            let Some(holders) = ownership.holders(key) else { continue };
+            let holders = ownership.holders(key)?;
             if ownership.is_reserved(holders, self.address, owners) {
-                return Err(PathError::Reserved);
+                return Some(Err(PathError::Reserved));
             }
             owners = owners.or(Some(holders));
+            None
+        };
+        for key in Key::matching(host, path) {
+            let domain = || matches!(key, Key::Exact(_)).then(|| ownership.app_of_domain(host)).flatten();
+            if let Some(found) = try_claim(key).or_else(|| try_claim(Key::Domains(domain()?.as_str()))) {
+                return found;
+            }
         }
         Ok(self
             .catch_all

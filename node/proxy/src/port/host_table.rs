@@ -22,6 +22,8 @@ pub(crate) struct HostTable<T> {
     by_prefix: ShardedMap<T>,
     /// By host, and then by path prefix.
     by_path: ShardedMap<BTreeMap<Box<str>, T>>,
+    /// By the app whose customer domains are meant.
+    domains: Arc<BTreeMap<Box<str>, T>>,
 }
 
 /// A borrowed [`HostClaim`].
@@ -31,6 +33,7 @@ pub(super) enum Key<'a> {
     Exact(&'a str),
     Suffix(&'a str),
     Prefix(&'a str),
+    Domains(&'a str),
 }
 
 #[derive(Clone)]
@@ -49,10 +52,14 @@ impl<'a> Key<'a> {
             let ends = path.match_indices('/').map(|(slash, _)| slash).chain([path.len()]).rev();
             ends.map(move |end| Key::Path { host, prefix: &path[..end] })
         });
+        paths.chain([Key::Exact(host)]).chain(Self::wildcards(host))
+    }
+
+    pub(super) fn wildcards(host: &'a str) -> impl Iterator<Item = Self> {
         let dots = move || host.match_indices('.').map(|(dot, _)| dot).filter(|&dot| dot > 0);
         let suffixes = dots().map(move |dot| Key::Suffix(&host[dot + 1..]));
         let prefixes = dots().rev().map(move |dot| Key::Prefix(&host[..dot]));
-        paths.chain([Key::Exact(host)]).chain(suffixes).chain(prefixes)
+        suffixes.chain(prefixes)
     }
 
     /// `None` for the claim of a catch-all app, which no table holds.
@@ -62,6 +69,7 @@ impl<'a> Key<'a> {
             HostClaim::Exact(name) => Key::Exact(name),
             HostClaim::Suffix(name) => Key::Suffix(name),
             HostClaim::Prefix(name) => Key::Prefix(name),
+            HostClaim::Domains(app) => Key::Domains(app),
             HostClaim::Path(claim) => {
                 let (host, prefix) = flotilla_spec::split_claim(claim);
                 Key::Path { host, prefix }
@@ -77,6 +85,7 @@ impl<T: Clone> HostTable<T> {
             Key::Exact(name) => self.exact.get(name),
             Key::Suffix(name) => self.by_suffix.get(name),
             Key::Prefix(name) => self.by_prefix.get(name),
+            Key::Domains(app) => self.domains.get(app),
             Key::Path { host, prefix } => self.by_path.get(host)?.get(prefix),
         }
     }
@@ -87,6 +96,11 @@ impl<T: Clone> HostTable<T> {
             Key::Exact(name) => self.exact.set(name, value),
             Key::Suffix(name) => self.by_suffix.set(name, value),
             Key::Prefix(name) => self.by_prefix.set(name, value),
+            Key::Domains(app) => {
+                let domains = Arc::make_mut(&mut self.domains);
+                domains.remove(app);
+                domains.extend(value.map(|value| (app.into(), value)));
+            }
             Key::Path { host, prefix } => {
                 let mut prefixes = self.by_path.get(host).cloned().unwrap_or_default();
                 prefixes.remove(prefix);
@@ -96,6 +110,10 @@ impl<T: Clone> HostTable<T> {
         }
     }
 
+    pub(super) fn with_domains(&self) -> impl Iterator<Item = &T> {
+        self.domains.values()
+    }
+
     pub(super) fn path_prefixes(&self, host: &str) -> Option<&BTreeMap<Box<str>, T>> {
         self.by_path.get(host)
     }
@@ -103,8 +121,8 @@ impl<T: Clone> HostTable<T> {
 
 impl<T> Default for HostTable<T> {
     fn default() -> Self {
-        let (exact, by_suffix, by_prefix, by_path) = Default::default();
-        Self { exact, by_suffix, by_prefix, by_path }
+        let (exact, by_suffix, by_prefix, by_path, domains) = Default::default();
+        Self { exact, by_suffix, by_prefix, by_path, domains }
     }
 }
 

@@ -7,9 +7,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_spec::AppName;
 
 use super::host_table::{HostTable, Key};
-use crate::rules::virtual_hosts::HostClaim;
+use crate::{domains::Domains, rules::virtual_hosts::HostClaim};
 
 /// The owner of a [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,6 +34,7 @@ pub(crate) struct Ownership {
     holders: HostTable<Vec<Holder>>,
     /// By app.
     groups: Arc<BTreeMap<Arc<str>, Arc<str>>>,
+    pub(crate) domains: Domains,
 }
 
 #[derive(Clone, PartialEq, Eq)]
@@ -55,6 +57,12 @@ impl Claim {
         Self { host: HostClaim::parse(host), reserved_on: None }
     }
 
+    /// Stands for all customer domains of an app.
+    #[doc(hidden)]
+    pub fn domains_of(app: &str) -> Self {
+        Self { host: HostClaim::Domains(app.into()), reserved_on: None }
+    }
+
     /// On the HTTP port with this address, the traffic then goes to no wider claim at all. It gets a 503 while no app has
     /// exactly this one.
     #[must_use]
@@ -75,6 +83,13 @@ impl Ownership {
 
     pub(super) fn holders(&self, key: Key<'_>) -> Option<&[Holder]> {
         self.holders.get(key).map(Vec::as_slice)
+    }
+
+    /// Returns the app that has `host` as a customer domain, unless that is below a wildcard of another group.
+    pub(super) fn app_of_domain(&self, host: &str) -> Option<AppName> {
+        let app = self.domains.app_of(host)?;
+        let owners = Key::wildcards(host).find_map(|key| self.holders(key));
+        owners.is_none_or(|owners| self.admits(owners, app.as_str())).then_some(app)
     }
 
     pub(super) fn has_path_prefixes(&self, host: &str) -> bool {
@@ -165,8 +180,8 @@ impl Claims {
 
     /// `groups` has the group of each app that is in one.
     pub(crate) fn set_groups(&self, groups: BTreeMap<Arc<str>, Arc<str>>) {
-        let holders = self.published.load().holders.clone();
-        self.published.store(Arc::new(Ownership { holders, groups: Arc::new(groups) }));
+        let before = Ownership::clone(&self.published.load());
+        self.published.store(Arc::new(Ownership { groups: Arc::new(groups), ..before }));
     }
 
     pub(crate) fn claimants(&self) -> impl Iterator<Item = &Claimant> {

@@ -102,12 +102,9 @@ impl LendingVersion {
                 (it.address, it.port) == (used.address, used.port)
                     && client_auth(it).is_none_or(|it| Some(it) == client_auth(used))
             };
-            self.spec
-                .listen
-                .iter()
-                .filter(is_same)
-                .flat_map(|it| claims(&self.spec, it))
-                .any(|claim| covers(&claim, &url))
+            let lists = |spec, listen| claims(spec, listen).iter().any(|claim| covers(claim, &url));
+            let is_domain = self.spec.domains.is_some() && own.0.domains.is_some() && !lists(own.0, used);
+            self.spec.listen.iter().filter(is_same).any(|it| is_domain || lists(&self.spec, it))
         };
         let has_listener =
             if used.peek().is_some() { used.all(is_offered) } else { own.0.listen.iter().all(is_offered) };

@@ -13,6 +13,7 @@ use super::{
 };
 use crate::{
     config::{Protocol, ProxyProtocol},
+    domains::AppDomains,
     model::{App, PortSettings},
 };
 
@@ -29,6 +30,8 @@ pub(crate) enum HostClaim {
     /// A host name with a path prefix, which matches the requests below that prefix. Stored as written:
     /// `example.com/api`.
     Path(Box<str>),
+    /// The customer domains of the app with this name.
+    Domains(Box<str>),
 }
 
 impl HostClaim {
@@ -52,6 +55,7 @@ impl fmt::Display for HostClaim {
             HostClaim::Exact(name) | HostClaim::Path(name) => write!(f, "host `{name}`"),
             HostClaim::Suffix(name) => write!(f, "host `*.{name}`"),
             HostClaim::Prefix(name) => write!(f, "host `{name}.*`"),
+            HostClaim::Domains(app) => write!(f, "the domains of `{app}`"),
         }
     }
 }
@@ -62,6 +66,7 @@ pub(crate) struct HostClaims {
     pub(crate) names: BTreeSet<HostClaim>,
     /// Whether the app serves any host name, not just those in `names`, while it is the only app on the port.
     pub(crate) is_catch_all_if_exclusive: bool,
+    domains: Option<AppDomains>,
 }
 
 impl HostClaims {
@@ -69,8 +74,9 @@ impl HostClaims {
     /// of its routes, provided that every request must match one of them; and otherwise the catch-all host.
     pub(crate) fn of(App { settings: app, routes, .. }: &App, port: &PortSettings) -> HostClaims {
         if !port.listen.hosts.is_empty() {
-            let names = port.listen.hosts.iter().map(|host| HostClaim::parse(host)).collect();
-            return HostClaims { names, is_catch_all_if_exclusive: false };
+            let domains = port.domains.iter().map(|domains| HostClaim::Domains(domains.app.as_str().into()));
+            let names = port.listen.hosts.iter().map(|host| HostClaim::parse(host)).chain(domains).collect();
+            return HostClaims { names, is_catch_all_if_exclusive: false, domains: port.domains.clone() };
         }
         // If the app has HTTP ports as well, its routes are for requests and not for TCP sessions.
         let is_routed =
@@ -84,7 +90,7 @@ impl HostClaims {
         } else {
             BTreeSet::from([HostClaim::Any])
         };
-        HostClaims { names, is_catch_all_if_exclusive: true }
+        HostClaims { names, is_catch_all_if_exclusive: true, domains: None }
     }
 
     /// Whether a name matches a host and every interpretation of a path, as a client sent them. Without a path, as in a
@@ -100,6 +106,7 @@ impl HostClaims {
         if has(HostClaim::Any)
             || has(HostClaim::Exact(host.into()))
             || host.match_indices('.').any(has_wildcard)
+            || self.domains.as_ref().is_some_and(|domains| domains.contains(host))
         {
             return true;
         }

@@ -14,10 +14,11 @@ use super::{files, load};
 use crate::{
     certificate::{
         self,
-        select::{Kind, Rank, Request},
+        select::{Candidate, Kind, Rank, Request, rank},
         store::{Entry, Ranked, Store, wildcard_of},
     },
     config::CertificateSource,
+    domains::AppDomains,
     metrics,
     model::TlsSettings,
 };
@@ -34,6 +35,7 @@ pub(super) struct Resolver {
     /// The certificates listed in the TLS configuration, indexed by host name or wildcard.
     by_host: HashMap<String, Vec<Arc<Entry>>>,
     stores: Vec<StoreHosts>,
+    domains: Option<AppDomains>,
     pub(super) directory: load::DirectoryFiles,
 }
 
@@ -73,7 +75,13 @@ impl Resolver {
             | CertificateSource::FirstOf(_)
             | CertificateSource::Stored { .. } => None,
         });
-        let resolver = Resolver { listed, by_host, stores: stores.collect(), directory };
+        let resolver = Resolver {
+            listed,
+            by_host,
+            stores: stores.collect(),
+            domains: config.domains.clone(),
+            directory,
+        };
         // Version 0.2 served hosts with certificates of any kind. Such an app must still start; its hosts then wait for
         // a certificate of the requested kind.
         let has_any_kind = |source_hosts: &StoreHosts| {
@@ -103,7 +111,9 @@ impl Resolver {
                     || wildcard_of(name).is_some_and(|wildcard| source_hosts.set.contains(&wildcard))
             })
         };
-        match found.is_empty() && !name.is_some_and(is_pending) {
+        match found.is_empty()
+            && !name.is_some_and(|name| is_pending(name) || self.domains_with(name).is_some())
+        {
             true => self.defaults(now),
             false => found.into_iter().map(|(_, entry)| entry).collect(),
         }
@@ -145,8 +155,25 @@ impl Resolver {
                 listed.map(|entry| (Rank::listed(entry.validity(now), pattern != name), Arc::clone(entry))),
             );
         }
+        ranked.extend(self.of_domain(name, now).unwrap_or_default());
         ranked.sort_by_key(|(rank, _)| *rank);
         ranked
+    }
+
+    fn domains_with(&self, name: &str) -> Option<&AppDomains> {
+        self.domains.as_ref().filter(|domains| domains.contains(name))
+    }
+
+    /// Returns a customer domain's own certificate, and those that it would get as one of the app's hosts.
+    fn of_domain(&self, name: &str, now: i64) -> Option<Ranked> {
+        let (domains, StoreHosts { store, request, .. }) = (self.domains_with(name)?, self.stores.first()?);
+        let own = domains.all.certificate(name).and_then(|entry| {
+            let (kind, validity) = (entry.kind, entry.validity(now));
+            let candidate =
+                Candidate { kind, validity, is_wildcard: false, is_named_for_host: true, is_removed: false };
+            Some((rank(*request, candidate)?, entry))
+        });
+        Some(own.into_iter().chain(store.select(name, *request, now)).collect())
     }
 
     /// Returns the default certificates, for a client that sends no SNI or an unknown name: those of the first

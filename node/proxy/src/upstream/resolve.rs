@@ -42,10 +42,12 @@ mod client;
 mod dial;
 mod files;
 mod lookup;
+mod probe;
 mod resolv_conf;
 
 pub(crate) use dial::connect_within;
-pub use dial::{connect, connect_from, resolve_host};
+pub use dial::{connect, connect_allowed, connect_from, resolve_host};
+pub use probe::DnsProbe;
 
 /// Minimum time for which a DNS answer is cached. It prevents a busy loop of lookups when both the record's TTL and the
 /// configured `min_ttl` are 0.
@@ -224,7 +226,8 @@ impl Resolver {
     /// Creates a DNS resolver that queries `server`, or else the system's DNS servers. Targets that do not use DNS are
     /// resolved by the service discovery sources in `sources`.
     pub(crate) fn with_config(server: Option<SocketAddr>, sources: Sources) -> Arc<Self> {
-        let (system, watch_files) = files::watch_config(server.map(ResolvConf::with_server));
+        let (system, watch_files) =
+            files::watch_config(server.map(|server| ResolvConf::with_servers(vec![server])));
         let mut tasks = JoinSet::new();
         tasks.spawn(watch_files);
         let shared = Arc::new(ResolverState {

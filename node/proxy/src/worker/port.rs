@@ -3,12 +3,13 @@
 use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     rc::{Rc, Weak},
     sync::{
         Arc,
         atomic::Ordering::{Acquire, Relaxed},
     },
+    time::Duration,
 };
 
 use arc_swap::Cache;
@@ -16,6 +17,7 @@ use flotilla_http::head::Head;
 use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
+    domains::{Demand, Domains},
     generation::state::ActiveConfig,
     limit::{admission::ConnectionLimit, lock},
     port::{
@@ -193,6 +195,11 @@ impl LocalPort {
             shares.insert(name, Arc::downgrade(&share));
             Some(share)
         })
+    }
+
+    /// See [`crate::port::HostRouter::demand`].
+    pub(crate) fn demand(&self, name: &str, client: IpAddr) -> Option<(Domains, Demand, Duration)> {
+        self.bindings.borrow_mut().load().as_ref()?.hosts.demand(name, client)
     }
 
     /// See [`PortBindings::has_sole_app`].

@@ -1,11 +1,18 @@
 //! ACME settings, with which the fleet obtains certificates.
 
+use std::{
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
 use serde::{Deserialize, Serialize};
 
-use crate::table::Table;
+use crate::table::{Table, secs};
 
 /// Directory URL of Let's Encrypt. No request is sent there until the user has agreed to its terms of service.
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
+/// Its published limit of new orders for an account, in three hours.
+const LETS_ENCRYPT_ORDERS_MAX: u32 = 300;
 
 /// `[acme]`: the ACME CA that certificates are ordered from (RFC 8555). Applies to the whole region.
 #[derive(Clone, Debug, PartialEq, Eq, Table)]
@@ -40,6 +47,39 @@ pub struct Acme {
     /// Port of the nodes to which a load balancer forwards port 443.
     #[setting(default = 443, always_written)]
     pub tls_port: u16,
+    /// New orders in each order_period; 0 = no limit; default: 300 for Let's Encrypt, otherwise no limit.
+    #[setting(example = "300")]
+    pub max_orders: Option<u32>,
+    /// The time in which max_orders is replenished.
+    #[setting(default = secs(3 * 3600))]
+    pub order_period: Duration,
+    /// DNS servers for the checks of customer domains, as IP or IP:PORT; default: those of the leader's system.
+    #[setting(example = r#"["9.9.9.9"]"#)]
+    pub dns_servers: Vec<String>,
+    /// A second CA, for when the first is down, has no budget left, or has failed twice for a name.
+    #[setting(table)]
+    pub fallback: Option<FallbackCa>,
+}
+
+/// All other settings are those of the first CA.
+#[derive(Clone, Debug, PartialEq, Eq, Table)]
+#[non_exhaustive]
+pub struct FallbackCa {
+    /// URL of its ACME directory.
+    #[setting(no_default, example = r#""https://acme.zerossl.com/v2/DV90""#)]
+    pub directory: String,
+    /// Certificate profile; default: that of the CA.
+    #[setting(example = r#""classic""#)]
+    pub profile: String,
+    /// External account binding (EAB), for CAs that require it.
+    #[setting(example = r#"{ id = "kid-2", key = "secret:fallback-eab" }"#)]
+    pub external_account: Option<ExternalAccount>,
+    /// CA of the ACME server's own certificate; default: the system's.
+    #[setting(example = r#""secret:fallback-ca""#)]
+    pub ca: String,
+    /// New orders in each order_period, as for the first CA.
+    #[setting(example = "100")]
+    pub max_orders: Option<u32>,
 }
 
 /// Credentials for external account binding (RFC 8555 §7.3.4).
@@ -77,6 +117,33 @@ pub enum ChallengeKind {
 }
 
 impl Acme {
+    /// Returns the settings for orders from the fallback CA.
+    #[doc(hidden)]
+    pub fn of_fallback(&self) -> Option<Self> {
+        let FallbackCa { directory, profile, external_account, ca, max_orders } = self.fallback.clone()?;
+        Some(Self { directory, profile, external_account, ca, max_orders, fallback: None, ..self.clone() })
+    }
+
+    /// Returns `None` if there is no limit.
+    #[doc(hidden)]
+    pub fn order_limit(&self) -> Option<u32> {
+        let published = (self.directory == LETS_ENCRYPT).then_some(LETS_ENCRYPT_ORDERS_MAX);
+        self.max_orders.or(published).filter(|limit| *limit > 0)
+    }
+
+    #[doc(hidden)]
+    pub fn dns_server_addresses(&self) -> Vec<SocketAddr> {
+        let parse =
+            |text: &String| text.parse().or_else(|_| text.parse::<IpAddr>().map(|ip| (ip, 53).into())).ok();
+        self.dns_servers.iter().filter_map(parse).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn has_fields_since_0_5(&self) -> bool {
+        let Self { max_orders, order_period, dns_servers, fallback, .. } = Self::default();
+        *self != Self { max_orders, order_period, dns_servers, fallback, ..self.clone() }
+    }
+
     /// Returns the first error in the ACME settings, as (field, message, hint).
     pub fn find_error(&self) -> Option<(&'static str, &'static str, &'static str)> {
         let is_url = self.directory.starts_with("https://") && self.directory.len() > "https://".len();
@@ -108,6 +175,21 @@ impl Acme {
                 help,
             ));
         }
-        None
+        if self.order_period.is_zero() || self.order_period > secs(30 * 24 * 3600) {
+            return Some((
+                "order_period",
+                "it must be above 0s and at most 30d",
+                "write `order_period = \"3h\"`",
+            ));
+        }
+        if self.dns_server_addresses().len() != self.dns_servers.len() {
+            let help = "write `dns_servers = [\"9.9.9.9\"]`";
+            return Some(("dns_servers", "a DNS server must be an IP address, with an optional port", help));
+        }
+        let fallback = self.of_fallback()?;
+        if fallback.directory == self.directory {
+            return Some(("fallback", "the fallback has the directory of the first CA", "name another CA"));
+        }
+        fallback.find_error().map(|(_, message, help)| ("fallback", message, help))
     }
 }

@@ -705,6 +705,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
             rollout: Rollout::default(),
             cors: None,
             cache: None,
+            domains: None,
             request_headers: Default::default(),
         };
         let Some((

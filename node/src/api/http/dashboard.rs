@@ -33,6 +33,7 @@ const FILES: &[(&str, &str, &str)] = &[
     script!("balancers.js"),
     script!("bans.js"),
     script!("certificates.js"),
+    script!("domains.js"),
     script!("charts.js"),
     script!("components.js"),
     script!("dom.js"),

@@ -82,5 +82,8 @@ async fn respond(mut stream: UnixStream, served: &watch::Receiver<LastKnownGood>
     if fleet.index == known_index {
         return Ok(());
     }
-    stream.write_all(&in_place(|| encode_fleet(&fleet.node_view(identity.node)))).await
+    let mut view = in_place(|| fleet.node_view(identity.node));
+    // The old process keeps its own, and this transfer is repeated after every change.
+    *view.domains_mut() = Default::default();
+    stream.write_all(&in_place(|| encode_fleet(&view))).await
 }

@@ -19,7 +19,7 @@ pub(crate) struct Command {
     pub(crate) time: u64,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }
@@ -100,6 +100,9 @@ pub(crate) enum Change {
     Module(Module),
     #[prost(message, tag = "200")]
     Tell(Tell),
+    /// A command that was added after version 0.4 (`Extension`), as JSON.
+    #[prost(string, tag = "210")]
+    Extension(String),
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -176,7 +179,7 @@ pub(crate) struct By {
     pub(crate) who: String,
     #[prost(
         oneof = "Change",
-        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200"
+        tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 20, 21, 40, 41, 42, 43, 44, 45, 46, 47, 60, 61, 90, 120, 121, 130, 140, 180, 200, 210"
     )]
     pub(crate) change: Option<Change>,
 }

@@ -49,6 +49,7 @@ pub(crate) fn spec(app: &AppName, ports: &[u16]) -> AppSpec {
         placement: Default::default(),
         rollout: Default::default(),
         cors: None,
+        domains: None,
         cache: None,
         request_headers: Default::default(),
     }
@@ -110,6 +111,73 @@ fn arbitrary_module_change() -> impl Strategy<Value = Change> {
         };
         Change::Module { module: module(number), change }
     })
+}
+
+pub(crate) fn domain_certificate(serial: u64) -> DomainCertificate {
+    DomainCertificate {
+        leaf: format!("leaf {serial}"),
+        issuer: IssuerChain {
+            directory: "https://ca.test".to_owned(),
+            pem: format!("issuer {}", serial % 2),
+        }
+        .into(),
+        key: Blob(vec![serial as u8]),
+        not_before: Timestamp(serial),
+        not_after: Timestamp(serial + 900),
+        renewal: None,
+        since: Timestamp(0),
+        early_renewals: 0,
+    }
+}
+
+fn arbitrary_extension() -> impl Strategy<Value = Change> {
+    (0..16_u8, "[a-c]\\.test", arbitrary_app(), arbitrary_app(), 0..9_u64).prop_map(
+        |(kind, host, app, other, n)| {
+            let (flag, time, certificate) = (n.is_multiple_of(2), Timestamp(n), domain_certificate(n));
+            let change = match kind {
+                0 => {
+                    let pause =
+                        Pause { scope: PauseScope::Domain(host), until: time, reason: "busy".to_owned() };
+                    let budget = Budget { full_at: time, pauses: vec![pause] };
+                    return Extension::Budgets([("https://ca.test".to_owned(), budget)].into()).into();
+                }
+                1 => return Extension::FallbackAccount(certificate.key).into(),
+                2 => DomainChange::Remove { domains: vec![(host, app)] },
+                3 => DomainChange::Retry { domains: vec![(host, app)], renews: flag },
+                4 => {
+                    let domain = Domain { certificate: Some(certificate), ..Domain::new(app, time) };
+                    DomainChange::Restore { domains: vec![(host, domain)] }
+                }
+                5 => DomainChange::Dns { host, found: flag.then(|| "no record".to_owned()) },
+                6 => {
+                    let (kind, token) = (flotilla_spec::ChallengeKind::Http, format!("token {n}"));
+                    let proof = flag.then(|| Challenge { kind, token, answer: "answer".to_owned() });
+                    DomainChange::BeginOrder {
+                        host,
+                        order: OpenOrder { url: "url".to_owned(), key: certificate.key, proof },
+                    }
+                }
+                7 => DomainChange::FailOrder {
+                    host,
+                    problem: "refused".to_owned(),
+                    not_before: time,
+                    ends: flag,
+                },
+                8 | 9 => DomainChange::Issue { certificates: vec![(host, certificate)] },
+                10 => DomainChange::Window {
+                    host,
+                    renewal: RenewalWindow { start: time, end: time, poll_interval_ms: n },
+                },
+                _ => DomainChange::Add {
+                    app,
+                    hosts: vec![host],
+                    moved_from: [other].into(),
+                    is_on_demand: flag,
+                },
+            };
+            change.into()
+        },
+    )
 }
 
 fn arbitrary_node() -> impl Strategy<Value = NodeId> {
@@ -323,6 +391,7 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
             message: format!("{number} mistakes"),
         }),
         4 => arbitrary_module_change(),
+        6 => arbitrary_extension(),
         1 => (0..5_u64, arbitrary_node()).prop_map(|(term, node)| {
             Change::TakeControl { term, node, day_offset: WallClockOffset(term.cast_signed() * 700 - 1_500) }
         }),

@@ -337,7 +337,9 @@ fn every_command_is_generated_and_decodes_in_its_wrappers() {
         for change in
             is_allowed.then_some(in_team).into_iter().chain([change]).flat_map(|one| [by(one.clone()), one])
         {
-            names.extend(format!("{change:?}").split([' ', '(']).next().map(str::to_owned));
+            let text =
+                if change.extension().is_some() { "Extension".to_owned() } else { format!("{change:?}") };
+            names.extend(text.split([' ', '(']).next().map(str::to_owned));
             let batch = Batch(vec![command(change)]);
             assert_eq!(decode_batch(&encode_batch(&batch)), Ok(batch), "is its tag in the lists of wire.rs?");
         }

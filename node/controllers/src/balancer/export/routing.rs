@@ -49,7 +49,9 @@ impl<'a> Routing<'a> {
             let claims = listeners_on(spec, port).flat_map(|listen| flotilla_spec::claims(spec, listen));
             hosts.extend(claims.map(|host| (host, destination(spec))));
         }
-        let default = hosts.remove(ANY_HOST).flatten();
+        // A balancer does not know customers' domains, so they are among the other hosts.
+        let with_domains = specs.iter().rfind(|spec| spec.domains.is_some()).map(|spec| destination(spec));
+        let default = hosts.remove(ANY_HOST).or(with_domains).flatten();
         // An app below a path runs wherever its host does, and an IPv6 address is no server name.
         hosts.retain(|host, _| !host.contains(['/', ':']));
         if !hosts.iter().any(|(host, to)| host.starts_with("*.") && *to != default) {
@@ -101,6 +103,17 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
             ));
         }
         let routing = Routing::new(after, port, &new);
+        let is_missed = |spec: &&&AppSpec| {
+            spec.domains.is_some()
+                && routing.default != Some(&spec.name)
+                && (routing.default.is_some() || is_placed(spec))
+        };
+        if let Some(missed) = new.iter().find(is_missed) {
+            return Some(format!(
+                "a load balancer may send the domains of `{}` to nodes without it: run all apps on `{name}` on every node",
+                missed.name
+            ));
+        }
         let cause = match (old.is_empty(), new.is_empty()) {
             (true, false) if has_balancer => format!("`{name}` is a new port"),
             (false, false) if Routing::new(before, port, &old) != routing => {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_proxy::certificate;
-use flotilla_raft_store::{Blob, Fleet, Issuer, OrderChange};
+use flotilla_raft_store::{Blob, Extension, Fleet, Issuer, OrderChange};
 use flotilla_spec::Acme;
 use instant_acme::{Account, AccountBuilder, Error, ExternalAccountKey, NewAccount};
 use serde::{Deserialize, Serialize};
@@ -14,13 +14,14 @@ use serde_json::{Map, Value};
 use tracing::{info, warn};
 
 use super::{AcmeClient, Cause, Failure, http::HttpsTransport};
-use crate::security::Credentials;
+use crate::{certificates::budget::Authority, security::Credentials};
 
 /// An ACME account that is ready to send requests.
 #[derive(Clone)]
 pub(super) struct AccountSession {
     /// The cluster's ACME issuer settings at the time when the ACME account was loaded or created.
     issuer: Arc<Issuer>,
+    pub(super) authority: Authority,
     pub(super) account: Account,
     stored: StoredAccount,
 }
@@ -44,21 +45,27 @@ impl AccountSession {
 
 impl AcmeClient {
     /// Returns the stored ACME account, or `None` if there is none for the configured CA. Never creates one.
-    pub(super) async fn existing_account(&self) -> Result<Option<AccountSession>, Failure> {
-        let mut cached = self.account.lock().await;
-        self.load_session(&mut cached, &self.replica.fleet()).await
+    pub(super) async fn existing_account(
+        &self,
+        authority: Authority,
+    ) -> Result<Option<AccountSession>, Failure> {
+        let mut cached = self.accounts[authority as usize].lock().await;
+        self.load_session(&mut cached, &self.replica.fleet(), authority).await
     }
 
     /// Returns the stored ACME account, and registers a new one with the CA if there is none.
-    pub(super) async fn existing_or_new_account(&self) -> Result<AccountSession, Failure> {
+    pub(super) async fn existing_or_new_account(
+        &self,
+        authority: Authority,
+    ) -> Result<AccountSession, Failure> {
         // The lock is held throughout, so that concurrent orders create only one account.
-        let mut cached = self.account.lock().await;
+        let mut cached = self.accounts[authority as usize].lock().await;
         let fleet = self.replica.fleet();
-        if let Some(session) = self.load_session(&mut cached, &fleet).await? {
+        if let Some(session) = self.load_session(&mut cached, &fleet, authority).await? {
             return Ok(session);
         }
-        let issuer = fleet.issuer.as_ref().context("no CA is configured")?;
-        let session = self.create_account(&fleet, &issuer.settings).await?;
+        let issuer = issuer_of(&fleet, authority).context("no CA is configured")?;
+        let session = self.create_account(&fleet, &issuer.settings, authority).await?;
         Ok(cached.insert(session).clone())
     }
 
@@ -68,8 +75,9 @@ impl AcmeClient {
         &self,
         cached: &mut Option<AccountSession>,
         fleet: &Fleet,
+        authority: Authority,
     ) -> Result<Option<AccountSession>, Failure> {
-        let Some(issuer) = fleet.issuer.clone() else { return Ok(None) };
+        let Some(issuer) = issuer_of(fleet, authority) else { return Ok(None) };
         if let Some(session) = cached.as_ref().filter(|session| session.issuer == issuer) {
             return Ok(Some(session.clone()));
         }
@@ -79,7 +87,7 @@ impl AcmeClient {
         let builder = self.account_builder(fleet, &issuer.settings)?;
         let account = builder.from_credentials(credentials).await;
         let account = account.map_err(|error| Failure::from_acme_error(&issuer.settings.directory, error))?;
-        Ok(Some(cached.insert(AccountSession { issuer, account, stored }).clone()))
+        Ok(Some(cached.insert(AccountSession { issuer, authority, account, stored }).clone()))
     }
 
     fn account_builder(&self, fleet: &Fleet, settings: &Acme) -> Result<AccountBuilder, Failure> {
@@ -89,7 +97,12 @@ impl AcmeClient {
         Ok(Account::builder_with_http(Box::new(HttpsTransport { tls })))
     }
 
-    async fn create_account(&self, fleet: &Fleet, settings: &Acme) -> Result<AccountSession, Failure> {
+    async fn create_account(
+        &self,
+        fleet: &Fleet,
+        settings: &Acme,
+        authority: Authority,
+    ) -> Result<AccountSession, Failure> {
         let builder = self.account_builder(fleet, settings)?;
         let contact = contact_urls(settings);
         let new = NewAccount {
@@ -106,43 +119,53 @@ impl AcmeClient {
             contact: Some(contact),
             credentials: credentials.context("failed to encode the account")?,
         };
-        let sealed = self.store_account(&stored).await?;
+        let sealed = self.store_account(authority, &stored).await?;
         info!(account = account.id(), "ACME account created");
         Ok(AccountSession {
             issuer: Arc::new(Issuer { settings: settings.clone(), account: sealed }),
+            authority,
             account,
             stored,
         })
     }
 
-    async fn store_account(&self, stored: &StoredAccount) -> anyhow::Result<Blob> {
+    async fn store_account(&self, authority: Authority, stored: &StoredAccount) -> anyhow::Result<Blob> {
         let account =
             self.replica.credentials.seal_content(&self.replica.fleet(), &serde_json::to_vec(stored)?)?;
-        self.propose(OrderChange::Account { account: account.clone() }).await?;
+        self.propose_account(authority, account.clone()).await?;
         Ok(account)
     }
 
+    async fn propose_account(&self, authority: Authority, account: Blob) -> anyhow::Result<()> {
+        match authority {
+            Authority::First => self.propose(OrderChange::Account { account }).await,
+            Authority::Fallback => {
+                super::propose_change(&self.replica, Extension::FallbackAccount(account).into()).await
+            }
+        }
+    }
+
     /// Updates the ACME account's contact addresses at the CA if the configured ones have changed (RFC 8555 §7.3.2).
-    pub(in crate::certificates) async fn update_contact(&self) -> Result<(), Failure> {
+    pub(in crate::certificates) async fn update_contact(&self, authority: Authority) -> Result<(), Failure> {
         let fleet = self.replica.fleet();
-        let Some(issuer) = &fleet.issuer else { return Ok(()) };
+        let Some(issuer) = &issuer_of(&fleet, authority) else { return Ok(()) };
         let desired = contact_urls(&issuer.settings);
         if load_account(&self.replica.credentials, &fleet, issuer)?
             .is_none_or(|stored| stored.contact.unwrap_or_default() == desired)
         {
             return Ok(());
         }
-        let Some(session) = self.existing_account().await? else { return Ok(()) };
+        let Some(session) = self.existing_account(authority).await? else { return Ok(()) };
         send_contact(&session)
             .await
             .map_err(|error| Failure::from_acme_error(session.account.id(), error))?;
         // Hold the lock so that the account is not replaced between the check and the write.
-        let _guard = self.account.lock().await;
-        if self.replica.fleet().issuer.as_ref() == Some(&session.issuer) {
-            self.store_account(&StoredAccount {
-                contact: Some(contact_urls(session.settings())),
-                ..session.stored
-            })
+        let _guard = self.accounts[authority as usize].lock().await;
+        if issuer_of(&self.replica.fleet(), authority).as_ref() == Some(&session.issuer) {
+            self.store_account(
+                authority,
+                &StoredAccount { contact: Some(contact_urls(session.settings())), ..session.stored },
+            )
             .await?;
             info!("ACME contact updated");
         }
@@ -168,16 +191,16 @@ impl AcmeClient {
         if !is_invalid {
             return failure;
         }
-        let mut cached = self.account.lock().await;
+        let mut cached = self.accounts[session.authority as usize].lock().await;
         if let Some(current) = cached.take_if(|cached| cached.account.id() == session.account.id())
-            && self.replica.fleet().issuer == Some(current.issuer)
+            && issuer_of(&self.replica.fleet(), session.authority) == Some(current.issuer)
         {
             warn!(
                 account = session.account.id(),
                 "the CA no longer accepts the ACME account; creating another"
             );
             // If the proposal fails, the next order detects the invalid account again.
-            let _failed = self.propose(OrderChange::Account { account: Blob::default() }).await;
+            let _failed = self.propose_account(session.authority, Blob::default()).await;
         }
         let message = format!("{}; a new account will be created", failure.message);
         Failure { cause: Cause::AccountInvalid, message, ..failure }
@@ -189,6 +212,17 @@ impl AcmeClient {
         let key = key.with_context(|| format!("{} is not base64url", external.key))?;
         Ok(Some(ExternalAccountKey::new(external.id.clone(), &key)))
     }
+}
+
+pub(super) fn issuer_of(fleet: &Fleet, authority: Authority) -> Option<Arc<Issuer>> {
+    let first = fleet.issuer.as_ref()?;
+    Some(match authority {
+        Authority::First => first.clone(),
+        Authority::Fallback => Arc::new(Issuer {
+            settings: first.settings.of_fallback()?,
+            account: fleet.issuance().fallback_account.clone(),
+        }),
+    })
 }
 
 /// Returns the stored ACME account, if there is one and it belongs to the issuer's ACME directory URL.

@@ -1,12 +1,12 @@
 //! Runs one ACME order, from its creation until the certificate is stored in the fleet.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::Context as _;
-use flotilla_proxy::certificate::{self, CertificateInfo, select::Validity};
+use flotilla_proxy::certificate::{self, CertificateInfo, CertifiedPem, select::Validity};
 use flotilla_raft_store::{
-    Availability, Certificate, CertificateChange, Challenge, FormatLevel, OpenOrder, OrderChange, Origin,
-    Timestamp,
+    Availability, Certificate, CertificateChange, Challenge, Change, DomainChange, FormatLevel, OpenOrder,
+    OrderChange, Origin, Timestamp,
 };
 use flotilla_spec::{Acme, AppName, ChallengeKind, KeyKind};
 use instant_acme::{
@@ -17,9 +17,16 @@ use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use super::{AcmeClient, Cause, Failure, account::AccountSession, propose, renewal_info};
+use super::{
+    AcmeClient, Cause, Failure, Subject,
+    account::{AccountSession, issuer_of},
+    propose, propose_change, renewal_info,
+};
 use crate::{
-    certificates::{challenge, clock, desired, plan},
+    certificates::{
+        budget::{Attempt, Authority},
+        challenge, clock, desired, domains, later, plan,
+    },
     telemetry::metrics,
 };
 
@@ -33,43 +40,71 @@ const POLL_POLICY: RetryPolicy = RetryPolicy::new()
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Polling interval while an ACME order waits for load balancers to forward the challenge port.
 const BALANCER_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const FIRST_WINDOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl AcmeClient {
-    /// Orders a certificate for `host` through ACME. On failure, records the error and the time of the next attempt.
-    pub(in crate::certificates) async fn order(&self, host: &str) {
-        let before = self.order_state(host).unwrap_or_default();
-        let failure = match self.existing_or_new_account().await {
+    /// Orders a certificate, or resumes the open order. On failure, records the error and the time of the next attempt.
+    pub(in crate::certificates) async fn order(&self, subject: Subject<'_>, authority: Authority) -> Attempt {
+        let (host, before) = (subject.host(), self.order_state(subject));
+        let mut is_created = before.open.is_some();
+        let failure = match self.existing_or_new_account(authority).await {
             Err(failure) => failure,
-            Ok(session) => match self.obtain(&session, host).await {
-                Ok(()) => return,
+            Ok(session) => match self.obtain(&session, subject, &mut is_created).await {
+                Ok(()) => return Attempt::Ordered,
                 Err(failure) => self.check_account(&session, failure).await,
             },
         };
-        let (fleet, order) = (self.replica.fleet(), self.order_state(host).unwrap_or_default());
-        let plan::Retry { after, ends_order } = plan::retry(&failure, &order, self.replica.now());
-        let ends_order = ends_order || plan::ends_resumed_order(&failure, &before);
-        let is_renewal = desired::ordered_name(&fleet, host).is_some();
+        let (fleet, order, now) = (self.replica.fleet(), self.order_state(subject), self.replica.now());
+        let has_fallback = authority == Authority::First && issuer_of(&fleet, Authority::Fallback).is_some();
+        let plan::Retry { after, ends_order } = match is_created {
+            true => plan::retry(&failure, &order, now),
+            false => plan::retry_refused(
+                &failure,
+                &order,
+                matches!(subject, Subject::Domain(_)),
+                has_fallback,
+                now,
+            ),
+        };
+        let is_abandoned = issuer_of(&fleet, authority).is_none() && order.open.is_some();
+        let ends = ends_order || is_abandoned || plan::ends_resumed_order(&failure, &before);
+        let is_renewal = subject.certificate(&fleet).is_some();
         metrics::record_acme_order_failure(if is_renewal { "renewal" } else { "first" });
         warn!(host, is_renewal, error = failure.message, retry_after = ?after, "failed to get a certificate");
-        if let Some(open) = order.open.as_ref().filter(|_| ends_order) {
+        if let Some(open) = order.open.as_ref().filter(|_| ends) {
             self.unset_record(host, open).await;
         }
-        let after = u64::try_from(after.as_millis()).unwrap_or(u64::MAX);
-        let not_before = Timestamp(self.replica.now().0.saturating_add(after));
-        let (host, problem, ends) = (host.to_owned(), failure.message, ends_order);
-        let change = match fleet.supported_level() >= FormatLevel::V0_3 {
-            true => OrderChange::RecordFailure { host, problem, not_before, ends },
-            false => OrderChange::Fail { host, problem, not_before, ends },
+        let (host, problem, not_before) = (host.to_owned(), failure.message.clone(), later(now, after));
+        let change = match subject {
+            Subject::Domain(_) => DomainChange::FailOrder { host, problem, not_before, ends }.into(),
+            Subject::Host(_) => Change::Certificate(CertificateChange::Order(
+                match fleet.supported_level() >= FormatLevel::V0_3 {
+                    true => OrderChange::RecordFailure { host, problem, not_before, ends },
+                    false => OrderChange::Fail { host, problem, not_before, ends },
+                },
+            )),
         };
         // If the proposal is lost in a leader change, the new leader retries and sees the failure itself.
-        let _lost = self.propose(change).await;
+        let _lost = propose_change(&self.replica, change).await;
+        if is_created { Attempt::Ordered } else { Attempt::Refused(failure) }
     }
 
-    async fn obtain(&self, session: &AccountSession, host: &str) -> Result<(), Failure> {
-        let open = match self.order_state(host).and_then(|order| order.open.clone()) {
+    async fn obtain(
+        &self,
+        session: &AccountSession,
+        subject: Subject<'_>,
+        is_created: &mut bool,
+    ) -> Result<(), Failure> {
+        let host = subject.host();
+        let mut open = match self.order_state(subject).open {
             Some(open) => open,
-            None => self.start_order(session, host).await?,
+            None => {
+                let order = self.new_order(session, subject).await?;
+                *is_created = true;
+                self.start_order(session, subject, order).await?
+            }
         };
+        open.url = Authority::of(&open).1.to_owned();
         let failed = |error| Failure::from_acme_error(&open.url, error);
         let mut order = session.account.order(open.url.clone()).await.map_err(failed)?;
         if order.state().status == OrderStatus::Pending {
@@ -86,27 +121,52 @@ impl AcmeClient {
         let chain = order.poll_certificate(&POLL_POLICY).await.map_err(failed)?;
         // If the leader fails before the certificate is stored, the next one finds the order valid and resumes here.
         self.unset_record(host, &open).await;
-        self.store_certificate(session, host, chain, key, &open).await
+        let checked = certificate::check(chain.into_bytes(), key)
+            .map_err(|reason| unusable_certificate(&open.url, &reason))?;
+        match subject {
+            Subject::Host(_) => self.store_certificate(session, host, checked, &open).await,
+            Subject::Domain(_) => self.store_in_domain(session, host, checked, &open).await,
+        }
+    }
+
+    async fn store_in_domain(
+        &self,
+        session: &AccountSession,
+        host: &str,
+        checked: CertifiedPem,
+        open: &OpenOrder,
+    ) -> Result<(), Failure> {
+        let current = Subject::Domain(host).certificate(&self.replica.fleet()).and_then(CertificateInfo::of);
+        check_issued(host, &open.url, &checked.facts, current.as_ref(), clock::unix_seconds())?;
+        let mut certificate =
+            domains::tasks::certificate(&checked.chain, open.key.clone(), &session.settings().directory)?;
+        // A handshake may be waiting. Without a window, the first poll gets it.
+        certificate.renewal =
+            tokio::time::timeout(FIRST_WINDOW_TIMEOUT, self.domain_window(&certificate)).await.ok().flatten();
+        propose_change(
+            &self.replica,
+            DomainChange::Issue { certificates: vec![(host.to_owned(), certificate)] }.into(),
+        )
+        .await?;
+        info!(host, issuer = checked.facts.issuer, "certificate issued");
+        Ok(())
     }
 
     async fn store_certificate(
         &self,
         session: &AccountSession,
         host: &str,
-        chain: String,
-        key: Vec<u8>,
+        checked: CertifiedPem,
         open: &OpenOrder,
     ) -> Result<(), Failure> {
-        let checked = certificate::check(chain.into_bytes(), key)
-            .map_err(|reason| unusable_certificate(&open.url, &reason))?;
         let fleet = self.replica.fleet();
         let name = desired::name_for_order(&fleet, host);
         let current = fleet.certificates.get(&name).filter(|existing| existing.origin != Origin::Internal);
         let current = current.and_then(|existing| CertificateInfo::of(&existing.chain));
         check_issued(host, &open.url, &checked.facts, current.as_ref(), clock::unix_seconds())?;
         // An import or a change of CA may have cancelled the order in the meantime.
-        let is_current =
-            fleet.issuer.as_ref().is_some_and(|now| now.settings.directory == session.settings().directory);
+        let is_current = issuer_of(&fleet, session.authority)
+            .is_some_and(|now| now.settings.directory == session.settings().directory);
         if !is_current || !fleet.orders.contains_key(host) {
             return Ok(());
         }
@@ -121,10 +181,14 @@ impl AcmeClient {
         Ok(())
     }
 
-    async fn start_order(&self, session: &AccountSession, host: &str) -> Result<OpenOrder, Failure> {
-        let mut order = self.new_order(session, host).await?;
+    async fn start_order(
+        &self,
+        session: &AccountSession,
+        subject: Subject<'_>,
+        mut order: Order,
+    ) -> Result<OpenOrder, Failure> {
         let challenge = self
-            .choose_challenge(&mut order, session.settings(), host)
+            .choose_challenge(&mut order, session.settings(), subject)
             .await
             .map_err(Failure::for_unstored_order)?;
         let algorithm = match session.settings().key {
@@ -134,25 +198,30 @@ impl AcmeClient {
         let key = KeyPair::generate_for(algorithm).context("failed to generate a key")?;
         let key =
             self.replica.credentials.seal_content(&self.replica.fleet(), key.serialize_pem().as_bytes())?;
-        let open = OpenOrder { url: order.url().to_owned(), key, proof: challenge };
-        self.propose(OrderChange::Begin { host: host.to_owned(), order: open.clone() }).await?;
-        info!(host, order = open.url, "certificate ordered");
+        let open = OpenOrder { url: session.authority.mark(order.url()), key, proof: challenge };
+        let (host, stored) = (subject.host().to_owned(), open.clone());
+        match subject {
+            Subject::Host(_) => self.propose(OrderChange::Begin { host, order: stored }).await?,
+            Subject::Domain(_) => {
+                propose_change(&self.replica, DomainChange::BeginOrder { host, order: stored }.into()).await?
+            }
+        }
+        info!(host = subject.host(), order = order.url(), "certificate ordered");
         Ok(open)
     }
 
     /// Creates an order at the CA. A renewal identifies the certificate that it replaces (RFC 9773 §5), which exempts
     /// it from rate limits.
-    async fn new_order(&self, session: &AccountSession, host: &str) -> Result<Order, Failure> {
-        let settings = session.settings();
+    async fn new_order(&self, session: &AccountSession, subject: Subject<'_>) -> Result<Order, Failure> {
+        let (settings, host) = (session.settings(), subject.host());
         let identifiers = [host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
         let request = || match settings.profile.as_str() {
             "" => NewOrder::new(&identifiers),
             profile => NewOrder::new(&identifiers).profile(profile),
         };
         let failed = |error| Failure::from_acme_error(&settings.directory, error);
-        let fleet = self.replica.fleet();
-        let name = crate::certificates::desired::ordered_name(&fleet, host);
-        if let Some(replaced) = name.and_then(|name| renewal_info::identifier(&fleet, &name)) {
+        let replaced = subject.certificate(&self.replica.fleet()).and_then(renewal_info::identifier);
+        if let Some(replaced) = replaced {
             match session.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
                 // Retry without `replaces`: the certificate may belong to another CA or account or be replaced already,
                 // or the CA ignores the field.
@@ -167,11 +236,15 @@ impl AcmeClient {
         &self,
         order: &mut Order,
         settings: &Acme,
-        host: &str,
+        subject: Subject<'_>,
     ) -> Result<Option<Challenge>, Failure> {
-        let failures = self.order_state(host).map_or(0, |order| order.failures);
+        let (host, failures) = (subject.host(), self.order_state(subject).failures);
         let mut allowed = challenge::by_preference(&self.replica.fleet(), settings);
         allowed.retain(|kind| *kind != ChallengeKind::Dns || self.config.dns_command.is_some());
+        if matches!(subject, Subject::Domain(_)) && allowed.len() > 1 {
+            // The zone is the customer's.
+            allowed.retain(|kind| *kind != ChallengeKind::Dns);
+        }
         let url = order.url().to_owned();
         let mut authorizations = order.authorizations();
         // RFC 8555 §7.4: a CA may need no authorization at all.
@@ -271,8 +344,8 @@ impl AcmeClient {
         let _timed_out = tokio::time::timeout(NODES_TIMEOUT, all_applied).await;
     }
 
-    fn order_state(&self, host: &str) -> Option<Arc<flotilla_raft_store::Order>> {
-        self.replica.fleet().orders.get(host).cloned()
+    fn order_state(&self, subject: Subject<'_>) -> flotilla_raft_store::Order {
+        subject.order(&self.replica.fleet()).unwrap_or_default()
     }
 }
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use flotilla_raft_store::{Fleet, Origin, Timestamp};
+use flotilla_raft_store::{DomainCertificate, RenewalWindow, Timestamp};
 use instant_acme::CertificateIdentifier;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tracing::debug;
 
-use super::{AcmeClient, Cause, Failure};
-use crate::certificates::timestamp;
+use super::{AcmeClient, Cause, Failure, account::issuer_of};
+use crate::certificates::{budget::Authority, later, timestamp};
 
 /// Delay before polling for ACME renewal information again if the CA has none (RFC 9773 §4.3.3). If the CA was
 /// unreachable, the shorter `POLL_AFTER_TEMPORARY_ERROR` applies.
@@ -26,7 +26,9 @@ pub(in crate::certificates) struct RenewalInfo {
 
 impl AcmeClient {
     pub(in crate::certificates) async fn renewal_info(&self, name: &str) -> RenewalInfo {
-        let (window, delay) = match self.request_window(name).await {
+        let chain =
+            self.replica.fleet().certificates.get(name).map(|it| it.chain.clone()).unwrap_or_default();
+        let (window, delay) = match self.request_window(&chain, Authority::First).await {
             Ok((window, delay)) => (Some(window), delay),
             Err(Failure { cause, message, retry_after }) => {
                 debug!(certificate = name, error = message, "no renewal information");
@@ -38,13 +40,41 @@ impl AcmeClient {
         RenewalInfo { window, next_poll_after: delay.clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1) }
     }
 
-    async fn request_window(&self, name: &str) -> Result<((Timestamp, Timestamp), Duration), Failure> {
-        let id = identifier(&self.replica.fleet(), name);
-        let id = id.ok_or_else(|| {
+    /// Returns `None` if the CA that issued the certificate provides no window.
+    pub(in crate::certificates) async fn domain_window(
+        &self,
+        certificate: &DomainCertificate,
+    ) -> Option<RenewalWindow> {
+        let is_issuer = |authority: &Authority| {
+            issuer_of(&self.replica.fleet(), *authority)
+                .is_some_and(|it| it.settings.directory == certificate.issuer.directory)
+        };
+        let authority = Authority::ALL.into_iter().find(is_issuer)?;
+        let ((start, end), delay) = self.request_window(&certificate.leaf, authority).await.ok()?;
+        let poll_interval_ms =
+            later(Timestamp(0), delay.clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1)).0;
+        // A `Retry-After` with jitter must not change the record with every poll.
+        Some(match certificate.renewal {
+            Some(known)
+                if (known.start, known.end) == (start, end)
+                    && known.poll_interval_ms.abs_diff(poll_interval_ms) <= known.poll_interval_ms / 2 =>
+            {
+                known
+            }
+            Some(_) | None => RenewalWindow { start, end, poll_interval_ms },
+        })
+    }
+
+    async fn request_window(
+        &self,
+        chain: &str,
+        authority: Authority,
+    ) -> Result<((Timestamp, Timestamp), Duration), Failure> {
+        let id = identifier(chain).ok_or_else(|| {
             Failure::new(Cause::Rejected, "the certificate has no authority key identifier")
         })?;
         // Only an order creates an account. During a restore, the certificates can arrive before their account.
-        let session = self.existing_account().await?;
+        let session = self.existing_account(authority).await?;
         let session =
             session.ok_or_else(|| Failure::new(Cause::Temporary, "there is no ACME account yet"))?;
         let response = session.account.renewal_info(&id).await;
@@ -55,9 +85,8 @@ impl AcmeClient {
     }
 }
 
-/// Returns the ARI identifier (RFC 9773 §4.1) of the ACME certificate stored under `name`.
-pub(super) fn identifier(fleet: &Fleet, name: &str) -> Option<CertificateIdentifier<'static>> {
-    let certificate = fleet.certificates.get(name).filter(|existing| existing.origin == Origin::Ordered)?;
-    let der = CertificateDer::from_pem_slice(certificate.chain.as_bytes()).ok()?;
+/// Returns the ARI identifier (RFC 9773 §4.1) of the first certificate of a PEM chain.
+pub(super) fn identifier(chain: &str) -> Option<CertificateIdentifier<'static>> {
+    let der = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
     Some(CertificateIdentifier::try_from(&der).ok()?.into_owned())
 }

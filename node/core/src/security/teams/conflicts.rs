@@ -193,6 +193,40 @@ impl<'a> Conflicts<'a> {
     /// the most specific host pattern that matches it. A team owns the patterns that were granted to it. A user whose
     /// access is limited to certain apps owns the wildcard hosts of those apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
+        self.check_claims(host, |_| true)?;
+        // A team's own grant already takes the traffic from the domains of others.
+        let mut granted = self.team.into_iter().flat_map(|(_, team)| granted_hosts(team));
+        let is_foreign = |app: &AppName| !self.own.apps.contains(app);
+        let (domains, name) = (self.fleet.domains(), split_claim(host).0);
+        let is_taken = match name.contains('*') {
+            false => domains.get(name).is_some_and(|domain| is_foreign(&domain.app)),
+            true if granted.any(|pattern| pattern != ANY_HOST && covers(pattern, host)) => false,
+            true => domains.iter().any(|(other, domain)| covers(name, other) && is_foreign(&domain.app)),
+        };
+        if is_taken {
+            reject("another app has it as a customer's domain", "an operator can remove that domain")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Another team's grant of all hosts does not stand in the way, or no domain could be added beside it.
+    pub(super) fn check_domain(&self, host: &str) -> Result<(), ConflictError> {
+        self.check_claims(host, |grant| grant != ANY_HOST)?;
+        let Some((team, own)) = self.team else { return Ok(()) };
+        let own = own.grants.iter().filter_map(Grant::domain_pattern).chain(granted_hosts(own));
+        let own = Vec::from_iter(own.filter(|pattern| covers(pattern, host)));
+        let beats_all = |other: &&str| covers(other, host) && own.iter().all(|own| is_narrower(other, own));
+        let rival = self.other_teams().find_map(|(name, other)| {
+            Some((name, other.grants.iter().filter_map(Grant::domain_pattern).find(beats_all)?))
+        });
+        rival.map_or(Ok(()), |(name, pattern)| {
+            let help = format!("an admin can allow it with: flotilla team grant {team} --domain {host}");
+            Err((format!("{pattern} is granted to team {name}"), help))
+        })
+    }
+
+    fn check_claims(&self, host: &str, counts: fn(&str) -> bool) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
             return reject(
                 "it is the identity of another app",
@@ -222,7 +256,7 @@ impl<'a> Conflicts<'a> {
         for (name, team) in self.other_teams().filter(|_| !is_explicit) {
             // Teams with the same grant share it; the first app to use a host gets it.
             let is_shared = |other: &str| self.team.is_some() && claims.contains(&other);
-            let overlaps = |other: &&str| covers(other, host) || covers(host, other);
+            let overlaps = |other: &&str| counts(other) && (covers(other, host) || covers(host, other));
             if let Some(other) =
                 granted_hosts(team).filter(overlaps).find(|other| !beats(other) && !is_shared(other))
             {

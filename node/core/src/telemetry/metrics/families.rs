@@ -72,6 +72,26 @@ const FAMILIES: &[(&str, &[Family])] = &[
                 "Hosts whose last certificate order failed; `flotilla cert list` shows the errors",
             ),
             gauge(
+                health::QUEUED_ORDERS,
+                &[],
+                "On the leader: certificate orders that are due and have not started",
+            ),
+            gauge(
+                health::QUEUE_SECONDS,
+                &[],
+                "On the leader: how long the CAs' limits delay the last of those",
+            ),
+            gauge(
+                health::DOMAINS,
+                &[("state", &health::DOMAIN_STATES)],
+                "On the leader: customer domains by state",
+            ),
+            counter(
+                "flotilla_domain_questions_total",
+                &[("result", &["added", "refused", "cached", "limited", "failed"])],
+                "Handshakes for unknown names on ports with `domains.ask`; `cached` and `limited` ones cause no request",
+            ),
+            gauge(
                 "flotilla_raft_has_leader",
                 &[],
                 "1 while this node is in contact with a leader that has a quorum",

@@ -2,7 +2,7 @@
 
 use flotilla_api::{
     health::{ProblemKind, Severity},
-    v1::HealthReply,
+    v1::{DomainSummary, HealthReply},
 };
 use metrics::gauge;
 
@@ -10,6 +10,10 @@ pub(super) const FLEET: &str = "flotilla_fleet_health";
 pub(super) const PROBLEMS: &str = "flotilla_fleet_problems";
 pub(super) const NODES: &str = "flotilla_fleet_nodes";
 pub(super) const APPS: &str = "flotilla_fleet_apps";
+pub(super) const DOMAINS: &str = "flotilla_fleet_domains";
+pub(super) const QUEUED_ORDERS: &str = "flotilla_acme_orders_queued";
+pub(super) const QUEUE_SECONDS: &str = "flotilla_acme_queue_seconds";
+pub(super) const DOMAIN_STATES: [&str; 4] = ["active", "ordering", "waiting_for_dns", "failing"];
 
 /// The possible overall health states of the fleet, as in `HealthReply.state`.
 pub(super) const FLEET_STATES: [&str; 4] = ["healthy", "degraded", "critical", "unknown"];
@@ -43,6 +47,16 @@ pub fn observe_health(health: &HealthReply) {
     }
 }
 
+#[allow(clippy::cast_precision_loss, reason = "a gauge is a float; counts stay far below 2^53")]
+pub fn observe_domains(summary: &DomainSummary) {
+    let DomainSummary { active, ordering, waiting_for_dns, failing, queued_orders, queue_ms, .. } = *summary;
+    for (state, count) in DOMAIN_STATES.into_iter().zip([active, ordering, waiting_for_dns, failing]) {
+        gauge!(DOMAINS, "state" => state).set(count as f64);
+    }
+    gauge!(QUEUED_ORDERS).set(queued_orders as f64);
+    gauge!(QUEUE_SECONDS).set(queue_ms as f64 / 1_000.0);
+}
+
 pub(super) fn is_health_metric(name: &str) -> bool {
-    [FLEET, PROBLEMS, NODES, APPS].contains(&name)
+    [FLEET, PROBLEMS, NODES, APPS, DOMAINS, QUEUED_ORDERS, QUEUE_SECONDS].contains(&name)
 }

@@ -208,6 +208,14 @@ async fn negotiate(
         hello.into_stream(settings).await?;
         return Err(HandshakeError::AlreadyHandled);
     }
+    if let Some((domains, demand, wait)) =
+        progress.server_name.as_deref().and_then(|name| port.demand(name, client.peer.ip()))
+    {
+        // The wait is not the client's time.
+        progress.deadline = worker.clock.after(port.limits(worker).handshake_timeout.saturating_add(wait));
+        worker.clock.set(timer, progress.deadline);
+        let _timed_out = tokio::time::timeout(wait, Box::pin(domains.acquire(demand))).await;
+    }
     let local = || Some(client.local.or_else(|| hello.io.tcp().local_addr().ok())?.ip());
     let name = ServerName::new(progress.server_name.as_deref(), local);
     let Some(binding) = port.for_handshake(name) else {

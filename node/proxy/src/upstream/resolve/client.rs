@@ -239,7 +239,9 @@ fn classify_response(message: &Message, record_type: RecordType) -> DnsResponse 
     }
     let (mut records, mut ttl, mut alias) = (Vec::new(), u32::MAX, None);
     for record in &message.answers {
-        if let RData::CNAME(canonical_name) = &record.data {
+        if let RData::CNAME(canonical_name) = &record.data
+            && record_type != RecordType::CNAME
+        {
             alias = Some(canonical_name.0.clone());
         } else if record.record_type() != record_type {
             continue;

@@ -44,9 +44,16 @@ pub async fn connect_from(source: Option<IpAddr>, host: &str, port: u16) -> io::
 /// Opens a TCP connection to a host like [`connect`], but only to addresses in the networks that the app may reach,
 /// which are configured per group of apps.
 pub(crate) async fn connect_within(membership: &Membership, host: &str, port: u16) -> io::Result<TcpStream> {
-    let (allowed, denied): (Vec<_>, Vec<_>) = or_last_answer(host, resolve_host(host).await)?
-        .into_iter()
-        .partition(|ip| membership.may_connect_to(*ip));
+    connect_allowed(host, port, |ip| membership.may_connect_to(ip)).await
+}
+
+pub async fn connect_allowed(
+    host: &str,
+    port: u16,
+    allows: impl Fn(IpAddr) -> bool,
+) -> io::Result<TcpStream> {
+    let (allowed, denied): (Vec<_>, Vec<_>) =
+        or_last_answer(host, resolve_host(host).await)?.into_iter().partition(|ip| allows(*ip));
     if let ([], [ip, ..]) = (&allowed[..], &denied[..]) {
         let message = format!("{ip} is outside the target networks that are granted to the app");
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));

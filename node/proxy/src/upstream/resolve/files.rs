@@ -24,7 +24,7 @@ fn file_stamps() -> [FileStamp; 2] {
 
 /// Reads `/etc/hosts` and `/etc/resolv.conf`, or only `/etc/hosts` if the caller supplies the DNS servers. A missing
 /// file counts as empty.
-fn read(servers: Option<&ResolvConf>) -> SystemConfig {
+pub(super) fn read(servers: Option<&ResolvConf>) -> SystemConfig {
     let text = |path: &str| {
         String::from_utf8_lossy(&disk::read(path.as_ref(), BYTES_MAX).unwrap_or_default()).into_owned()
     };

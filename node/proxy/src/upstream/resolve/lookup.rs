@@ -237,7 +237,7 @@ fn is_localhost(name: &str) -> bool {
 
 /// Looks up each candidate name from the DNS search list until one resolves. A failed candidate does not stop the
 /// search, unless no server responds at all, or it is the one that `resolved` last: the next may be another service.
-async fn search(
+pub(super) async fn search(
     system: &SystemConfig,
     sockets: &Semaphore,
     name: &str,

@@ -114,8 +114,8 @@ pub(super) struct ResolverEnv {
 }
 
 impl ResolvConf {
-    pub(super) fn with_server(address: SocketAddr) -> ResolvConf {
-        ResolvConf { addresses: vec![address], ..ResolvConf::default() }
+    pub(super) fn with_servers(addresses: Vec<SocketAddr>) -> ResolvConf {
+        ResolvConf { addresses, ..ResolvConf::default() }
     }
 
     pub(super) fn parse(text: &str, env: &ResolverEnv) -> ResolvConf {

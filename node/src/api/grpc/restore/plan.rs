@@ -21,6 +21,7 @@ use crate::{
 };
 
 mod balancers;
+mod domains;
 mod keys;
 mod ports;
 mod teams;
@@ -134,6 +135,7 @@ pub(super) fn plan(
     planner.reserve_ports();
     let wanted = planner.apps_to_restore(place);
     planner.restore(wanted);
+    planner.restore_domains();
     planner.expedite();
     planner.report_exports(fleet);
     planner.restore_balancers();

@@ -12,6 +12,7 @@ import { bansPage } from "./bans.js";
 import { certificatesPage } from "./certificates.js";
 import { button, empty, href, pageHeading, status } from "./components.js";
 import { byId, h, patch, setText } from "./dom.js";
+import { domainsPage } from "./domains.js";
 import { eventsPage, requestsPage } from "./events.js";
 import { capitalize } from "./format.js";
 import { banner, fleetState, headline } from "./health.js";
@@ -31,6 +32,7 @@ const PAGES = new Map([
   ["rollouts", { title: "Rollouts", page: rolloutsPage }],
   ["nodes", { title: "Nodes", page: nodesPage, detail: nodePage }],
   ["certificates", { title: "Certificates", page: certificatesPage }],
+  ["domains", { title: "Domains", page: domainsPage }],
   ["balancers", { title: "Balancers", page: balancersPage, isFleetWide: true }],
   ["bans", { title: "Bans", page: bansPage }],
   ["events", { title: "Events", page: eventsPage }],

@@ -22,6 +22,7 @@ impl RestorePlanner<'_> {
         self.restore_internal_ca();
         self.restore_certificates();
         self.restore_acme();
+        self.restore_fallback_account();
     }
 
     /// Copies the public recovery key from a backup into the restored cluster. Each backup contains the cluster's data
@@ -154,7 +155,7 @@ impl RestorePlanner<'_> {
         }
     }
 
-    fn reseal(&mut self, sealed: &Blob) -> Option<Blob> {
+    pub(super) fn reseal(&mut self, sealed: &Blob) -> Option<Blob> {
         let resealed = self.keyring.reseal(sealed);
         self.plan.has_undecrypted |= resealed.is_none();
         resealed

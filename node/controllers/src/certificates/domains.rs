@@ -1,0 +1,146 @@
+//! Customer domains: what each needs, and what its state is. Performs no I/O.
+//!
+//! `schedule` decides what is due, `tasks` does it, and `on_demand` adds the names of handshakes.
+
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+
+use flotilla_raft_store::{Dns, Domain, DomainCertificate, Fleet, Origin, Timestamp};
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, DnsTarget};
+
+use crate::security::app_certificates::origin_of;
+
+mod dns;
+mod gate;
+pub mod on_demand;
+pub(super) mod schedule;
+#[cfg(test)]
+mod simulation;
+pub mod status;
+pub(super) mod tasks;
+
+/// What an app's spec says about its domains.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    /// `None` if they get no certificates.
+    origin: Option<Origin>,
+    targets: Vec<DnsTarget>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    WaitingForDns,
+    Ordering,
+    Active,
+    Failing,
+}
+
+/// What only the leader knows.
+#[derive(Default)]
+pub struct Progress {
+    queue: Mutex<OrderQueue>,
+    ask_faults: Mutex<BTreeMap<AppName, AskFaults>>,
+}
+
+/// The orders that are due and have not started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OrderQueue {
+    pub orders: u64,
+    /// How long the CAs' limits delay the last.
+    pub duration: Duration,
+    /// Why a CA gets no orders at present.
+    pub pause: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AskFaults {
+    pub approves_any_name: bool,
+    pub error: Option<String>,
+}
+
+impl Policy {
+    /// Returns `None` if the app takes no domains.
+    pub fn of(fleet: &Fleet, app: &AppName) -> Option<Self> {
+        let spec = spec_of(fleet, app)?;
+        Some(Self { origin: spec.listen.iter().find_map(origin_of), targets: spec.dns_targets() })
+    }
+
+    /// Returns the domain's certificate if it is of the kind that the app serves.
+    fn certificate<'a>(&self, domain: &'a Domain) -> Option<&'a DomainCertificate> {
+        domain
+            .certificate
+            .as_ref()
+            .filter(|certificate| Some(origin_of_certificate(certificate)) == self.origin)
+    }
+
+    fn checks_dns(&self) -> bool {
+        !self.targets.is_empty()
+    }
+}
+
+impl State {
+    pub const ALL: [Self; 4] = [Self::Active, Self::Ordering, Self::WaitingForDns, Self::Failing];
+
+    /// `now` is the wall-clock time.
+    pub fn of(domain: &Domain, policy: Option<&Policy>, now: Timestamp) -> Self {
+        let Some(policy) = policy else { return Self::Failing };
+        let is_valid = policy.certificate(domain).is_some_and(|certificate| now < certificate.not_after);
+        match domain.dns {
+            Dns::Differs { .. } if policy.checks_dns() => Self::WaitingForDns,
+            Dns::Unchecked if policy.checks_dns() && !is_valid => Self::WaitingForDns,
+            _ if is_valid || policy.origin.is_none() => Self::Active,
+            _ if problem_of(domain).is_some() => Self::Failing,
+            Dns::Unchecked | Dns::Matches | Dns::Differs { .. } => Self::Ordering,
+        }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::WaitingForDns => "waiting_for_dns",
+            Self::Ordering => "ordering",
+            Self::Active => "active",
+            Self::Failing => "failing",
+        }
+    }
+}
+
+impl Progress {
+    pub fn queue(&self) -> OrderQueue {
+        lock(&self.queue).clone()
+    }
+
+    pub fn ask_faults(&self) -> BTreeMap<AppName, AskFaults> {
+        lock(&self.ask_faults).clone()
+    }
+
+    pub(super) fn set_queue(&self, queue: OrderQueue) {
+        *lock(&self.queue) = queue;
+    }
+}
+
+pub(crate) fn origin_of_certificate(certificate: &DomainCertificate) -> Origin {
+    if certificate.issuer.directory.is_empty() { Origin::Internal } else { Origin::Ordered }
+}
+
+pub(crate) fn problem_of(domain: &Domain) -> Option<&str> {
+    domain.order.as_ref().map(|order| order.problem.as_str()).filter(|problem| !problem.is_empty())
+}
+
+/// Returns the first of `hosts` that an app other than `app` lists in its spec.
+pub fn first_host_of_others<'a>(fleet: &Fleet, app: &AppName, hosts: &'a [String]) -> Option<&'a String> {
+    let ports = fleet.ports.values().filter(|owners| owners.hosts.keys().any(|host| host != ANY_HOST));
+    let ports = Vec::from_iter(ports);
+    hosts
+        .iter()
+        .find(|host| ports.iter().any(|owners| owners.hosts.get(*host).is_some_and(|owner| owner != app)))
+}
+
+/// During a rollout that adds or removes `domains`, the app takes them.
+fn spec_of<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a AppSpec> {
+    let app = fleet.live_app(app).ok()?;
+    let mut specs = [Some(fleet.current_spec(app)), fleet.serving_spec(app)].into_iter().flatten();
+    specs.find(|spec| spec.domains.is_some()).map(AsRef::as_ref)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,0 +1,136 @@
+//! Customer domains: host names that an app gets while it runs. The embedding node owns the records, which the proxy
+//! only looks up, so their number costs nothing here.
+
+use std::{
+    fmt,
+    hash::{Hash, Hasher},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use arc_swap::ArcSwapOption;
+use flotilla_spec::AppName;
+use futures_util::future::BoxFuture;
+use tokio::sync::{Notify, Semaphore};
+
+use crate::certificate::store::Entry;
+
+/// How many handshakes may wait for a certificate. Further ones fail at once.
+const WAITING_MAX: usize = 2_048;
+
+/// Hosts are in lower case, without a trailing dot. The methods run on worker threads.
+pub trait DomainRecords: Send + Sync {
+    fn app(&self, host: &str) -> Option<AppName>;
+
+    fn certificate(&self, host: &str) -> Option<Arc<Entry>>;
+
+    /// Whether there is a record, and it has a certificate or will get none soon.
+    fn is_settled(&self, host: &str) -> bool;
+}
+
+/// A handshake for a name that has no certificate.
+pub struct Demand {
+    pub host: String,
+    /// The apps on the port that could get it.
+    pub apps: Vec<Arc<str>>,
+    pub client: IpAddr,
+}
+
+/// Resolves to whether a certificate is on its way.
+type OnDemand = dyn Fn(Demand) -> BoxFuture<'static, bool> + Send + Sync;
+
+/// Clones share their state and compare equal.
+#[derive(Clone, Default)]
+pub struct Domains(Arc<Shared>);
+
+struct Shared {
+    records: ArcSwapOption<Box<dyn DomainRecords>>,
+    on_demand: ArcSwapOption<Box<OnDemand>>,
+    changed: Notify,
+    waiting: Semaphore,
+}
+
+/// The domains of one app.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct AppDomains {
+    pub(crate) all: Domains,
+    pub(crate) app: AppName,
+}
+
+impl Domains {
+    /// Takes effect with the next handshake or request.
+    pub fn set_records(&self, records: impl DomainRecords + 'static) {
+        self.0.records.store(Some(Arc::new(Box::new(records))));
+        self.0.changed.notify_waiters();
+    }
+
+    pub fn set_on_demand(
+        &self,
+        on_demand: impl Fn(Demand) -> BoxFuture<'static, bool> + Send + Sync + 'static,
+    ) {
+        self.0.on_demand.store(Some(Arc::new(Box::new(on_demand))));
+    }
+
+    pub(crate) fn app_of(&self, host: &str) -> Option<AppName> {
+        self.0.records.load().as_ref()?.app(host)
+    }
+
+    pub(crate) fn certificate(&self, host: &str) -> Option<Arc<Entry>> {
+        self.0.records.load().as_ref()?.certificate(host)
+    }
+
+    pub(crate) fn is_settled(&self, host: &str) -> bool {
+        self.0.records.load().as_ref().is_some_and(|records| records.is_settled(host))
+    }
+
+    /// Returns once the name has a certificate or will get none soon. The caller applies a timeout.
+    pub(crate) async fn acquire(&self, demand: Demand) {
+        let (Some(on_demand), Ok(_permit)) = (self.0.on_demand.load_full(), self.0.waiting.try_acquire())
+        else {
+            return;
+        };
+        let host = demand.host.clone();
+        if !on_demand(demand).await {
+            return;
+        }
+        loop {
+            let changed = self.0.changed.notified();
+            if self.is_settled(&host) {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+impl AppDomains {
+    pub(crate) fn contains(&self, host: &str) -> bool {
+        self.all.app_of(host).is_some_and(|app| app == self.app)
+    }
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        let (records, on_demand, changed) = Default::default();
+        Self { records, on_demand, changed, waiting: Semaphore::new(WAITING_MAX) }
+    }
+}
+
+impl fmt::Debug for Domains {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Domains")
+    }
+}
+
+impl PartialEq for Domains {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+impl Eq for Domains {}
+
+/// A new domain is no new configuration.
+impl Hash for Domains {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}

@@ -1,0 +1,77 @@
+//! Plans how to restore customer domains. Without their certificates, ordering them again could take weeks.
+
+use std::collections::BTreeMap;
+
+use flotilla_raft_store::{Domain, DomainChange, Extension};
+
+use super::RestorePlanner;
+use crate::certificates::domains::first_host_of_others;
+
+/// Keeps a log entry below 1 MiB.
+const DOMAINS_PER_CHANGE: usize = 128;
+
+impl RestorePlanner<'_> {
+    pub(super) fn restore_domains(&mut self) {
+        let (mut by_app, mut taken, mut undecrypted) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
+        let has_same_root = self.fleet.root.as_ref().map(|it| &it.certificate)
+            == self.backup.root.as_ref().map(|it| &it.certificate);
+        for (host, saved) in self.backup.domains().iter() {
+            let current = self.fleet.domains().get(host).cloned();
+            if current.as_ref().is_some_and(|current| current.app != saved.app) {
+                taken.push(host);
+                continue;
+            }
+            let mut domain = Domain { order: None, ..Domain::clone(saved) };
+            let is_needed = current.as_ref().is_none_or(|current| current.certificate.is_none());
+            domain.certificate = domain.certificate.and_then(|mut certificate| {
+                let is_usable = has_same_root || !certificate.issuer.directory.is_empty();
+                (is_needed && is_usable && self.now.wall < certificate.not_after).then_some(())?;
+                let key = self.reseal(&certificate.key);
+                undecrypted += usize::from(key.is_none());
+                certificate.key = key?;
+                Some(certificate)
+            });
+            if current.is_none() || domain.certificate.is_some() {
+                by_app.entry(&saved.app).or_default().push((host.to_string(), domain));
+            }
+        }
+        for (app, mut domains) in by_app {
+            let mut hosts = Vec::from_iter(domains.iter().map(|(host, _)| host.clone()));
+            while let Some(host) = first_host_of_others(&self.fleet, app, &hosts).cloned() {
+                self.warn(&format!("domain {host}"), "another app now has it in its `hosts`".to_owned());
+                hosts.retain(|other| *other != host);
+                domains.retain(|(other, _)| *other != host);
+            }
+            let what = format!("domains of app {app} ({})", domains.len());
+            let mut changes = domains
+                .chunks(DOMAINS_PER_CHANGE)
+                .map(|part| DomainChange::Restore { domains: part.to_vec() });
+            match changes.try_for_each(|change| self.attempt(change.into()).map(drop)) {
+                Ok(()) if domains.is_empty() => {}
+                Ok(()) => self.plan.keys.push(what),
+                Err(reason) => self.add_missing(&what, reason),
+            }
+        }
+        for host in taken {
+            self.warn(&format!("domain {host}"), "it now belongs to another app, which keeps it".to_owned());
+        }
+        if undecrypted > 0 {
+            let reason = "they are encrypted for the cluster that created the backup, and are ordered again";
+            self.warn(&format!("the certificates of domains ({undecrypted})"), reason.to_owned());
+        }
+    }
+
+    pub(super) fn restore_fallback_account(&mut self) {
+        let saved = &self.backup.issuance().fallback_account;
+        if self.backup.issuer.is_some()
+            && !saved.is_empty()
+            && self.fleet.issuance().fallback_account.is_empty()
+            && let Some(account) = self.reseal(saved)
+        {
+            self.restore_item(
+                "account with the fallback CA".to_owned(),
+                Extension::FallbackAccount(account).into(),
+            );
+        }
+    }
+}
