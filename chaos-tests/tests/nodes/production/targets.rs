@@ -60,6 +60,7 @@ const TOKEN_LIFETIME: u32 = 4;
 const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,10.0.1.90 \
     --host-record=www.internal,10.0.1.11 --host-record=id.internal,10.0.1.91 --host-record=otel.internal,10.0.1.92 \
     --host-record=consul.internal,10.0.1.93 --host-record=sso.internal,10.0.1.95 \
+    --cname=www.customer.example,www.example.com \
     --host-record=orders-1.internal,10.0.1.65 --srv-host=_grpc._tcp.orders.internal,orders-1.internal,50051";
 
 pub(super) struct Targets {
@@ -83,7 +84,7 @@ impl Targets {
     pub(super) async fn start(site: &Site, pki: &Pki) -> Self {
         let dnsmasq = format!(
             "exec dnsmasq --keep-in-foreground --log-facility=- --pid-file --conf-file=/dev/null --no-resolv --no-hosts \
-             --bind-interfaces --listen-address=10.0.1.53 --local=/internal/example.com/ --local-ttl=10 {DNS_RECORDS}"
+             --bind-interfaces --listen-address=10.0.1.53 --local=/internal/example.com/example/ --local-ttl=10 {DNS_RECORDS}"
         );
         let processes =
             [shell::spawn(&dnsmasq, &site.log("dnsmasq")), pebble(site, pki), postgres(site).await];

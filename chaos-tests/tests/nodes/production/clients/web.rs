@@ -58,6 +58,11 @@ pub(super) async fn www(session: &mut Session, version: Version) -> Result<()> {
         }
         expect_body(&http.get("/broken", &[]).await?, 500, b"<h1>Back soon</h1>")?;
     }
+    if http.session.is_probe() && crate::production::site::has_0_5_settings() {
+        drop(http);
+        let response = Http::new(session, version, "www.customer.example").get("/robots.txt", &[]).await?;
+        expect_status(&response, 200).context("for a customer's domain")?;
+    }
     Ok(())
 }
 

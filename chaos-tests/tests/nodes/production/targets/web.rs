@@ -35,7 +35,12 @@ pub(super) async fn app(app: &'static str, version: u16, request: Request) -> Re
     if version == SLOW_VERSION && path != "/healthz" {
         tokio::time::sleep(SLOW_RESPONSE).await;
     }
-    let mut response = text(if path == "/broken" { 500 } else { 200 }, page(app, path));
+    let status = match path {
+        "/broken" => 500,
+        "/customers" => 404,
+        _ => 200,
+    };
+    let mut response = text(status, page(app, path));
     response.headers_mut().insert("x-version", version.into());
     for name in ["x-forwarded-for", "x-real-ip", "x-user", "x-api-key"] {
         if let Some(value) = request.headers().get(name) {
