@@ -76,8 +76,9 @@ mod tests {
             without.remove(*index);
             (missing(&without) > before) != is_required(*index)
         };
-        // Only other optional fields need these two: `client_crl` and `replace`.
-        let is_independent = |line: &str| key(line).is_some_and(|key| !["client_ca", "regex"].contains(&key));
+        // Only other optional fields need these: `client_crl`, `replace` and `domains`.
+        let is_independent =
+            |line: &str| key(line).is_some_and(|key| !["client_ca", "regex", "hosts"].contains(&key));
         let wrong: Vec<_> =
             lines.iter().enumerate().filter(|(_, line)| is_independent(line)).filter(is_wrong).collect();
         assert!(wrong.is_empty(), "{wrong:#?}");

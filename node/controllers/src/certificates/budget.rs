@@ -166,7 +166,7 @@ impl Ledger {
         };
         let longest =
             if matches!(scope, PauseScope::Domain(_)) { RETRY_AFTER_MAX } else { ACCOUNT_PAUSE_MAX };
-        let until = later(now, retry_after.unwrap_or(default).min(longest));
+        let until = later(now, retry_after.unwrap_or(default).clamp(PROBE_INTERVAL, longest));
         budget.pauses.retain(|pause| pause.scope != scope);
         budget.pauses.push(Pause { scope, until, reason: message.clone() });
         budget

@@ -307,8 +307,9 @@ pub(super) fn retry_refused(
 ) -> Retry {
     let usual = retry(failure, order, now);
     match (failure.cause, failure.retry_after) {
+        // The most urgent domain meets the failure first, and must not lose the fallback's budget to those behind it.
         (Cause::Temporary | Cause::RateLimited, _) if has_fallback => {
-            Retry { after: SHORT_RETRY_DELAY, ends_order: false }
+            Retry { after: if is_domain { Duration::ZERO } else { SHORT_RETRY_DELAY }, ends_order: false }
         }
         // It keeps its place in the queue.
         (Cause::RateLimited, Some(after)) if is_domain => {

@@ -119,7 +119,7 @@ impl Journal {
             let [length, checksum] = head.map(u32::from_be_bytes);
             part.clear();
             file.by_ref().take(length.into()).read_to_end(&mut part)?;
-            if crc32fast::hash(&part) != checksum {
+            if part.len() != length as usize || crc32fast::hash(&part) != checksum {
                 return Err(io::Error::other("the journal is damaged"));
             }
             records.apply_part(&part).map_err(io::Error::other)?;
