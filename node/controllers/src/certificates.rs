@@ -230,18 +230,8 @@ pub fn check_secret(settings: &Acme, name: &str, content: &[u8]) -> Result<(), S
     settings.of_fallback().map_or(Ok(()), |fallback| check_secret(&fallback, name, content))
 }
 
-/// Rejects an app that needs a certificate which the cluster cannot obtain, or lists another app's customer domain.
+/// Rejects an app that needs a certificate which the cluster cannot obtain.
 pub fn check_app(credentials: &Credentials, fleet: &Fleet, spec: &AppSpec) -> Result<(), Status> {
-    let mut hosts = spec.listen.iter().flat_map(|listen| flotilla_spec::claims(spec, listen));
-    if let Some(host) = hosts.find(|host| fleet.domains().get(host).is_some_and(|it| it.app != spec.name)) {
-        let message = format!("app {} cannot have the host {host}: it is a domain of another app", spec.name);
-        return Err(status(
-            Code::FailedPrecondition,
-            &message,
-            "E0631",
-            "remove it with `flotilla domain remove`",
-        ));
-    }
     if first_missing(fleet, spec).is_none() {
         return Ok(());
     }

@@ -228,6 +228,11 @@ impl From<ApiError> for Status {
 /// Converts the Raft state machine's rejection of a command to a gRPC status with an error code and a hint.
 pub fn rejected(rejection: &Rejection) -> Status {
     let (code, name, help) = match rejection {
+        _ if rejection.is_domain_conflict() => (
+            Code::FailedPrecondition,
+            "E0631",
+            "`flotilla domain remove` removes domains, and `flotilla domain add --move` gives them to another app",
+        ),
         Rejection::NoSuchApp { .. } => (Code::NotFound, "E0301", "`flotilla app list` lists the apps"),
         Rejection::VersionConflict { .. } => (
             Code::Aborted,

@@ -204,9 +204,7 @@ impl Fleet {
         let record = self.apps.get(app).ok_or_else(|| Rejection::NoSuchApp { app: app.clone() })?;
         if !record.deleted {
             self.check_version(app, if_version)?;
-            if self.domains().counts(app).all > 0 {
-                return Err(Rejection::Stale { why: format!("app {app} has domains") });
-            }
+            self.check_has_no_domains(app)?;
             self.supersede(at, app);
             if let Some(record) = self.apps.get_mut(app) {
                 let record = Arc::make_mut(record);
@@ -253,6 +251,7 @@ impl Fleet {
         changes().for_each(|proposal| claims.record_change(&proposal.spec, &proposal.placed));
         for proposal in changes() {
             self.check_stageable(at, proposal)?;
+            self.check_domains_against(&proposal.spec)?;
             if proposal.is_restored {
                 claims.restored.insert(proposal.spec.name.clone());
             }

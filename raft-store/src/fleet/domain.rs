@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fmt, ops::Bound, sync::Arc};
 
-use flotilla_spec::AppName;
+use flotilla_spec::{AppName, AppSpec};
 use imbl::{OrdMap, ordmap::DiffItem};
 use serde::{Deserialize, Serialize};
 
@@ -241,6 +241,15 @@ impl Domains {
         self.checksum = self.checksum.wrapping_sub(domain.checksum(host));
     }
 
+    pub(super) fn restart_orders(&mut self, keeps_open: bool) {
+        for (host, domain) in &self.by_host.clone() {
+            let Some(order) = &domain.order else { continue };
+            let open = order.open.clone().filter(|_| keeps_open);
+            let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
+            self.update(host, |domain| domain.order = Some(order.into()));
+        }
+    }
+
     fn update(&mut self, host: &str, change: impl FnOnce(&mut Domain)) {
         let Some(before) = self.get(host) else { return };
         let mut domain = Domain::clone(before);
@@ -301,6 +310,29 @@ impl DomainCertificate {
 }
 
 impl Fleet {
+    /// Keeps an apply, a rollback and a restore from ending the traffic of a domain.
+    pub(super) fn check_domains_against(&self, spec: &AppSpec) -> Result<(), Rejection> {
+        let (domains, app) = (self.domains(), &spec.name);
+        if spec.domains.is_none() {
+            self.check_has_no_domains(app)?;
+        }
+        let listeners = spec.listen.iter().take_while(|_| !domains.is_empty());
+        let mut hosts = listeners.flat_map(|listen| flotilla_spec::claims(spec, listen));
+        hosts.find(|host| domains.get(host).is_some_and(|domain| domain.app != *app)).map_or(Ok(()), |host| {
+            Err(conflict(&format!("app {app} cannot have the host {host}, which is a domain of another app")))
+        })
+    }
+
+    /// Ordering their certificates again can take weeks.
+    pub(super) fn check_has_no_domains(&self, app: &AppName) -> Result<(), Rejection> {
+        match self.domains().counts(app).all {
+            0 => Ok(()),
+            count => {
+                Err(conflict(&format!("app {app} has domains ({count}), and would no longer serve them")))
+            }
+        }
+    }
+
     pub(super) fn change_domains(&mut self, at: LogPosition, change: DomainChange) -> Result<(), Rejection> {
         let event =
             matches!(change, DomainChange::Add { is_on_demand: false, .. } | DomainChange::Remove { .. })
@@ -308,13 +340,17 @@ impl Fleet {
         let (mut domains, mut event_app) = (self.domains().clone(), None);
         match change {
             DomainChange::Add { app, hosts, moved_from, is_on_demand } => {
-                self.live_app(&app)?;
+                if self.specs_in_use(self.live_app(&app)?).any(|spec| spec.domains.is_none()) {
+                    return Err(conflict(&format!(
+                        "app {app} takes no domains; add `domains = {{}}` to its spec, and complete that rollout"
+                    )));
+                }
                 for host in hosts {
                     let mut domain = match domains.get(&host) {
                         None => Domain { is_on_demand, ..Domain::new(app.clone(), at.wall_time) },
                         Some(old) if old.app == app && (is_on_demand || !old.is_on_demand) => continue,
                         Some(old) if old.app == app || moved_from.contains(&old.app) => Domain::clone(old),
-                        Some(_) => return Err(stale(format!("domain {host} belongs to another app"))),
+                        Some(_) => return Err(conflict(&format!("{host} belongs to another app"))),
                     };
                     if domain.app != app {
                         domain.retry(false);
@@ -341,7 +377,9 @@ impl Fleet {
             }
             DomainChange::Restore { domains: saved } => {
                 for (host, Domain { app, added_at, is_on_demand, dns, certificate, order: _ }) in saved {
-                    self.live_app(&app)?;
+                    if self.live_app(&app)?.spec.domains.is_none() {
+                        return Err(conflict(&format!("app {app} takes no domains")));
+                    }
                     if domains.get(&host).is_none() {
                         let dns = if dns == Dns::Matches { dns } else { Dns::Unchecked };
                         domains.insert(&host, Domain { is_on_demand, dns, ..Domain::new(app, added_at) });
@@ -359,7 +397,9 @@ impl Fleet {
                 domain.dns = found.map_or(Dns::Matches, |found| Dns::Differs { found, since });
             }),
             DomainChange::BeginOrder { host, order } => {
-                domains.get(&host).ok_or_else(|| stale(format!("domain {host} was removed")))?;
+                domains
+                    .get(&host)
+                    .ok_or_else(|| Rejection::Stale { why: format!("domain {host} was removed") })?;
                 domains.update(&host, |domain| domain.order.get_or_insert_default().open = Some(order));
             }
             DomainChange::FailOrder { host, problem, not_before, ends } => domains.update(&host, |domain| {
@@ -394,8 +434,18 @@ impl Fleet {
     }
 }
 
-fn stale(why: String) -> Rejection {
-    Rejection::Stale { why }
+/// [`Rejection`] is released and cannot grow, so this text marks the new kind.
+const CONFLICT: &str = "domain conflict: ";
+
+fn conflict(why: &str) -> Rejection {
+    Rejection::Team { why: [CONFLICT, why].concat() }
+}
+
+impl Rejection {
+    #[doc(hidden)]
+    pub fn is_domain_conflict(&self) -> bool {
+        matches!(self, Self::Team { why } if why.starts_with(CONFLICT))
+    }
 }
 
 /// The text of events and of the audit log.
@@ -412,8 +462,15 @@ impl fmt::Display for DomainChange {
             }
         }
         match self {
-            Self::Add { app, hosts, .. } => write!(f, "add {} to {app}", list(hosts.iter())),
-            Self::Remove { domains } => write!(f, "remove {}", list(domains.iter().map(|it| &it.0))),
+            Self::Add { app, hosts, moved_from, .. } => {
+                write!(f, "add {} to {app}", list(hosts.iter()))?;
+                moved_from.iter().try_for_each(|old| write!(f, ", from {old}"))
+            }
+            Self::Remove { domains } => {
+                write!(f, "remove {}", list(domains.iter().map(|it| &it.0)))?;
+                let apps = BTreeSet::from_iter(domains.iter().map(|it| &it.1));
+                apps.into_iter().take(3).try_for_each(|app| write!(f, ", from {app}"))
+            }
             Self::Retry { domains, renews } => {
                 write!(
                     f,

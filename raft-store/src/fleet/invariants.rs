@@ -37,7 +37,10 @@ impl Fleet {
         let bytes: u64 = self.modules.values().map(|module| module.size).sum();
         hold!(bytes <= MODULES_BYTES_MAX, "modules exceed the size limit: {bytes} bytes");
         for app in self.domains().apps() {
-            hold!(self.live_app(app).is_ok(), "the deleted app {app} has domains");
+            hold!(
+                self.live_app(app).is_ok_and(|it| it.spec.domains.is_some()),
+                "app {app} does not serve its domains"
+            );
         }
         hold!(self.events.len() <= EVENTS_MAX, "too many events: {}", self.events.len());
         hold!(self.requests.len() <= CLIENTS_MAX, "too many clients: {}", self.requests.len());

@@ -125,13 +125,25 @@ pub(crate) fn problem_of(domain: &Domain) -> Option<&str> {
     domain.order.as_ref().map(|order| order.problem.as_str()).filter(|problem| !problem.is_empty())
 }
 
+pub(crate) fn is_stuck(domain: &Domain) -> bool {
+    matches!(domain.dns, Dns::Differs { .. }) || problem_of(domain).is_some()
+}
+
 /// Returns the first of `hosts` that an app other than `app` lists in its spec.
 pub fn first_host_of_others<'a>(fleet: &Fleet, app: &AppName, hosts: &'a [String]) -> Option<&'a String> {
     let ports = fleet.ports.values().filter(|owners| owners.hosts.keys().any(|host| host != ANY_HOST));
     let ports = Vec::from_iter(ports);
-    hosts
-        .iter()
-        .find(|host| ports.iter().any(|owners| owners.hosts.get(*host).is_some_and(|owner| owner != app)))
+    // The index also has the hosts of versions that only drain.
+    let lists = |owner: &AppName, host: &String| {
+        let mut specs = fleet.live_app(owner).into_iter().flat_map(|it| fleet.specs_in_use(it));
+        specs.any(|spec| spec.listen.iter().any(|listen| flotilla_spec::claims(spec, listen).contains(host)))
+    };
+    hosts.iter().find(|host| {
+        ports
+            .iter()
+            .filter_map(|owners| owners.hosts.get(*host))
+            .any(|owner| owner != app && lists(owner, host))
+    })
 }
 
 /// During a rollout that adds or removes `domains`, the app takes them.

@@ -153,8 +153,12 @@ impl HostRouter {
             None
         };
         for key in Key::matching(host, path) {
-            let domain = || matches!(key, Key::Exact(_)).then(|| ownership.app_of_domain(host)).flatten();
-            if let Some(found) = try_claim(key).or_else(|| try_claim(Key::Domains(domain()?.as_str()))) {
+            // A domain is as narrow as an exact host of a spec, and so comes before a grant of that host.
+            let is_unlisted = matches!(key, Key::Exact(_)) && self.apps.get(key).is_none();
+            let domain = is_unlisted.then(|| ownership.domains.app_of(host)).flatten();
+            if let Some(found) =
+                domain.and_then(|app| try_claim(Key::Domains(app.as_str()))).or_else(|| try_claim(key))
+            {
                 return found;
             }
         }

@@ -52,14 +52,10 @@ impl<'a> Key<'a> {
             let ends = path.match_indices('/').map(|(slash, _)| slash).chain([path.len()]).rev();
             ends.map(move |end| Key::Path { host, prefix: &path[..end] })
         });
-        paths.chain([Key::Exact(host)]).chain(Self::wildcards(host))
-    }
-
-    pub(super) fn wildcards(host: &'a str) -> impl Iterator<Item = Self> {
         let dots = move || host.match_indices('.').map(|(dot, _)| dot).filter(|&dot| dot > 0);
         let suffixes = dots().map(move |dot| Key::Suffix(&host[dot + 1..]));
         let prefixes = dots().rev().map(move |dot| Key::Prefix(&host[..dot]));
-        suffixes.chain(prefixes)
+        paths.chain([Key::Exact(host)]).chain(suffixes).chain(prefixes)
     }
 
     /// `None` for the claim of a catch-all app, which no table holds.

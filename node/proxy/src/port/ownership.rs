@@ -7,7 +7,6 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::AppName;
 
 use super::host_table::{HostTable, Key};
 use crate::{domains::Domains, rules::virtual_hosts::HostClaim};
@@ -83,13 +82,6 @@ impl Ownership {
 
     pub(super) fn holders(&self, key: Key<'_>) -> Option<&[Holder]> {
         self.holders.get(key).map(Vec::as_slice)
-    }
-
-    /// Returns the app that has `host` as a customer domain, unless that is below a wildcard of another group.
-    pub(super) fn app_of_domain(&self, host: &str) -> Option<AppName> {
-        let app = self.domains.app_of(host)?;
-        let owners = Key::wildcards(host).find_map(|key| self.holders(key));
-        owners.is_none_or(|owners| self.admits(owners, app.as_str())).then_some(app)
     }
 
     pub(super) fn has_path_prefixes(&self, host: &str) -> bool {

@@ -185,19 +185,6 @@ impl PeerDomains for peers::Service {
     }
 }
 
-/// With an app, its domains would be lost, and ordering their certificates again can take weeks.
-pub(super) fn check_delete(fleet: &Fleet, app: &AppName) -> Result<(), Status> {
-    match fleet.domains().counts(app).all {
-        0 => Ok(()),
-        count => Err(conflict(
-            &format!("app {app} still has domains ({count})"),
-            &format!(
-                "move them with `flotilla domain add --move`, or run `flotilla domain remove --all --app {app}`"
-            ),
-        )),
-    }
-}
-
 async fn commit(
     caller: &CallerContext,
     id: Option<v1::RequestId>,

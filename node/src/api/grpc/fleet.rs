@@ -127,7 +127,6 @@ impl fleet_server::Fleet for Service {
         caller.check_app(&app)?;
         let before = caller.fleet();
         let current = find_app(&before, &app)?;
-        super::domains::check_delete(&before, &app)?;
         apply::check_backend_names(&caller.control, &before, [(&app, None)])?;
         let change = Change::DeleteApp { app: app.clone(), if_version: request.if_version };
         match caller.propose(request_id(request.request), change).await? {

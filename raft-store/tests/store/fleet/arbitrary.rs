@@ -75,6 +75,7 @@ pub(crate) fn arbitrary_spec() -> impl Strategy<Value = AppSpec> {
             spec.description = description;
             spec.rollout.drain = Duration::from_millis(drain);
             spec.rollout.auto_rollback = auto_rollback;
+            spec.domains = (!drain.is_multiple_of(3)).then(Default::default);
             if drain.is_multiple_of(4) {
                 spec.filter.push(Filter { wasm: Wasm::Module(module(drain)), ..Filter::default() });
             }

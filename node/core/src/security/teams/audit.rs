@@ -14,6 +14,7 @@ use super::{
     Denial,
     conflicts::Conflicts,
     denial::MissingGrant,
+    domains::{domain_denial, missing_domains},
     granted_hosts,
     grants::{missing_grants, missing_network},
     keys::missing_hosts,
@@ -63,7 +64,10 @@ fn audit<'a>(fleet: &'a Fleet, names: &ResolvedNames) -> BTreeMap<(&'a Object, &
     for (object, team) in fleet.teams.objects() {
         by_team.entry(team).or_default().push(object);
     }
-    let mut found = BTreeMap::new();
+    let (mut found, mut domains) = (BTreeMap::new(), BTreeMap::<_, Vec<&str>>::new());
+    for (host, domain) in fleet.domains().iter().take_while(|_| !by_team.is_empty()) {
+        domains.entry(&domain.app).or_default().push(host);
+    }
     for (team, objects) in by_team {
         let conflicts = Conflicts::of_team(fleet, team).ignoring_existing_use();
         let networks = fleet.teams.get(team).map(networks).unwrap_or_default();
@@ -76,6 +80,12 @@ fn audit<'a>(fleet: &'a Fleet, names: &ResolvedNames) -> BTreeMap<(&'a Object, &
                         own.missing.extend(missing_grants(fleet, team, spec));
                         own.conflicts.extend(conflicts.of_spec(spec));
                     }
+                    let hosts = || domains.get(name).into_iter().flatten().copied();
+                    own.missing.extend(missing_domains(fleet, name, hosts()));
+                    own.conflicts.extend(hosts().filter_map(|host| {
+                        let conflict = conflicts.check_domain(host).err()?;
+                        Some((format!("domain {host}"), domain_denial(name, host, conflict)))
+                    }));
                     for ResolvedName { name, addresses } in names.get(name).into_iter().flatten() {
                         own.missing.extend(missing_network(&networks, addresses).map(|grant| MissingGrant {
                             resource: format!("address {} of {name}", addresses[0]),

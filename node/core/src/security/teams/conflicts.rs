@@ -14,7 +14,9 @@ use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, split_claim};
 
 use super::{
-    Denial, granted_hosts, has_certificate_for, has_port,
+    Denial,
+    domains::grants_for,
+    granted_hosts, has_certificate_for, has_port,
     pattern::{covers, identified_app, is_narrower, normalize_path},
 };
 use crate::security::app_certificates;
@@ -194,7 +196,7 @@ impl<'a> Conflicts<'a> {
     /// access is limited to certain apps owns the wildcard hosts of those apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
         self.check_claims(host, |_| true)?;
-        // A team's own grant already takes the traffic from the domains of others.
+        // Below a team's own grant, the domains of others keep their traffic, as their hosts do.
         let mut granted = self.team.into_iter().flat_map(|(_, team)| granted_hosts(team));
         let is_foreign = |app: &AppName| !self.own.apps.contains(app);
         let (domains, name) = (self.fleet.domains(), split_claim(host).0);
@@ -213,10 +215,10 @@ impl<'a> Conflicts<'a> {
     /// Another team's grant of all hosts does not stand in the way, or no domain could be added beside it.
     pub(super) fn check_domain(&self, host: &str) -> Result<(), ConflictError> {
         self.check_claims(host, |grant| grant != ANY_HOST)?;
-        let Some((team, own)) = self.team else { return Ok(()) };
-        let own = own.grants.iter().filter_map(Grant::domain_pattern).chain(granted_hosts(own));
-        let own = Vec::from_iter(own.filter(|pattern| covers(pattern, host)));
-        let beats_all = |other: &&str| covers(other, host) && own.iter().all(|own| is_narrower(other, own));
+        let Some((team, _)) = self.team else { return Ok(()) };
+        let beats_all = |other: &&str| {
+            covers(other, host) && grants_for(self.fleet, team, host).all(|own| is_narrower(other, own))
+        };
         let rival = self.other_teams().find_map(|(name, other)| {
             Some((name, other.grants.iter().filter_map(Grant::domain_pattern).find(beats_all)?))
         });

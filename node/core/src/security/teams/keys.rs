@@ -200,8 +200,12 @@ pub(super) fn missing_hosts<'a>(
     hosts: impl Iterator<Item = &'a str>,
 ) -> BTreeSet<MissingGrant> {
     let granted = || fleet.teams.get(team).into_iter().flat_map(granted_hosts);
-    let missing =
-        hosts.filter(|host| !granted().any(|pattern| covers(pattern, host))).map(|host| MissingGrant {
+    let is_own_domain = |host: &str| {
+        fleet.domains().get(host).is_some_and(|it| fleet.teams.team_of_app(&it.app) == Some(team))
+    };
+    let missing = hosts
+        .filter(|host| !granted().any(|pattern| covers(pattern, host)) && !is_own_domain(host))
+        .map(|host| MissingGrant {
             resource: format!("host {host}"),
             grant: Some(Grant::Host(host.to_owned())),
             hint: None,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_raft_store::{Domain, DomainChange, Extension};
 
 use super::RestorePlanner;
-use crate::certificates::domains::first_host_of_others;
+use crate::{certificates::domains::first_host_of_others, security::teams::has_domain_grant};
 
 /// Keeps a log entry below 1 MiB.
 const DOMAINS_PER_CHANGE: usize = 128;
@@ -36,6 +36,14 @@ impl RestorePlanner<'_> {
             }
         }
         for (app, mut domains) in by_app {
+            let count = domains.len();
+            domains.retain(|(host, _)| {
+                self.fleet.domains().get(host).is_some() || has_domain_grant(&self.fleet, app, host)
+            });
+            if domains.len() < count {
+                let what = format!("domains of app {app} ({})", count - domains.len());
+                self.add_missing(&what, "its team has no grant for them".to_owned());
+            }
             let mut hosts = Vec::from_iter(domains.iter().map(|(host, _)| host.clone()));
             while let Some(host) = first_host_of_others(&self.fleet, app, &hosts).cloned() {
                 self.warn(&format!("domain {host}"), "another app now has it in its `hosts`".to_owned());
