@@ -98,7 +98,9 @@ pub fn evaluate(input: &HealthInput<'_>) -> v1::HealthReply {
     problems.extend(app_problems::problems(input, &apps));
     problems.extend(certificate_problems(input.certificates, fleet.wall_time(input.now)));
     problems.extend(certificates::file_problems(input).into_iter().filter(|_| input.shows_files));
-    problems.extend(Survey::new(fleet, input.domains, input.now, input.includes_app).problems());
+    let domains = Survey::new(fleet, input.domains, input.now, input.includes_app);
+    problems.extend(domains.problems());
+    problems.extend(domains.authority_problem().filter(|_| input.shows_files));
     problems.extend(ask_problems(input.domains.ask_faults()).filter(|it| (input.includes_app)(&it.subject)));
     problems.extend(input.alarms.iter().map(alarm_problem));
     problems.extend(input.balancers.iter().map(|balancer| balancer_problem(input, balancer)));

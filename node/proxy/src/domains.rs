@@ -12,6 +12,7 @@ use arc_swap::ArcSwapOption;
 use flotilla_spec::AppName;
 use futures_util::future::BoxFuture;
 use tokio::sync::{Notify, Semaphore};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::certificate::store::Entry;
 
@@ -45,7 +46,7 @@ pub struct Domains(Arc<Shared>);
 
 struct Shared {
     records: ArcSwapOption<Box<dyn DomainRecords>>,
-    on_demand: ArcSwapOption<Box<OnDemand>>,
+    on_demand: ArcSwapOption<(Box<OnDemand>, CancellationToken)>,
     changed: Notify,
     waiting: Semaphore,
 }
@@ -64,11 +65,14 @@ impl Domains {
         self.0.changed.notify_waiters();
     }
 
+    /// Dropping the result ends the waits: a process that has been replaced learns of no certificate.
     pub fn set_on_demand(
         &self,
         on_demand: impl Fn(Demand) -> BoxFuture<'static, bool> + Send + Sync + 'static,
-    ) {
-        self.0.on_demand.store(Some(Arc::new(Box::new(on_demand))));
+    ) -> DropGuard {
+        let ended = CancellationToken::new();
+        self.0.on_demand.store(Some(Arc::new((Box::new(on_demand), ended.clone()))));
+        ended.drop_guard()
     }
 
     pub(crate) fn app_of(&self, host: &str) -> Option<AppName> {
@@ -89,16 +93,15 @@ impl Domains {
         else {
             return;
         };
-        let host = demand.host.clone();
+        let (host, (on_demand, ended)) = (demand.host.clone(), &*on_demand);
         if !on_demand(demand).await {
             return;
         }
         loop {
             let changed = self.0.changed.notified();
-            if self.is_settled(&host) {
+            if self.is_settled(&host) || ended.run_until_cancelled(changed).await.is_none() {
                 return;
             }
-            changed.await;
         }
     }
 }
@@ -133,4 +136,16 @@ impl Eq for Domains {}
 /// A new domain is no new configuration.
 impl Hash for Domains {
     fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
+#[test]
+fn a_handshake_stops_waiting_when_the_control_plane_ends() {
+    use futures_util::FutureExt as _;
+    let domains = Domains::default();
+    let registration = domains.set_on_demand(|_| async { true }.boxed());
+    let demand = Demand { host: "a.test".to_owned(), apps: Vec::new(), client: [192, 0, 2, 1].into() };
+    let mut waiting = domains.acquire(demand).boxed();
+    assert!((&mut waiting).now_or_never().is_none());
+    drop(registration);
+    assert!(waiting.now_or_never().is_some());
 }

@@ -198,6 +198,9 @@ impl Fleet {
             let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
             self.orders.insert(host, Arc::new(order));
         }
+        let fallback = |settings: &Acme| settings.fallback.as_ref().map(|it| it.directory.clone());
+        let has_same_fallback = before.is_some_and(|before| fallback(&before.settings) == fallback(settings));
+        self.domains_mut().restart_orders(account.is_some() && has_same_fallback);
         self.record_event(at, None, None, format!("ACME directory set to {}", settings.directory));
         let issuer = Issuer { settings: settings.clone(), account: account.unwrap_or_default() };
         self.issuer = Some(Arc::new(issuer));
@@ -242,6 +245,19 @@ mod tests {
         order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
         order(&mut fleet, OrderChange::Account { account: Blob(vec![7]) }).unwrap();
         fleet
+    }
+
+    #[test]
+    fn the_open_order_of_a_domain_ends_with_its_ca() {
+        let (mut fleet, OrderChange::Begin { order: open, .. }) = (fleet(), begin("one")) else { panic!() };
+        let domain = crate::Domain::new(flotilla_spec::AppName::parse("web").unwrap(), Timestamp(0));
+        let open = Some(Order { open: Some(open), ..Order::default() }.into());
+        fleet.domains_mut().insert("a.test", crate::Domain { order: open, ..domain });
+        for (directory, challenges) in [("https://one.example/dir", 1), ("https://two.example/dir", 0)] {
+            let settings = Acme { directory: directory.to_owned(), http_port: 81, ..Acme::default() };
+            order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
+            assert_eq!(fleet.domains().challenges().len(), challenges);
+        }
     }
 
     #[test]

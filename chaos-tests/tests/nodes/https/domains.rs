@@ -12,11 +12,13 @@ use flotilla_chaos_tests::{
     poll::eventually,
     process::{Output, SOON, TestFleet},
 };
+use flotilla_test_tls::Cert;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     net::TcpListener,
     process::Command,
+    task::JoinSet,
 };
 
 use super::{
@@ -71,12 +73,12 @@ async fn fetch(address: SocketAddr, host: &str, root: &Path) -> Result<String, i
 const HANDSHAKE_FAILED: Result<String, i32> = Err(35);
 
 /// An `ask` endpoint that approves the names that start with `customer`. Returns its URL and the questions.
-async fn start_ask_endpoint(fleet: &TestFleet) -> (String, Arc<Mutex<Vec<String>>>) {
+async fn start_ask_endpoint(fleet: &TestFleet) -> (String, Arc<Mutex<Vec<String>>>, JoinSet<()>) {
     let listener = TcpListener::bind((fleet.spare_address(7), 0)).await.unwrap();
     let (url, questions) =
         (format!("http://{}/ask", listener.local_addr().unwrap()), Arc::<Mutex<Vec<_>>>::default());
-    let log = questions.clone();
-    tokio::spawn(async move {
+    let (log, mut server) = (questions.clone(), JoinSet::new());
+    server.spawn(async move {
         while let Ok((mut stream, _)) = listener.accept().await {
             let (mut lines, mut host) = (BufReader::new(&mut stream).lines(), String::new());
             while let Some(line) = lines.next_line().await.ok().flatten().filter(|line| !line.is_empty()) {
@@ -89,7 +91,7 @@ async fn start_ask_endpoint(fleet: &TestFleet) -> (String, Arc<Mutex<Vec<String>
                 .await;
         }
     });
-    (url, questions)
+    (url, questions, server)
 }
 
 #[tokio::test]
@@ -170,7 +172,7 @@ async fn behind_a_balancer_a_domain_is_ordered_only_while_its_dns_leads_to_the_f
     let _haproxy = start_haproxy(&fleet, &haproxy, &proxies.concat());
     let Some(ca) = AcmeServer::resolving_to(&fleet, front.ip()).await else { return };
     ca.install_ca(&fleet).await;
-    let (target, (url, _)) = (origin::Http::start("web"), start_ask_endpoint(&fleet).await);
+    let (target, (url, _, _server)) = (origin::Http::start("web"), start_ask_endpoint(&fleet).await);
     let web = app("web", "acme", &target, &format!("ask = \"{url}\", wait = \"45s\""));
     fleet.apply(&(acme_settings(&ca, "") + &web)).await.assert_exit(0);
     let root = ca.root();
@@ -210,7 +212,7 @@ async fn behind_a_balancer_a_domain_is_ordered_only_while_its_dns_leads_to_the_f
 async fn a_handshake_asks_once_and_without_a_leader_only_known_domains_serve() {
     let Some(_) = peers::program("curl") else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
-    let (target, (url, questions)) = (origin::Http::start("web"), start_ask_endpoint(&fleet).await);
+    let (target, (url, questions, _server)) = (origin::Http::start("web"), start_ask_endpoint(&fleet).await);
     let with_ask = |url: &str| app("web", "internal", &target, &format!("ask = \"{url}\", wait = \"60s\""));
     fleet.apply(&with_ask(&url)).await.assert_exit(0);
     let root = export_root_ca(&fleet).await;
@@ -318,4 +320,93 @@ async fn a_team_has_only_its_own_domains_and_a_restore_brings_them_back() {
         Vec::from_iter((0..3).map(|n| ["host", "app", "notAfter"].map(|key| items[n][key].clone())))
     };
     assert_eq!(kept(&after), kept(&before));
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn no_later_change_takes_a_domain_from_its_app() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 2).await;
+    let [own, other] = ["own", "other"].map(origin::Http::start);
+    let closed = |name, hosts: &str| {
+        let spec = app(name, "internal", if name == "web" { &own } else { &other }, "");
+        spec.replace("domains = {  }", "").replace("hosts = [", &format!("hosts = [{hosts}"))
+    };
+    fleet.apply(&(closed("web", "") + &closed("old", "\"a.corp.test\", "))).await.assert_exit(0);
+    fleet.apply(&closed("old", "")).await.assert_exit(0);
+    let canary =
+        app("web", "internal", &own, "") + "rollout = { strategy = \"canary\", auto_promote = false }";
+    run(&fleet, &format!("app apply --no-wait -f {}", fleet.file("canary.toml", &canary)))
+        .await
+        .assert_exit(0);
+    run(&fleet, "domain add a.corp.test --app web")
+        .await
+        .assert_exit(1)
+        .assert_contains("complete that rollout");
+    fleet.apply(&app("web", "internal", &own, "")).await.assert_exit(0);
+    run(&fleet, "domain add a.corp.test --app web --wait").await.assert_exit(0);
+    run(&fleet, "app rollback old").await.assert_exit(1).assert_contains("a domain of another app");
+    run(&fleet, "app rollback web --to 1").await.assert_exit(1).assert_contains("would no longer serve them");
+
+    let grants =
+        format!("--port {TLS_PORT}-{HTTP_PORT} --target-net {} --host web.example", own.address().ip());
+    run(&fleet, &format!("team add red {grants}")).await.assert_exit(0);
+    run(&fleet, "team assign red --app web").await.assert_exit(1).assert_contains("--domain a.corp.test");
+    run(&fleet, "team grant red --domain *").await.assert_exit(0);
+    run(&fleet, "team assign red --app web").await.assert_exit(0);
+    run(&fleet, "team revoke red --domain *").await.assert_exit(1).assert_contains("--force");
+
+    let red = User::add(&fleet, "red", "--role deployer --team red", 0).await;
+    let pem = |host: &str| fleet.file(&format!("{host}.pem"), &Cert::self_signed(&[host]).pem_with_key());
+    run(&fleet, &format!("cert import corp --cert {}", pem("corp.test"))).await.assert_exit(0);
+    red.run("domain add corp.test --app web")
+        .await
+        .assert_exit(1)
+        .assert_contains("certificate of another owner");
+    red.run("domain add b.test --app web").await.assert_exit(0);
+    red.run(&format!("cert import b.test --cert {}", pem("b.test"))).await.assert_exit(0);
+
+    let (root, node) = (export_root_ca(&fleet).await, fleet.node(1).port(TLS_PORT));
+    fleet.apply(&closed("wide", "\"*.corp.test\", ")).await.assert_exit(0);
+    assert_eq!(fetch(node, "a.corp.test", &root).await.as_deref(), Ok("own"));
+    run(&fleet, "check").await.assert_contains("domain a.corp.test");
+    run(&fleet, "team add blue --host a.corp.test").await.assert_exit(0);
+    run(&fleet, "domain add c.test --app web --wait").await.assert_exit(0);
+    wait_for_https(node, "c.test", &root, SOON).await;
+    assert_eq!(fetch(node, "a.corp.test", &root).await.as_deref(), Ok("own"));
+    run(&fleet, "team grant blue --host c.test").await.assert_exit(0).assert_contains("domain c.test");
+
+    run(&fleet, "cluster backup backup").await.assert_exit(0);
+    run(&fleet, "domain remove c.test").await.assert_exit(0);
+    run(&fleet, "team revoke red --domain * --force").await.assert_exit(0);
+    run(&fleet, "cluster restore backup --yes").await.assert_contains("no grant for them");
+    run(&fleet, "domain describe c.test").await.assert_exit(6);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn faults_of_the_operator_are_reported_and_not_blamed_on_customers() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let Some(ca) = AcmeServer::start(&fleet, 0).await else { return };
+    ca.install_ca(&fleet).await;
+    let (target, closed) = (origin::Http::start("web"), fleet.spare_address(6));
+    let web = app("web", "acme", &target, "");
+    let limited = format!("max_orders = 3\nfallback.directory = \"https://{}:14000/none\"", ca.address());
+    fleet
+        .apply(&(acme_settings(&ca, &(limited + "\nfallback.ca = \"secret:pebble\"")) + &web))
+        .await
+        .assert_exit(0);
+    run(&fleet, "domain add a.test b.test c.test --app web").await.assert_exit(0);
+    wait_for_output(&fleet, "status", "takes no orders").await;
+    wait_for_output(&fleet, "status", "2 active, 1 ordering").await;
+
+    let moved = app("web", "acme", &target, &format!("points_to = [\"{closed}\"]"));
+    fleet.apply(&moved).await.assert_exit(0);
+    run(&fleet, "domain retry a.test b.test c.test").await.assert_exit(0);
+    wait_for_output(&fleet, "status", "most are not renewed").await;
+
+    fleet.apply(&(ca.settings(&format!("dns_servers = [\"{closed}\"]")) + &web)).await.assert_exit(0);
+    run(&fleet, "domain add d.test --app web").await.assert_exit(0);
+    wait_for_output(&fleet, "status", "failed to resolve web.example").await;
+    assert_eq!(describe(&fleet, "d.test").await["found"], "");
 }

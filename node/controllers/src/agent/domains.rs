@@ -6,12 +6,12 @@ use std::{
 };
 
 use flotilla_proxy::{Proxy, certificate::store::Entry, domains::DomainRecords};
-use flotilla_raft_store::{Dns, Domain, Domains, Fleet};
+use flotilla_raft_store::{Domain, Domains, Fleet};
 use flotilla_spec::AppName;
 use tracing::error;
 
 use crate::{
-    certificates::domains::{origin_of_certificate, problem_of},
+    certificates::domains::{is_stuck, origin_of_certificate},
     security::{DataKey, DecryptedSecrets, app_certificates::kind_of},
 };
 
@@ -80,10 +80,6 @@ impl DomainRecords for Records {
     }
 
     fn is_settled(&self, host: &str) -> bool {
-        self.domains.get(host).is_some_and(|domain| {
-            domain.certificate.is_some()
-                || matches!(domain.dns, Dns::Differs { .. })
-                || problem_of(domain).is_some()
-        })
+        self.domains.get(host).is_some_and(|domain| domain.certificate.is_some() || is_stuck(domain))
     }
 }

@@ -57,8 +57,11 @@ pub(super) enum Wait {
 
 /// How an attempt with a [`Ticket`] ended.
 pub(super) enum Attempt {
-    /// The CA has created the order, whatever became of it.
     Ordered,
+    /// The CA has created the order, but issued no certificate.
+    Interrupted(Failure),
+    /// The failure is the same for every name.
+    NoAccount(Failure),
     /// Nothing was sent.
     Skipped,
     Refused(Failure),
@@ -100,6 +103,9 @@ impl Ledger {
         self.authorities =
             settings.cloned().into_iter().chain(settings.and_then(Acme::of_fallback)).collect();
         self.budgets.retain(|_, budget| {
+            // The period may have been shortened.
+            budget.full_at =
+                settings.map_or(budget.full_at, |it| budget.full_at.min(later(now, it.order_period)));
             budget.pauses.retain(|pause| now < later(pause.until, PROBING_PERIOD));
             now < budget.full_at || !budget.pauses.is_empty()
         });
@@ -145,20 +151,30 @@ impl Ledger {
         let Some(settings) = self.authorities.get(ticket.authority as usize) else { return };
         let has_fallback = ticket.authority == Authority::First && self.authorities.len() > 1;
         let failure = match attempt {
-            Attempt::Ordered => return,
+            Attempt::Interrupted(failure) if has_fallback && failure.cause == Cause::Temporary => {
+                Some(failure)
+            }
+            Attempt::Ordered | Attempt::Interrupted(_) => return,
             Attempt::Skipped => None,
-            Attempt::Refused(failure) => Some(failure),
+            Attempt::Refused(failure) | Attempt::NoAccount(failure) => Some(failure),
         };
+        let is_refunded = ticket.is_counted && !matches!(attempt, Attempt::Interrupted(_));
         let budget = self.budgets.entry(settings.directory.clone()).or_default();
-        if let Some(interval) = interval(settings).filter(|_| ticket.is_counted) {
+        if let Some(interval) = interval(settings).filter(|_| is_refunded) {
             budget.full_at = Timestamp(budget.full_at.0.saturating_sub(interval));
         }
         let Some(Failure { cause, message, retry_after }) = failure else { return };
         let (scope, default) = match cause {
-            Cause::RateLimited => (limited_scope(message, host, ticket), PAUSE_WITHOUT_RETRY_AFTER),
+            Cause::RateLimited if matches!(attempt, Attempt::Refused(_)) => {
+                (limited_scope(message, host, ticket), PAUSE_WITHOUT_RETRY_AFTER)
+            }
             Cause::Temporary if has_fallback => (PauseScope::Everything, OUTAGE_PAUSE_WITH_FALLBACK),
             Cause::Temporary if has_backoff => (PauseScope::Everything, OUTAGE_PAUSE),
+            _ if matches!(attempt, Attempt::NoAccount(_)) => {
+                (PauseScope::Everything, PAUSE_WITHOUT_RETRY_AFTER)
+            }
             Cause::Temporary
+            | Cause::RateLimited
             | Cause::Rejected
             | Cause::Unauthorized
             | Cause::AccountInvalid
@@ -215,6 +231,25 @@ impl Ledger {
     }
 }
 
+/// Returns the name whose limit delays the first certificate of `host`, and until when.
+pub(super) fn paused_name<'a>(
+    budgets: &'a Budgets,
+    host: &str,
+    now: Timestamp,
+) -> Option<(&'a str, Timestamp)> {
+    let mut pauses = budgets.values().flat_map(|budget| &budget.pauses).filter(|pause| now < pause.until);
+    pauses.find_map(|pause| match &pause.scope {
+        PauseScope::Domain(name) if host == name || is_below(host, name) => {
+            Some((name.as_str(), pause.until))
+        }
+        PauseScope::Domain(_) | PauseScope::Everything | PauseScope::CountedOrders => None,
+    })
+}
+
+fn is_below(host: &str, name: &str) -> bool {
+    host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'))
+}
+
 /// The milliseconds in which the budget grows by one order; `None` without a limit.
 fn interval(settings: &Acme) -> Option<u64> {
     Some((later(Timestamp(0), settings.order_period).0 / u64::from(settings.order_limit()?)).max(1))
@@ -232,8 +267,9 @@ fn admit(
     for Pause { scope, until, .. } in &budget.pauses {
         match scope {
             PauseScope::Domain(name) => {
-                let is_below = request.host.strip_suffix(name).is_some_and(|rest| rest.ends_with('.'));
-                if now < *until && (request.host == name || is_below && !request.is_renewal) {
+                if now < *until
+                    && (request.host == name || is_below(request.host, name) && !request.is_renewal)
+                {
                     return Err(Wait::Name { until: *until });
                 }
             }

@@ -297,6 +297,14 @@ pub(super) fn hash(host: &str) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
+/// Like [`retry`], for an order that the CA has created. After two failures in a row, the fallback gets a new one.
+pub(super) fn retry_open(failure: &Failure, order: &Order, has_fallback: bool, now: Timestamp) -> Retry {
+    match has_fallback && failure.cause == Cause::Temporary && !order.problem.is_empty() {
+        true => Retry { after: Duration::ZERO, ends_order: true },
+        false => retry(failure, order, now),
+    }
+}
+
 /// Like [`retry`], if the CA has not created the order. The ledger then pauses what the failure applies to.
 pub(super) fn retry_refused(
     failure: &Failure,

@@ -47,24 +47,24 @@ impl AcmeClient {
     pub(in crate::certificates) async fn order(&self, subject: Subject<'_>, authority: Authority) -> Attempt {
         let (host, before) = (subject.host(), self.order_state(subject));
         let mut is_created = before.open.is_some();
-        let failure = match self.existing_or_new_account(authority).await {
-            Err(failure) => failure,
+        let (failure, has_account) = match self.existing_or_new_account(authority).await {
+            Err(failure) => (failure, false),
             Ok(session) => match self.obtain(&session, subject, &mut is_created).await {
                 Ok(()) => return Attempt::Ordered,
-                Err(failure) => self.check_account(&session, failure).await,
+                Err(failure) => (self.check_account(&session, failure).await, true),
             },
         };
+        let is_domain = matches!(subject, Subject::Domain(_));
+        if is_domain && !has_account && !is_created {
+            warn!(error = failure.message, "failed to get an ACME account");
+            // The domain keeps its place in the queue, and the ledger pauses the CA.
+            return Attempt::NoAccount(failure);
+        }
         let (fleet, order, now) = (self.replica.fleet(), self.order_state(subject), self.replica.now());
         let has_fallback = authority == Authority::First && issuer_of(&fleet, Authority::Fallback).is_some();
         let plan::Retry { after, ends_order } = match is_created {
-            true => plan::retry(&failure, &order, now),
-            false => plan::retry_refused(
-                &failure,
-                &order,
-                matches!(subject, Subject::Domain(_)),
-                has_fallback,
-                now,
-            ),
+            true => plan::retry_open(&failure, &order, has_fallback, now),
+            false => plan::retry_refused(&failure, &order, is_domain, has_fallback, now),
         };
         let is_abandoned = issuer_of(&fleet, authority).is_none() && order.open.is_some();
         let ends = ends_order || is_abandoned || plan::ends_resumed_order(&failure, &before);
@@ -86,7 +86,7 @@ impl AcmeClient {
         };
         // If the proposal is lost in a leader change, the new leader retries and sees the failure itself.
         let _lost = propose_change(&self.replica, change).await;
-        if is_created { Attempt::Ordered } else { Attempt::Refused(failure) }
+        if is_created { Attempt::Interrupted(failure) } else { Attempt::Refused(failure) }
     }
 
     async fn obtain(

@@ -112,3 +112,29 @@ fn the_fallback_gets_what_the_first_ca_cannot_take() {
     refuse(&mut ledger, "a.test", Cause::Temporary, "", 60);
     assert_eq!(chosen(&mut ledger, scheduled("b.test")), Authority::Fallback);
 }
+
+#[test]
+fn a_ca_that_fails_after_creating_an_order_loses_it_and_the_next_to_the_fallback() {
+    let (mut ledger, now) = (ledger("fallback.directory = 'https://two.example/dir'"), Timestamp(0));
+    let failure =
+        Failure { cause: Cause::Temporary, message: "finalize returned 500".to_owned(), retry_after: None };
+    let ends = |problem: &str| {
+        let order = flotilla_raft_store::Order { problem: problem.to_owned(), ..Default::default() };
+        crate::certificates::plan::retry_open(&failure, &order, true, now).ends_order
+    };
+    assert_eq!((ends(""), ends("finalize returned 500")), (false, true));
+    let ticket = ledger.take(first("a.test"), now).unwrap();
+    ledger.settle(ticket, "a.test", &Attempt::Interrupted(failure), true, now);
+    assert_eq!(ledger.take(first("b.test"), now).unwrap().authority, Authority::Fallback);
+}
+
+#[test]
+fn the_limit_of_a_parent_domain_is_known_for_its_siblings() {
+    let mut ledger = ledger("");
+    refuse(&mut ledger, "a.customer.test", Cause::RateLimited, "too many certificates for customer.test", 60);
+    let paused = |host| paused_name(&ledger.budgets, host, Timestamp(0));
+    assert_eq!(
+        (paused("b.customer.test"), paused("b.test")),
+        (Some(("customer.test", Timestamp(60_000))), None)
+    );
+}

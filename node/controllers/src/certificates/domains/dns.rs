@@ -7,6 +7,8 @@ use flotilla_raft_store::{Dns, Domain, DomainChange};
 use flotilla_spec::DnsTarget;
 use futures_util::future::{join, join_all};
 
+/// Begins a finding that is the operator's fault: the names of `points_to` do not resolve.
+pub(super) const OWN_FAULT: &str = "unknown: ";
 const ALIASES_MAX: usize = 4;
 const ADDRESSES_LISTED_MAX: usize = 4;
 
@@ -29,9 +31,11 @@ pub(super) async fn check(probe: &DnsProbe, host: &str, targets: &[DnsTarget]) -
         result => result.map_err(|error| format!("failed to resolve {name}: {error}")),
     };
     let (found, resolved) = join(probe.addresses(host), join_all(names.iter().map(of_name))).await;
+    let own_fault = resolved.iter().find_map(|result| result.as_ref().err());
+    let own_fault = own_fault.map(|error| Finding::Unknown(format!("{OWN_FAULT}{error}")));
     let found = match found {
         Ok(found) => found,
-        Err(error) => return Finding::Unknown(format!("the lookup failed: {error}")),
+        Err(error) => return own_fault.unwrap_or_else(|| Finding::Unknown(format!("a DNS error: {error}"))),
     };
     let is_ours = |ip: &IpAddr| {
         resolved.iter().flatten().flatten().any(|own| own == ip)
@@ -53,11 +57,7 @@ pub(super) async fn check(probe: &DnsProbe, host: &str, targets: &[DnsTarget]) -
         }
         aliases.push(alias);
     }
-    let records = describe(aliases.first(), &found, is_ours);
-    match resolved.into_iter().find_map(Result::err) {
-        Some(error) => Finding::Unknown(format!("{records}, but {error}")),
-        None => Finding::Differs(records),
-    }
+    own_fault.unwrap_or_else(|| Finding::Differs(describe(aliases.first(), &found, is_ours)))
 }
 
 fn describe(alias: Option<&String>, found: &[IpAddr], is_ours: impl Fn(&IpAddr) -> bool) -> String {

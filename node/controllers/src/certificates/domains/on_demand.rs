@@ -32,7 +32,7 @@ use tracing::{debug, info, warn};
 use super::{
     Progress, first_host_of_others,
     gate::{Gate, Recent},
-    lock, spec_of,
+    is_stuck, lock, spec_of,
 };
 use crate::{
     certificates::acme::propose_change,
@@ -46,7 +46,7 @@ const ASK_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 /// Handshakes that find this many in the queue fail at once.
 const QUEUED_MAX: usize = 1_024;
-/// An app with this many domains that handshakes have added and that lack a certificate gets no more.
+/// An app with this many domains that handshakes have added and that lack a certificate loses some.
 const PENDING_MAX: usize = 1_000;
 const REFUSAL_KEPT: Duration = Duration::from_secs(60);
 const FAILURE_KEPT: Duration = Duration::from_secs(2);
@@ -81,7 +81,7 @@ impl OnDemand {
 
     pub async fn run(self: Arc<Self>, proxy: Proxy) -> anyhow::Result<()> {
         let (sender, demands) = mpsc::channel(QUEUED_MAX);
-        proxy.domains().set_on_demand(move |demand| {
+        let _registration = proxy.domains().set_on_demand(move |demand| {
             let (reply, is_coming) = oneshot::channel();
             // Dropping the reply fails the handshake.
             drop(sender.try_send((demand, reply)));
@@ -215,12 +215,11 @@ impl OnDemand {
         if !teams::has_domain_grant(&fleet, app, host) {
             return Ok(false);
         }
-        anyhow::ensure!(
-            fleet.domains().counts(app).pending_on_demand < PENDING_MAX,
-            "too many have no certificate yet"
-        );
         if !self.ask(&fleet, app, host).await? {
             return Ok(false);
+        }
+        if fleet.domains().counts(app).pending_on_demand >= PENDING_MAX {
+            propose_change(&self.replica, make_room(&fleet, app).into()).await?;
         }
         let _claims = if fleet.teams.is_empty() { None } else { Some(self.claim_changes.lock().await) };
         let (fleet, hosts) = (self.replica.fleet(), vec![host.to_owned()]);
@@ -300,6 +299,15 @@ impl OnDemand {
     }
 }
 
+/// Removes a tenth of the pending domains: those that are stuck, and else the oldest. A handshake adds them again.
+fn make_room(fleet: &Fleet, app: &AppName) -> DomainChange {
+    let pending = fleet.domains().iter().filter(|(_, it)| it.app == *app && it.is_pending_on_demand());
+    let mut pending = Vec::from_iter(pending);
+    pending.sort_by_key(|(_, domain)| (!is_stuck(domain), domain.added_at));
+    let removed = pending.into_iter().take(PENDING_MAX / 10);
+    DomainChange::Remove { domains: removed.map(|(host, _)| (host.to_string(), app.clone())).collect() }
+}
+
 fn ask_url<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a str> {
     spec_of(fleet, app)?.domains.as_ref()?.ask.as_deref()
 }
@@ -316,4 +324,22 @@ async fn get(fleet: &Fleet, app: &AppName, url: &str, host: &str) -> anyhow::Res
         .header(header::USER_AGENT, "flotilla")
         .body(Full::<Bytes>::default())?;
     Ok(one_shot::send(stream, request).await?.status())
+}
+
+#[test]
+fn stuck_domains_make_room_for_a_new_one() {
+    use flotilla_raft_store::{Dns, Domain, Timestamp};
+    let (mut fleet, app) = (Fleet::default(), crate::testing::app("web"));
+    for number in 0..1_100 {
+        let dns = if number == 900 {
+            Dns::Differs { found: String::new(), since: Timestamp(0) }
+        } else {
+            Dns::Matches
+        };
+        let domain =
+            Domain { is_on_demand: number >= 100, dns, ..Domain::new(app.clone(), Timestamp(number)) };
+        fleet.domains_mut().insert(&format!("{number}.test"), domain);
+    }
+    let DomainChange::Remove { domains } = make_room(&fleet, &app) else { panic!() };
+    assert_eq!((domains.len(), &*domains[0].0, &*domains[1].0), (100, "900.test", "100.test"));
 }

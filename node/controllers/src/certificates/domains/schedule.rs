@@ -12,7 +12,7 @@ use std::{
 use flotilla_raft_store::{Dns, Domain, DomainCertificate, Domains, Fleet, Origin, Timestamp};
 use flotilla_spec::AppName;
 
-use super::{Policy, problem_of};
+use super::{Policy, is_stuck};
 use crate::certificates::{
     budget::{Ledger, OrderRequest, Ticket, Wait},
     later,
@@ -302,8 +302,10 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
     let periodic = |queue, at: Timestamp| Due { at, queue, rank: PERIODIC + at.0 };
     // One customer's domain should not wait behind an import that began earlier.
     let newest_first = |queue| Due { at: now.fleet, queue, rank: PERIODIC - domain.added_at.0 };
-    let is_stuck = matches!(domain.dns, Dns::Differs { .. }) || problem_of(domain).is_some();
-    if domain.is_pending_on_demand() && is_stuck && later(domain.added_at, ON_DEMAND_GIVE_UP) < now.wall {
+    if domain.is_pending_on_demand()
+        && is_stuck(domain)
+        && later(domain.added_at, ON_DEMAND_GIVE_UP) < now.wall
+    {
         return newest_first(Queue::Remove);
     }
     match domain.dns {

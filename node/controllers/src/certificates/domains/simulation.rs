@@ -3,6 +3,8 @@
 //!
 //! `DOMAINS=100000 ORDERS=300 DAYS=120` runs it at full size, and `SEED` chooses the elections.
 
+#![allow(clippy::print_stderr, reason = "the seed and the totals")]
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_raft_store::{
@@ -226,7 +228,7 @@ impl World {
 /// Imports as many domains as the CA allows in about 40 days, while other customers sign up and some move away.
 fn run(scenario: Scenario) -> World {
     let (seed, limit) = (setting("SEED", rand::random()), setting("ORDERS", 1));
-    println!("SEED={seed}");
+    eprintln!("SEED={seed}");
     let (mut random, mut world) = (StdRng::seed_from_u64(seed), World::new(scenario, limit));
     let count = setting("DOMAINS", if scenario.has_windows { 300 } else { 160 });
     world.add("import", (0..count).map(|number| format!("www.customer-{number}.test")).collect());
@@ -262,7 +264,7 @@ fn run(scenario: Scenario) -> World {
         // While the resolver fails, only the last answer counts.
         assert!(!has_left || renewed_on <= left_on, "{host} was renewed after it had moved away");
     }
-    println!("issued {:?}, rate limited {}, polls {}", world.issued, world.rate_limited, world.polls);
+    eprintln!("issued {:?}, rate limited {}, polls {}", world.issued, world.rate_limited, world.polls);
     world
 }
 

@@ -7,11 +7,14 @@ use flotilla_api::{
     v1::{self, HealthProblem},
 };
 use flotilla_proxy::certificate::CertificateInfo;
-use flotilla_raft_store::{Dns, Domain, Fleet, Origin, Timestamp};
+use flotilla_raft_store::{Dns, Domain, Fleet, Origin, PauseScope, Timestamp};
 use flotilla_spec::{AppName, DnsTarget};
 
+use super::super::budget::paused_name;
 use super::{
-    AskFaults, OrderQueue, Policy, Progress, State, problem_of,
+    AskFaults, OrderQueue, Policy, Progress, State,
+    dns::OWN_FAULT,
+    problem_of,
     schedule::{next_dns_check, renewal_due},
 };
 use crate::certificates::plan::ClockReadings;
@@ -76,7 +79,9 @@ impl<'a> Survey<'a> {
     pub fn describe(&self, host: &str, domain: &Domain) -> Option<v1::Domain> {
         let (state, policy) = (self.state(domain)?, self.policies.get(&domain.app)?.as_ref());
         let certificate = policy.and_then(|policy| policy.certificate(domain));
-        let found = if let Dns::Differs { found, .. } = &domain.dns { found.as_str() } else { "" };
+        let found = found_of(domain).filter(|found| !found.starts_with(OWN_FAULT)).unwrap_or_default();
+        let paused = paused_name(&self.fleet.issuance().budgets, host, self.now.fleet);
+        let paused = paused.filter(|_| state == State::Ordering && !is_open(domain));
         let records = policy.map(|policy| records(host, &policy.targets)).unwrap_or_default();
         let next_try = match (&domain.dns, &domain.order, certificate.zip(policy.and_then(|it| it.origin))) {
             (Dns::Differs { since, .. }, ..) if state == State::WaitingForDns => {
@@ -86,14 +91,17 @@ impl<'a> Survey<'a> {
             (_, _, Some((certificate, origin))) if state == State::Active => {
                 Some(renewal_due(host, origin, certificate, self.now))
             }
-            _ => None,
+            _ => paused.map(|(_, until)| until),
         };
         let issuer = certificate.and_then(|it| CertificateInfo::of(&it.leaf)).map(|info| info.issuer);
         Some(v1::Domain {
             host: host.to_owned(),
             app: domain.app.to_string(),
             state: state.name().to_owned(),
-            reason: self.reason(domain, policy, state, &records, found),
+            reason: match paused {
+                Some((name, _)) => format!("it waits for the CA's rate limit for {name}"),
+                None => self.reason(domain, policy, state, &records, found),
+            },
             records,
             found: found.to_owned(),
             next_try_ms: next_try.map_or(0, |at| self.fleet.wall_time(at).0),
@@ -104,16 +112,26 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Returns at most one problem of each severity for an app. Wrong DNS records are the customer's.
+    /// Returns at most one problem of each severity for an app. Wrong DNS records are the customer's, unless most are.
     pub fn problems(&self) -> Vec<HealthProblem> {
-        let mut tallies = BTreeMap::<_, Tally<'_>>::new();
-        for (host, domain, state) in self.visible().filter(|(.., state)| *state != State::WaitingForDns) {
+        const MOVED: &str = "whose DNS no longer leads to `points_to`, so most are not renewed";
+        let (mut tallies, mut active) = (BTreeMap::<_, Tally<'_>>::new(), BTreeMap::<_, usize>::new());
+        for (host, domain, state) in self.visible() {
+            *active.entry(&domain.app).or_default() += usize::from(state == State::Active);
+            let found = found_of(domain).filter(|_| state == State::WaitingForDns);
             let policy = self.policies.get(&domain.app).and_then(Option::as_ref);
             let certificate = policy.and_then(|policy| policy.certificate(domain));
             let is_late = certificate
                 .is_some_and(|it| it.not_after.since(self.now.wall) < it.not_after.since(it.not_before) / 10);
             let (severity, what) = match (policy, problem_of(domain)) {
                 (None, _) => (Severity::Warning, "not served, because its spec has no `domains`"),
+                _ if found.is_some_and(|it| it.starts_with(OWN_FAULT)) => {
+                    (Severity::Warning, "that cannot be checked")
+                }
+                _ if found.is_some() && certificate.is_some_and(|it| self.now.wall < it.not_after) => {
+                    (Severity::Warning, MOVED)
+                }
+                _ if state == State::WaitingForDns => continue,
                 _ if is_late => (Severity::Critical, "with a certificate that has expired or is about to"),
                 (_, Some(_)) if state == State::Active => (Severity::Warning, "whose renewal fails"),
                 (_, Some(_)) => (Severity::Info, "whose first order fails"),
@@ -121,8 +139,10 @@ impl<'a> Survey<'a> {
             };
             let tally = tallies.entry((&domain.app, severity, what)).or_default();
             tally.count += 1;
-            tally.example.get_or_insert((host, problem_of(domain).unwrap_or_default()));
+            let found = found.map(|found| found.trim_start_matches(OWN_FAULT));
+            tally.example.get_or_insert((host, found.or(problem_of(domain)).unwrap_or_default()));
         }
+        tallies.retain(|(app, _, what), tally| *what != MOVED || tally.count > active[app].max(1));
         let problem =
             |((app, severity, what), Tally { count, example }): ((&AppName, _, &str), Tally<'_>)| {
                 let ((host, error), plural) =
@@ -142,6 +162,17 @@ impl<'a> Survey<'a> {
         tallies.into_iter().map(problem).collect()
     }
 
+    /// A domain is not blamed for a CA that takes no orders at all.
+    pub fn authority_problem(&self) -> Option<HealthProblem> {
+        let budgets = self.fleet.issuance().budgets.iter().take_while(|_| !self.policies.is_empty());
+        let mut pauses =
+            budgets.flat_map(|(url, budget)| budget.pauses.iter().map(move |pause| (url, pause)));
+        let (url, pause) = pauses.find(|(_, pause)| pause.scope == PauseScope::Everything)?;
+        let message = format!("the CA {url} takes no orders: {}", pause.reason);
+        let problem = HealthProblem::new(ProblemKind::DomainError, Severity::Warning, "acme", message);
+        Some(HealthProblem { hint: "check `[acme]`".to_owned(), ..problem })
+    }
+
     fn visible(&self) -> impl Iterator<Item = (&'a str, &'a Domain, State)> {
         let all = self.fleet.domains().iter().take_while(|_| !self.policies.is_empty());
         all.filter_map(|(host, domain)| Some((&**host, &**domain, self.state(domain)?)))
@@ -156,7 +187,6 @@ impl<'a> Survey<'a> {
         found: &str,
     ) -> String {
         let Some(policy) = policy else { return format!("the spec of app {} has no `domains`", domain.app) };
-        let is_open = domain.order.as_ref().is_some_and(|order| order.open.is_some());
         let OrderQueue { orders, duration, pause } = &self.queue;
         match (state, problem_of(domain)) {
             (State::WaitingForDns, _) => {
@@ -176,7 +206,7 @@ impl<'a> Survey<'a> {
             (State::Ordering, _) if self.fleet.issuer.is_none() => {
                 "no CA is configured: add `[acme]` to a spec".to_owned()
             }
-            (State::Ordering, _) if is_open => "the CA is validating it".to_owned(),
+            (State::Ordering, _) if is_open(domain) => "the CA is validating it".to_owned(),
             (State::Ordering, _) if duration.is_zero() => "its order is about to start".to_owned(),
             (State::Ordering, _) => {
                 let left = humantime::format_duration(rounded_up(*duration));
@@ -186,6 +216,14 @@ impl<'a> Survey<'a> {
             }
         }
     }
+}
+
+fn found_of(domain: &Domain) -> Option<&str> {
+    if let Dns::Differs { found, .. } = &domain.dns { Some(found) } else { None }
+}
+
+fn is_open(domain: &Domain) -> bool {
+    domain.order.as_ref().is_some_and(|order| order.open.is_some())
 }
 
 pub fn ask_problems(faults: BTreeMap<AppName, AskFaults>) -> impl Iterator<Item = HealthProblem> {
