@@ -137,7 +137,7 @@ async fn certificates_and_balancers_are_listed_with_their_errors() {
             &format!("hosts = [\"{name}.example.com\"]\ntls = {{ {tls} = true }}"),
         )
     };
-    fleet.apply(&(app("inner", "internal") + "\ndomains = {}")).await.assert_exit(0);
+    fleet.apply(&(app("inner", "internal") + "\n[app.domains]")).await.assert_exit(0);
     run(&fleet, "domain add customer.example --app inner --wait").await;
     let acme = format!(
         "{}\n[acme]\ndirectory = \"https://{closed}/dir\"\nterms_agreed = true",

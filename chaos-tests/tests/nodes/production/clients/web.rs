@@ -60,8 +60,10 @@ pub(super) async fn www(session: &mut Session, version: Version) -> Result<()> {
     }
     if http.session.is_probe() && crate::production::site::has_0_5_settings() {
         drop(http);
+        let of_www = session.certificate.take();
         let response = Http::new(session, version, "www.customer.example").get("/robots.txt", &[]).await?;
         expect_status(&response, 200).context("for a customer's domain")?;
+        session.certificate = of_www;
     }
     Ok(())
 }
