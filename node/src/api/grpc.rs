@@ -64,8 +64,8 @@ const STREAMS_MAX: u32 = 64;
 /// Interval of HTTP/2 keepalive pings, which detect clients that disappeared without a FIN.
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Maximum size, in bytes, of a request to the cluster gRPC service, which unauthenticated clients may call. Its
-/// largest requests are those that upload a secret.
-const UNAUTHENTICATED_BYTES_MAX: usize = 512 << 10;
+/// largest requests are the parts of a backup, with the key in the first.
+const UNAUTHENTICATED_BYTES_MAX: usize = flotilla_api::backup::PART_BYTES + (4 << 10);
 /// Maximum size, in bytes, of a message that applies apps: 10,000 apps do not fit into tonic's default of 4 MiB.
 pub(crate) const APPLY_BYTES_MAX: usize = 64 << 20;
 
