@@ -63,10 +63,13 @@ impl HostRouter {
         self.apps.with_domains().next()?;
         let (mut lower, domains) = ([0; HOST_BYTES_MAX], self.ownership.load().domains.clone());
         let host = normalize_host(name, &mut lower).filter(|host| !domains.is_settled(host))?;
-        let is_catch_all =
-            |app: &&Arc<PortBinding>| self.catch_all.as_ref().is_some_and(|other| other.id == app.id);
+        // The catch-all app keeps the names for which it has a certificate.
+        let is_only_default = |app: &&Arc<PortBinding>| {
+            self.catch_all.as_ref().is_some_and(|other| other.id == app.id)
+                && !with_tls(app, |tls| tls.covers(host))
+        };
         let candidates = match (
-            self.find_for_handshake(host).ok()?.filter(|app| !is_catch_all(app)),
+            self.find_for_handshake(host).ok()?.filter(|app| !is_only_default(app)),
             domains.app_of(host),
         ) {
             (None, None) => Vec::from_iter(self.apps.with_domains()),

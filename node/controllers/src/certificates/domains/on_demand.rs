@@ -30,15 +30,15 @@ use tokio::{
 use tracing::{debug, info, warn};
 
 use super::{
-    Progress, first_host_of_others,
+    Progress,
     gate::{Gate, Recent},
     is_stuck, lock, spec_of,
 };
 use crate::{
     certificates::acme::propose_change,
-    host::http_client::Remote,
+    host::{blocking::in_place, http_client::Remote},
     raft::{peer::channel::PeerChannel, replica::Replica},
-    security::teams::{self, Scope},
+    security::teams::{self, DomainAdmission},
     telemetry::metrics::record_domain_question,
 };
 
@@ -212,7 +212,7 @@ impl OnDemand {
     async fn add_if_approved(&self, host: &str, app: &AppName) -> anyhow::Result<bool> {
         let fleet = self.replica.fleet();
         // The app must not learn the names that it could not have.
-        if !teams::has_domain_grant(&fleet, app, host) {
+        if !teams::grants_allow_domain(&fleet, app, host) {
             return Ok(false);
         }
         if !self.ask(&fleet, app, host).await? {
@@ -223,9 +223,8 @@ impl OnDemand {
         }
         let _claims = if fleet.teams.is_empty() { None } else { Some(self.claim_changes.lock().await) };
         let (fleet, hosts) = (self.replica.fleet(), vec![host.to_owned()]);
-        if first_host_of_others(&fleet, app, &hosts).is_some()
-            || Scope::default().check_domains(&fleet, app, &hosts).is_err()
-        {
+        // Whoever wrote the spec may be limited to this app.
+        if in_place(|| DomainAdmission::new(&fleet, app, |spec| spec.name == *app).check(host)).is_err() {
             return Ok(false);
         }
         let add =

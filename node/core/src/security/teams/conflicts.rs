@@ -15,7 +15,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, spli
 
 use super::{
     Denial,
-    domains::grants_for,
+    domains::check_rival_grants,
     granted_hosts, has_certificate_for, has_port,
     pattern::{covers, identified_app, is_narrower, normalize_path},
 };
@@ -215,17 +215,7 @@ impl<'a> Conflicts<'a> {
     /// Another team's grant of all hosts does not stand in the way, or no domain could be added beside it.
     pub(super) fn check_domain(&self, host: &str) -> Result<(), ConflictError> {
         self.check_claims(host, |grant| grant != ANY_HOST)?;
-        let Some((team, _)) = self.team else { return Ok(()) };
-        let beats_all = |other: &&str| {
-            covers(other, host) && grants_for(self.fleet, team, host).all(|own| is_narrower(other, own))
-        };
-        let rival = self.other_teams().find_map(|(name, other)| {
-            Some((name, other.grants.iter().filter_map(Grant::domain_pattern).find(beats_all)?))
-        });
-        rival.map_or(Ok(()), |(name, pattern)| {
-            let help = format!("an admin can allow it with: flotilla team grant {team} --domain {host}");
-            Err((format!("{pattern} is granted to team {name}"), help))
-        })
+        check_rival_grants(self.fleet, self.team.map(|(name, _)| name), host)
     }
 
     fn check_claims(&self, host: &str, counts: fn(&str) -> bool) -> Result<(), ConflictError> {

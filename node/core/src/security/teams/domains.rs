@@ -5,8 +5,18 @@ use flotilla_raft_store::{Fleet, Grant, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, covers};
 
 use super::{
-    Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, networks, scope::matches_any,
+    Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, networks, pattern::is_narrower,
+    scope::matches_any,
 };
+
+/// The one check for a domain that is added, asked for or restored.
+pub struct DomainAdmission<'a> {
+    fleet: &'a Fleet,
+    app: &'a AppName,
+    conflicts: Conflicts<'a>,
+    /// An app without `hosts` may serve a name with one of these, and a team's app would be given its key.
+    imports: Vec<CertificateInfo>,
+}
 
 impl Scope {
     /// The app of a team needs grants, regardless of who adds the domains.
@@ -18,31 +28,65 @@ impl Scope {
         }
         let new =
             || hosts.iter().filter(|host| fleet.domains().get(host).is_none_or(|domain| domain.app != *app));
+        // One error names all grants that are missing.
         let missing = missing_domains(fleet, app, new().map(String::as_str)).collect();
         Denial::if_missing(team.unwrap_or_default(), &Object::App(app.clone()), &missing)?;
-        let is_own = |spec: &AppSpec| {
-            fleet.teams.team_of_app(&spec.name) == team
-                && (self.apps.is_empty() || matches_any(spec, &self.apps))
-        };
-        let conflicts = Conflicts::new(fleet, team, &[], is_own);
-        let imports = team.map(|team| imports_of_others(fleet, team)).unwrap_or_default();
-        new().try_for_each(|host| {
-            conflicts.check_domain(host).map_err(|conflict| domain_denial(app, host, conflict))?;
-            // An app without `hosts` may serve the name with it, and the team's app would get its key.
-            match team.filter(|_| imports.iter().any(|info| info.covers(host))) {
-                Some(team) if grants_for(fleet, team, host).all(|pattern| pattern == ANY_HOST) => {
-                    let help =
-                        format!("an admin can allow it with: flotilla team grant {team} --domain {host}");
-                    Err(domain_denial(
-                        app,
-                        host,
-                        ("a certificate of another owner covers it".to_owned(), help),
-                    ))
-                }
-                Some(_) | None => Ok(()),
-            }
-        })
+        let admission =
+            DomainAdmission::new(fleet, app, |spec| self.apps.is_empty() || matches_any(spec, &self.apps));
+        new().try_for_each(|host| admission.check(host))
     }
+}
+
+impl<'a> DomainAdmission<'a> {
+    /// `may_take_from` selects the apps of the same owner whose traffic the domain may get.
+    pub fn new(fleet: &'a Fleet, app: &'a AppName, may_take_from: impl Fn(&AppSpec) -> bool) -> Self {
+        let team = fleet.teams.team_of_app(app);
+        let is_own = |spec: &AppSpec| fleet.teams.team_of_app(&spec.name) == team && may_take_from(spec);
+        let imports = fleet.certificates.iter().take_while(|_| team.is_some()).filter(|(name, it)| {
+            it.origin == Origin::Imported
+                && fleet.teams.team_of(&Object::Certificate((*name).clone())).is_none()
+        });
+        let imports =
+            imports.filter_map(|(_, certificate)| CertificateInfo::of(&certificate.chain)).collect();
+        Self { fleet, app, conflicts: Conflicts::new(fleet, team, &[], is_own), imports }
+    }
+
+    pub fn check(&self, host: &str) -> Result<(), Denial> {
+        let Self { fleet, app, conflicts, imports } = self;
+        let team = fleet.teams.team_of_app(app).unwrap_or_default();
+        let missing = missing_domains(fleet, app, [host].into_iter()).collect();
+        Denial::if_missing(team, &Object::App(AppName::clone(app)), &missing)?;
+        conflicts.check_domain(host).map_err(|conflict| domain_denial(app, host, conflict))?;
+        if imports.iter().any(|info| info.covers(host))
+            && grants_for(fleet, team, host).all(|it| it == ANY_HOST)
+        {
+            let reason = "a certificate of another owner covers it".to_owned();
+            return Err(domain_denial(app, host, (reason, grant_hint(team, host))));
+        }
+        Ok(())
+    }
+}
+
+/// Whether the grants allow an app to have a domain. Unlike [`DomainAdmission`], this visits no other app.
+pub fn grants_allow_domain(fleet: &Fleet, app: &AppName, host: &str) -> bool {
+    missing_domains(fleet, app, [host].into_iter()).next().is_none()
+        && check_rival_grants(fleet, fleet.teams.team_of_app(app), host).is_ok()
+}
+
+/// Fails if another team has a narrower grant for the name.
+pub(super) fn check_rival_grants(
+    fleet: &Fleet,
+    team: Option<&str>,
+    host: &str,
+) -> Result<(), (String, String)> {
+    let own = || team.into_iter().flat_map(|team| grants_for(fleet, team, host));
+    let wins = |other: &&str| *other != ANY_HOST && own().all(|own| is_narrower(other, own));
+    let rival =
+        fleet.teams.iter().find_map(|(name, _)| Some((name, grants_for(fleet, name, host).find(wins)?)));
+    rival.map_or(Ok(()), |(name, pattern)| {
+        let help = team.map_or_else(|| "an admin can add it".to_owned(), |team| grant_hint(team, host));
+        Err((format!("{pattern} is granted to team {name}"), help))
+    })
 }
 
 pub(super) fn missing_domains<'a>(
@@ -50,7 +94,10 @@ pub(super) fn missing_domains<'a>(
     app: &AppName,
     hosts: impl Iterator<Item = &'a str>,
 ) -> impl Iterator<Item = MissingGrant> {
-    hosts.filter(|host| !has_domain_grant(fleet, app, host)).map(|host| MissingGrant {
+    let team = fleet.teams.team_of_app(app);
+    let lacks_grant =
+        move |host: &&str| team.is_some_and(|team| grants_for(fleet, team, host).next().is_none());
+    hosts.filter(lacks_grant).map(|host| MissingGrant {
         resource: format!("domain {host}"),
         grant: Grant::parse("domain", host).ok(),
         hint: Some("`--domain '*'` allows every name that is not granted to another team".to_owned()),
@@ -61,25 +108,18 @@ pub(super) fn domain_denial(app: &AppName, host: &str, (reason, help): (String, 
     Denial::conflict(format!("app {app} cannot have domain {host}: {reason}"), &help)
 }
 
-pub fn has_domain_grant(fleet: &Fleet, app: &AppName, host: &str) -> bool {
-    fleet.teams.team_of_app(app).is_none_or(|team| grants_for(fleet, team, host).next().is_some())
+/// Returns `None` if the app may connect to any address.
+pub fn networks_of_app(fleet: &Fleet, app: &AppName) -> Option<Networks> {
+    fleet.teams.get(fleet.teams.team_of_app(app)?).map(networks)
 }
 
 /// The patterns that allow a team to have this domain.
-pub(super) fn grants_for<'a>(fleet: &'a Fleet, team: &str, host: &str) -> impl Iterator<Item = &'a str> {
+fn grants_for<'a>(fleet: &'a Fleet, team: &str, host: &str) -> impl Iterator<Item = &'a str> {
     let patterns =
         |team: &'a Team| team.grants.iter().filter_map(Grant::domain_pattern).chain(granted_hosts(team));
     fleet.teams.get(team).into_iter().flat_map(patterns).filter(move |pattern| covers(pattern, host))
 }
 
-fn imports_of_others(fleet: &Fleet, team: &str) -> Vec<CertificateInfo> {
-    let is_foreign = |name: &str| fleet.teams.team_of(&Object::Certificate(name.to_owned())) != Some(team);
-    let imports =
-        fleet.certificates.iter().filter(|(name, it)| it.origin == Origin::Imported && is_foreign(name));
-    imports.filter_map(|(_, certificate)| CertificateInfo::of(&certificate.chain)).collect()
-}
-
-/// Returns `None` if the app may connect to any address.
-pub fn networks_of_app(fleet: &Fleet, app: &AppName) -> Option<Networks> {
-    fleet.teams.get(fleet.teams.team_of_app(app)?).map(networks)
+fn grant_hint(team: &str, host: &str) -> String {
+    format!("an admin can allow it with: flotilla team grant {team} --domain {host}")
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use flotilla_raft_store::{Domain, DomainChange, Extension};
 
 use super::RestorePlanner;
-use crate::{certificates::domains::first_host_of_others, security::teams::has_domain_grant};
+use crate::{certificates::domains::first_host_of_others, security::teams::DomainAdmission};
 
 /// Keeps a log entry below 1 MiB.
 const DOMAINS_PER_CHANGE: usize = 128;
@@ -36,13 +36,19 @@ impl RestorePlanner<'_> {
             }
         }
         for (app, mut domains) in by_app {
-            let count = domains.len();
-            domains.retain(|(host, _)| {
-                self.fleet.domains().get(host).is_some() || has_domain_grant(&self.fleet, app, host)
-            });
-            if domains.len() < count {
-                let what = format!("domains of app {app} ({})", count - domains.len());
-                self.add_missing(&what, "its team has no grant for them".to_owned());
+            if self.fleet.teams.team_of_app(app).is_some() {
+                // A conflict that the backup already has did not stop the domain there either.
+                let [now, saved] =
+                    [&self.fleet, self.backup].map(|fleet| DomainAdmission::new(fleet, app, |_| true));
+                let mut denials = Vec::new();
+                domains.retain(|(host, _)| {
+                    let is_kept = self.fleet.domains().get(host).is_some();
+                    let denial = now.check(host).err().filter(|_| !is_kept && saved.check(host).is_ok());
+                    denial.map(|denial| denials.push(denial.message)).is_none()
+                });
+                if let Some(first) = denials.first() {
+                    self.add_missing(&format!("domains of app {app} ({})", denials.len()), first.clone());
+                }
             }
             let mut hosts = Vec::from_iter(domains.iter().map(|(host, _)| host.clone()));
             while let Some(host) = first_host_of_others(&self.fleet, app, &hosts).cloned() {
