@@ -11,6 +11,7 @@ use flotilla_chaos_tests::{
     origin, peers,
     poll::eventually,
     process::{Output, SOON, TestFleet},
+    spec,
 };
 use flotilla_test_tls::Cert;
 use serde_json::{Value, json};
@@ -309,6 +310,11 @@ async fn a_team_has_only_its_own_domains_and_a_restore_brings_them_back() {
     let before = run(&fleet, "domain list -o json").await.json()["items"].clone();
     assert_eq!(before.as_array().unwrap().len(), 3);
 
+    // The backup has several parts.
+    let many = String::from_iter((0..1_500).map(|number| format!("z{number}.blue.test\n")));
+    blue.run(&format!("domain add -f {} --app blue --wait", fleet.file("many.txt", &many)))
+        .await
+        .assert_exit(0);
     let root = export_root_ca(&fleet).await;
     run(&fleet, "cluster recovery-key create fra.key").await.assert_exit(0);
     run(&fleet, "cluster backup backup").await.assert_exit(0);
@@ -365,6 +371,7 @@ async fn no_later_change_takes_a_domain_from_its_app() {
         .assert_contains("certificate of another owner");
     red.run("domain add b.test --app web").await.assert_exit(0);
     red.run(&format!("cert import b.test --cert {}", pem("b.test"))).await.assert_exit(0);
+    run(&fleet, "cert remove b.test").await.assert_exit(1).assert_contains("used by web");
 
     let (root, node) = (export_root_ca(&fleet).await, fleet.node(1).port(TLS_PORT));
     fleet.apply(&closed("wide", "\"*.corp.test\", ")).await.assert_exit(0);
@@ -377,10 +384,12 @@ async fn no_later_change_takes_a_domain_from_its_app() {
     run(&fleet, "team grant blue --host c.test").await.assert_exit(0).assert_contains("domain c.test");
 
     run(&fleet, "cluster backup backup").await.assert_exit(0);
-    run(&fleet, "domain remove c.test").await.assert_exit(0);
-    run(&fleet, "team revoke red --domain * --force").await.assert_exit(0);
-    run(&fleet, "cluster restore backup --yes").await.assert_contains("no grant for them");
-    run(&fleet, "domain describe c.test").await.assert_exit(6);
+    run(&fleet, "domain remove c.test b.test").await.assert_exit(0);
+    run(&fleet, "team grant blue --host b.test").await.assert_exit(0);
+    run(&fleet, "cluster restore backup --yes").await.assert_contains("b.test is granted to team blue");
+    run(&fleet, "domain describe b.test").await.assert_exit(6);
+    // This conflict is in the backup too.
+    run(&fleet, "domain describe c.test").await.assert_exit(0);
 }
 
 #[tokio::test]
@@ -409,4 +418,68 @@ async fn faults_of_the_operator_are_reported_and_not_blamed_on_customers() {
     run(&fleet, "domain add d.test --app web").await.assert_exit(0);
     wait_for_output(&fleet, "status", "failed to resolve web.example").await;
     assert_eq!(describe(&fleet, "d.test").await["found"], "");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_handshake_takes_no_name_from_another_owner() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let ([own, other], (url, questions, _server)) =
+        (["own", "other"].map(origin::Http::start), start_ask_endpoint(&fleet).await);
+    // No host of a spec needs the internal CA.
+    let [_, site] = ["web.example", "customer-site.test"]
+        .map(|host| fleet.file(host, &Cert::self_signed(&[host]).pem_with_key()));
+    run(&fleet, "cert import web.example --cert web.example").await.assert_exit(0);
+    run(&fleet, "cert import site --cert customer-site.test").await.assert_exit(0);
+    run(&fleet, "team add blue --domain *.blue.test").await.assert_exit(0);
+    let apps = [
+        app("web", "internal", &own, &format!("ask = \"{url}\", wait = \"30s\"")),
+        spec::app(
+            "plain",
+            &format!("\"http:{HTTP_PORT}\""),
+            &[other.address()],
+            "hosts = [\"*.plain.test\"]",
+        ),
+        spec::app("rest", &format!("\"https:{TLS_PORT}\""), &[other.address()], "tls.certificate = \"site\""),
+    ];
+    fleet.apply(&apps.concat()).await.assert_exit(0);
+    let node = fleet.node(0).port(TLS_PORT);
+    assert_eq!(fetch(node, "customer-site.test", Path::new(&site)).await.as_deref(), Ok("other"));
+    for host in ["customer.plain.test", "customer.blue.test", "customer.test"] {
+        fetch(node, host, Path::new(&site)).await.unwrap_err();
+    }
+    assert_eq!(fetch(node, "customer.test", &export_root_ca(&fleet).await).await.as_deref(), Ok("own"));
+    assert_eq!(*questions.lock().unwrap(), ["customer.plain.test", "customer.test"]);
+    run(&fleet, "domain describe customer.plain.test").await.assert_exit(6);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn a_domain_keeps_its_certificate_until_that_of_another_ca_is_there() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let Some(ca) = AcmeServer::start(&fleet, 0).await else { return };
+    ca.install_ca(&fleet).await;
+    let (target, node) = (origin::Http::start("web"), fleet.node(0).port(TLS_PORT));
+    fleet.apply(&app("web", "internal", &target, "")).await.assert_exit(0);
+    run(&fleet, "domain add a.test b.test --app web --wait").await.assert_exit(0);
+    let public = acme_settings(&ca, "max_orders = 2") + &app("web", "acme", &target, "");
+    fleet.apply(&public).await.assert_exit(0).assert_contains("lose their certificates");
+    wait_for_output(&fleet, "status", "1 active, 1 ordering").await;
+    let roots = [export_root_ca(&fleet).await, ca.root()].map(|file| std::fs::read_to_string(file).unwrap());
+    let both = fleet.file("both.pem", &roots.join("\n"));
+    for host in ["a.test", "b.test"] {
+        wait_for_https(node, host, Path::new(&both), SOON).await;
+    }
+
+    let list = async || run(&fleet, "domain list --state active").await.stdout;
+    let before = list().await;
+    target.fail_with(http::StatusCode::INTERNAL_SERVER_ERROR);
+    let broken = app("web", "internal", &target, "").replace("\"none\"", "\"/healthz\"");
+    run(&fleet, &format!("app apply --no-wait -f {}", fleet.file("broken.toml", &broken)))
+        .await
+        .assert_exit(0);
+    assert_eq!(list().await, before);
+    run(&fleet, "rollout abort web").await.assert_exit(0);
+    assert_eq!(list().await, before);
 }

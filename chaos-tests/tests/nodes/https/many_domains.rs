@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::{process::Command, time::Instant};
 
 use super::{acme_server::TLS_PORT, domains::app, internal_ca::export_root_ca, orders::wait_for_https};
-use crate::{PROGRAM, http_api};
+use crate::{PROGRAM, backup::replace_cluster, http_api};
 
 const CHANGES: u32 = 200;
 const HANDSHAKES: u32 = 1_000;
@@ -119,4 +119,13 @@ async fn measure(program: &str, size: usize) {
     let successor = fleet.leader().await;
     add_one(fleet.node(successor).admin_address(), "last.test").await;
     eprintln!("after the leader's death, the next domain is active in {:.1?}", started.elapsed());
+
+    fleet.cli(["cluster", "recovery-key", "create", "key"]).await.assert_exit(0);
+    fleet.cli(["cluster", "backup", "backup"]).await.assert_exit(0);
+    fleet.node_mut(leader).start().await;
+    replace_cluster(&mut fleet).await;
+    let started = Instant::now();
+    fleet.cli("cluster restore backup --yes --recovery-key key".split(' ')).await.assert_exit(0);
+    wait_for_https(fleet.node(0).port(TLS_PORT), "more0.test", &root, PATIENCE).await;
+    eprintln!("a new cluster has restored them after {:.1?}", started.elapsed());
 }

@@ -100,9 +100,14 @@ impl Ledger {
 
     /// Follows the settings, and drops what has no effect any more.
     pub(super) fn update(&mut self, settings: Option<&Acme>, now: Timestamp) {
-        self.authorities =
-            settings.cloned().into_iter().chain(settings.and_then(Acme::of_fallback)).collect();
-        self.budgets.retain(|_, budget| {
+        let authorities = settings.cloned().into_iter().chain(settings.and_then(Acme::of_fallback)).collect();
+        let before = std::mem::replace(&mut self.authorities, authorities);
+        self.budgets.retain(|directory, budget| {
+            // New settings may have corrected the fault.
+            let current = self.authorities.iter().find(|it| it.directory == *directory);
+            if !current.is_some_and(|current| before.is_empty() || before.contains(current)) {
+                budget.pauses.retain(|pause| pause.scope != PauseScope::Everything);
+            }
             // The period may have been shortened.
             budget.full_at =
                 settings.map_or(budget.full_at, |it| budget.full_at.min(later(now, it.order_period)));
@@ -149,16 +154,16 @@ impl Ledger {
         now: Timestamp,
     ) {
         let Some(settings) = self.authorities.get(ticket.authority as usize) else { return };
-        let has_fallback = ticket.authority == Authority::First && self.authorities.len() > 1;
+        let is_interrupted = matches!(attempt, Attempt::Interrupted(_));
+        let has_other =
+            self.authorities.len() > 1 && (ticket.authority == Authority::First || is_interrupted);
         let failure = match attempt {
-            Attempt::Interrupted(failure) if has_fallback && failure.cause == Cause::Temporary => {
-                Some(failure)
-            }
+            Attempt::Interrupted(failure) if has_other && failure.cause == Cause::Temporary => Some(failure),
             Attempt::Ordered | Attempt::Interrupted(_) => return,
             Attempt::Skipped => None,
             Attempt::Refused(failure) | Attempt::NoAccount(failure) => Some(failure),
         };
-        let is_refunded = ticket.is_counted && !matches!(attempt, Attempt::Interrupted(_));
+        let is_refunded = ticket.is_counted && !is_interrupted;
         let budget = self.budgets.entry(settings.directory.clone()).or_default();
         if let Some(interval) = interval(settings).filter(|_| is_refunded) {
             budget.full_at = Timestamp(budget.full_at.0.saturating_sub(interval));
@@ -168,7 +173,7 @@ impl Ledger {
             Cause::RateLimited if matches!(attempt, Attempt::Refused(_)) => {
                 (limited_scope(message, host, ticket), PAUSE_WITHOUT_RETRY_AFTER)
             }
-            Cause::Temporary if has_fallback => (PauseScope::Everything, OUTAGE_PAUSE_WITH_FALLBACK),
+            Cause::Temporary if has_other => (PauseScope::Everything, OUTAGE_PAUSE_WITH_FALLBACK),
             Cause::Temporary if has_backoff => (PauseScope::Everything, OUTAGE_PAUSE),
             _ if matches!(attempt, Attempt::NoAccount(_)) => {
                 (PauseScope::Everything, PAUSE_WITHOUT_RETRY_AFTER)

@@ -146,10 +146,19 @@ pub fn first_host_of_others<'a>(fleet: &Fleet, app: &AppName, hosts: &'a [String
     })
 }
 
-/// During a rollout that adds or removes `domains`, the app takes them.
+/// Warns if a change of an app replaces the certificates of its domains.
+pub fn change_warning(before: &Fleet, after: &Fleet, app: &AppName) -> Option<String> {
+    let (count, old) = (after.domains().counts(app).all, Policy::of(before, app)?.origin);
+    let new = after.live_app(app).ok()?.spec.listen.iter().find_map(origin_of);
+    (count > 0 && old.is_some() && old != new).then(|| {
+        format!("the domains of {app} ({count}) lose their certificates after this rollout, because its `tls` has another source")
+    })
+}
+
+/// A version that does not serve yet may be aborted, and must not replace certificates.
 fn spec_of<'a>(fleet: &'a Fleet, app: &AppName) -> Option<&'a AppSpec> {
     let app = fleet.live_app(app).ok()?;
-    let mut specs = [Some(fleet.current_spec(app)), fleet.serving_spec(app)].into_iter().flatten();
+    let mut specs = [fleet.serving_spec(app), Some(fleet.current_spec(app))].into_iter().flatten();
     specs.find(|spec| spec.domains.is_some()).map(AsRef::as_ref)
 }
 

@@ -31,10 +31,7 @@ const COMMON_NAME_BYTES_MAX: usize = 64;
 
 /// Signs certificates with the cluster's internal CA, and stores them in the cluster. The first call creates the CA.
 pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Result<()> {
-    if replica.fleet().root.is_none() {
-        propose(replica, CertificateChange::Found(create_root(&replica.credentials, &replica.fleet())?))
-            .await?;
-    }
+    ensure_root(replica).await?;
     for batch in jobs.chunks(BATCH_SIZE) {
         let (credentials, fleet, batch) = (replica.credentials.clone(), replica.fleet(), batch.to_vec());
         let supports_batches = fleet.supported_level() >= FormatLevel::V0_3;
@@ -48,6 +45,14 @@ pub(super) async fn sign(replica: &Replica, jobs: &[SigningJob]) -> anyhow::Resu
         }
     }
     info!(count = jobs.len(), first = jobs.first().map(|first| &first.host), "internal certificates signed");
+    Ok(())
+}
+
+pub(super) async fn ensure_root(replica: &Replica) -> anyhow::Result<()> {
+    if replica.fleet().root.is_none() {
+        propose(replica, CertificateChange::Found(create_root(&replica.credentials, &replica.fleet())?))
+            .await?;
+    }
     Ok(())
 }
 

@@ -297,10 +297,11 @@ pub(super) fn hash(host: &str) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Like [`retry`], for an order that the CA has created. After two failures in a row, the fallback gets a new one.
-pub(super) fn retry_open(failure: &Failure, order: &Order, has_fallback: bool, now: Timestamp) -> Retry {
-    match has_fallback && failure.cause == Cause::Temporary && !order.problem.is_empty() {
-        true => Retry { after: Duration::ZERO, ends_order: true },
+/// Like [`retry`], for an order that the CA has created. After two failures in a row, the other CA gets a new one.
+pub(super) fn retry_open(failure: &Failure, order: &Order, has_other: bool, now: Timestamp) -> Retry {
+    match has_other && failure.cause == Cause::Temporary && !order.problem.is_empty() {
+        true if order.failures < 2 => Retry { after: Duration::ZERO, ends_order: true },
+        true => Retry { after: backoff(order.failures - 1), ends_order: true },
         false => retry(failure, order, now),
     }
 }

@@ -80,6 +80,9 @@ impl<'a> Catalog<'a> {
                 add(&selection.host, selection.app);
             }
         }
+        for (name, _) in self.fleet.certificates.iter().filter(|(_, it)| it.origin == Origin::Imported) {
+            self.fleet.domains().get(name).map(|domain| add(name, domain.app.as_str()));
+        }
         for spec in self.specs() {
             for reference in flotilla_spec::resources(spec) {
                 if let Resource::Certificate(name, _) = reference.resource {

@@ -171,7 +171,9 @@ impl Resolver {
             let (kind, validity) = (entry.kind, entry.validity(now));
             let candidate =
                 Candidate { kind, validity, is_wildcard: false, is_named_for_host: true, is_removed: false };
-            Some((rank(*request, candidate)?, entry))
+            // When an app changes its CA, no rollout waits for the domains. Their clients trust the old one.
+            let until_replaced = || rank(Request::Any, Candidate { is_removed: true, ..candidate });
+            Some((rank(*request, candidate).or_else(until_replaced)?, entry))
         });
         Some(own.into_iter().chain(store.select(name, *request, now)).collect())
     }

@@ -153,6 +153,8 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
     }
     warnings
         .extend(export_warnings(before, after, apps, has_balancer).into_iter().take(BALANCER_WARNINGS_MAX));
+    let replaced = apps.iter().filter_map(|app| certificates::domains::change_warning(before, after, app));
+    warnings.extend(replaced.take(TRAFFIC_WARNINGS_MAX));
     let uses = apps.iter().flat_map(|app| new_uses_of_teams(before, after, app));
     warnings.extend(uses.take(TRAFFIC_WARNINGS_MAX));
     let overridden = apps.iter().filter(|app| {

@@ -104,9 +104,10 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
         }
         let routing = Routing::new(after, port, &new);
         let is_missed = |spec: &&&AppSpec| {
+            let wildcards = routing.routes.iter().filter(|(host, _)| host.starts_with("*."));
+            let mut destinations = wildcards.map(|(_, to)| *to).chain([routing.default]);
             spec.domains.is_some()
-                && routing.default != Some(&spec.name)
-                && (routing.default.is_some() || is_placed(spec))
+                && destinations.any(|to| to != Some(&spec.name) && (to.is_some() || is_placed(spec)))
         };
         if let Some(missed) = new.iter().find(is_missed) {
             return Some(format!(

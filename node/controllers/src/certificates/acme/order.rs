@@ -61,9 +61,10 @@ impl AcmeClient {
             return Attempt::NoAccount(failure);
         }
         let (fleet, order, now) = (self.replica.fleet(), self.order_state(subject), self.replica.now());
-        let has_fallback = authority == Authority::First && issuer_of(&fleet, Authority::Fallback).is_some();
+        let has_two = issuer_of(&fleet, Authority::Fallback).is_some();
+        let has_fallback = authority == Authority::First && has_two;
         let plan::Retry { after, ends_order } = match is_created {
-            true => plan::retry_open(&failure, &order, has_fallback, now),
+            true => plan::retry_open(&failure, &order, has_two, now),
             false => plan::retry_refused(&failure, &order, is_domain, has_fallback, now),
         };
         let is_abandoned = issuer_of(&fleet, authority).is_none() && order.open.is_some();

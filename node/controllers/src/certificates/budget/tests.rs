@@ -124,8 +124,16 @@ fn a_ca_that_fails_after_creating_an_order_loses_it_and_the_next_to_the_fallback
     };
     assert_eq!((ends(""), ends("finalize returned 500")), (false, true));
     let ticket = ledger.take(first("a.test"), now).unwrap();
-    ledger.settle(ticket, "a.test", &Attempt::Interrupted(failure), true, now);
-    assert_eq!(ledger.take(first("b.test"), now).unwrap().authority, Authority::Fallback);
+    ledger.settle(ticket, "a.test", &Attempt::Interrupted(failure.clone()), true, now);
+    let ticket = ledger.take(first("b.test"), now).unwrap();
+    assert_eq!(ticket.authority, Authority::Fallback);
+    ledger.settle(ticket, "b.test", &Attempt::Interrupted(failure), true, now);
+    assert_eq!(ledger.take(first("c.test"), now), Err(Wait::Queue));
+    ledger.update(
+        Some(&Acme { contact: vec!["a@b.test".to_owned()], fallback: None, ..ledger.authorities[0].clone() }),
+        now,
+    );
+    assert_eq!(ledger.budgets, Budgets::new(), "other settings end the pauses");
 }
 
 #[test]

@@ -130,6 +130,13 @@ impl Schedule {
         if is_outdated {
             fleet.domains().iter().for_each(|(host, _)| self.place(host, now));
         }
+        // A queue has no timers, and the first of these may have become a renewal.
+        let first_reissue = |this: &Self| Some(this.queues.get(&Queue::Reissue)?.first()?.1.clone());
+        let mut reviewed = None;
+        while let Some(host) = first_reissue(self).filter(|host| Some(host) != reviewed.as_ref()) {
+            self.place(&host, now);
+            reviewed = Some(host);
+        }
         while let Some((_, host)) = self.timers.first().filter(|(at, _)| *at <= now.fleet).cloned() {
             match self.lift(&host) {
                 Some(Due { queue: Queue::Review, .. }) | None => self.place(&host, now),
@@ -343,10 +350,11 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
         Some(_) => (Queue::Renewal, renewal),
     };
     let at = at.max(order.map(|order| order.not_before).unwrap_or_default());
-    let rank = certificate
-        .filter(|_| !matches!(queue, Queue::First(_)))
-        .map_or(domain.added_at, |it| it.not_after)
-        .0;
+    let rank = match certificate {
+        Some(_) if matches!(queue, Queue::First(_)) => 0,
+        Some(certificate) => certificate.not_after.0,
+        None => domain.added_at.0,
+    };
     let poll = own.map(|it| {
         let interval = it.renewal.map_or(DAY_MS, |window| window.poll_interval_ms);
         periodic(Queue::Window, next_slot(host, interval, now.fleet))

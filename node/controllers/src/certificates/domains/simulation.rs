@@ -292,3 +292,17 @@ fn the_fallback_renews_while_the_first_ca_is_down_for_longer_than_a_certificate_
     let world = run(Scenario { has_windows: false, has_fallback: true, outage: (20, 80), ..USUAL });
     assert!(world.issued.iter().all(|count| *count > 0) && world.rate_limited == 0);
 }
+
+#[test]
+fn after_a_change_of_ca_renewals_still_come_before_a_backlog() {
+    let mut world = World::new(Scenario { has_windows: false, ..USUAL }, 1);
+    world.add("signups", vec!["early.test".to_owned()]);
+    world.issue("early.test", 1);
+    world.add("import", (0..500).map(|number| format!("{number}.test")).collect());
+    let (mut schedule, mut ledger) = (Schedule::default(), Ledger::new(Default::default()));
+    while world.now < LIFETIME + DAY {
+        world.work(&mut schedule, &mut ledger);
+        assert_eq!(world.state("early.test"), State::Active, "day {}", world.now / DAY);
+        world.now += HOUR;
+    }
+}

@@ -43,7 +43,8 @@ pub(in crate::certificates) async fn run(client: &AcmeClient, job: &Job) -> anyh
                 .iter()
                 .map(|host| SigningJob { host: host.to_string(), name: host.to_string() })
                 .collect();
-            let credentials = replica.credentials.clone();
+            internal::ensure_root(replica).await?;
+            let (credentials, fleet) = (replica.credentials.clone(), replica.fleet());
             let sign = move || -> anyhow::Result<_> {
                 let signed = internal::issue(&credentials, &fleet, jobs)?.into_iter();
                 signed.map(|(host, it)| Ok((host, certificate(&it.chain, it.key, "")?))).collect()
