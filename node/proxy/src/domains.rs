@@ -6,6 +6,7 @@ use std::{
     hash::{Hash, Hasher},
     net::IpAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use arc_swap::ArcSwapOption;
@@ -87,8 +88,12 @@ impl Domains {
         self.0.records.load().as_ref().is_some_and(|records| records.is_settled(host))
     }
 
-    /// Returns once the name has a certificate or will get none soon. The caller applies a timeout.
-    pub(crate) async fn acquire(&self, demand: Demand) {
+    /// Returns once the name has a certificate or will get none soon, and after `wait` at the latest.
+    pub(crate) async fn acquire(&self, demand: Demand, wait: Duration) {
+        let _timed_out = tokio::time::timeout(wait, self.settle(demand)).await;
+    }
+
+    async fn settle(&self, demand: Demand) {
         let (Some(on_demand), Ok(_permit)) = (self.0.on_demand.load_full(), self.0.waiting.try_acquire())
         else {
             return;
@@ -138,14 +143,32 @@ impl Hash for Domains {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-#[test]
-fn a_handshake_stops_waiting_when_the_control_plane_ends() {
+#[cfg(test)]
+mod tests {
     use futures_util::FutureExt as _;
-    let domains = Domains::default();
-    let registration = domains.set_on_demand(|_| async { true }.boxed());
-    let demand = Demand { host: "a.test".to_owned(), apps: Vec::new(), client: [192, 0, 2, 1].into() };
-    let mut waiting = domains.acquire(demand).boxed();
-    assert!((&mut waiting).now_or_never().is_none());
-    drop(registration);
-    assert!(waiting.now_or_never().is_some());
+
+    use super::*;
+
+    fn demand() -> Demand {
+        Demand { host: "a.test".to_owned(), apps: Vec::new(), client: [192, 0, 2, 1].into() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handshake_waits_as_long_as_configured() {
+        let (domains, start, wait) =
+            (Domains::default(), tokio::time::Instant::now(), Duration::from_millis(1_500));
+        let _registration = domains.set_on_demand(|_| async { true }.boxed());
+        domains.acquire(demand(), wait).await;
+        assert_eq!(start.elapsed(), wait);
+    }
+
+    #[test]
+    fn a_handshake_stops_waiting_when_the_control_plane_ends() {
+        let domains = Domains::default();
+        let registration = domains.set_on_demand(|_| async { true }.boxed());
+        let mut waiting = domains.settle(demand()).boxed();
+        assert!((&mut waiting).now_or_never().is_none());
+        drop(registration);
+        assert!(waiting.now_or_never().is_some());
+    }
 }

@@ -112,7 +112,7 @@ pub enum DomainChange {
         domains: Vec<(String, AppName)>,
         renews: bool,
     },
-    /// Adds records of a backup. An existing one only gets a certificate that it lacks.
+    /// Adds records of a backup. An existing one only gets the certificate.
     Restore {
         domains: Vec<(String, Domain)>,
     },
@@ -384,12 +384,9 @@ impl Fleet {
                         let dns = if dns == Dns::Matches { dns } else { Dns::Unchecked };
                         domains.insert(&host, Domain { is_on_demand, dns, ..Domain::new(app, added_at) });
                     }
-                    domains.update(&host, |domain| match certificate {
-                        Some(certificate) if domain.certificate.is_none() => {
-                            domain.store(certificate, at.time)
-                        }
-                        Some(_) | None => {}
-                    });
+                    if let Some(certificate) = certificate {
+                        domains.update(&host, |domain| domain.store(certificate, at.time));
+                    }
                 }
             }
             DomainChange::Dns { host, found } => domains.update(&host, |domain| {

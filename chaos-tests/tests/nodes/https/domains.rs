@@ -452,6 +452,14 @@ async fn a_handshake_takes_no_name_from_another_owner() {
     assert_eq!(fetch(node, "customer.test", &export_root_ca(&fleet).await).await.as_deref(), Ok("own"));
     assert_eq!(*questions.lock().unwrap(), ["customer.plain.test", "customer.test"]);
     run(&fleet, "domain describe customer.plain.test").await.assert_exit(6);
+
+    let grants =
+        format!("--host web.example --domain customer.test --port {TLS_PORT}-{HTTP_PORT} --max-hosts 2");
+    let networks = format!("--target-net {} --target-net {}", own.address().ip(), fleet.spare_address(7));
+    run(&fleet, &format!("team grant blue {grants} {networks}")).await.assert_exit(0);
+    run(&fleet, "team assign blue --app web").await.assert_exit(0);
+    fetch(node, "customer-2.blue.test", Path::new(&site)).await.unwrap_err();
+    wait_for_output(&fleet, "status", "can add no domain: ").await;
 }
 
 #[tokio::test]
@@ -482,4 +490,25 @@ async fn a_domain_keeps_its_certificate_until_that_of_another_ca_is_there() {
     assert_eq!(list().await, before);
     run(&fleet, "rollout abort web").await.assert_exit(0);
     assert_eq!(list().await, before);
+
+    // The budget has no order left for any of these.
+    target.recover();
+    fleet.apply(&app("web", "acme", &target, "")).await.assert_exit(0);
+    run(&fleet, "cluster backup backup").await.assert_exit(0);
+    fleet.apply(&app("web", "internal", &target, "")).await.assert_exit(0);
+    wait_for_output(&fleet, "status", "2 active").await;
+    run(&fleet, "cluster restore backup --yes").await.assert_exit(0);
+    wait_for_output(&fleet, "status", "1 active, 1 ordering").await;
+    assert_eq!(list().await, before);
+    fleet.file("c.pem", &Cert::self_signed(&["c.test"]).pem_with_key());
+    run(&fleet, "cert import c.test --cert c.pem").await.assert_exit(0);
+    run(&fleet, "domain add c.test --app web --wait").await.assert_exit(0);
+
+    target.fail_with(http::StatusCode::INTERNAL_SERVER_ERROR);
+    let new = fleet.file("new.toml", &broken.replace("web", "new"));
+    run(&fleet, &format!("app apply --no-wait -f {new}")).await.assert_exit(0);
+    run(&fleet, "domain add c.test --app new --move")
+        .await
+        .assert_exit(1)
+        .assert_contains("does not serve yet");
 }

@@ -57,7 +57,7 @@ pub(super) const SSO_ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 1, 95);
 /// The lifetime of the OpenID provider's access tokens, in seconds. It is short so that every test step sees a refresh.
 const TOKEN_LIFETIME: u32 = 4;
 
-const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,10.0.1.90 \
+const DNS_RECORDS: &str = "--host-record=www.example.com,203.0.113.10 --host-record=acme.example.com,acme-2.example.com,10.0.1.90 \
     --host-record=www.internal,10.0.1.11 --host-record=id.internal,10.0.1.91 --host-record=otel.internal,10.0.1.92 \
     --host-record=consul.internal,10.0.1.93 --host-record=sso.internal,10.0.1.95 \
     --cname=www.customer.example,www.example.com \
@@ -171,7 +171,8 @@ async fn openid_provider(pki: &Pki) -> Provider {
 
 fn pebble(site: &Site, pki: &Pki) -> Child {
     let identity = "/run/site/pebble.pem";
-    fs::write(identity, pki.backend.issue(&["acme.example.com"]).pem_with_key()).unwrap();
+    fs::write(identity, pki.backend.issue(&["acme.example.com", "acme-2.example.com"]).pem_with_key())
+        .unwrap();
     let config = json!({ "pebble": {
         "listenAddress": "10.0.1.90:443",
         "managementListenAddress": "10.0.1.90:15000",

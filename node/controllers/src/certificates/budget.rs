@@ -178,6 +178,8 @@ impl Ledger {
             _ if matches!(attempt, Attempt::NoAccount(_)) => {
                 (PauseScope::Everything, PAUSE_WITHOUT_RETRY_AFTER)
             }
+            // A name that the CA does not accept is another error.
+            Cause::Unauthorized if has_backoff => (PauseScope::Everything, PAUSE_WITHOUT_RETRY_AFTER),
             Cause::Temporary
             | Cause::RateLimited
             | Cause::Rejected

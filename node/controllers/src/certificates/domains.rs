@@ -2,12 +2,14 @@
 //!
 //! `schedule` decides what is due, `tasks` does it, and `on_demand` adds the names of handshakes.
 
-use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, sync::Mutex, time::Duration};
 
+use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Dns, Domain, DomainCertificate, Fleet, Origin, Timestamp};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, DnsTarget};
 
-use crate::security::app_certificates::origin_of;
+use super::timestamp;
+use crate::security::app_certificates::{is_foreign, origin_of};
 
 mod dns;
 mod gate;
@@ -24,6 +26,8 @@ pub struct Policy {
     /// `None` if they get no certificates.
     origin: Option<Origin>,
     targets: Vec<DnsTarget>,
+    /// Whether a rollout is about to change `origin`.
+    is_changing: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -61,7 +65,24 @@ impl Policy {
     /// Returns `None` if the app takes no domains.
     pub fn of(fleet: &Fleet, app: &AppName) -> Option<Self> {
         let spec = spec_of(fleet, app)?;
-        Some(Self { origin: spec.listen.iter().find_map(origin_of), targets: spec.dns_targets() })
+        let [origin, next] = [spec, fleet.current_spec(fleet.apps.get(app)?)]
+            .map(|spec| spec.listen.iter().find_map(origin_of));
+        Some(Self { origin, targets: spec.dns_targets(), is_changing: origin != next })
+    }
+
+    /// A domain gets no certificate while it has an import that is not about to expire. `now` is the wall-clock time.
+    fn for_domain(&self, fleet: &Fleet, host: &str, domain: &Domain, now: Timestamp) -> Cow<'_, Self> {
+        const WEEK: i64 = 7 * 24 * 3600;
+        let import = fleet.certificates.get(host).filter(|it| {
+            it.origin == Origin::Imported
+                && !is_foreign(&fleet.teams, fleet.teams.team_of_app(&domain.app), host)
+        });
+        let has_import = import.and_then(|it| CertificateInfo::of(&it.chain)).is_some_and(|info| {
+            let margin = ((info.not_after - info.not_before) / 10).min(WEEK);
+            info.covers(host)
+                && (timestamp(info.not_before)..timestamp(info.not_after - margin)).contains(&now)
+        });
+        if has_import { Cow::Owned(Self { origin: None, ..self.clone() }) } else { Cow::Borrowed(self) }
     }
 
     /// Returns the domain's certificate if it is of the kind that the app serves.

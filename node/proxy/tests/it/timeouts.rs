@@ -134,6 +134,12 @@ const TESTS: &[(&str, &str, &str)] = &[
         "proxy/src/cache/freshness.rs",
         "configured_lifetimes_keep_their_milliseconds",
     ),
+    ("domains.wait", "proxy/src/domains.rs", "a_handshake_waits_as_long_as_configured"),
+    (
+        "acme.order_period",
+        "controllers/src/certificates/budget/tests.rs",
+        "the_budget_refills_evenly_and_a_scheduled_renewal_needs_none",
+    ),
     ("files.keep_hashed", "proxy/src/rules/lending.rs", "lending_ends_on_time"),
     ("filter.timeout", "filter/src/instance.rs", "a_timeout_is_never_early_and_at_most_two_ticks_late"),
     ("autoscale.cooldown", "controllers/src/coordinator/autoscale/tests.rs", "the_cooldown_ends_on_time"),

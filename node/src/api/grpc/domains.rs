@@ -77,6 +77,12 @@ impl Domains for Service {
                 let message = format!("domain {host} belongs to app {}", domain.app);
                 return Err(conflict(&message, "--move gives it to this app, with its certificate"));
             }
+            if fleet.apps.get(&app).is_some_and(|it| it.serving.is_none()) {
+                return Err(conflict(
+                    &format!("app {app} does not serve yet"),
+                    "move the domain after its rollout",
+                ));
+            }
             moved_from.insert(domain.app.clone());
         }
         let is_new =
@@ -141,7 +147,7 @@ impl Domains for Service {
             .chain(records(&fleet, &hosts).filter(|(host, _)| *host > after.as_str()))
             .filter(|(host, domain)| {
                 host.contains(&search)
-                    && survey.state(domain).is_some_and(|it| state.is_empty() || it.name() == state)
+                    && survey.state(host, domain).is_some_and(|it| state.is_empty() || it.name() == state)
             });
         Ok(Response::new(in_place(|| {
             let domains = Vec::from_iter(
@@ -206,7 +212,7 @@ async fn commit(
 fn changeable(caller: &CallerContext, hosts: &[String], app: &str) -> Result<Vec<(String, AppName)>, Status> {
     let fleet = caller.fleet();
     let survey = survey(caller, &fleet, app)?;
-    let visible = records(&fleet, hosts).filter(|(_, domain)| survey.state(domain).is_some());
+    let visible = records(&fleet, hosts).filter(|(host, domain)| survey.state(host, domain).is_some());
     let domains = Vec::from_iter(visible.map(|(host, domain)| (host.to_owned(), domain.app.clone())));
     BTreeSet::from_iter(domains.iter().map(|(_, app)| app))
         .into_iter()

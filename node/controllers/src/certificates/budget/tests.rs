@@ -146,3 +146,10 @@ fn the_limit_of_a_parent_domain_is_known_for_its_siblings() {
         (Some(("customer.test", Timestamp(60_000))), None)
     );
 }
+
+#[test]
+fn a_suspended_account_pauses_its_ca() {
+    let mut ledger = ledger("");
+    refuse(&mut ledger, "a.test", Cause::Unauthorized, "account is suspended", 60);
+    assert_eq!(ledger.take(first("b.test"), Timestamp(0)), Err(Wait::Queue));
+}

@@ -231,10 +231,12 @@ impl OnDemand {
             DomainChange::Add { app: app.clone(), hosts, moved_from: BTreeSet::new(), is_on_demand: true };
         let change = Change::By { who: format!("the ask endpoint of {app}"), change: Box::new(add.into()) };
         // Rejected commands would fill the audit log.
-        Fleet::clone(&fleet).apply(
-            fleet.index + 1,
-            &flotilla_raft_store::Command { request: None, time: fleet.time, change: change.clone() },
-        )?;
+        let command =
+            flotilla_raft_store::Command { request: None, time: fleet.time, change: change.clone() };
+        Fleet::clone(&fleet).apply(fleet.index + 1, &command).inspect_err(|rejection| {
+            lock(&self.progress.ask_faults).entry(app.clone()).or_default().error =
+                Some(rejection.to_string());
+        })?;
         propose_change(&self.replica, change).await?;
         info!(%app, host, "domain added on demand");
         Ok(true)

@@ -11,6 +11,7 @@ use std::{
 
 use flotilla_raft_store::{Dns, Domain, DomainCertificate, Domains, Fleet, Origin, Timestamp};
 use flotilla_spec::AppName;
+use imbl::ordmap::DiffItem;
 
 use super::{Policy, is_stuck};
 use crate::certificates::{
@@ -127,6 +128,14 @@ impl Schedule {
             self.place(&host, now);
         }
         fleet.domains().changed_since(before.domains()).for_each(|(host, _)| self.place(host, now));
+        for change in before.certificates.diff(&fleet.certificates) {
+            let (DiffItem::Add(name, _)
+            | DiffItem::Update { new: (name, _), .. }
+            | DiffItem::Remove(name, _)) = change;
+            if fleet.domains().get(name).is_some() {
+                self.place(&name.as_str().into(), now);
+            }
+        }
         if is_outdated {
             fleet.domains().iter().for_each(|(host, _)| self.place(host, now));
         }
@@ -267,11 +276,15 @@ impl Schedule {
         }
         self.lift(host);
         let Some(domain) = self.domains().get(host) else { return };
-        if let Some(due) =
-            self.policies.get(&domain.app).map(|it| next(host, domain, it, &self.directories, now))
-        {
-            self.put(host.clone(), due, now.fleet);
-        }
+        let Some(policy) = self.policies.get(&domain.app) else { return };
+        let due = next(
+            host,
+            domain,
+            &policy.for_domain(&self.fleet, host, domain, now.wall),
+            &self.directories,
+            now,
+        );
+        self.put(host.clone(), due, now.fleet);
     }
 
     fn put(&mut self, host: Host, due: Due, now: Timestamp) {
@@ -328,6 +341,10 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
     );
     let (Some(origin), order) = (policy.origin, domain.order.as_deref()) else { return daily };
     let certificate = policy.certificate(domain);
+    // A restore has brought it for the version that comes.
+    if policy.is_changing && certificate.is_none() && domain.certificate.is_some() {
+        return daily;
+    }
     let is_requested = order.is_some_and(|order| order.is_asked_for);
     let renewal =
         certificate.filter(|_| !is_requested).map_or(now.fleet, |it| renewal_due(host, origin, it, now));

@@ -1,6 +1,6 @@
 //! Describes domains for the API and for the fleet's health. Performs no I/O.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use flotilla_api::{
     health::{ProblemKind, Severity},
@@ -54,8 +54,9 @@ impl<'a> Survey<'a> {
     }
 
     /// Returns `None` if the caller may not see the domain.
-    pub fn state(&self, domain: &Domain) -> Option<State> {
-        Some(State::of(domain, self.policies.get(&domain.app)?.as_ref(), self.now.wall))
+    pub fn state(&self, host: &str, domain: &Domain) -> Option<State> {
+        let is_visible = self.policies.contains_key(&domain.app);
+        is_visible.then(|| State::of(domain, self.policy(host, domain).as_deref(), self.now.wall))
     }
 
     pub fn summary(&self) -> v1::DomainSummary {
@@ -77,7 +78,8 @@ impl<'a> Survey<'a> {
     }
 
     pub fn describe(&self, host: &str, domain: &Domain) -> Option<v1::Domain> {
-        let (state, policy) = (self.state(domain)?, self.policies.get(&domain.app)?.as_ref());
+        let (state, policy) = (self.state(host, domain)?, self.policy(host, domain));
+        let policy = policy.as_deref();
         let certificate = policy.and_then(|policy| policy.certificate(domain));
         let found = found_of(domain).filter(|found| !found.starts_with(OWN_FAULT)).unwrap_or_default();
         let paused = paused_name(&self.fleet.issuance().budgets, host, self.now.fleet);
@@ -87,6 +89,7 @@ impl<'a> Survey<'a> {
             (Dns::Differs { since, .. }, ..) if state == State::WaitingForDns => {
                 Some(next_dns_check(*since, self.now.fleet))
             }
+            _ if policy.is_some_and(|it| it.origin.is_none()) => None,
             (_, Some(order), _) if problem_of(domain).is_some() => Some(order.not_before.max(self.now.fleet)),
             (_, _, Some((certificate, origin))) if state == State::Active => {
                 Some(renewal_due(host, origin, certificate, self.now))
@@ -119,7 +122,8 @@ impl<'a> Survey<'a> {
         for (host, domain, state) in self.visible() {
             *active.entry(&domain.app).or_default() += usize::from(state == State::Active);
             let found = found_of(domain).filter(|_| state == State::WaitingForDns);
-            let policy = self.policies.get(&domain.app).and_then(Option::as_ref);
+            let policy = self.policy(host, domain);
+            let policy = policy.as_deref();
             let certificate = policy.and_then(|policy| policy.certificate(domain));
             let is_late = certificate
                 .is_some_and(|it| it.not_after.since(self.now.wall) < it.not_after.since(it.not_before) / 10);
@@ -131,7 +135,7 @@ impl<'a> Survey<'a> {
                 _ if found.is_some() && certificate.is_some_and(|it| self.now.wall < it.not_after) => {
                     (Severity::Warning, MOVED)
                 }
-                _ if state == State::WaitingForDns => continue,
+                (Some(policy), _) if state == State::WaitingForDns || policy.origin.is_none() => continue,
                 _ if is_late => (Severity::Critical, "with a certificate that has expired or is about to"),
                 (_, Some(_)) if state == State::Active => (Severity::Warning, "whose renewal fails"),
                 (_, Some(_)) => (Severity::Info, "whose first order fails"),
@@ -173,9 +177,13 @@ impl<'a> Survey<'a> {
         Some(HealthProblem { hint: "check `[acme]`".to_owned(), ..problem })
     }
 
+    fn policy(&self, host: &str, domain: &Domain) -> Option<Cow<'_, Policy>> {
+        Some(self.policies.get(&domain.app)?.as_ref()?.for_domain(self.fleet, host, domain, self.now.wall))
+    }
+
     fn visible(&self) -> impl Iterator<Item = (&'a str, &'a Domain, State)> {
         let all = self.fleet.domains().iter().take_while(|_| !self.policies.is_empty());
-        all.filter_map(|(host, domain)| Some((&**host, &**domain, self.state(domain)?)))
+        all.filter_map(|(host, domain)| Some((&**host, &**domain, self.state(host, domain)?)))
     }
 
     fn reason(
@@ -197,8 +205,10 @@ impl<'a> Survey<'a> {
                     if found.is_empty() { "not checked yet".to_owned() } else { format!("found {found}") }
                 )
             }
-            (State::Active, Some(problem)) => format!("the renewal failed: {problem}"),
-            (State::Active, None) => String::new(),
+            (State::Active, Some(problem)) if policy.origin.is_some() => {
+                format!("the renewal failed: {problem}")
+            }
+            (State::Active, _) => String::new(),
             (State::Failing, problem) => problem.unwrap_or_default().to_owned(),
             (State::Ordering, _) if policy.origin == Some(Origin::Internal) => {
                 "the internal CA is about to sign it".to_owned()
@@ -229,9 +239,7 @@ fn is_open(domain: &Domain) -> bool {
 pub fn ask_problems(faults: BTreeMap<AppName, AskFaults>) -> impl Iterator<Item = HealthProblem> {
     faults.into_iter().filter_map(|(app, AskFaults { approves_any_name, error })| {
         let (fault, hint) = match error {
-            Some(error) => {
-                (format!("fails, so no domain is added on demand: {error}"), "check `domains.ask`")
-            }
+            Some(error) => (format!("can add no domain: {error}"), "check `domains.ask`"),
             None if approves_any_name => (
                 "approves a random name, so any client can use up the CA's rate limit".to_owned(),
                 "make it return 404 for names that are no customer's",

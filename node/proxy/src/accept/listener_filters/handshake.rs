@@ -214,7 +214,7 @@ async fn negotiate(
         // The wait is not the client's time.
         progress.deadline = worker.clock.after(port.limits(worker).handshake_timeout.saturating_add(wait));
         worker.clock.set(timer, progress.deadline);
-        let _timed_out = tokio::time::timeout(wait, Box::pin(domains.acquire(demand))).await;
+        Box::pin(domains.acquire(demand, wait)).await;
     }
     let local = || Some(client.local.or_else(|| hello.io.tcp().local_addr().ok())?.ip());
     let name = ServerName::new(progress.server_name.as_deref(), local);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use flotilla_raft_store::{Domain, DomainChange, Extension};
+use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension};
 
 use super::RestorePlanner;
 use crate::{certificates::domains::first_host_of_others, security::teams::DomainAdmission};
@@ -15,6 +15,9 @@ impl RestorePlanner<'_> {
         let (mut by_app, mut taken, mut undecrypted) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
         let has_same_root = self.fleet.root.as_ref().map(|it| &it.certificate)
             == self.backup.root.as_ref().map(|it| &it.certificate);
+        let first = self.fleet.issuer.as_ref().map(|issuer| issuer.settings.clone());
+        let fallback = first.as_ref().and_then(|first| first.of_fallback());
+        let directories = Vec::from_iter(first.into_iter().chain(fallback).map(|it| it.directory));
         for (host, saved) in self.backup.domains().iter() {
             let current = self.fleet.domains().get(host).cloned();
             if current.as_ref().is_some_and(|current| current.app != saved.app) {
@@ -22,8 +25,15 @@ impl RestorePlanner<'_> {
                 continue;
             }
             let mut domain = Domain { order: None, ..Domain::clone(saved) };
-            let is_needed = current.as_ref().is_none_or(|current| current.certificate.is_none());
+            let present = current.as_ref().and_then(|current| current.certificate.as_ref());
+            let has_acme =
+                self.fleet.apps.get(&saved.app).is_some_and(|app| {
+                    app.spec.listen.iter().flat_map(|listen| &listen.tls).any(|tls| tls.acme)
+                });
+            let is_wanted = |it: &DomainCertificate| has_acme && directories.contains(&it.issuer.directory);
             domain.certificate = domain.certificate.and_then(|mut certificate| {
+                // A mistake in `tls` or `[acme]` may have replaced it.
+                let is_needed = present.is_none_or(|present| is_wanted(&certificate) && !is_wanted(present));
                 let is_usable = has_same_root || !certificate.issuer.directory.is_empty();
                 (is_needed && is_usable && self.now.wall < certificate.not_after).then_some(())?;
                 let key = self.reseal(&certificate.key);
