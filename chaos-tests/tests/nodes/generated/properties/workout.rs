@@ -148,7 +148,9 @@ async fn silences(user: &mut Session<'_>, pause: Duration, aspects: &mut Aspects
             before == after,
         )
     };
-    let (unfinished, tunnel, idle) = tokio::join!(unfinished, tunnel, idle);
+    let (unfinished, tunnel) = tokio::join!(unfinished, tunnel);
+    // At the same time, the tunnel could take the idle connection to the target.
+    let idle = idle.await;
     aspects.insert("unfinished head is rejected".to_owned(), format!("{unfinished:?}"));
     aspects.insert("idle tunnel".to_owned(), format!("{} {:?}", tunnel.status(), tunnel.get("body")));
     aspects.insert("idle connections are kept".to_owned(), format!("{idle:?}"));
