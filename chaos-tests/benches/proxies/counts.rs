@@ -1,6 +1,6 @@
-//! Counts Flotilla's user-space instructions and system calls per request with callgrind. Unlike CPU time, these
-//! counts hardly vary between runs, so a check can fail on a small regression. Under valgrind, reading the clock
-//! is a system call too.
+//! Counts Flotilla's user-space instructions, system calls and cache misses per request with callgrind. Unlike CPU
+//! time, these counts hardly vary between runs, so a check can fail on a small regression. Under valgrind, reading the
+//! clock is a system call too.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
@@ -13,6 +13,15 @@ use crate::{
 
 /// The benchmark cases for which instructions and system calls are counted.
 const ROWS: [&str; 7] = ["h1-64", "h1-close", "h2c", "browser", "site-h1", "site-browser", "l4-ping"];
+/// The case for which cache misses are counted as well.
+const LIGHT_ROW: &str = "h1-light";
+/// The name of each count, and the callgrind events that add up to it.
+const METRICS: [(&str, &[&str]); 4] = [
+    ("instructions", &["Ir"]),
+    ("system calls", &["sysCount"]),
+    ("code misses", &["I1mr"]),
+    ("data misses", &["D1mr", "D1mw"]),
+];
 const WARM_UP_REQUESTS: u64 = 1_000;
 const REQUESTS: u64 = 10_000;
 /// The factor by which the benchmark's instructions or system calls per request may exceed their baseline.
@@ -29,9 +38,14 @@ pub(crate) type Counts = BTreeMap<String, f64>;
 pub(crate) fn measure(rows: &[&Row], capabilities: Capabilities) -> Counts {
     let (mut harness, mut counts) = (Harness::new(), Counts::new());
     let targets = targets(&mut harness);
-    println!("| row | instructions | system calls |\n|---|---|---|");
-    for row in rows.iter().filter(|row| ROWS.contains(&row.name)) {
-        for proxy in callgrind::PROXIES {
+    println!("| row | {} |\n|---|---|---|---|---|", METRICS.map(|(metric, _)| metric).join(" | "));
+    for row in rows {
+        let proxies: &[_] = match row.name {
+            LIGHT_ROW => &[callgrind::WITH_COLD_CACHES],
+            name if ROWS.contains(&name) => &callgrind::PROXIES,
+            _ => &[],
+        };
+        for proxy in proxies {
             let proxy = proxy.with(row.configuration);
             let running = RunningProxy::start(&proxy, &mut harness, &targets, capabilities, 1, Some("0"));
             row.send_requests(&mut harness, &running, WARM_UP_REQUESTS);
@@ -41,14 +55,14 @@ pub(crate) fn measure(rows: &[&Row], capabilities: Capabilities) -> Counts {
             assert_eq!(result.failed, 0, "{}: {:?}", row.name, result.first_error);
             let profile =
                 fs::read_to_string(running.directory().join(format!("{}.1", callgrind::PROFILE))).unwrap();
-            let [instructions, calls] =
-                ["Ir", "sysCount"].map(|event| total(&profile, event) / operations(&result));
             let name = format!("{} {}", row.name, proxy.name);
-            println!("| {name} | {instructions:.0} | {calls:.2} |");
-            counts.extend([
-                (format!("{name}, instructions"), instructions),
-                (format!("{name}, system calls"), calls),
-            ]);
+            let cells = METRICS.map(|(metric, events)| {
+                let sum = events.iter().map(|event| total(&profile, event)).sum::<Option<f64>>();
+                let Some(count) = sum.map(|sum| sum / operations(&result)) else { return String::new() };
+                counts.insert(format!("{name}, {metric}"), count);
+                format!("{count:.2}")
+            });
+            println!("| {name} | {} |", cells.join(" | "));
         }
     }
     counts
@@ -77,9 +91,9 @@ fn control(running: &RunningProxy, command: &str) {
     assert!(output.status.success(), "callgrind_control {command} failed: {output:?}");
 }
 
-/// Returns the total count of one event type in a callgrind profile.
-fn total(profile: &str, event: &str) -> f64 {
+/// Returns the total count of one event type in a callgrind profile; `None` if it was not collected.
+fn total(profile: &str, event: &str) -> Option<f64> {
     let fields =
         |label| profile.lines().find_map(|line| line.strip_prefix(label)).unwrap().split_whitespace();
-    fields("events:").zip(fields("totals:")).find(|(name, _)| *name == event).unwrap().1.parse().unwrap()
+    fields("events:").zip(fields("totals:")).find(|(name, _)| *name == event)?.1.parse().ok()
 }

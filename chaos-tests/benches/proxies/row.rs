@@ -285,6 +285,8 @@ impl Row {
             Workload::Operations(exchange, clients) => {
                 harness.drive_operations(&load(running, exchange, clients, None), count)
             }
+            // Under valgrind, only a single client leaves the proxy idle between two events.
+            Workload::Light => harness.drive_operations(&load(running, Exchange::Get("/"), 1, None), count),
             _ => self.h2load(harness, running, format!("-n{count}")),
         }
     }
