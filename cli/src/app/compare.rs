@@ -99,10 +99,12 @@ async fn compare_all(
     let mut pace = time::interval(period.max(Duration::from_nanos(1)));
     // A slow response must not be followed by a burst.
     pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut has_response = false;
     for request in requests {
         pace.tick().await;
         let old = client.send(&args.old, request).await?;
         let new = client.send(&args.new, request).await?;
+        has_response |= old.has_arrived() || new.has_arrived();
         let mut differences = difference::find(&old, &old, &new, &args.ignore);
         if !differences.is_empty() {
             // The two responses of the old proxy enclose the new one in time, so a clock or a counter varies too.
@@ -110,6 +112,11 @@ async fn compare_all(
             differences = difference::find(&old, &old_again, &new, &args.ignore);
         }
         report.add(route(request), request.describe(&args.old), differences);
+    }
+    if !has_response {
+        return Err(Failure::new(Exit::Unreachable, "neither proxy has responded to any request").help(
+            "check that the ports match the scheme of the URLs, and that no client certificate is required",
+        ));
     }
     Ok(())
 }

@@ -142,6 +142,11 @@ fn a_run_that_compares_nothing_fails() {
     assert_eq!((code, stdout.as_str()), (3, ""));
     assert!(stderr.contains(&format!("failed to connect to {closed}")), "{stderr}");
 
+    let silent = Server::start(None, |_, _| String::new());
+    let (code, _, stderr) = compare(silent.address, silent.address, &[], "/");
+    assert_eq!(code, 3);
+    assert!(stderr.contains("neither proxy has responded"), "{stderr}");
+
     let (code, _, stderr) = compare(old.address, old.address, &[], "DELETE /a");
     assert_eq!(code, 2);
     assert!(stderr.contains("stdin has no GET, HEAD or OPTIONS request"), "{stderr}");

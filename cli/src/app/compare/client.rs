@@ -30,7 +30,7 @@ use tokio_rustls::TlsConnector;
 
 use super::{
     address::{Address, Scheme, bare_host},
-    difference::{Aspect, Response},
+    difference::{Aspect, HANDSHAKE_FAILED, Response},
     requests::Request,
 };
 use crate::exit::{Exit, Failure};
@@ -83,7 +83,7 @@ impl Client {
             return Err(Failure::usage(format!("`{}` is not a valid TLS server name", request.host.host())));
         };
         let Ok(Ok(stream)) = timeout_at(deadline, self.tls.connect(name, stream)).await else {
-            return Ok(Response::failed("TLS handshake failed"));
+            return Ok(Response::failed(HANDSHAKE_FAILED));
         };
         let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate = leaf.map(|leaf| fingerprint(Sha256::new_with_prefix(leaf)));

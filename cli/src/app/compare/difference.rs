@@ -11,6 +11,9 @@ use hyper::{HeaderMap, StatusCode, header::HeaderValue};
 const INCIDENTAL_HEADERS: [&str; 7] =
     ["age", "connection", "content-length", "date", "keep-alive", "server", "transfer-encoding"];
 
+/// The status of a request that could not be sent, and so proves nothing about either proxy.
+pub(super) const HANDSHAKE_FAILED: &str = "TLS handshake failed";
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Aspect {
     /// The status code, or why there was no response.
@@ -53,6 +56,10 @@ impl Response {
     pub(super) fn failed(reason: &str) -> Self {
         Self(BTreeMap::from([(Aspect::Status, reason.to_owned())]))
     }
+
+    pub(super) fn has_arrived(&self) -> bool {
+        self.0.get(&Aspect::Status).is_some_and(|status| status.parse::<StatusCode>().is_ok())
+    }
 }
 
 impl Aspect {
@@ -90,7 +97,8 @@ pub(super) fn find(
     new: &Response,
     ignored: &[String],
 ) -> Vec<Difference> {
-    let has_status = |response: &&Response| response.0.get(&Aspect::Status) == new.0.get(&Aspect::Status);
+    let status = new.0.get(&Aspect::Status).filter(|status| *status != HANDSHAKE_FAILED);
+    let has_status = |response: &&Response| response.0.get(&Aspect::Status) == status;
     let difference = |aspect: &Aspect, old: &Response| Difference {
         aspect: aspect.clone(),
         old: old.0.get(aspect).cloned(),
@@ -144,6 +152,14 @@ mod tests {
         };
         let headers = parts[1..parts.len() - 1].iter().map(header).collect();
         Response::new(parts[0].parse().unwrap(), &headers, parts[parts.len() - 1].to_owned(), "http://a")
+    }
+
+    #[test]
+    fn a_request_that_was_not_sent_is_never_equal() {
+        for (reason, differences) in [(HANDSHAKE_FAILED, 1), ("connection closed", 0)] {
+            let failed = Response::failed(reason);
+            assert_eq!(find(&failed, &failed, &failed, &[]).len(), differences);
+        }
     }
 
     #[test]

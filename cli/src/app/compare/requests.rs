@@ -47,10 +47,15 @@ pub(super) struct Skipped {
 impl Request {
     /// Parses a line of a list, which is `[METHOD] URL` or `[METHOD] PATH`, or else a line of a log.
     pub(super) fn parse(line: &str, default_host: &Authority) -> Option<Self> {
+        let unescaped;
         let (method, url) = match line.split_whitespace().collect::<Vec<_>>()[..] {
             [url] if !url.starts_with('{') => ("GET", url),
             [method, url] if is_method(method) => (method, url),
-            _ => request_line(line)?,
+            _ => {
+                let (method, url) = request_line(line)?;
+                unescaped = with_percent_escapes(url);
+                (method, unescaped.as_str())
+            }
         };
         let (scheme, host, target) = match Scheme::split(url) {
             Some((scheme, rest)) => {
@@ -60,8 +65,7 @@ impl Request {
             None if url.starts_with('/') => (None, default_host.clone(), url),
             None => return None,
         };
-        // nginx logs quotes and bytes outside ASCII as `\xNN`.
-        let target = utf8_percent_encode(&target.replace("\\x", "%"), UNSENDABLE).to_string();
+        let target = utf8_percent_encode(target, UNSENDABLE).to_string();
         let target = if target.starts_with('/') { target } else { format!("/{target}") };
         Some(Self { method: method.parse().ok()?, scheme, host, target: target.parse().ok()? })
     }
@@ -133,6 +137,17 @@ fn request_line(line: &str) -> Option<(&str, &str)> {
     })
 }
 
+/// nginx logs quotes and bytes outside ASCII as `\xNN`, and HAProxy as `#NN`.
+fn with_percent_escapes(url: &str) -> String {
+    let is_escape =
+        |rest: &str| matches!(rest.as_bytes(), [b'0'..=b'9' | b'A'..=b'F', b'0'..=b'9' | b'A'..=b'F', ..]);
+    ["\\x", "#"].into_iter().fold(url.to_owned(), |url, marker| {
+        let mut parts = url.split(marker);
+        let first = parts.next().unwrap_or_default().to_owned();
+        parts.fold(first, |text, part| text + if is_escape(part) { "%" } else { marker } + part)
+    })
+}
+
 fn is_method(word: &str) -> bool {
     !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_uppercase())
 }
@@ -160,6 +175,10 @@ mod tests {
             (
                 r#"Jan  4 10:00:00 lb haproxy[7]: 10.0.0.1:5 [04/Jan/2027:10:00:00.1] web~ app/a 0/0/0/1/1 200 9 - - ---- 1/1/0/0/0 0/0 {x} "GET https://shop.example/a HTTP/2.0""#,
                 Some("GET https://shop.example/a"),
+            ),
+            (
+                r#"- "GET /q?a=#22b#22&c=\xy#top HTTP/1.1""#,
+                Some("GET http://default.example/q?a=%22b%22&c=\\xy"),
             ),
             (r#"{"status":"200","request":"GET /a HTTP/1.1"}"#, Some("GET http://default.example/a")),
             (r#"- "POST /pay HTTP/1.1" 200 "GET /pay HTTP/1.1""#, Some("POST http://default.example/pay")),
