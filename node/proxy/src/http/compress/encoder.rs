@@ -49,11 +49,11 @@ impl Encoder {
         }
     }
 
-    /// How many bytes are compressed before other tasks run, which takes 0.2 to 0.5 ms at level 1. With less, zstd needs
-    /// up to half as much CPU again, and Brotli's output grows.
+    /// How many bytes are compressed before other tasks run, which takes 0.1 to 0.5 ms at level 1. With less, gzip needs
+    /// a tenth more CPU and zstd up to half, and Brotli's output grows.
     pub(super) fn slice_bytes(&self) -> usize {
         match self {
-            Encoder::Gzip(_) | Encoder::Done(_) => 16 << 10,
+            Encoder::Gzip(_) | Encoder::Done(_) => 8 << 10,
             Encoder::Brotli(_) => 32 << 10,
             Encoder::Zstd(_) => 128 << 10,
         }
