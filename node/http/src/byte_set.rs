@@ -48,7 +48,24 @@ impl ByteSet {
     /// be unrolled.
     #[inline]
     pub fn contains_all(&self, text: &[u8]) -> bool {
-        text.iter().fold(true, |all, byte| all & self.contains(*byte))
+        let all = |bytes: &[u8]| bytes.iter().fold(true, |all, byte| all & self.contains(*byte));
+        let (blocks, rest) = text.as_chunks::<8>();
+        blocks.iter().all(|block| all(block)) && all(rest)
+    }
+
+    /// Returns how many bytes at the start of `text` are in the set.
+    #[inline]
+    pub(crate) fn leading(&self, text: &[u8]) -> usize {
+        let first_other = |bytes: &[u8]| bytes.iter().position(|byte| !self.contains(*byte));
+        let mut rest = text;
+        // The loop over a block is unrolled, and needs no check for the end.
+        while let Some((block, after)) = rest.split_first_chunk::<8>() {
+            if let Some(at) = first_other(block) {
+                return text.len() - rest.len() + at;
+            }
+            rest = after;
+        }
+        text.len() - rest.len() + first_other(rest).unwrap_or(rest.len())
     }
 }
 
@@ -65,5 +82,11 @@ mod tests {
         }
         assert!(set.contains_all(b"") && set.contains_all(b"b-0"));
         assert!(!set.contains_all(b"ab") && !set.contains_all(b"bbbbbbbba"));
+        for at in 0..20 {
+            let mut text = [b'b'; 20];
+            assert_eq!(set.leading(&text[..at]), at);
+            text[at] = b'a';
+            assert_eq!((set.leading(&text), set.contains_all(&text)), (at, false));
+        }
     }
 }

@@ -8,7 +8,7 @@ use memchr::{memchr, memchr_iter};
 
 use crate::{
     head::{self, protected::ProtectedNames},
-    pool::{Recycle, take_cleared},
+    pool::{Recycle, clear},
 };
 
 /// Longest chunk-size line, including extensions, in bytes. Known extensions take about a hundred.
@@ -84,23 +84,29 @@ enum DecodeState {
 }
 
 impl Recycle for Decoder {
+    #[inline]
     fn recycle(&mut self) {
-        *self = Decoder { trailers: take_cleared(&mut self.trailers), ..Decoder::default() };
+        let Decoder { state, line_ends, decoded, trailers, protected, bytes, bytes_max } = self;
+        (*state, *line_ends, *decoded, *bytes, *bytes_max) = Default::default();
+        clear(trailers);
+        if protected.is_some() {
+            *protected = None;
+        }
     }
 }
 
 impl Decoder {
     /// Starts decoding a new HTTP/1 message body. `bytes_max` is the size limit, in bytes; 0 = no limit.
+    #[inline]
     pub fn begin(&mut self, framing: Framing, bytes_max: u64) {
-        let state = match framing {
+        self.recycle();
+        self.state = match framing {
             Framing::Length(0) => DecodeState::Done,
             Framing::Length(bytes) => DecodeState::Length(bytes),
             Framing::Chunked => DecodeState::ChunkSize,
             Framing::UntilClose => DecodeState::UntilClose,
         };
-        let bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
-        *self =
-            Decoder { state, bytes_max, trailers: take_cleared(&mut self.trailers), ..Decoder::default() };
+        self.bytes_max = if bytes_max == 0 { u64::MAX } else { bytes_max };
     }
 
     /// Starts decoding an HTTP/1 response body. Unlike with [`Decoder::begin`], the lines of its chunked encoding may

@@ -8,10 +8,14 @@ use std::borrow::Cow;
 
 use memchr::memchr;
 
-use self::scanner::{RequestLine, Scanner, Stop};
+use self::{
+    header_lines::HeaderLine,
+    scanner::{RequestLine, Scanner, Stop},
+};
 use crate::{
+    ascii::eq_ignore_case,
     byte_set::ByteSet,
-    pool::{Recycle, take_cleared},
+    pool::{Recycle, clear},
 };
 
 pub mod builder;
@@ -144,6 +148,8 @@ impl KnownHeader {
 pub struct FramingInfo {
     /// A bit set of the specially treated headers that are present in the message, one bit per [`KnownHeader`].
     present: u32,
+    /// The [`length_bit`] of each header name, which ends most searches for an absent header at once.
+    name_lengths: u64,
     /// Number of `Host` headers.
     pub host_count: u8,
     /// Number of `Content-Length` headers.
@@ -222,13 +228,10 @@ pub struct Head {
 }
 
 impl Recycle for Head {
+    #[inline]
     fn recycle(&mut self) {
-        *self = Head {
-            bytes: take_cleared(&mut self.bytes),
-            slots: take_cleared(&mut self.slots),
-            protected: take_cleared(&mut self.protected),
-            ..Head::default()
-        };
+        clear(&mut self.slots);
+        self.reset(FramingInfo::default());
     }
 }
 
@@ -395,10 +398,25 @@ impl Head {
         self.framing.present & kind.bit() != 0
     }
 
+    /// Like [`Head::has`], for all headers that a proxy may have to remove because they apply to one hop.
+    #[inline]
+    pub fn has_hop_by_hop(&self) -> bool {
+        use KnownHeader::{ClientCert, ContentLength, Date, Forwarded, Host, Other, XForwarded, XRealIp};
+        let end_to_end = [Other, Host, ContentLength, Date, XForwarded, Forwarded, XRealIp, ClientCert];
+        self.framing.present & !end_to_end.iter().fold(0, |bits, kind| bits | kind.bit()) != 0
+    }
+
+    /// Returns false if no header has a name as long as `name`.
+    #[inline]
+    fn may_have(&self, name: &[u8]) -> bool {
+        self.framing.name_lengths & length_bit(name.len()) != 0
+    }
+
     /// Returns the values of all headers with this name, compared case-insensitively.
     #[inline]
     pub fn get_all_named<'a>(&'a self, name: &[u8]) -> impl Iterator<Item = &'a [u8]> {
-        self.slots.iter().filter(|slot| slot.is_named(&self.bytes, name)).map(|slot| self.slice(slot.value))
+        let slots = if self.may_have(name) { &self.slots[..] } else { &[] };
+        slots.iter().filter(|slot| slot.is_named(&self.bytes, name)).map(|slot| self.slice(slot.value))
     }
 
     /// Returns the values of all cookies with this name in a request's `Cookie` headers, in order (RFC 6265 §5.4).
@@ -474,8 +492,10 @@ impl Head {
     /// alternative spellings (such as `X_User` for `X-User`) and trailers of that name alone.
     #[inline]
     pub fn remove_named(&mut self, name: &[u8]) {
-        let Head { bytes, slots, .. } = self;
-        retain_slots(slots, |slot| !slot.is_named(bytes, name));
+        if self.may_have(name) {
+            let Head { bytes, slots, .. } = self;
+            retain_slots(slots, |slot| !slot.is_named(bytes, name));
+        }
     }
 
     /// Replaces the framing headers of an HTTP message with a `Content-Length`, once its whole body is known.
@@ -500,38 +520,50 @@ impl Head {
     #[inline(always)]
     pub fn add_known(&mut self, kind: KnownHeader, name: &str, value: &[&[u8]]) {
         debug_assert_eq!(kind, header_kind(name.as_bytes()));
+        self.push_line(kind, name.as_bytes(), value);
+    }
+
+    #[inline(always)]
+    fn push_line(&mut self, kind: KnownHeader, name: &[u8], value: &[&[u8]]) {
+        self.push_line_with(kind, name, |bytes| value.iter().for_each(|part| bytes.extend_from_slice(part)));
+    }
+
+    #[inline(always)]
+    fn push_line_with(&mut self, kind: KnownHeader, name: &[u8], write_value: impl FnOnce(&mut Vec<u8>)) {
         let start = self.bytes.len();
-        self.bytes.extend_from_slice(name.as_bytes());
-        let name_end = self.bytes.len();
+        self.bytes.extend_from_slice(name);
         self.bytes.extend_from_slice(b": ");
-        for part in value {
-            self.bytes.extend_from_slice(part);
-        }
-        let end = self.bytes.len();
+        write_value(&mut self.bytes);
         self.bytes.extend_from_slice(b"\r\n");
-        let slot = HeaderSlot {
-            name: span(start, name_end),
-            value: span(name_end + 2, end),
-            kind,
-            is_canonical: true,
-        };
-        self.framing.present |= slot.kind.bit();
-        self.slots.push(slot);
+        self.index_line(kind, start, name.len());
+    }
+
+    /// Appends a header that was serialised in advance.
+    #[inline]
+    pub fn add_line(&mut self, line: &HeaderLine) {
+        let start = self.bytes.len();
+        self.bytes.extend_from_slice(line.text.as_bytes());
+        self.index_line(line.kind, start, line.name_bytes);
+    }
+
+    /// Makes the line from `start` to the end of the buffer a header.
+    #[inline(always)]
+    fn index_line(&mut self, kind: KnownHeader, start: usize, name_bytes: usize) {
+        let (name, value) =
+            (span(start, start + name_bytes), span(start + name_bytes + 2, self.bytes.len() - 2));
+        self.framing.present |= kind.bit();
+        self.framing.name_lengths |= length_bit(name_bytes);
+        self.slots.push(HeaderSlot { name, value, kind, is_canonical: true });
     }
 
     /// Appends a header `name` with a copy of the value of the first existing header that matches the well-known header
     /// `of`. Returns false if there is no such header.
+    #[inline(always)]
     pub fn add_copy(&mut self, name: &str, of: KnownHeader) -> bool {
         let Some(slot) = self.slots.iter().find(|slot| slot.kind == of) else { return false };
         let value = slot.value.start as usize..slot.value.end as usize;
-        self.add(name, &[]);
-        // Move the CRLF that `add` has written to the end of the value.
-        self.bytes.truncate(self.bytes.len() - 2);
-        self.bytes.extend_from_within(value);
-        let end = self.bytes.len();
-        self.bytes.extend_from_slice(b"\r\n");
-        let added = self.slots.last_mut().expect("a header was just added");
-        added.value = span(added.value.start as usize, end);
+        let name = name.as_bytes();
+        self.push_line_with(header_kind(name), name, |bytes| bytes.extend_from_within(value));
         true
     }
 
@@ -562,47 +594,66 @@ impl Head {
     /// §2.5).
     #[inline]
     pub fn write_status_line(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(b"HTTP/1.1 ");
-        write_status(self.status, out);
-        out.push(b' ');
+        let mut start = *b"HTTP/1.1 000 ";
+        start[9..12].copy_from_slice(&status_digits(self.status));
+        out.extend_from_slice(&start);
         out.extend_from_slice(self.slice(self.reason));
         out.extend_from_slice(b"\r\n");
     }
 
     /// Serializes the header lines of an HTTP message. Adjacent headers that need no change are copied together.
     pub fn write_headers(&self, out: &mut Vec<u8>) {
-        let mut run = 0..0;
-        for slot in &self.slots {
-            let line = slot.name.start as usize..slot.value.end as usize + 2;
-            if slot.is_canonical && line.start == run.end {
-                run.end = line.end;
+        let mut slots = &self.slots[..];
+        while let [first, rest @ ..] = slots {
+            slots = rest;
+            if !first.is_canonical {
+                self.write_canonical(first, out);
                 continue;
             }
-            out.extend_from_slice(&self.bytes[std::mem::replace(&mut run, 0..0)]);
-            if slot.is_canonical {
-                run = line;
-            } else {
-                out.extend_from_slice(self.slice(slot.name));
-                out.extend_from_slice(b": ");
-                out.extend_from_slice(self.slice(slot.value));
-                out.extend_from_slice(b"\r\n");
+            let mut end = first.value.end + 2;
+            while let [next, rest @ ..] = slots
+                && next.is_canonical
+                && next.name.start == end
+            {
+                (end, slots) = (next.value.end + 2, rest);
             }
+            out.extend_from_slice(self.slice(Span { start: first.name.start, end }));
         }
-        out.extend_from_slice(&self.bytes[run]);
+    }
+
+    #[inline(never)]
+    fn write_canonical(&self, slot: &HeaderSlot, out: &mut Vec<u8>) {
+        header_lines::write_line(self.slice(slot.name), self.slice(slot.value), out);
     }
 
     /// Starts a new message, whose headers the scanner has put into `slots`.
     #[inline(always)]
     fn fill(&mut self, bytes: &[u8], framing: FramingInfo, is_http10: bool) {
-        *self = Head {
-            bytes: take_cleared(&mut self.bytes),
-            slots: std::mem::take(&mut self.slots),
-            protected: take_cleared(&mut self.protected),
-            framing,
-            is_http10,
-            ..Head::default()
-        };
+        self.reset(framing);
+        self.is_http10 = is_http10;
         self.bytes.extend_from_slice(bytes);
+    }
+
+    /// Resets everything but `slots`.
+    #[inline(always)]
+    fn reset(&mut self, new_framing: FramingInfo) {
+        let Head {
+            bytes,
+            slots: _,
+            method,
+            target,
+            path,
+            authority,
+            status,
+            reason,
+            is_http10,
+            framing,
+            protected,
+        } = self;
+        clear(bytes);
+        clear(protected);
+        (*method, *target, *path, *authority, *status, *reason, *is_http10) = Default::default();
+        *framing = new_framing;
     }
 
     /// Drops the scanned headers of a message that is too large to copy.
@@ -657,7 +708,7 @@ impl HeaderSlot {
     /// most headers without reading the message buffer.
     #[inline]
     fn is_named(&self, bytes: &[u8], name: &[u8]) -> bool {
-        self.name.len() == name.len() && slice(bytes, self.name).eq_ignore_ascii_case(name)
+        self.name.len() == name.len() && eq_ignore_case(slice(bytes, self.name), name)
     }
 }
 
@@ -665,6 +716,12 @@ impl KnownHeader {
     fn bit(self) -> u32 {
         1 << self as u32
     }
+}
+
+/// Names whose lengths differ by a multiple of 64 share a bit.
+#[inline]
+fn length_bit(length: usize) -> u64 {
+    1 << (length % 64)
 }
 
 impl FramingInfo {
@@ -722,7 +779,7 @@ pub fn tokens(line: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Classifies a header by its name, case-insensitively.
-#[inline]
+#[inline(always)]
 pub fn header_kind(name: &[u8]) -> KnownHeader {
     match name.len() {
         2 if has_prefix(name, b"te") => KnownHeader::Te,
@@ -783,9 +840,15 @@ fn retain_slots(slots: &mut Vec<HeaderSlot>, keep: impl Fn(&HeaderSlot) -> bool)
 }
 
 /// Writes a status code as three digits, the only form that a status line allows.
+#[inline]
 pub(crate) fn write_status(status: u16, out: &mut Vec<u8>) {
+    out.extend_from_slice(&status_digits(status));
+}
+
+#[inline]
+fn status_digits(status: u16) -> [u8; 3] {
     let digit = |value: u16| b'0' + u8::try_from(value % 10).expect("a digit fits in u8");
-    out.extend_from_slice(&[digit(status / 100), digit(status / 10), digit(status)]);
+    [digit(status / 100), digit(status / 10), digit(status)]
 }
 
 /// Parses the value of `Content-Length`: digits only, unlike `u64::from_str`, which also accepts a `+`. Values above 63
@@ -894,7 +957,7 @@ pub fn is_host(host: &[u8]) -> bool {
         return end > 0 && rest[..end].iter().all(literal) && is_valid_port(&rest[end + 1..]);
     }
     static NAME: ByteSet = ByteSet::ALPHANUMERIC.with(b"-._~%!$&'()*+;=");
-    let end = host.iter().position(|&b| !NAME.contains(b)).unwrap_or(host.len());
+    let end = NAME.leading(host);
     end > 0 && is_valid_port(&host[end..])
 }
 

@@ -5,6 +5,7 @@
 //!
 //! This crate is internal to `flotilla-proxy`, and its API may change in any version.
 
+pub mod ascii;
 pub mod byte_set;
 pub mod copy;
 pub mod h1;

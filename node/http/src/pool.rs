@@ -25,9 +25,21 @@ pub trait Recycle: Default {
 /// Takes a vector and clears it, so that its allocation can be reused. An unusually large allocation is freed instead.
 #[inline]
 pub fn take_cleared<T>(vector: &mut Vec<T>) -> Vec<T> {
-    let mut vector = std::mem::take(vector);
+    clear(vector);
+    std::mem::take(vector)
+}
+
+/// Like [`take_cleared`], in place.
+#[inline]
+pub fn clear<T>(vector: &mut Vec<T>) {
+    #[cold]
+    fn free<T>(vector: &mut Vec<T>) {
+        *vector = Vec::new();
+    }
     vector.clear();
-    if vector.capacity() > RECYCLED_BYTES_MAX / size_of::<T>() { Vec::new() } else { vector }
+    if vector.capacity() > RECYCLED_BYTES_MAX / size_of::<T>() {
+        free(vector);
+    }
 }
 
 /// A pool of growable write buffers for multiplexed connections, such as HTTP/2.

@@ -2,6 +2,7 @@
 
 /// Decodes an HPACK or QPACK integer with a prefix of `bits` bits, and advances the input `rest` past it. Returns
 /// `None` if it is truncated or larger than any valid value.
+#[inline(always)]
 pub(crate) fn decode(rest: &mut &[u8], bits: u32) -> Option<u64> {
     let (first, mut left) = rest.split_first()?;
     let prefix_max = (1 << bits) - 1;

@@ -106,11 +106,15 @@ impl AccessLog {
         }
     }
 
+    #[inline]
     fn has_reader(&self, app: &str) -> bool {
-        self.is_watched.load(Relaxed) && {
-            let watched = self.watched.load();
-            watched.contains_key("") || watched.contains_key(app)
-        }
+        self.is_watched.load(Relaxed) && self.is_read(app)
+    }
+
+    #[cold]
+    fn is_read(&self, app: &str) -> bool {
+        let watched = self.watched.load();
+        watched.contains_key("") || watched.contains_key(app)
     }
 
     /// Registers a reader of an app's access log if `is_new` is true, and otherwise unregisters one.

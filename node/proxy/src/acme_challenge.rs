@@ -57,10 +57,13 @@ impl ChallengeStore {
     }
 
     /// Returns the complete HTTP response to an http-01 challenge request; `None` for all other requests.
+    #[inline]
     pub(crate) fn http_response(&self, request: &Head) -> Option<Bytes> {
-        if !self.has_challenges.load(Relaxed) {
-            return None;
-        }
+        if self.has_challenges.load(Relaxed) { self.find_http_response(request) } else { None }
+    }
+
+    #[cold]
+    fn find_http_response(&self, request: &Head) -> Option<Bytes> {
         let token = request.path_and_query().strip_prefix(HTTP_01_PATH)?;
         let http = self.http.load();
         let key_authorization = http.get(token).filter(|_| request.method() == b"GET")?;

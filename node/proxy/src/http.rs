@@ -4,7 +4,12 @@
 //! the responses. An idle connection holds no buffer. The generation is selected per request, so existing connections
 //! pick up new routes without being closed.
 
-use std::{future::poll_fn, pin::Pin, rc::Rc, task::Poll};
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+    rc::Rc,
+    task::Poll,
+};
 
 use bytes::Bytes;
 
@@ -13,7 +18,10 @@ use crate::{
     access_log::Reason,
     net::close::CloseReason,
     rules::headers::ClientInfo,
-    runtime::clock::Expiry,
+    runtime::{
+        clock::{Expiry, sharing_readings},
+        task::box_cold,
+    },
     tcp::relay,
     upstream::conn::UpstreamIo,
     worker::{generation::WorkerConfig, port::ListenerRef, shared_connection::ConnectionGuard},
@@ -83,11 +91,12 @@ fn run_connection<C: Downstream>(
     mut guard: ConnectionGuard,
 ) -> impl Future<Output = ()> {
     async move {
-        let end = match connection.run().await {
-            CloseAction::Tunnel(tunnel) => Box::pin(self::run_tunnel(connection, tunnel)).await,
-            CloseAction::Http2 => Box::pin(serve_http2(connection)).await,
+        let close = sharing_readings(pin!(connection.run())).await;
+        let end = match close {
+            CloseAction::Tunnel(tunnel) => box_cold(self::run_tunnel(connection, tunnel)).await,
+            CloseAction::Http2 => box_cold(serve_http2(connection)).await,
             CloseAction::Park => return parking::park(connection, guard),
-            close => Box::pin(close_connection(&mut connection, close)).await,
+            close => box_cold(close_connection(&mut connection, close)).await,
         };
         guard.set_close_reason(end);
     }
@@ -196,7 +205,7 @@ async fn run_tunnel<C: Downstream>(connection: Connection<C>, tunnel: Box<Tunnel
     deadline.timer.set_generation(generation_guard.generation());
     let first: Bytes = read_buf.into_bytes(&worker.buffers);
     let (timer, first) = (&deadline.timer, [first, buffered_upstream]);
-    let mut copy = std::pin::pin!(async {
+    let mut copy = pin!(async {
         match upstream {
             UpstreamIo::Http1(upstream) => {
                 relay::copy_streams(&worker, timer, client, upstream, idle_timeout, &metrics, first).await

@@ -10,10 +10,10 @@ use http::{
 
 use super::{
     Head, KnownHeader, MalformedHead, REQUEST_LINE_MAX, TARGET_CHARS,
-    header_list::{has_control_character, is_same_authority, write_trailer},
+    header_list::{is_same_authority, write_trailer},
     parse_content_length,
 };
-use crate::{byte_set::ByteSet, pool::Recycle as _};
+use crate::{ascii::has_control_character, byte_set::ByteSet, pool::Recycle as _};
 
 /// Size of a header in addition to its name and value, for the header list size limit (RFC 9113 §6.5.2).
 const HEADER_OVERHEAD_BYTES: usize = 32;
@@ -315,7 +315,7 @@ pub(crate) fn push_trailer(name: &[u8], value: &[u8], lines: &mut Vec<u8>) -> Re
 /// Whether an authority is a simple host with an optional port, so that its full validation can be skipped.
 fn is_simple_authority(value: &[u8]) -> bool {
     static HOST: ByteSet = ByteSet::ALPHANUMERIC.with(b"-.");
-    let end = value.iter().position(|byte| !HOST.contains(*byte)).unwrap_or(value.len());
+    let end = HOST.leading(value);
     match value.split_at(end) {
         ([], _) => false,
         (_, [b':', port @ ..]) => matches!(port.len(), 1..=5) && port.iter().all(u8::is_ascii_digit),

@@ -2,6 +2,29 @@
 
 use std::borrow::Cow;
 
+use super::{KnownHeader, header_kind};
+
+/// A header with a constant value, for [`Head::add_line`](super::Head::add_line).
+#[derive(Debug, PartialEq, Eq)]
+pub struct HeaderLine {
+    pub(super) text: Box<str>,
+    pub(super) name_bytes: usize,
+    pub(super) kind: KnownHeader,
+}
+
+impl HeaderLine {
+    /// The caller has validated the name and the value.
+    pub fn new(name: &str, value: &str) -> HeaderLine {
+        let text = format!("{name}: {value}\r\n").into();
+        HeaderLine { text, name_bytes: name.len(), kind: header_kind(name.as_bytes()) }
+    }
+
+    #[inline]
+    pub fn name(&self) -> &[u8] {
+        &self.text.as_bytes()[..self.name_bytes]
+    }
+}
+
 /// Appends a header as `name: value` and CRLF.
 #[inline]
 pub fn write_line(name: &[u8], value: &[u8], out: &mut Vec<u8>) {

@@ -4,10 +4,9 @@
 //! again, and no value can inject a second header. Pure.
 
 use super::{
-    HEADER_COUNT_MAX, Head, HeaderSlot, KnownHeader, MalformedHead, Span, header_kind,
-    header_lines::write_line, span,
+    HEADER_COUNT_MAX, Head, KnownHeader, MalformedHead, Span, header_kind, header_lines::write_line, span,
 };
-use crate::byte_set::ByteSet;
+use crate::ascii::has_control_character;
 
 impl Head {
     /// Returns the size in bytes of the HTTP message head (start line and headers) as HTTP/1.1 text.
@@ -41,15 +40,10 @@ impl Head {
         if !is_valid_header(kind, value) {
             return Err(MalformedHead::Syntax);
         }
-        let name = self.push_bytes(name);
-        self.push_bytes(b": ");
-        let value = self.push_bytes(value);
-        self.push_bytes(b"\r\n");
+        self.push_line(kind, name, &[value]);
         if kind != KnownHeader::Other {
-            let Head { bytes, framing, .. } = self;
-            framing.record(kind, super::slice(bytes, value));
+            self.framing.record(kind, value);
         }
-        self.slots.push(HeaderSlot { name, value, kind, is_canonical: true });
         Ok(())
     }
 }
@@ -68,29 +62,11 @@ pub(super) fn is_same_authority(one: &[u8], other: &[u8], scheme: Option<&str>) 
 
 /// Whether a header is allowed in HTTP/2. Connection-specific headers are malformed (RFC 9113 §8.2.2), and so are
 /// values that contain a control character (§8.2.1). The caller has trimmed the value.
+#[inline]
 pub(super) fn is_valid_header(kind: KnownHeader, value: &[u8]) -> bool {
     !kind.is_connection_specific()
         && !has_control_character(value)
         && (kind != KnownHeader::Te || value.eq_ignore_ascii_case(b"trailers"))
-}
-
-/// Whether a header value contains a control character other than a tab.
-pub(super) fn has_control_character(value: &[u8]) -> bool {
-    // No early exit within a block, so that it takes a few vector instructions. The last block may overlap the others.
-    let in_block =
-        |block: &[u8; 16]| block.iter().fold(0, |any, &byte| any | u8::from(is_control(byte))) != 0;
-    match value.last_chunk() {
-        Some(last) => value.as_chunks().0.iter().any(in_block) || in_block(last),
-        None => !NOT_CONTROL.contains_all(value),
-    }
-}
-
-/// The set of all bytes except ASCII control characters other than tab, used to validate HTTP headers.
-static NOT_CONTROL: ByteSet = ByteSet::range(b' '..=0xff).without(b"\x7f").with(b"\t");
-
-#[inline]
-fn is_control(byte: u8) -> bool {
-    (byte < b' ') & (byte != b'\t') | (byte == 0x7f)
 }
 
 /// Writes a trailer as an HTTP/1.1 header line if it may be forwarded.
@@ -98,25 +74,5 @@ pub(super) fn write_trailer(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     let kind = header_kind(name);
     if kind.is_allowed_in_trailers() && is_valid_header(kind, value) {
         write_line(name, value, out);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_control_character_is_found_at_every_position_of_a_value() {
-        for (length, byte) in (1..50).flat_map(|length| (0..=u8::MAX).map(move |byte| (length, byte))) {
-            for at in 0..length {
-                let mut value = vec![b'a'; length];
-                value[at] = byte;
-                assert_eq!(
-                    has_control_character(&value),
-                    byte.is_ascii_control() && byte != b'\t',
-                    "{value:?}"
-                );
-            }
-        }
     }
 }

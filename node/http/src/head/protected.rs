@@ -42,9 +42,13 @@ impl Head {
     /// Each [`KnownHeader`] that the next hop depends on, such as `Host` and `Content-Length`, is kept.
     #[inline]
     pub fn remove_connection_options(&mut self) {
-        if !std::mem::take(&mut self.framing.options.lists_headers) {
-            return;
+        if std::mem::take(&mut self.framing.options.lists_headers) {
+            self.remove_listed_headers();
         }
+    }
+
+    #[cold]
+    fn remove_listed_headers(&mut self) {
         let options: Vec<Vec<u8>> = self.tokens(KnownHeader::Connection).map(<[u8]>::to_vec).collect();
         self.retain(|header| {
             !matches!(header.kind, KnownHeader::Other | KnownHeader::Date | KnownHeader::Expect)
@@ -56,7 +60,8 @@ impl Head {
     #[inline]
     pub fn remove_reserved_aliases(&mut self) {
         let is_candidate = |slot: &HeaderSlot| {
-            slot.kind == KnownHeader::Other && may_be_reserved_alias(self.slice(slot.name))
+            let first = self.bytes.get(slot.name.start as usize);
+            slot.kind == KnownHeader::Other && may_be_reserved_alias(first, slot.name.len())
         };
         if self.slots.iter().any(is_candidate) {
             self.remove_candidate_aliases();
@@ -80,6 +85,7 @@ impl Head {
     }
 
     fn add_protected(&mut self, name: &[u8]) -> Option<&mut ProtectedName> {
+        let may_have_alias = self.may_have(name);
         let Head { bytes, slots, protected, status: 0, .. } = self else { return None };
         let find = |name: &[u8]| {
             protected.iter().position(|known| slice(bytes, known.name).eq_ignore_ascii_case(name))
@@ -87,11 +93,13 @@ impl Head {
         let is_alias = |other: &[u8]| {
             is_same_variable(other, name) && !other.eq_ignore_ascii_case(name) && find(other).is_none()
         };
-        retain_slots(slots, |slot| {
-            slot.name.len() != name.len()
-                || slot.kind != KnownHeader::Other
-                || !is_alias(slice(bytes, slot.name))
-        });
+        if may_have_alias {
+            retain_slots(slots, |slot| {
+                slot.name.len() != name.len()
+                    || slot.kind != KnownHeader::Other
+                    || !is_alias(slice(bytes, slot.name))
+            });
+        }
         if let Some(index) = find(name) {
             return self.protected.get_mut(index);
         }
@@ -176,7 +184,7 @@ impl ProtectedNames {
 fn is_reserved_alias(name: &[u8]) -> bool {
     let is_alias =
         |reserved: &&[u8]| is_same_variable(name, reserved) && !name.eq_ignore_ascii_case(reserved);
-    may_be_reserved_alias(name)
+    may_be_reserved_alias(name.first(), name.len())
         && (name.get(..12).is_some_and(|start| is_same_variable(start, b"x-forwarded-"))
             || ALWAYS_PROTECTED.iter().any(is_alias))
 }
@@ -185,9 +193,9 @@ fn is_reserved_alias(name: &[u8]) -> bool {
 /// `X_Real_IP`) of a header that clients must not spoof. This fast check runs for every request header, and rules out
 /// nearly all.
 #[inline]
-fn may_be_reserved_alias(name: &[u8]) -> bool {
+fn may_be_reserved_alias(first: Option<&u8>, length: usize) -> bool {
     matches!(
-        (name.first().map(|first| first | 0x20), name.len()),
+        (first.map(|first| first | 0x20), length),
         (Some(b'x'), 9 | 12..) | (Some(b'c'), 11 | 14 | 17) | (Some(b't'), 17) | (Some(b'p'), 19)
     )
 }

@@ -1,7 +1,7 @@
 //! Reads the lines of an HTTP/1 head (RFC 9112 §3 to §5) in one pass, and rejects a wrong byte as soon as it has arrived.
 
-use super::{FramingInfo, HeaderSlot, KnownHeader, Span, header_kind, span};
-use crate::byte_set::ByteSet;
+use super::{FramingInfo, HeaderSlot, KnownHeader, Span, header_kind, length_bit, span};
+use crate::{ascii::printable_bytes, byte_set::ByteSet};
 
 /// RFC 9110 §5.6.2.
 static TOKEN: ByteSet = ByteSet::ALPHANUMERIC.with(b"!#$%&'*+-.^_`|~");
@@ -76,51 +76,33 @@ impl<'a> Scanner<'a> {
     /// Reads up to `max` headers and the empty line, and replaces `slots` with them. A failure leaves `slots` as it was.
     #[inline(always)]
     pub(super) fn headers(&mut self, slots: &mut Vec<HeaderSlot>, max: usize) -> Result<FramingInfo, Stop> {
-        let before = slots.len();
-        let result = self.append_headers(slots, before + max);
+        let (before, mut framing) = (slots.len(), FramingInfo::default());
+        let end = append_headers(self.bytes, self.at, slots, before + max, &mut framing);
+        let result = end.and_then(|(at, has_bare_line_feed)| {
+            self.at = at;
+            self.has_bare_line_feed |= has_bare_line_feed;
+            self.line_end()
+        });
         match result {
             Ok(_) if before == 0 => {}
             Ok(_) => drop(slots.drain(..before)),
             Err(_) => slots.truncate(before),
         }
-        result
+        result.map(|_| framing)
     }
 
-    #[inline(always)]
-    fn append_headers(&mut self, slots: &mut Vec<HeaderSlot>, max: usize) -> Result<FramingInfo, Stop> {
-        let mut framing = FramingInfo::default();
-        while !matches!(self.peek()?, b'\r' | b'\n') {
-            let slot = self.header()?;
-            if slots.len() == max {
-                return Err(Stop::TooManyHeaders);
-            }
-            if slot.kind != KnownHeader::Other {
-                framing.record(slot.kind, super::slice(self.bytes, slot.value));
-            }
-            slots.push(slot);
-        }
-        self.line_end()?;
-        Ok(framing)
-    }
-
-    #[inline(always)]
-    fn header(&mut self) -> Result<HeaderSlot, Stop> {
+    /// Reads a header in any valid form.
+    #[cold]
+    fn header(&mut self) -> Result<(Span, Span), Stop> {
         let is_blank = |byte| matches!(byte, b' ' | b'\t');
-        let start = self.at;
-        self.at += token_bytes(&self.bytes[start..]);
-        let name = span(start, self.at);
-        self.next(|byte| byte == b':' && name.len() > 0)?;
-        let has_space = self.peek()? == b' ';
-        self.at += usize::from(has_space);
-        let has_more_blanks = self.skip(is_blank).len() > 0;
+        let name = self.word(|byte| TOKEN.contains(byte), b':')?;
+        self.skip(is_blank);
         let mut value = self.text();
-        let end = value.end;
-        let has_return = self.line_end()?;
+        self.line_end()?;
         while value.end > value.start && is_blank(self.bytes[value.end as usize - 1]) {
             value.end -= 1;
         }
-        let is_canonical = has_space && !has_more_blanks && value.end == end && has_return;
-        Ok(HeaderSlot { name, value, kind: header_kind(super::slice(self.bytes, name)), is_canonical })
+        Ok((name, value))
     }
 
     /// Returns whether it is HTTP/1.0.
@@ -193,35 +175,55 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// Inlined, its loop would find no free registers.
+/// Reads the headers from `at` on. Returns where the empty line begins, and whether a line has ended without its CR.
+/// Requests and responses share this code, so that it stays in the CPU's cache.
 #[inline(never)]
-fn token_bytes(bytes: &[u8]) -> usize {
-    bytes.iter().position(|byte| !TOKEN.contains(*byte)).unwrap_or(bytes.len())
-}
-
-/// Returns how many bytes come before the first control character. DEL is one (RFC 9110 §5.5).
-#[inline(always)]
-fn printable_bytes(bytes: &[u8]) -> usize {
-    const ONES: u64 = u64::from_le_bytes([1; 8]);
-    let mut rest = bytes;
-    // Without an early exit, a block takes a few vector instructions.
-    while let Some((block, after)) = rest.split_first_chunk::<16>()
-        && !block.iter().fold(false, |any, byte| any | (*byte < b' ') | (*byte == 0x7f))
-    {
-        rest = after;
-    }
-    while let Some((word, after)) = rest.split_first_chunk() {
-        // The subtraction borrows first at the first byte below `limit`, which sets that byte's highest bit.
-        let below = |word: u64, limit: u64| word.wrapping_sub(ONES * limit) & !word & (ONES * 0x80);
-        let word = u64::from_le_bytes(*word);
-        let controls = below(word, 0x20) | below(word ^ (ONES * 0x7f), 1);
-        if controls != 0 {
-            return bytes.len() - rest.len() + controls.trailing_zeros() as usize / 8;
+fn append_headers(
+    bytes: &[u8],
+    mut at: usize,
+    slots: &mut Vec<HeaderSlot>,
+    max: usize,
+    framing: &mut FramingInfo,
+) -> Result<(usize, bool), Stop> {
+    let mut has_bare_line_feed = false;
+    loop {
+        let line = &bytes[at..];
+        if matches!(line.first().ok_or(Stop::Incomplete)?, b'\r' | b'\n') {
+            return Ok((at, has_bare_line_feed));
         }
-        rest = after;
+        let (name, value, is_canonical) = match canonical_line(line) {
+            Some((colon, end)) => {
+                let start = at;
+                at += end + 2;
+                (span(start, start + colon), span(start + colon + 2, start + end), true)
+            }
+            None => {
+                let mut scanner = Scanner { bytes, at, has_bare_line_feed };
+                let (name, value) = scanner.header()?;
+                (at, has_bare_line_feed) = (scanner.at, scanner.has_bare_line_feed);
+                (name, value, false)
+            }
+        };
+        if slots.len() == max {
+            return Err(Stop::TooManyHeaders);
+        }
+        let kind = header_kind(super::slice(bytes, name));
+        framing.name_lengths |= length_bit(name.len());
+        if kind != KnownHeader::Other {
+            framing.record(kind, super::slice(bytes, value));
+        }
+        slots.push(HeaderSlot { name, value, kind, is_canonical });
     }
-    bytes.len() - rest.len() + rest.iter().take_while(|byte| !byte.is_ascii_control()).count()
 }
 
-#[cfg(test)]
-mod tests;
+/// Returns where the name and the value end, if `bytes` starts with `Name: value CR LF` without further blanks around
+/// the value or tabs in it.
+#[inline(always)]
+fn canonical_line(bytes: &[u8]) -> Option<(usize, usize)> {
+    let colon = TOKEN.leading(bytes);
+    let rest = bytes.get(colon..)?.strip_prefix(b": ").filter(|_| colon > 0)?;
+    match rest.split_at_checked(printable_bytes(rest))? {
+        ([b' ', ..] | [.., b' '], _) => None,
+        (value, after) => after.starts_with(b"\r\n").then_some((colon, colon + 2 + value.len())),
+    }
+}

@@ -179,3 +179,41 @@ fn cookies_are_found_by_their_whole_name() {
         );
     }
 }
+
+#[test]
+fn a_header_is_found_however_it_was_added() {
+    for length in 1..140 {
+        let (name, upper) = ("x".repeat(length), "X".repeat(length));
+        let adders: [&dyn Fn(&mut Head); 6] = [
+            &|head| {
+                assert!(
+                    head.parse_request(format!("GET / HTTP/1.1\r\n{name}: a\r\n\r\n").as_bytes(), MAX)
+                        .is_ok()
+                )
+            },
+            &|head| {
+                assert!(
+                    head.parse_response(format!("HTTP/1.1 200 OK\r\n{name}:a \n\n").as_bytes(), MAX).is_ok()
+                )
+            },
+            &|head| head.add(&name, &[b"a"]),
+            &|head| head.add_line(&HeaderLine::new(&name, "a")),
+            &|head| head.append_header(name.as_bytes(), b"a").unwrap(),
+            &|head| {
+                head.add("Host", &[b"a"]);
+                head.add_copy(&name, KnownHeader::Host);
+                head.remove_named(b"host");
+            },
+        ];
+        for add in adders {
+            let (mut head, mut copy, mut out) = (Head::default(), Head::default(), Vec::new());
+            add(&mut head);
+            copy.copy_from(&head);
+            assert_eq!(Vec::from_iter(copy.get_all_named(upper.as_bytes())), [b"a"]);
+            copy.write_headers(&mut out);
+            assert_eq!(out, format!("{name}: a\r\n").as_bytes());
+            copy.remove_named(upper.as_bytes());
+            assert_eq!(copy.iter().count(), 0);
+        }
+    }
+}

@@ -36,7 +36,6 @@ const BATCH_RECORDS: usize = 256;
 const VALUE_BYTES_MAX: usize = 4 * 1024;
 /// Maximum length of an `X-Request-Id` accepted from a client, in bytes.
 const ID_BYTES_MAX: usize = 128;
-const HEX: &[u8; 16] = b"0123456789abcdef";
 const REQUEST_ID: &str = "X-Request-Id";
 
 /// Collects the access log records of one worker thread into batches for the writer thread.
@@ -194,19 +193,10 @@ impl RecordBuilder {
         let source = self.source.clone().expect("the record has been started");
         let logs_query = source.config.as_ref().is_some_and(|config| config.spec.query);
         let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
-        let (mut id, mut trace) = (None, None);
-        for header in request.iter().filter(|header| header.kind == KnownHeader::Other) {
-            match header.name.len() {
-                12 if header.name.eq_ignore_ascii_case(REQUEST_ID.as_bytes()) => {
-                    // Repeated ids are replaced like an invalid one: the target could use a different one than the log.
-                    id = Some(if id.is_none() { header.value } else { &[] });
-                }
-                11 if trace.is_none() && header.name.eq_ignore_ascii_case(TRACE_PARENT.as_bytes()) => {
-                    trace = Some(header.value);
-                }
-                _ => {}
-            }
-        }
+        let mut ids = request.get_all_named(REQUEST_ID.as_bytes());
+        // Repeated ids are replaced like an invalid one: the target could use a different one than the log.
+        let id = ids.next().map(|id| if ids.next().is_none() { id } else { &[] });
+        let trace = request.get_all_named(TRACE_PARENT.as_bytes()).next();
         self.push_text(TextField::Method, request.method());
         self.push_text(TextField::Host, host.as_bytes());
         self.push_text(TextField::Path, path);
@@ -322,26 +312,26 @@ impl RecordBuilder {
     pub(crate) fn add_id_headers(&self, services: &Services, request: &mut Head) {
         let std::ops::Range { start: begin, end: middle } = self.request_id_range();
         let end = middle + usize::from(self.entry.text_lengths[TextField::TraceId as usize]);
-        let mut apply = |action, name: &str, value: &[&[u8]]| {
-            if matches!(action, IdHeaderAction::Replace | IdHeaderAction::Continue) {
-                request.remove_named(name.as_bytes());
+        if self.request_id_action == IdHeaderAction::Replace {
+            request.remove_named(REQUEST_ID.as_bytes());
+        }
+        if self.request_id_action != IdHeaderAction::Keep {
+            request.add_known(KnownHeader::Other, REQUEST_ID, &[&self.text[begin..middle]]);
+        }
+        match self.traceparent_action {
+            IdHeaderAction::Keep => return,
+            IdHeaderAction::Generate => {}
+            IdHeaderAction::Replace | IdHeaderAction::Continue => {
+                request.remove_named(TRACE_PARENT.as_bytes())
             }
-            if action != IdHeaderAction::Keep {
-                request.add(name, value);
-            }
-        };
-        apply(self.request_id_action, REQUEST_ID, &[&self.text[begin..middle]]);
+        }
         // W3C Trace Context §3.2: version, trace id, parent id, and the sampled flag.
         let parent =
             self.span.as_ref().map_or_else(|| services.random().max(1).to_be_bytes(), |span| span.id);
         let is_sampled =
             self.span.is_some() || self.source.as_ref().is_none_or(|source| !source.samples_traces);
         let flags: &[u8] = if is_sampled { b"-01" } else { b"-00" };
-        apply(
-            self.traceparent_action,
-            TRACE_PARENT,
-            &[b"00-", &self.text[middle..end], b"-", &hex(parent), flags],
-        );
+        request.add(TRACE_PARENT, &[b"00-", &self.text[middle..end], b"-", &hex(parent), flags]);
         if self.traceparent_action == IdHeaderAction::Replace {
             // `tracestate` belongs to the discarded trace, so it is removed too (W3C Trace Context §3.3).
             request.remove_named(TRACE_STATE.as_bytes());
@@ -457,11 +447,14 @@ fn random_id(services: &Services) -> [u8; 32] {
 }
 
 pub(super) fn hex(bytes: [u8; 8]) -> [u8; 16] {
-    let mut digits = [0; 16];
-    for (pair, byte) in digits.chunks_mut(2).zip(bytes) {
-        pair.copy_from_slice(&[HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]);
+    const ONES: u128 = u128::from_le_bytes([1; 16]);
+    // Each step moves half of the bits apart, until each byte has one digit.
+    let mut digits = u128::from(u64::from_be_bytes(bytes));
+    for bits in [32, 16, 8, 4] {
+        digits = (digits | digits << bits) & (u128::MAX / ((1 << bits) + 1));
     }
-    digits
+    let letters = (digits + 6 * ONES) >> 4 & ONES;
+    (digits + u128::from(b'0') * ONES + u128::from(b'a' - b'0' - 10) * letters).to_be_bytes()
 }
 
 /// Whether a request id from a client is safe to write to logs and to send upstream.
@@ -488,4 +481,11 @@ pub(crate) fn fix_request_id(record: Option<&mut RecordBuilder>, services: &Serv
     let id = logged.filter(|id| !id.is_empty()).unwrap_or_else(|| request_id(services, request));
     request.remove_named(REQUEST_ID.as_bytes());
     request.add(REQUEST_ID, &[&id]);
+}
+
+#[test]
+fn every_digit_is_written_at_every_position() {
+    for value in (0..16).map(|shift| 0x0123_4567_89ab_cdef_u64.rotate_left(4 * shift)).chain([0, u64::MAX]) {
+        assert_eq!(hex(value.to_be_bytes()), format!("{value:016x}").as_bytes());
+    }
 }

@@ -2,6 +2,7 @@
 //! escape sequences. Performs no I/O.
 
 use std::{
+    cell::RefCell,
     io::Write as _,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -180,8 +181,22 @@ fn write_common(record: Record<'_>, out: &mut Vec<u8>) {
 }
 
 fn write_common_time(record: Record<'_>, out: &mut Vec<u8>) {
-    let UtcDateTime { year, month, day, hour, minute, second } =
-        UtcDateTime::from_unix_seconds(record.time_micros() / 1_000_000);
+    thread_local! {
+        /// The last second that was written, and its text.
+        static LAST: RefCell<(Option<u64>, Vec<u8>)> = const { RefCell::new((None, Vec::new())) };
+    }
+    let seconds = record.time_micros() / 1_000_000;
+    LAST.with_borrow_mut(|(last, text)| {
+        if last.replace(seconds) != Some(seconds) {
+            text.clear();
+            write_common_seconds(seconds, text);
+        }
+        out.extend_from_slice(text);
+    });
+}
+
+fn write_common_seconds(seconds: u64, out: &mut Vec<u8>) {
+    let UtcDateTime { year, month, day, hour, minute, second } = UtcDateTime::from_unix_seconds(seconds);
     let months = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let month = months[usize::try_from(month).map_or(0, |month| month - 1)];
     write_padded::<2>(day, out);
@@ -325,7 +340,17 @@ fn write_args(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
     out.write_fmt(text).expect("writing to a Vec cannot fail");
 }
 
-fn write_number(mut value: u64, out: &mut Vec<u8>) {
+#[inline]
+fn write_number(value: u64, out: &mut Vec<u8>) {
+    match value {
+        0..10 => write_padded::<1>(value, out),
+        10..100 => write_padded::<2>(value, out),
+        100..1000 => write_padded::<3>(value, out),
+        _ => write_long_number(value, out),
+    }
+}
+
+fn write_long_number(mut value: u64, out: &mut Vec<u8>) {
     let mut text = [0; 20];
     let mut at = text.len();
     loop {

@@ -91,6 +91,10 @@ pub(super) struct Lines {
 }
 
 impl Lines {
+    pub(super) fn with_capacity(lines: usize, bytes: usize) -> Lines {
+        Lines { text: Vec::with_capacity(bytes), ends: Vec::with_capacity(lines) }
+    }
+
     pub(super) fn add(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         write(&mut self.text);
         self.text.push(b'\n');

@@ -21,6 +21,8 @@ use crate::{config::LogTo, metrics, model::LogSettings};
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The least time that the access log destinations get to write the remaining lines at shutdown.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// About how much a line of the Combined Log Format adds to the text of its record.
+const LINE_OVERHEAD_BYTES: usize = 64;
 
 struct SinkHandle {
     queue: sink::Queue,
@@ -96,7 +98,10 @@ impl Writer {
         self.last_sequence = batch.first_sequence + batch.len() as u64 - 1;
         metrics::log_lines("traffic", batch.lost);
         metrics::traces_lost("traffic", batch.traces_lost);
-        let mut lines: Vec<Lines> = batch.sources.iter().map(|_| Lines::default()).collect();
+        // Growing a buffer would copy it several times.
+        let (records, bytes) = (batch.len(), batch.text.len() + batch.len() * LINE_OVERHEAD_BYTES);
+        let share = |_| Lines::with_capacity(records / batch.sources.len(), bytes / batch.sources.len());
+        let mut lines: Vec<Lines> = batch.sources.iter().map(share).collect();
         for record in batch.records().filter(|record| record.entry.is_for_sink) {
             let Some(config) = &record.source().config else { continue };
             let lines = &mut lines[record.entry.source as usize];

@@ -167,6 +167,10 @@ impl SharedStats {
     }
 }
 
+/// The second in which a request began to wait for its response head.
+#[derive(Clone, Copy)]
+pub(crate) struct Waiting(u32);
+
 /// One worker's traffic counters for a config generation; part of [`SharedStats`].
 pub(crate) struct LocalStats {
     shared: Arc<SharedStats>,
@@ -198,10 +202,20 @@ impl LocalStats {
         }
     }
 
-    /// Changes the number of requests that began at `start` and wait for a response head.
-    pub(crate) fn add_waiting(&self, start: Instant, change: i32) {
+    /// Counts a request that began at `start` as waiting for its response head.
+    pub(crate) fn start_waiting(&self, start: Instant) -> Waiting {
+        let waiting = Waiting(self.shared.second(start));
+        self.add_waiting(waiting, 1);
+        waiting
+    }
+
+    pub(crate) fn end_waiting(&self, waiting: Waiting) {
+        self.add_waiting(waiting, -1);
+    }
+
+    #[inline]
+    fn add_waiting(&self, Waiting(since): Waiting, change: i32) {
         let add = |count: &AtomicU32| count.store(count.load(Relaxed).wrapping_add_signed(change), Relaxed);
-        let since = self.shared.second(start);
         let (second, count) = &self.counters().waiting_since[since as usize % RECENT_SECONDS];
         if second.load(Relaxed) < since {
             count.store(0, Relaxed);
@@ -287,12 +301,13 @@ mod tests {
     fn a_request_is_unanswered_from_five_seconds_until_it_ends() {
         let stats = stats();
         let at = |second| stats.shared.created + Duration::from_secs(second);
+        let mut waiting = Vec::new();
         for second in 0..30 {
-            stats.add_waiting(at(second), 2);
-            stats.add_waiting(at(second), -1);
+            waiting.push(stats.start_waiting(at(second)));
+            stats.end_waiting(stats.start_waiting(at(second)));
             assert_eq!(stats.shared.unanswered(at(second)), second.saturating_sub(5));
         }
-        (0..20).for_each(|second| stats.add_waiting(at(second), -1));
+        waiting.drain(..20).for_each(|waiting| stats.end_waiting(waiting));
         assert_eq!([29, 99].map(|second| stats.shared.unanswered(at(second))), [4, 10]);
     }
 

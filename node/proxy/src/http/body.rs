@@ -14,7 +14,7 @@ use std::{
 use flotilla_http::{
     h1::{self, BodyError, Framing},
     head::Head,
-    pool::{Recycle, take_cleared},
+    pool::{Recycle, clear},
 };
 use tokio::io::AsyncWrite;
 
@@ -53,6 +53,10 @@ impl BodyIo for LazySocket {
 
     fn plain_tcp(&self) -> Option<&BatchedSocket> {
         self.register().ok()
+    }
+
+    fn registered_tcp(&self) -> Option<&BatchedSocket> {
+        self.registered()
     }
 
     fn poll_registered(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -99,7 +103,10 @@ impl Recycle for BodyDecoder {
     fn recycle(&mut self) {
         let BodyDecoder { decoder, sender, is_half_close_final, blocked } = self;
         decoder.recycle();
-        (*sender, *is_half_close_final, *blocked) = (DisconnectWatch::default(), false, None);
+        (*sender, *is_half_close_final) = (DisconnectWatch::default(), false);
+        if blocked.is_some() {
+            *blocked = None;
+        }
     }
 }
 
@@ -189,7 +196,7 @@ impl<R: BodyIo> BodySource for BodyReader<'_, R> {
                     return Poll::Ready(Err(BodyError::Framing));
                 }
             }
-            match ready!(self.read_buf.poll_fill(cx, self.buffers, self.io)) {
+            match ready!(self.io.poll_fill(cx, self.read_buf, self.buffers, usize::MAX)) {
                 Ok(0) if self.decoder.is_close_delimited() => {
                     self.decoder.finish(|trailers| self.io.take_trailers(trailers))
                 }
@@ -301,11 +308,29 @@ pub(crate) enum TransferError {
 
 impl Recycle for MessageWriter {
     fn recycle(&mut self) {
-        *self = MessageWriter {
-            prefix: take_cleared(&mut self.prefix),
-            suffix: take_cleared(&mut self.suffix),
-            ..MessageWriter::default()
-        };
+        let MessageWriter {
+            prefix,
+            prefix_sent,
+            body_len,
+            suffix,
+            suffix_sent,
+            encoding,
+            is_head_only,
+            is_framed,
+            is_complete,
+            is_flushing,
+            is_last,
+            may_splice,
+            yields_to_splice,
+            pipe,
+            replay,
+            written,
+        } = self;
+        clear(prefix);
+        clear(suffix);
+        (*prefix_sent, *body_len, *suffix_sent, *encoding, *pipe, *replay, *written) = Default::default();
+        (*is_head_only, *is_framed, *is_complete, *is_flushing, *is_last, *may_splice, *yields_to_splice) =
+            Default::default();
     }
 }
 

@@ -462,7 +462,7 @@ impl<C: Downstream> Connection<C> {
                 }
             }
             let Connection { io, read_buf, worker, .. } = self;
-            match read_buf.poll_fill(cx, &worker.buffers, io) {
+            match io.poll_fill(cx, read_buf, &worker.buffers, usize::MAX) {
                 Poll::Ready(Ok(n)) if n > 0 => self.uncounted_bytes += n,
                 // Between requests, a client may half-close the connection and still read the last response.
                 Poll::Ready(ended)
@@ -514,6 +514,7 @@ impl<C: Downstream> Connection<C> {
 
     /// Decides how to close the client connection after its deadline has expired, depending on which timeout was
     /// running.
+    #[cold]
     fn on_timeout(&self, expired: Expiry) -> CloseAction {
         match (expired, self.deadline.kind()) {
             (Expiry::Aborted, _) => CloseAction::Reset(CloseReason::Cut),
@@ -546,6 +547,7 @@ impl<C: Downstream> Connection<C> {
 
     /// Handles input that fails to parse as an HTTP/1 request: switches to HTTP/2 if it is the HTTP/2 connection
     /// preface, and otherwise rejects it.
+    #[cold]
     fn reject_malformed(&self, malformed: MalformedHead) -> CloseAction {
         if self.requests == 0 && self.read_buf.bytes().starts_with(PREFACE_LINE) {
             return CloseAction::Http2;

@@ -67,7 +67,7 @@ impl Deadline {
     }
 
     /// Starts an inactivity timeout on the connection, which expires after `timeout` without progress; zero = no limit.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn start(&mut self, clock: &Clock, kind: TimeoutKind, timeout: Duration) {
         self.kind = kind;
         self.timeout_ms = timeout_millis(timeout);

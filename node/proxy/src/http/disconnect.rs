@@ -101,10 +101,12 @@ impl<R: BodyIo> BodyReader<'_, R> {
                     ready!(self.poll_reset(cx));
                     self.decoder.sender = DisconnectWatch::Closed;
                 }
-                DisconnectWatch::Open => match ready!(self.read_buf.poll_fill(cx, self.buffers, self.io)) {
-                    Ok(n) if n > 0 => self.received.add(n as u64),
-                    last_read => self.decoder.sender = DisconnectWatch::from_last_read(&last_read),
-                },
+                DisconnectWatch::Open => {
+                    match ready!(self.io.poll_fill(cx, self.read_buf, self.buffers, usize::MAX)) {
+                        Ok(n) if n > 0 => self.received.add(n as u64),
+                        last_read => self.decoder.sender = DisconnectWatch::from_last_read(&last_read),
+                    }
+                }
                 DisconnectWatch::HalfClosed if self.decoder.is_half_close_final => {
                     self.decoder.sender = DisconnectWatch::Closed;
                 }

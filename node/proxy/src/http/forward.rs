@@ -40,6 +40,7 @@ use crate::{
     access_log::{Reason, RecordBuilder},
     auth::Claims,
     config::ContentCoding,
+    generation::stats::Waiting,
     limit::memory::{Need, Reservation},
     metrics::AppMetrics,
     rules::{
@@ -50,6 +51,7 @@ use crate::{
         policy::Policy,
         route::{PoolCookie, RouteFilters, response_edits::ResponseValues},
     },
+    runtime::{clock::stop_sharing_readings, task::box_cold},
     upstream::concurrency_limit::Permit,
     worker::{
         Worker,
@@ -187,8 +189,8 @@ struct Exchange {
     /// Whether the request counts in the statistics of its config generation. It does not if it is rejected because the
     /// client is banned or the app is paused or in maintenance, since the generation is not the cause.
     is_counted: bool,
-    /// Whether those statistics count the request as waiting for its response head.
-    is_waiting: bool,
+    /// Set while those statistics count the request as waiting for its response head.
+    waiting: Option<Waiting>,
     /// The status code that is recorded for the request.
     status: u16,
     /// Whether the connection can carry no further request, as when it has reached the maximum number.
@@ -220,7 +222,7 @@ struct Exchange {
 impl Exchange {
     #[inline(always)]
     fn new<C: Downstream>(connection: &mut Connection<C>, worker_config: Rc<WorkerConfig>) -> Exchange {
-        let local = &worker_config.local;
+        let (local, start) = (&worker_config.local, connection.worker.clock.read());
         let generation_guard = local.users.acquire();
         local.metrics.in_flight.inc();
         connection.deadline.timer.set_generation(generation_guard.generation());
@@ -239,7 +241,7 @@ impl Exchange {
             generation_guard: Some(generation_guard),
             permit: None,
             memory: local.memory.reservation(),
-            start: Instant::now(),
+            start,
             first_byte: None,
             ends_at_first_byte: false,
             route: None,
@@ -251,7 +253,7 @@ impl Exchange {
             held: HeldTime::default(),
             is_hold_refused: false,
             is_counted: true,
-            is_waiting: false,
+            waiting: None,
             // As in nginx, 499 is recorded if the client disconnects before it receives a response.
             status: 499,
             max_requests_reached,
@@ -270,11 +272,15 @@ impl Exchange {
     }
 
     #[inline]
-    fn set_waiting(&mut self, is_waiting: bool) {
-        if let Some(stats) = self.worker_config.stats.as_ref().filter(|_| self.is_waiting != is_waiting) {
-            stats.add_waiting(self.released_at(), if is_waiting { 1 } else { -1 });
+    fn start_waiting(&mut self) {
+        self.waiting = self.worker_config.stats.as_ref().map(|stats| stats.start_waiting(self.released_at()));
+    }
+
+    #[inline]
+    fn end_waiting(&mut self) {
+        if let Some((waiting, stats)) = self.waiting.take().zip(self.worker_config.stats.as_ref()) {
+            stats.end_waiting(waiting);
         }
-        self.is_waiting = is_waiting;
     }
 
     fn metrics(&self) -> &AppMetrics {
@@ -324,7 +330,7 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        self.set_waiting(false);
+        self.end_waiting();
         let metrics = &self.worker_config.local.metrics;
         metrics.in_flight.dec();
         let elapsed_time =
@@ -371,25 +377,25 @@ pub(crate) async fn serve_request<C: Downstream>(
         Err(close) => return KeepAlive::Close(close),
     };
     if connection.needs_admission()
-        && let Err(close) = Box::pin(connection.admit(&worker_config)).await
+        && let Err(close) = box_cold(connection.admit(&worker_config)).await
     {
         return KeepAlive::Close(close);
     }
     let exchange = &mut match restrictions::must_hold(connection, &worker_config) {
         false => Exchange::new(connection, worker_config),
-        true => match Box::pin(restrictions::hold(connection, bufs, worker_config)).await {
+        true => match box_cold(restrictions::hold(connection, bufs, worker_config)).await {
             Ok(exchange) => exchange,
             Err(close) => return KeepAlive::Close(close),
         },
     };
-    exchange.set_waiting(true);
+    exchange.start_waiting();
     let outcome = C::maybe_box(async {
         // Parse.
         let parsed = parse(connection, exchange, bufs)?;
         if connection.client_info.is_peer_trusted()
             && (exchange.worker_config.shared.access_rules.is_some() || connection.is_pooled())
         {
-            Box::pin(limit_forwarded_client(connection, exchange)).await?;
+            box_cold(limit_forwarded_client(connection, exchange)).await?;
         }
         exchange.reserve(&connection.worker, memory_needed(parsed.body))?;
         if !connection.io.reserve_granted(&exchange.worker_config.local.memory) {
@@ -398,7 +404,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         }
         // Replace untrusted headers, normalise, and match route.
         let mut destination = match exchange.worker_config.local.generation.router.depends_on_files {
-            true => Box::pin(files::match_route_by_file(connection, exchange, bufs, parsed)).await?,
+            true => box_cold(files::match_route_by_file(connection, exchange, bufs, parsed)).await?,
             false => match_route(connection, exchange, bufs, parsed, 0)?,
         };
         // Access.
@@ -411,33 +417,33 @@ pub(crate) async fn serve_request<C: Downstream>(
             && !is_probe
             && let Some(pending) = limit_rate(connection, exchange, bufs, 0)?
         {
-            Box::pin(wait_for_rate_limits(connection, exchange, bufs, pending)).await?;
+            box_cold(wait_for_rate_limits(connection, exchange, bufs, pending)).await?;
         }
         if exchange.has_other_login {
-            Box::pin(login::serve_other_callback(connection, exchange, bufs)).await?;
+            box_cold(login::serve_other_callback(connection, exchange, bufs)).await?;
         }
         if exchange.policy().needs_access_phase || exchange.worker_config.local.layers.is_some() {
-            Box::pin(authorize(connection, exchange, bufs)).await?;
+            box_cold(authorize(connection, exchange, bufs)).await?;
         }
         // Buffer the request body.
         if exchange.policy().buffers_requests {
-            Box::pin(buffer_body(connection, exchange, bufs, &mut destination)).await?;
+            box_cold(buffer_body(connection, exchange, bufs, &mut destination)).await?;
         }
         // Filters, which see the request id.
         proxy_headers(connection, exchange, &mut bufs.request, &mut destination)?;
         if !exchange.policy().filters.is_empty() {
-            Box::pin(request_filters(connection, exchange, bufs, &mut destination)).await?;
+            box_cold(request_filters(connection, exchange, bufs, &mut destination)).await?;
         }
         let routed = match destination {
             Destination::Upstream(routed) => routed,
             Destination::Local(response) => return Err(local_response(connection, exchange, bufs, response)),
-            Destination::Files => return Box::pin(files::serve(connection, exchange, bufs)).await,
+            Destination::Files => return box_cold(files::serve(connection, exchange, bufs)).await,
         };
         // Rewrite.
         rewrite(connection, exchange, bufs)?;
         // Layers.
         let layered = match exchange.worker_config.local.layers.is_some() {
-            true => Box::pin(request_layers(connection, exchange, &mut bufs.request)).await?,
+            true => box_cold(request_layers(connection, exchange, &mut bufs.request)).await?,
             false => None,
         };
         // All decisions on the path are made. The cache key and the signature must cover what the target receives.
@@ -452,7 +458,7 @@ pub(crate) async fn serve_request<C: Downstream>(
                 cache::Next::Respond => true,
                 cache::Next::Forward => false,
                 cache::Next::Wait(outcome) => {
-                    Box::pin(cache::wait(connection, exchange, bufs, outcome)).await?
+                    box_cold(cache::wait(connection, exchange, bufs, outcome)).await?
                 }
             };
         // Upstream.
@@ -467,7 +473,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         };
         let upstream_response = match upstream_response {
             Some(upstream_response) if exchange.is_tunnel(&bufs.response) => {
-                return switch_protocols(connection, exchange, bufs, &routed, upstream_response)
+                return box_cold(switch_protocols(connection, exchange, bufs, &routed, upstream_response))
                     .await
                     .map(ResponseKind::Tunnel);
             }
@@ -475,7 +481,7 @@ pub(crate) async fn serve_request<C: Downstream>(
                 if exchange.worker_config.local.pools[routed.pool].config.upstream.accel_redirect
                     && files::is_redirected(&bufs.response) =>
             {
-                return Box::pin(files::serve_redirect(
+                return box_cold(files::serve_redirect(
                     connection,
                     exchange,
                     bufs,
@@ -489,13 +495,13 @@ pub(crate) async fn serve_request<C: Downstream>(
         // Response filters.
         if layered.is_some() || exchange.filter_chain.is_some() {
             let upstream_response = upstream_response.as_ref();
-            Box::pin(response_filters(connection, exchange, bufs, upstream_response, layered)).await?;
+            box_cold(response_filters(connection, exchange, bufs, upstream_response, layered)).await?;
         }
         // Response headers.
         response_headers(connection, exchange, bufs, Some(&routed), upstream_response)
     })
     .await;
-    exchange.set_waiting(false);
+    exchange.end_waiting();
     let keep_alive = match outcome {
         // Compress, while the body is streamed.
         Ok(ResponseKind::Body(upstream_response, plan)) => {
@@ -506,7 +512,7 @@ pub(crate) async fn serve_request<C: Downstream>(
             send_local_body(connection, exchange, bufs, plan, body).await
         }
         Ok(ResponseKind::File(plan, mut body)) => {
-            Box::pin(send_local_body(connection, exchange, bufs, plan, &mut *body)).await
+            box_cold(send_local_body(connection, exchange, bufs, plan, &mut *body)).await
         }
         Ok(ResponseKind::Tunnel(keep_alive)) => keep_alive,
         // A local response also passes the filters that have seen its request.
@@ -527,6 +533,7 @@ async fn request_layers<C: Downstream>(
     request: &mut Head,
 ) -> Result<Option<MiddlewareCall>, ProxyError> {
     let Some(stack) = &exchange.worker_config.local.layers else { return Ok(None) };
+    stop_sharing_readings();
     deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
     MiddlewareCall::on_request(stack, request, client_info, deadline, &worker.clock).await.map(Some)
 }
@@ -623,7 +630,7 @@ fn forward_upstream<C: Downstream>(
         {
             None => send_upstream(&worker, &worker_config, deadline, req, &mut source).await,
             Some(hedge) => {
-                Box::pin(send_hedged(&worker, &worker_config, deadline, req, hedge, &mut source)).await
+                box_cold(send_hedged(&worker, &worker_config, deadline, req, hedge, &mut source)).await
             }
         };
         let is_copied = source.mirror.is_some() && source.is_end() && source.bytes().is_empty();
@@ -644,6 +651,7 @@ fn forward_upstream<C: Downstream>(
 
 /// Starts sending a copy of a request to its route's mirror pool. A request without a body is sent immediately.
 /// Otherwise the copy is returned, so that the caller can add the body as it arrives.
+#[inline(always)]
 fn start_mirror(
     exchange: &Exchange,
     worker: &Rc<Worker>,

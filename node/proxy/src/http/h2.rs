@@ -51,7 +51,7 @@ use crate::{
     },
     rules::{fixed_response::FixedResponse, headers::ClientInfo},
     runtime::{
-        clock::{Expiry, NEVER, Timer},
+        clock::{Expiry, NEVER, Timer, sharing_readings},
         read_buf::ReadBuffer,
         task::spawn_detached,
     },
@@ -464,7 +464,10 @@ impl Session {
                 connection.count_decoded_head(&buffers.request);
                 streams.record_start(connection.io.stream_id(), worker.clock.now());
                 let stream_guard = StreamGuard::new(streams);
-                spawn_detached(handle_request(connection, buffers, stream_guard));
+                // Built in place: spawning copies a task several times.
+                let request =
+                    Box::write(Box::new_uninit(), handle_request(connection, buffers, stream_guard));
+                spawn_detached(sharing_readings(Box::into_pin(request)));
             }
             Err(malformed) => {
                 worker.request_buffers.put(buffers);

@@ -24,7 +24,7 @@ use crate::{
     quic::windows::{StreamWindow, WindowShare, Windows},
     rules::headers::ClientInfo,
     runtime::{
-        clock::{Expiry, Timer},
+        clock::{Expiry, Timer, sharing_readings},
         task::spawn_detached,
     },
     worker::{Worker, port::ListenerRef},
@@ -230,7 +230,7 @@ impl Session {
             RequestTracker { history: Rc::clone(&self.history), stream_guard: StreamGuard::new(streams) };
         let requests_max = connection.requests_max;
         // Boxed, because spawning a task moves its future, and this one is large.
-        spawn_detached(Box::pin(handle_request(connection, tracker)));
+        spawn_detached(sharing_readings(Box::pin(handle_request(connection, tracker))));
         self.state.count_request(requests_max)
     }
 }

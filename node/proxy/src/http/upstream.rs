@@ -8,9 +8,8 @@
 //! A request comes from a [`RequestSource`], so the same code serves client requests and the proxy's own subrequests.
 
 use std::{
-    future::poll_fn,
     rc::Rc,
-    task::{Context, Poll},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -33,7 +32,10 @@ use crate::{
     metrics::{AppMetrics, Outcome},
     net::stream::Stream,
     rules::{error::ProxyError, headers, policy::Policy},
-    runtime::clock::{Clock, Expiry},
+    runtime::{
+        clock::{Clock, Expiry},
+        task::box_cold,
+    },
     upstream::{
         concurrency_limit::Permit,
         conn::{UpstreamConn, UpstreamIo},
@@ -133,7 +135,7 @@ pub(crate) struct UpstreamRequest<'a> {
 
 /// An upstream response whose head has been read. Its body has yet to be read from the upstream connection.
 pub(crate) struct UpstreamResponse {
-    pub(crate) conn: UpstreamConn,
+    pub(crate) conn: Box<UpstreamConn>,
     pub(crate) in_flight: InFlight,
     success: ProvisionalSuccess,
     pool: u16,
@@ -208,12 +210,22 @@ pub(crate) fn send_upstream<F: RequestSource>(
         let can_repeat = req.is_idempotent && (!req.has_body || req.replay_bytes_max > 0);
         let avoids_reuse = !can_repeat && source.is_first_request() && state.lease.is_none();
         let mut source = ReplayBody::new(source, req.replay_bytes_max.max(REPLAY_BYTES_MAX));
-        let (conn, upload) = loop {
+        let (mut conn, upload) = loop {
             if avoids_reuse && !state.picked.in_flight.0.is_warm() {
-                state.pooled.take_if(|conn| !conn.is_http2()).into_iter().for_each(UpstreamConn::close);
+                state.pooled.take_if(|conn| !conn.is_http2()).into_iter().for_each(|conn| conn.close());
             }
             let is_reused = state.pooled.is_some();
-            let Some(mut conn) = state.get_connection(deadline, &req, &mut source).await? else { continue };
+            let mut conn = match state.pooled.take() {
+                Some(conn) => {
+                    worker_config.local.metrics.pool_hit.inc();
+                    conn
+                }
+                // Boxed: the future is large, and rarely needed when connections are reused.
+                None => match box_cold(state.connect(deadline, &req, &mut source)).await? {
+                    Some(conn) => conn,
+                    None => continue,
+                },
+            };
             if conn.is_http2() && req.request.method() == b"CONNECT" {
                 return Err(ProxyError::Upstream("CONNECT is not supported for HTTP/2 targets\n"));
             }
@@ -264,8 +276,8 @@ pub(crate) fn send_upstream<F: RequestSource>(
                         )
                     {
                         state.has_met_stale |= matches!(failure, AttemptError::Stale { .. });
-                        let may_reuse = req.rewind(conn, is_recorded) && !is_rejected;
-                        Box::pin(state.retry_now(deadline, may_reuse)).await;
+                        let may_reuse = req.rewind(*conn, is_recorded) && !is_rejected;
+                        box_cold(state.retry_now(deadline, may_reuse)).await;
                         continue;
                     }
                     let failure = match failure {
@@ -276,11 +288,20 @@ pub(crate) fn send_upstream<F: RequestSource>(
                     state.handle_failure(failure, &req, can_resend)?;
                 }
             }
-            req.rewind(conn, is_recorded);
-            Box::pin(state.retry_after_backoff(deadline, &mut source)).await?;
+            req.rewind(*conn, is_recorded);
+            box_cold(state.retry_after_backoff(deadline, &mut source)).await?;
         };
         req.request_writer.replay = source.into_rest();
-        Ok(state.finish(&req, conn, upload))
+        let success = state.record_response(&req, &mut conn);
+        Ok(UpstreamResponse {
+            conn,
+            success,
+            pool: u16::try_from(req.pool).unwrap_or(u16::MAX),
+            upload,
+            finishes_upload: upload == UploadState::Sending && state.expects_rest_of_body(req.response),
+            in_flight: state.picked.in_flight,
+            lease: state.lease,
+        })
     }
 }
 
@@ -292,7 +313,7 @@ struct RetryState<'a> {
     attempts: Attempts<'a>,
     picked: PickedEndpoint,
     /// An open connection to the picked endpoint; `None` if a new one must be opened.
-    pooled: Option<UpstreamConn>,
+    pooled: Option<Box<UpstreamConn>>,
     /// The lease on an upstream connection dedicated to this client, if the request needs one for NTLM or Negotiate
     /// authentication.
     lease: Option<Box<Lease>>,
@@ -323,7 +344,7 @@ impl<'a> RetryState<'a> {
     ) -> Result<Self, ProxyError> {
         let local = &worker_config.local;
         let mut lease = match req.is_private(worker_config) {
-            true => Box::pin(Lease::acquire(worker, worker_config, deadline, req)).await?,
+            true => box_cold(Lease::acquire(worker, worker_config, deadline, req)).await?,
             false => None,
         };
         deadline.start(&worker.clock, TimeoutKind::Upstream, req.policy.timeouts.connect);
@@ -342,7 +363,7 @@ impl<'a> RetryState<'a> {
             Ok(picked) => picked,
             Err(PickError::NoEndpoint) => return Err(ProxyError::NoTarget),
             Err(PickError::AtCapacity) => {
-                Box::pin(pending_queue::wait_for_endpoint(
+                box_cold(pending_queue::wait_for_endpoint(
                     worker,
                     worker_config,
                     req.policy,
@@ -365,7 +386,10 @@ impl<'a> RetryState<'a> {
             }
         }
         attempts.require_protocol(required_protocol);
-        let pooled = checkout(worker, &picked, required_protocol, req.owner, lease.as_deref_mut()).await;
+        let pooled = match checkout(worker, &picked, required_protocol, req.owner, lease.as_deref_mut()) {
+            Pooled::Ready(conn) => conn,
+            Pooled::Opening => box_cold(picked.in_flight.0.wait_for_stream(holder(req.owner))).await,
+        };
         let attempt_number = RetryPolicy::new(worker_config, req.policy).record_request(worker);
         Ok(Self {
             worker,
@@ -397,28 +421,13 @@ impl<'a> RetryState<'a> {
         self.attempts.require_protocol(required_protocol);
     }
 
-    /// Returns a connection to the upstream endpoint chosen by load balancing; `None` if no connection was established
-    /// and the caller should try again.
-    async fn get_connection(
-        &mut self,
-        deadline: &mut Deadline,
-        req: &UpstreamRequest<'_>,
-        source: &mut impl RequestSource,
-    ) -> Result<Option<UpstreamConn>, ProxyError> {
-        if let Some(conn) = self.pooled.take() {
-            self.worker_config.local.metrics.pool_hit.inc();
-            return Ok(Some(conn));
-        }
-        // Boxed: the future is large, and rarely needed when connections are reused.
-        Box::pin(self.connect(deadline, req, source)).await
-    }
-
+    /// Opens a connection to the picked endpoint; `None` if the caller should try again.
     async fn connect(
         &mut self,
         deadline: &mut Deadline,
         req: &UpstreamRequest<'_>,
         source: &mut impl RequestSource,
-    ) -> Result<Option<UpstreamConn>, ProxyError> {
+    ) -> Result<Option<Box<UpstreamConn>>, ProxyError> {
         let (worker, metrics) = (self.worker, &self.worker_config.local.metrics);
         let endpoint = &self.picked.in_flight.0;
         let opening = match self.lease {
@@ -459,7 +468,11 @@ impl<'a> RetryState<'a> {
     }
 
     /// Performs the HTTP handshake on a new connection. Returns `None` if the endpoint has not started HTTP/2.
-    async fn handshake(&mut self, stream: Stream, opening: Option<PendingConnect>) -> Option<UpstreamConn> {
+    async fn handshake(
+        &mut self,
+        stream: Stream,
+        opening: Option<PendingConnect>,
+    ) -> Option<Box<UpstreamConn>> {
         let (endpoint, metrics) = (&self.picked.in_flight.0, &self.worker_config.local.metrics);
         let protocol = endpoint.protocol(self.required_protocol, self.worker.clock.now());
         if !endpoint.detect_http2(&stream, protocol) {
@@ -470,13 +483,13 @@ impl<'a> RetryState<'a> {
         let conn = ClientConn::open(self.worker, metrics, stream, opening);
         if self.required_protocol == UpstreamProtocol::Http1 {
             // Wait for the endpoint's first SETTINGS frame, which shows whether it supports WebSockets.
-            let _peer_is_http1 = Box::pin(conn.peer_is_http1()).await;
+            let _peer_is_http1 = box_cold(conn.peer_is_http1()).await;
         }
         if let Some(lease) = &mut self.lease {
-            let is_http2 = Box::pin(endpoint.confirm_http2(&conn)).await;
+            let is_http2 = box_cold(endpoint.confirm_http2(&conn)).await;
             return is_http2.then(|| lease.open_stream(conn));
         }
-        Box::pin(endpoint.add_multiplexed(conn, holder(self.owner))).await
+        box_cold(endpoint.add_multiplexed(conn, holder(self.owner))).await
     }
 
     fn is_fallback(&self) -> bool {
@@ -529,10 +542,16 @@ impl<'a> RetryState<'a> {
             }
         };
         self.fallback = None;
-        self.pooled =
-            checkout(worker, &self.picked, self.required_protocol, self.owner, self.lease.as_deref_mut())
-                .await;
+        self.pooled = self.checkout_again().await;
         Ok(())
+    }
+
+    async fn checkout_again(&mut self) -> Option<Box<UpstreamConn>> {
+        let lease = self.lease.as_deref_mut();
+        match checkout(self.worker, &self.picked, self.required_protocol, self.owner, lease) {
+            Pooled::Ready(conn) => conn,
+            Pooled::Opening => self.picked.in_flight.0.wait_for_stream(holder(self.owner)).await,
+        }
     }
 
     /// Prepares an automatic retry of a request to the same upstream endpoint, over another connection and without
@@ -542,12 +561,7 @@ impl<'a> RetryState<'a> {
         let until = self.start_connect_timeout(deadline);
         self.attempts.set_deadline(until);
         // Other idle connections may have been closed along with this one. Multiplexed ones are known to be open.
-        let lease = self.lease.as_deref_mut();
-        self.pooled = if may_reuse {
-            checkout(self.worker, &self.picked, self.required_protocol, self.owner, lease).await
-        } else {
-            None
-        };
+        self.pooled = if may_reuse { self.checkout_again().await } else { None };
     }
 
     /// Whether to retry the request because of the status code of the upstream response.
@@ -566,6 +580,7 @@ impl<'a> RetryState<'a> {
     }
 
     /// Records a failed upstream attempt. Returns `Ok` if the request may be retried, and the error otherwise.
+    #[cold]
     fn handle_failure(
         &self,
         failure: AttemptError,
@@ -591,12 +606,7 @@ impl<'a> RetryState<'a> {
         Err(failure.into())
     }
 
-    fn finish(
-        self,
-        req: &UpstreamRequest<'_>,
-        mut conn: UpstreamConn,
-        upload: UploadState,
-    ) -> UpstreamResponse {
+    fn record_response(&self, req: &UpstreamRequest<'_>, conn: &mut UpstreamConn) -> ProvisionalSuccess {
         if self.is_retry() {
             self.worker_config.local.metrics.retries_ok.inc();
         }
@@ -616,16 +626,7 @@ impl<'a> RetryState<'a> {
         // A server that declines a tunnel may no longer read HTTP from that connection, as in Node.js.
         conn.must_close =
             version::requests_tunnel(req.request) || may_have_stray_body(req.request, req.response);
-        let finishes_upload = upload == UploadState::Sending && self.expects_rest_of_body(req.response);
-        UpstreamResponse {
-            conn,
-            in_flight: self.picked.in_flight,
-            success,
-            pool: u16::try_from(req.pool).unwrap_or(u16::MAX),
-            upload,
-            finishes_upload,
-            lease: self.lease,
-        }
+        success
     }
 
     /// Whether an upstream endpoint that responded before the request body was fully sent is expected to read the rest
@@ -642,31 +643,40 @@ impl<'a> RetryState<'a> {
     }
 }
 
-/// Takes an upstream connection from the connection pool, or waits for an HTTP/2 connection that the same client is
-/// opening. Returns `None` if the caller must open a new connection.
-async fn checkout(
+enum Pooled {
+    /// `None` if a new connection must be opened.
+    Ready(Option<Box<UpstreamConn>>),
+    /// An HTTP/2 connection is being opened, which the request may be able to share.
+    Opening,
+}
+
+/// Takes an upstream connection from the connection pool.
+#[inline(always)]
+fn checkout(
     worker: &Worker,
     picked: &PickedEndpoint,
     required_protocol: UpstreamProtocol,
     owner: Option<ConnectionOwner<'_>>,
     lease: Option<&mut Lease>,
-) -> Option<UpstreamConn> {
+) -> Pooled {
     let endpoint = &picked.in_flight.0;
     let protocol = endpoint.protocol(required_protocol, worker.clock.now());
+    // The task registers its own waker when it waits for the response.
+    let cx = &mut Context::from_waker(Waker::noop());
     if let Some(lease) = lease {
-        return poll_fn(|cx| Poll::Ready(lease.checkout(cx, endpoint, protocol))).await;
+        return Pooled::Ready(lease.checkout(cx, endpoint, protocol));
     }
     if protocol != UpstreamProtocol::Http1
         && let Some(stream) = endpoint.checkout_stream(holder(owner))
     {
-        return Some(stream);
+        return Pooled::Ready(Some(stream));
     }
-    let may_join = || protocol != UpstreamProtocol::Http1 && endpoint.multiplexed.is_connecting();
-    match poll_fn(|cx| Poll::Ready(endpoint.checkout(cx, protocol))).await {
-        None if may_join() => {}
-        taken => return taken,
+    match endpoint.checkout(cx, protocol) {
+        None if protocol != UpstreamProtocol::Http1 && endpoint.multiplexed.is_connecting() => {
+            Pooled::Opening
+        }
+        taken => Pooled::Ready(taken),
     }
-    Box::pin(endpoint.wait_for_stream(holder(owner))).await
 }
 
 /// Whether a response must not have a body, but its server may be about to send one, which the next request would read
@@ -763,6 +773,7 @@ impl UpstreamRequest<'_> {
 
     /// Drops the upstream connection and rewinds the request so that a retry can send it again. Returns whether the
     /// connection was HTTP/2. With `is_recorded`, the body is read again from its start.
+    #[cold]
     fn rewind(&mut self, conn: UpstreamConn, is_recorded: bool) -> bool {
         match (conn.is_http2(), is_recorded || !self.has_body) {
             (true, _) => self.request_writer.rewind_frames(),

@@ -8,10 +8,8 @@
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
-    collections::VecDeque,
     future::poll_fn,
     io,
-    os::fd::AsFd as _,
     rc::{Rc, Weak},
     sync::Arc,
     task::{Poll, Wake, Waker},
@@ -48,7 +46,7 @@ thread_local! {
 #[derive(Default)]
 struct Batch {
     sockets: RefCell<Slab<Weak<SocketState>>>,
-    queue: RefCell<VecDeque<(Weak<SocketState>, Direction)>>,
+    queue: RefCell<Vec<(Weak<SocketState>, Direction)>>,
     buffers: FreeList<Vec<u8>>,
     backoff: Backoff,
     /// Waker of the task that submits queued socket operations to io_uring; `None` if that task is already scheduled.
@@ -64,8 +62,9 @@ struct ReadinessWaker(usize);
 pub(crate) fn enable() -> io::Result<impl Future<Output = ()>> {
     let mut ring = Ring::new(OPERATIONS_MAX)?;
     let batch = CURRENT.with(|current| Rc::clone(current.get_or_init(Rc::default)));
+    let mut operations = Vec::new();
     Ok(poll_fn(move |cx| {
-        batch.submit(&mut ring);
+        batch.submit(&mut ring, &mut operations);
         if batch.queue.borrow().is_empty() {
             batch.submitter.set(Some(cx.waker().clone()));
         } else {
@@ -88,40 +87,42 @@ impl Batch {
         CURRENT.try_with(|current| current.get().cloned()).ok().flatten()
     }
 
+    #[inline]
     fn enqueue(&self, socket: &Rc<SocketState>, direction: Direction) {
-        self.queue.borrow_mut().push_back((Rc::downgrade(socket), direction));
+        self.queue.borrow_mut().push((Rc::downgrade(socket), direction));
         if let Some(submitter) = self.submitter.take() {
             submitter.wake();
         }
     }
 
-    /// Performs the oldest queued socket operations, and passes each result to its socket.
-    fn submit(&self, ring: &mut Ring) {
+    /// Performs the oldest queued socket operations, and passes each result to its socket. `operations` is empty, and
+    /// only lends its capacity.
+    fn submit(&self, ring: &mut Ring, operations: &mut Vec<Operation<Rc<SocketState>>>) {
         let mut queue = self.queue.borrow_mut();
         let count = queue.len().min(OPERATIONS_MAX);
-        let mut sockets = Vec::with_capacity(count);
-        sockets.extend(
-            queue.drain(..count).filter_map(|(socket, direction)| Some((socket.upgrade()?, direction))),
-        );
+        for (socket, direction) in queue.drain(..count) {
+            if let Some(socket) = socket.upgrade()
+                && let Some(buffer) = socket.start_operation(direction)
+            {
+                operations.push(Operation::new(socket, direction, buffer));
+            }
+        }
         drop(queue);
-        let mut operations = Vec::with_capacity(count);
-        operations.extend(sockets.iter().filter_map(|(socket, direction)| {
-            let buffer = socket.start_operation(*direction)?;
-            Some(Operation::new(socket.stream.as_fd(), *direction, buffer, socket))
-        }));
         self.backoff.record_batch(operations.len());
         #[cfg(feature = "test-hooks")]
         crate::runtime::task::failpoint("io_uring");
-        ring.perform(&mut operations);
-        for Operation { direction, buffer, result, context: socket, .. } in operations {
+        ring.perform(operations);
+        for Operation { direction, buffer, result, socket } in operations.drain(..) {
             socket.finish_operation(direction, buffer, result.expect("every operation was performed"));
         }
     }
 
+    #[inline(always)]
     fn take_buffer(&self) -> Vec<u8> {
         self.buffers.take().unwrap_or_else(|| Vec::with_capacity(BUFFER_BYTES))
     }
 
+    #[inline(always)]
     fn put_buffer(&self, mut buffer: Vec<u8>) {
         buffer.clear();
         self.buffers.put(buffer);
@@ -130,8 +131,8 @@ impl Batch {
 
 impl Wake for ReadinessWaker {
     fn wake(self: Arc<Self>) {
-        if let Some(socket) = Batch::current().and_then(|batch| batch.sockets.borrow().get(self.0)?.upgrade())
-        {
+        let find = |current: &OnceCell<Rc<Batch>>| current.get()?.sockets.borrow().get(self.0)?.upgrade();
+        if let Ok(Some(socket)) = CURRENT.try_with(find) {
             socket.on_readable();
         }
     }

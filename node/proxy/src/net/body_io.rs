@@ -15,7 +15,10 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::net::{batch::BatchedSocket, stream::Stream};
+use crate::{
+    net::{batch::BatchedSocket, stream::Stream},
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
+};
 
 /// Idle time before the first TCP keep-alive probe to a client that has sent a FIN. The probes distinguish a half-close
 /// from a full close. After a full close, the client's kernel drops the connection state within a minute
@@ -91,6 +94,27 @@ pub(crate) trait BodyIo: AsyncRead + AsyncWrite + Unpin {
     /// Returns the connection's TCP socket if body bytes may be written to it directly; `None` with TLS or HTTP/2.
     fn plain_tcp(&self) -> Option<&BatchedSocket> {
         None
+    }
+    /// Like [`BodyIo::plain_tcp`], but never registers the socket with the async runtime.
+    fn registered_tcp(&self) -> Option<&BatchedSocket> {
+        self.plain_tcp()
+    }
+    /// Reads up to `max` bytes, as [`ReadBuffer::poll_fill`] does.
+    #[inline]
+    fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        read_buf: &mut ReadBuffer,
+        buffers: &ReadBufferPool,
+        max: usize,
+    ) -> Poll<io::Result<usize>>
+    where
+        Self: Sized,
+    {
+        match self.registered_tcp() {
+            Some(socket) => socket.poll_fill(cx, read_buf, buffers, max),
+            None => read_buf.poll_fill_at_most(cx, buffers, self, max),
+        }
     }
     /// Polls until the connection is registered with the async runtime's I/O reactor, after which a disconnect of the
     /// peer can be detected.

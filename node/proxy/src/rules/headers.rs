@@ -302,7 +302,7 @@ pub(crate) fn sanitize_request(head: &mut Head, options: RequestOptions<'_>) {
         && head.tokens(KnownHeader::Te).any(|token| token.eq_ignore_ascii_case(b"trailers"));
     let has_body = options.body != Framing::Length(0);
     head.remove_connection_options();
-    head.retain(|header| match header.kind {
+    let is_forwarded = |header: HeaderField<'_>| match header.kind {
         KnownHeader::Other
         | KnownHeader::Date
         | KnownHeader::Host
@@ -323,7 +323,10 @@ pub(crate) fn sanitize_request(head: &mut Head, options: RequestOptions<'_>) {
         | KnownHeader::TransferEncoding
         | KnownHeader::Upgrade
         | KnownHeader::Http2Settings => false,
-    });
+    };
+    if head.has_hop_by_hop() {
+        head.retain(is_forwarded);
+    }
     if !head.has(KnownHeader::Host) {
         head.add("Host", &[options.default_host.as_bytes()]);
     }
@@ -399,7 +402,7 @@ pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) 
     // RFC 9110 §8.6: a 1xx or 204 has no `Content-Length`, and HTTP/2 clients reject one.
     let has_length = !head.has(KnownHeader::TransferEncoding) && !matches!(head.status(), 102..200 | 204);
     let hop_by_hop = listed_in_connection(head);
-    head.retain(|header| match header.kind {
+    let is_forwarded = |header: HeaderField<'_>| match header.kind {
         KnownHeader::Other
         | KnownHeader::Host
         | KnownHeader::Expect
@@ -418,7 +421,10 @@ pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) 
         | KnownHeader::Te
         | KnownHeader::TransferEncoding
         | KnownHeader::Http2Settings => false,
-    });
+    };
+    if head.has_hop_by_hop() || !has_length || !has_date && head.has(KnownHeader::Date) {
+        head.retain(is_forwarded);
+    }
     if !has_date && !options.date.is_empty() {
         head.add_known(KnownHeader::Date, "Date", &[options.date]);
     }
@@ -436,7 +442,7 @@ pub(crate) fn sanitize_response(head: &mut Head, options: &ResponseOptions<'_>) 
 /// Advertises HTTP/3 in `Alt-Svc` (RFC 9114 §3.1.1), valid for one day, unless the endpoint has set that header.
 pub(crate) fn advertise_http3(head: &mut Head, port: u16) {
     const NAME: &str = "Alt-Svc";
-    if !head.iter().any(|header| header.name.eq_ignore_ascii_case(NAME.as_bytes())) {
+    if head.get_all_named(NAME.as_bytes()).next().is_none() {
         head.add(NAME, &[b"h3=\":", port.to_string().as_bytes(), b"\"; ma=86400"]);
     }
 }

@@ -38,6 +38,11 @@ impl Buffer {
         Buffer { memory: bytes.into_boxed_slice(), len }
     }
 
+    /// Unlike the length of the slice, this needs no bounds check.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
     pub(crate) fn is_full(&self) -> bool {
         self.len == self.memory.len()
     }

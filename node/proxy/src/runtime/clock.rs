@@ -32,6 +32,40 @@ const STALL_MAX: u64 = 60_000;
 /// How long the requests that a stall has held back take to be read, in milliseconds.
 const BACKLOG_MILLIS: u64 = 1_000;
 
+thread_local! {
+    static READING: Cell<Reading> = const { Cell::new(Reading::Unshared) };
+}
+
+/// Whether new deadlines count from an earlier reading of the system's clock; see [`sharing_readings`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reading {
+    Unshared,
+    Missing,
+    /// In milliseconds of the worker's clock.
+    At(u64),
+}
+
+/// Lets the deadlines that `future` sets count from its last [`Clock::read`] in the same poll. A request sets several
+/// within microseconds, and each reading costs as much as parsing a header.
+pub(crate) fn sharing_readings<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
+    struct Scope;
+    impl Drop for Scope {
+        fn drop(&mut self) {
+            stop_sharing_readings();
+        }
+    }
+    std::future::poll_fn(move |cx| {
+        let _scope = Scope;
+        READING.set(Reading::Missing);
+        Pin::new(&mut future).poll(cx)
+    })
+}
+
+/// Suspends [`sharing_readings`] until the next poll. Call it before code that may run for long, such as a user's.
+pub(crate) fn stop_sharing_readings() {
+    READING.set(Reading::Unshared);
+}
+
 /// The coarse clock and timer wheel of one worker. It counts milliseconds since the worker started, and advances only
 /// on ticks and when a deadline expires.
 pub(crate) struct Clock {
@@ -103,7 +137,7 @@ impl Clock {
 
     /// How long a stall of this thread may have held back a request that is read at `now`.
     pub(crate) fn stall(&self, now: Instant) -> Duration {
-        Duration::from_millis(self.stall_at(millis(now.saturating_duration_since(self.start))))
+        Duration::from_millis(self.stall_at(self.millis_at(now)))
     }
 
     fn stall_at(&self, now: u64) -> u64 {
@@ -121,11 +155,29 @@ impl Clock {
     }
 
     /// Reads the system's clock, because [`Clock::now`] is up to a tick behind, and the deadline would be as much too early.
+    #[inline]
     pub(crate) fn after_millis(&self, after: u64) -> u64 {
-        if after == NEVER {
-            return NEVER;
+        let now = match READING.get() {
+            _ if after == NEVER => return NEVER,
+            Reading::At(now) => now,
+            Reading::Unshared | Reading::Missing => self.millis_at(Instant::now()),
+        };
+        (now + 1).max(self.now.get()).saturating_add(after)
+    }
+
+    /// Reads the system's clock; see [`sharing_readings`].
+    #[inline(never)]
+    pub(crate) fn read(&self) -> Instant {
+        let now = Instant::now();
+        if READING.get() != Reading::Unshared {
+            READING.set(Reading::At(self.millis_at(now)));
         }
-        (millis(self.start.elapsed()) + 1).max(self.now.get()).saturating_add(after)
+        now
+    }
+
+    #[inline(never)]
+    fn millis_at(&self, at: Instant) -> u64 {
+        millis(at.saturating_duration_since(self.start))
     }
 
     /// Whether the worker thread has had no timer, and so no session or request, for a whole rotation of the timer
@@ -169,7 +221,7 @@ impl Clock {
 
     /// Advances the worker thread's timer wheel to `now`, and wakes the tasks whose timers have expired.
     pub(crate) fn tick(&self, now: Instant) {
-        let elapsed = millis(now.saturating_duration_since(self.start));
+        let elapsed = self.millis_at(now);
         let gap = elapsed.saturating_sub(self.now.get());
         if gap > STALL_MIN {
             self.last_stall.set((self.stall_at(elapsed), elapsed));
@@ -432,6 +484,30 @@ mod tests {
 
     fn expired(clock: &Clock, timer: &Timer) -> bool {
         clock.poll_expired(timer, &Context::from_waker(Waker::noop())).is_ready()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reading_is_shared_only_within_one_poll() {
+        use futures_util::FutureExt as _;
+        let clock = Clock::new();
+        // The clock advances before the call yields.
+        let work = || _ = tokio::time::advance(Duration::from_millis(10)).now_or_never();
+        let request = pin!(async {
+            clock.read();
+            work();
+            assert_eq!(clock.after_millis(100), 101);
+            tokio::task::yield_now().await;
+            assert_eq!(clock.after_millis(100), 111);
+            stop_sharing_readings();
+            clock.read();
+            work();
+            assert_eq!(clock.after_millis(100), 121);
+            tokio::task::yield_now().await;
+            clock.read();
+        });
+        sharing_readings(request).await;
+        work();
+        assert_eq!(clock.after_millis(100), 131);
     }
 
     #[test]

@@ -59,16 +59,22 @@ impl ReadBuffer {
         reader: &mut R,
         max: usize,
     ) -> Poll<io::Result<usize>> {
+        let read = self.prepare_read(buffers).poll_read(cx, reader, max);
+        if read.is_pending() {
+            self.release_if_empty(buffers);
+        }
+        read
+    }
+
+    /// Returns a buffer with room for a read.
+    #[inline]
+    pub(crate) fn prepare_read(&mut self, buffers: &ReadBufferPool) -> &mut Buffer {
         let buffer = self.buffer.get_or_insert_with(|| buffers.take());
         if self.start == buffer.len() || buffer.is_full() {
             buffer.discard(std::mem::take(&mut self.start));
         }
         debug_assert!(!buffer.is_full(), "a read into a full buffer looks like EOF");
-        let read = buffer.poll_read(cx, reader, max);
-        if read.is_pending() {
-            self.release_if_empty(buffers);
-        }
-        read
+        buffer
     }
 
     /// Doubles the size of the read buffer, up to `max` bytes, and keeps its contents. Returns false if it already
@@ -104,12 +110,15 @@ impl ReadBuffer {
     }
 
     /// Returns the connection's read buffer to the buffer pool if it holds no unconsumed bytes.
+    #[inline]
     pub(crate) fn release_if_empty(&mut self, buffers: &ReadBufferPool) {
-        if self.is_empty()
-            && let Some(buffer) = self.buffer.take()
-        {
-            self.start = 0;
-            buffers.put(buffer);
+        if !self.is_released() && self.is_empty() {
+            self.release(buffers);
         }
+    }
+
+    #[inline(never)]
+    fn release(&mut self, buffers: &ReadBufferPool) {
+        std::mem::take(self).return_to_pool(buffers);
     }
 }

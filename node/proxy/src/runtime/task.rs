@@ -2,7 +2,7 @@
 //!
 //! The worker's runtime owns these tasks, and drops them when the worker stops or is restarted.
 
-use std::panic::AssertUnwindSafe;
+use std::{panic::AssertUnwindSafe, pin::Pin};
 
 use futures_util::FutureExt as _;
 use tokio::task::AbortHandle;
@@ -42,6 +42,14 @@ pub(crate) fn spawn_with_cleanup(
     on_panic: impl FnOnce() + 'static,
 ) -> AbortHandle {
     tokio::task::spawn_local(catch_panic(task).map(|result| result.unwrap_or_else(on_panic))).abort_handle()
+}
+
+/// Boxes a future that most requests do not need. It then neither enlarges their task, nor lies between the code that
+/// they run.
+#[cold]
+#[inline(never)]
+pub(crate) fn box_cold<F: Future>(future: F) -> Pin<Box<F>> {
+    Box::pin(future)
 }
 
 /// Returns the output of `future`; `None` if it panics.

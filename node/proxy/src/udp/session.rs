@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::{
     access_log::{Reason, RecordBuilder},
-    generation::stats::LocalStats,
+    generation::stats::{LocalStats, Waiting},
     metrics::{AppMetrics, Outcome, UdpMetrics},
     net::{address::Address, close::CloseReason, datagrams::LocalAddr},
     runtime::clock::millis,
@@ -86,19 +86,18 @@ pub(super) struct SessionState {
 }
 
 /// Lets a rollout see a missing response long before the session times out.
-struct WaitingGuard(Rc<LocalStats>, Instant);
+struct WaitingGuard(Rc<LocalStats>, Waiting);
 
 impl WaitingGuard {
     fn new(stats: Rc<LocalStats>) -> WaitingGuard {
-        let start = Instant::now();
-        stats.add_waiting(start, 1);
-        WaitingGuard(stats, start)
+        let waiting = stats.start_waiting(Instant::now());
+        WaitingGuard(stats, waiting)
     }
 }
 
 impl Drop for WaitingGuard {
     fn drop(&mut self) {
-        self.0.add_waiting(self.1, -1);
+        self.0.end_waiting(self.1);
     }
 }
 

@@ -31,7 +31,7 @@ use crate::{
 /// from which `splice(2)` can forward it.
 const HEAD_READ_BYTES_MAX: usize = 16 * 1024;
 
-/// A connection to an upstream endpoint, with its read buffer.
+/// A connection to an upstream endpoint, with its read buffer. It is always boxed, because a request moves it often.
 pub(crate) struct UpstreamConn {
     pub(crate) stream: UpstreamIo,
     pub(crate) read_buf: ReadBuffer,
@@ -55,29 +55,29 @@ pub(crate) enum UpstreamIo {
 }
 
 impl UpstreamConn {
-    pub(crate) fn new(stream: Stream, metrics: &Rc<AppMetrics>) -> UpstreamConn {
+    pub(crate) fn new(stream: Stream, metrics: &Rc<AppMetrics>) -> Box<UpstreamConn> {
         let active = Some(UpstreamGuard::new(metrics));
-        UpstreamConn {
+        Box::new(UpstreamConn {
             stream: UpstreamIo::Http1(stream),
             read_buf: ReadBuffer::default(),
             is_http1_forced: false,
             must_close: false,
             has_received: false,
             active,
-        }
+        })
     }
 
     /// Wraps one HTTP/2 stream as an upstream connection for a single request. It is not returned to the connection
     /// pool afterwards.
-    pub(crate) fn http2(io: ClientStreamIo) -> UpstreamConn {
-        UpstreamConn {
+    pub(crate) fn http2(io: ClientStreamIo) -> Box<UpstreamConn> {
+        Box::new(UpstreamConn {
             stream: UpstreamIo::Http2(Box::new(io)),
             read_buf: ReadBuffer::default(),
             is_http1_forced: false,
             must_close: false,
             has_received: false,
             active: None,
-        }
+        })
     }
 
     pub(crate) fn is_http2(&self) -> bool {
@@ -102,6 +102,7 @@ impl UpstreamConn {
 
     /// Sends a request head on an HTTP/2 stream. Returns `None` for HTTP/1.1, where the head is written as text along
     /// with the body.
+    #[inline(always)]
     pub(crate) fn send_http2_head(
         &mut self,
         request: &Head,
@@ -151,8 +152,7 @@ impl UpstreamConn {
                     Err(malformed) => return Poll::Ready(Err(HeadError::Malformed(malformed))),
                 }
             }
-            match ready!(self.read_buf.poll_fill_at_most(cx, buffers, &mut self.stream, HEAD_READ_BYTES_MAX))
-            {
+            match ready!(self.stream.poll_fill(cx, &mut self.read_buf, buffers, HEAD_READ_BYTES_MAX)) {
                 Ok(n) if n > 0 => {
                     metrics.received_upstream.add(n as u64);
                     self.has_received = true;

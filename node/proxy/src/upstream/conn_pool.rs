@@ -203,7 +203,7 @@ pub(crate) struct LocalEndpoint {
 }
 
 struct IdleConn {
-    conn: UpstreamConn,
+    conn: Box<UpstreamConn>,
     since: u64,
 }
 
@@ -350,7 +350,11 @@ impl LocalEndpoint {
     }
 
     /// Takes an open HTTP/1.1 connection from the pool. Closed connections are discarded.
-    pub(crate) fn checkout(&self, cx: &mut Context<'_>, protocol: UpstreamProtocol) -> Option<UpstreamConn> {
+    pub(crate) fn checkout(
+        &self,
+        cx: &mut Context<'_>,
+        protocol: UpstreamProtocol,
+    ) -> Option<Box<UpstreamConn>> {
         if protocol == UpstreamProtocol::Http2 {
             return None;
         }
@@ -359,7 +363,10 @@ impl LocalEndpoint {
                 let mut idle = self.idle.borrow_mut();
                 let fits =
                     |idle: &IdleConn| protocol == UpstreamProtocol::Http1 || !idle.conn.is_http1_forced;
-                let taken = idle.iter().rposition(fits).map(|index| idle.remove(index));
+                let taken = match idle.last() {
+                    Some(last) if fits(last) => idle.pop(),
+                    Some(_) | None => idle.iter().rposition(fits).map(|index| idle.remove(index)),
+                };
                 self.min_idle_since_sweep.set(self.min_idle_since_sweep.get().min(idle.len()));
                 taken?
             };
@@ -443,7 +450,7 @@ impl LocalEndpoint {
     /// Returns an idle upstream connection to the pool. The pool may then hold more than `max_idle` connections until
     /// the next periodic cleanup. This is deliberate: connections opened for a burst are often needed again right away,
     /// and their number never exceeds the peak number of concurrent requests.
-    pub(crate) fn checkin(&self, conn: UpstreamConn, now: u64) {
+    pub(crate) fn checkin(&self, conn: Box<UpstreamConn>, now: u64) {
         if self.settings.max_idle > 0 && !conn.is_http2() && !conn.must_close {
             // Unused connections are taken oldest first, the order in which a server's blocking workers wait on them.
             let mut idle = self.idle.borrow_mut();
@@ -639,7 +646,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         endpoint.sweep(0);
         for _ in 0..3 {
-            let busy: Vec<UpstreamConn> =
+            let busy: Vec<Box<UpstreamConn>> =
                 (0..4).map(|_| endpoint.checkout(&mut cx, UpstreamProtocol::Http1).unwrap()).collect();
             busy.into_iter().for_each(|conn| endpoint.checkin(conn, 0));
             endpoint.sweep(0);

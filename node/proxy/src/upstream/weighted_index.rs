@@ -35,7 +35,10 @@ impl WeightedIndex {
     /// For weighted random sampling, returns the index of the endpoint whose cumulative weight range contains `point`,
     /// which must be less than `total_weight()`.
     pub(super) fn entry_at(&self, point: u64) -> usize {
-        self.cumulative_weights.partition_point(|&end| end <= point)
+        match self.cumulative_weights.first() {
+            Some(weight) if self.is_uniform => usize::try_from(point / weight).unwrap_or(usize::MAX),
+            Some(_) | None => self.cumulative_weights.partition_point(|&end| end <= point),
+        }
     }
 
     /// Returns the start and the length of an endpoint's cumulative weight range, for weighted random sampling. The

@@ -47,7 +47,20 @@ impl WorkerConfig {
 
     /// Starts the access log record of a request. `port` is the port that the client connected to. `version` is the
     /// HTTP version; `None` takes it from the request line.
+    #[inline(always)]
     pub(crate) fn log_request(
+        &self,
+        worker: &Worker,
+        client_info: &ClientInfo,
+        port: u16,
+        request: &Head,
+        version: Option<&'static str>,
+    ) -> Option<Box<RecordBuilder>> {
+        let may_be_recorded = self.is_logged(worker) || self.local.generation.config.trace.is_some();
+        may_be_recorded.then(|| self.start_record(worker, client_info, port, request, version))?
+    }
+
+    fn start_record(
         &self,
         worker: &Worker,
         client_info: &ClientInfo,
@@ -93,6 +106,7 @@ impl WorkerConfig {
 
     /// Whether the app has an access log, or a client is streaming its log. Traffic on the private listeners for this
     /// node's own probes is never recorded.
+    #[inline]
     fn is_logged(&self, worker: &Worker) -> bool {
         let config = &self.local.generation.config;
         (config.log.is_some() || worker.log.has_reader(&config.app)) && !self.shared.is_probe_listener

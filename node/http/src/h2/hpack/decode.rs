@@ -102,6 +102,7 @@ impl Decoder {
     }
 }
 
+#[inline]
 fn decode_int(block: &mut &[u8], bits: u32) -> Result<usize, DecodeError> {
     prefix_int::decode(block, bits).and_then(|number| usize::try_from(number).ok()).ok_or(DecodeError)
 }

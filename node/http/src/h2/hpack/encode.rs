@@ -5,6 +5,7 @@
 
 use super::{DEFAULT_TABLE_BYTES, DynamicTable, ENTRY_OVERHEAD_BYTES, Entry, STATIC_TABLE};
 use crate::{
+    ascii::{CASE_BITS, eq_ignore_case, last_word, leading_words},
     head::{
         Head, KnownHeader, escape_target,
         header_lines::{lowercase_name, parse_lines},
@@ -163,9 +164,6 @@ impl Encoder {
     /// HPACK-encodes a header, with its name in lower case, and appends it to the output. `may_index` allows inserting
     /// it into the dynamic table.
     fn encode_header(&mut self, name: &[u8], value: &[u8], may_index: bool, out: &mut Vec<u8>) {
-        let mut scratch = [0; 64];
-        let name = lowercase_name(name, &mut scratch);
-        let name = &*name;
         let is_inserted = may_index && value.len() <= VALUE_BYTES_MAX && {
             let (slot, fingerprint) = cache_key(name, value);
             let cached = &mut self.cache[slot];
@@ -173,7 +171,9 @@ impl Encoder {
                 if let Some(offset) =
                     self.insert_count.checked_sub(cached.inserted_at).filter(|_| cached.inserted_at > 0)
                     && let Some(entry) = self.table.entries.get(offset as usize)
-                    && entry.header() == (name, value)
+                    && let (known_name, known_value) = entry.header()
+                    && eq_ignore_case(known_name, name)
+                    && known_value == value
                 {
                     cached.is_referenced = true;
                     return prefix_int::encode(
@@ -194,6 +194,8 @@ impl Encoder {
                 false
             }
         };
+        let mut scratch = [0; 64];
+        let name = &*lowercase_name(name, &mut scratch);
         let (kind, bits) = if is_inserted { (0x40, 6) } else { (0, 4) };
         match static_name_index(name) {
             Some(index) => prefix_int::encode(out, kind, bits, index.into()),
@@ -214,16 +216,17 @@ impl Encoder {
 /// Hashes a header, and returns its slot in the HPACK encoder's cache and a fingerprint that distinguishes it from
 /// other headers in that slot.
 fn cache_key(name: &[u8], value: &[u8]) -> (usize, u32) {
-    let hash = hash_bytes(hash_bytes(value.len() as u64, name), value);
+    let hash = hash_bytes(hash_bytes(value.len() as u64, name, CASE_BITS), value, 0);
     let [a, b, c, d, slot, ..] = hash.to_be_bytes();
     (usize::from(slot) % CACHE_SLOTS, u32::from_be_bytes([a, b, c, d]))
 }
 
-fn hash_bytes(hash: u64, bytes: &[u8]) -> u64 {
-    let mix = |hash: u64, word: u64| (hash.rotate_left(5) ^ word).wrapping_mul(0x517c_c1b7_2722_0a95);
-    let (words, rest) = bytes.as_chunks();
-    let hash = words.iter().fold(hash, |hash, word| mix(hash, u64::from_le_bytes(*word)));
-    mix(hash, rest.iter().fold(1, |rest, byte| rest << 8 | u64::from(*byte)))
+#[inline]
+fn hash_bytes(hash: u64, bytes: &[u8], ignored_bits: u64) -> u64 {
+    let mix = |hash: u64, word: u64| {
+        (hash.rotate_left(5) ^ (word | ignored_bits)).wrapping_mul(0x517c_c1b7_2722_0a95)
+    };
+    mix(leading_words(bytes).fold(hash, mix), last_word(bytes))
 }
 
 /// Returns the static table index of a common header name.

@@ -57,6 +57,13 @@ impl HeaderMutations {
     /// Also keeps a cache in front from giving the cookies to other users.
     #[inline]
     pub(crate) fn apply_to_response(&self, response: &mut Head) {
+        if !(self.headers.is_empty() && self.sessions.is_empty()) {
+            self.change_response(response);
+        }
+    }
+
+    #[cold]
+    fn change_response(&self, response: &mut Head) {
         if !self.has_cookies() {
             return self.apply(response);
         }

@@ -33,6 +33,7 @@ use crate::{
         rewrite::TemplateInput,
         route::Split,
     },
+    runtime::clock::stop_sharing_readings,
     tls::identity::Identity,
     worker::{
         admit::{RejectReason, acquire_app_permits, admit_forwarded, record_rejection},
@@ -347,6 +348,7 @@ pub(super) async fn request_filters<C: Downstream>(
     let Connection { io, read_buf, worker, deadline, client_info, listener, .. } = connection;
     let worker_config = Rc::clone(&exchange.worker_config);
     let local = &worker_config.local;
+    stop_sharing_readings();
     deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
     let routed = match destination {
         Destination::Upstream(routed) => Some(routed),

@@ -63,10 +63,12 @@ impl<C: Downstream> BodySource for DownstreamBody<'_, C> {
         }
     }
 
+    #[inline]
     fn bytes(&self) -> &[u8] {
         self.body_filters().map_or_else(|| self.body.bytes(), |chain| chain.bytes(Direction::Request))
     }
 
+    #[inline]
     fn consume(&mut self, n: usize) {
         if let Some(mirror) = self.mirror.take() {
             mirror.append_body(&self.bytes()[..n]);

@@ -40,6 +40,7 @@ use crate::{
         headers::{self, ResponseOptions},
         sources,
     },
+    runtime::clock::stop_sharing_readings,
     static_files::FileBody,
     worker::{Worker, generation::WorkerConfig},
 };
@@ -63,6 +64,7 @@ pub(super) async fn response_filters<C: Downstream>(
     upstream_response: Option<&UpstreamResponse>,
     layered: Option<MiddlewareCall>,
 ) -> Result<(), ProxyError> {
+    stop_sharing_readings();
     if let Some(layered) = layered {
         layered.on_response(response, &connection.deadline, &connection.worker.clock).await?;
     }
@@ -127,7 +129,7 @@ pub(super) fn response_headers<C: Downstream>(
 }
 
 /// Tells the caches in front what a response depends on.
-#[inline]
+#[inline(always)]
 fn mark_sources(
     exchange: &Exchange,
     policy_state: Option<&super::RequestPolicyState>,
@@ -267,7 +269,9 @@ fn write_head<C: Downstream>(
             response.remove_named(b"content-type");
         }
     }
-    compress::update_headers(coding, response);
+    if coding != CodingChoice::Identity {
+        compress::update_headers(coding, response);
+    }
     let out = response_writer.begin(if chunked { BodyEncoding::Chunked } else { BodyEncoding::Plain });
     if !C::IS_FRAMED {
         response.write_status_line(out);
@@ -279,7 +283,10 @@ fn write_head<C: Downstream>(
     let framing = if may_have_trailers { Framing::UntilClose } else { framing };
     download.begin_response(framing, 0);
     exchange.status = response.status();
-    let first_byte = exchange.start.elapsed();
+    if exchange.filter_chain.is_some() {
+        stop_sharing_readings();
+    }
+    let first_byte = connection.worker.clock.read().saturating_duration_since(exchange.start);
     exchange.metrics().first_byte.record(first_byte);
     exchange.first_byte = Some(first_byte);
     let end_stream = framing == Framing::Length(0);
@@ -661,6 +668,7 @@ async fn filter_local_response<C: Downstream>(
 
 /// Discards an upstream response body without waiting for it. The upstream connection is reused only if the whole body
 /// has already arrived.
+#[cold]
 pub(super) fn discard_body(
     mut upstream_response: UpstreamResponse,
     response: &Head,
@@ -696,7 +704,7 @@ pub(super) fn discard_body(
 
 /// Adds the sticky session cookies that pin a client to its upstream pool and endpoint. They are specific to one
 /// client, and no rule of the user may change them, so they come after the cache and the route's edits.
-#[inline]
+#[inline(always)]
 fn add_affinity_cookies<C>(
     Connection { worker, client_info, .. }: &Connection<C>,
     exchange: &Exchange,

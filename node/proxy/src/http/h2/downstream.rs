@@ -53,8 +53,9 @@ impl Downstream for ServerStream {
 
     /// Boxes the future that handles a request up to its response head, so that its memory is freed before a
     /// long-running response body is streamed.
+    #[inline(always)]
     fn maybe_box<F: Future>(future: F) -> impl Future<Output = F::Output> {
-        Box::pin(future)
+        Box::into_pin(Box::write(Box::new_uninit(), future))
     }
 
     async fn wait_delivered(&mut self, _: &Worker, _: &Timer) {

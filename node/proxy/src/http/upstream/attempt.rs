@@ -321,6 +321,7 @@ impl<F: RequestSource> Attempt<'_, F> {
 
     /// Stops waiting for `100 Continue` from the upstream endpoint, and starts forwarding the request body. Sends `100
     /// Continue` to the client so that it sends the body.
+    #[cold]
     fn start_body(&mut self) {
         self.upload = UploadState::Sending;
         self.source.send_continue();
@@ -356,6 +357,7 @@ impl<F: RequestSource> Attempt<'_, F> {
         Ok(())
     }
 
+    #[cold]
     fn on_timeout(&mut self, expired: Expiry) -> Result<(), AttemptError> {
         match (expired, self.upload) {
             (Expiry::Aborted, _) => Err(AttemptError::Aborted),

@@ -118,7 +118,7 @@ struct IdleConnection {
 }
 
 enum Transport {
-    Http1(UpstreamConn),
+    Http1(Box<UpstreamConn>),
     /// An upstream HTTP/2 connection dedicated to one client, used for gRPC and for endpoints without HTTP/1.1.
     Http2(ClientConn),
 }
@@ -158,6 +158,7 @@ impl ConnectionOwner<'_> {
 impl UpstreamRequest<'_> {
     /// Whether the request needs an upstream connection that is dedicated to its client: it carries NTLM or Negotiate
     /// credentials, or the client already has such a connection to the request's pool.
+    #[inline(always)]
     pub(in crate::http) fn is_private(&self, worker_config: &WorkerConfig) -> bool {
         let has_connection = |owner: ConnectionOwner<'_>| {
             !owner.connections.is_empty() && owner.has_connection(&worker_config.local.generation, self.pool)
@@ -231,7 +232,7 @@ impl Lease {
         cx: &mut Context<'_>,
         endpoint: &LocalEndpoint,
         protocol: UpstreamProtocol,
-    ) -> Option<UpstreamConn> {
+    ) -> Option<Box<UpstreamConn>> {
         let own = self.take_existing(cx, endpoint);
         self.is_reused = own.is_some();
         if own.is_none() && protocol == UpstreamProtocol::Http1 {
@@ -241,7 +242,7 @@ impl Lease {
         }
     }
 
-    fn take_existing(&mut self, cx: &mut Context<'_>, endpoint: &LocalEndpoint) -> Option<UpstreamConn> {
+    fn take_existing(&mut self, cx: &mut Context<'_>, endpoint: &LocalEndpoint) -> Option<Box<UpstreamConn>> {
         match self.existing.take().filter(|idle| idle.endpoint.is_same_peer(endpoint))?.connection {
             Transport::Http1(mut conn) => conn.is_open(cx).then_some(conn),
             Transport::Http2(connection) => connection.is_open().then(|| self.open_stream(connection)),
@@ -250,7 +251,7 @@ impl Lease {
 
     /// Dedicates an upstream HTTP/2 connection to one client, for NTLM or Negotiate authentication, and opens a stream
     /// on it.
-    pub(super) fn open_stream(&mut self, connection: ClientConn) -> UpstreamConn {
+    pub(super) fn open_stream(&mut self, connection: ClientConn) -> Box<UpstreamConn> {
         UpstreamConn::http2(self.http2.insert(connection).new_stream(None))
     }
 
@@ -278,7 +279,7 @@ impl Lease {
 
     /// Stores an upstream connection that is dedicated to one client (for NTLM or Negotiate authentication) until that
     /// client's next request. The caller passes `None` as `conn` if the connection is HTTP/1.1 and cannot be reused.
-    pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<UpstreamConn>) {
+    pub(super) fn release(&mut self, endpoint: &Rc<LocalEndpoint>, conn: Option<Box<UpstreamConn>>) {
         let connection = match conn {
             Some(conn) if conn.is_http2() => self.http2.take().map(Transport::Http2),
             conn => conn.map(Transport::Http1),

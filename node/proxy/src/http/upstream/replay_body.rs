@@ -98,6 +98,7 @@ impl<F: BodySource + ?Sized> BodySource for ReplayBody<'_, F> {
         }
     }
 
+    #[inline]
     fn consume(&mut self, n: usize) {
         match &mut self.buffer {
             Some(buffer) if !buffer.remaining().is_empty() => return buffer.position += n,

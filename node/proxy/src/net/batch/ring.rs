@@ -3,7 +3,7 @@
 //! Every operation has `MSG_DONTWAIT`, so the kernel completes it during the call, with `EAGAIN` if it would block. The
 //! kernel therefore never keeps a buffer or a socket, and nothing needs to be cancelled.
 
-use std::{io, os::fd::BorrowedFd};
+use std::{io, os::fd::AsFd};
 
 use socket2::SockRef;
 
@@ -16,14 +16,13 @@ pub(super) enum Direction {
     Send,
 }
 
-/// One non-blocking socket read or write, with a value of the caller's that identifies it.
-pub(super) struct Operation<'a, T> {
-    socket: BorrowedFd<'a>,
+/// One non-blocking socket read or write.
+pub(super) struct Operation<T> {
+    pub(super) socket: T,
     pub(super) direction: Direction,
     pub(super) buffer: Vec<u8>,
     /// The number of bytes that the socket operation transferred; `None` until it has been performed.
     pub(super) result: Option<io::Result<usize>>,
-    pub(super) context: T,
 }
 
 /// An io_uring instance. If a submission fails, it is closed, and each operation becomes an ordinary system call.
@@ -36,7 +35,7 @@ impl Ring {
     }
 
     /// Performs all socket operations in order, and sets their results.
-    pub(super) fn perform<T>(&mut self, operations: &mut [Operation<'_, T>]) {
+    pub(super) fn perform<T: AsFd>(&mut self, operations: &mut [Operation<T>]) {
         // For a single operation, an ordinary system call is cheaper.
         if let Some(ring) = self.0.as_mut().filter(|_| operations.len() > 1)
             && let Err(error) = kernel::perform(ring, operations)
@@ -60,9 +59,9 @@ impl Ring {
     }
 }
 
-impl<'a, T> Operation<'a, T> {
-    pub(super) fn new(socket: BorrowedFd<'a>, direction: Direction, buffer: Vec<u8>, context: T) -> Self {
-        Operation { socket, direction, buffer, result: None, context }
+impl<T> Operation<T> {
+    pub(super) fn new(socket: T, direction: Direction, buffer: Vec<u8>) -> Self {
+        Operation { socket, direction, buffer, result: None }
     }
 
     /// Stores the result of a socket operation, and extends its buffer by the bytes received.
@@ -82,7 +81,10 @@ impl<'a, T> Operation<'a, T> {
 #[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "io_uring takes raw pointers")]
 mod kernel {
-    use std::{io, os::fd::AsRawFd as _};
+    use std::{
+        io,
+        os::fd::{AsFd, AsRawFd as _},
+    };
 
     use io_uring::{IoUring, opcode, squeue::Entry, types::Fd};
 
@@ -100,7 +102,7 @@ mod kernel {
     }
 
     /// Submits socket operations to io_uring, and stores their results. After an error, the ring must not be used again.
-    pub(super) fn perform<T>(ring: &mut Ring, operations: &mut [Operation<'_, T>]) -> io::Result<()> {
+    pub(super) fn perform<T: AsFd>(ring: &mut Ring, operations: &mut [Operation<T>]) -> io::Result<()> {
         let mut submissions = ring.submission();
         for (index, operation) in operations.iter_mut().enumerate() {
             // SAFETY: the socket and the buffer are borrowed until this function returns. By then the kernel has
@@ -128,8 +130,8 @@ mod kernel {
         Ok(())
     }
 
-    fn entry<T>(Operation { socket, direction, buffer, .. }: &mut Operation<'_, T>) -> Entry {
-        let (fd, length) = (Fd(socket.as_raw_fd()), |bytes| u32::try_from(bytes).unwrap_or(u32::MAX));
+    fn entry<T: AsFd>(Operation { socket, direction, buffer, .. }: &mut Operation<T>) -> Entry {
+        let (fd, length) = (Fd(socket.as_fd().as_raw_fd()), |bytes| u32::try_from(bytes).unwrap_or(u32::MAX));
         match direction {
             Direction::Receive => {
                 let spare = buffer.spare_capacity_mut();
@@ -155,7 +157,7 @@ mod kernel {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub(super) fn perform<T>(ring: &mut Ring, _: &mut [super::Operation<'_, T>]) -> io::Result<()> {
+    pub(super) fn perform<T>(ring: &mut Ring, _: &mut [super::Operation<T>]) -> io::Result<()> {
         match *ring {}
     }
 }

@@ -16,7 +16,10 @@ use tokio::{
 };
 
 use super::state::SocketState;
-use crate::net::raw_io;
+use crate::{
+    net::raw_io,
+    runtime::{buffers::ReadBufferPool, read_buf::ReadBuffer},
+};
 
 /// A TCP connection whose small reads and writes share io_uring submissions with those of other connections.
 ///
@@ -79,6 +82,29 @@ impl BatchedSocket {
     /// Reads from the socket without blocking, and clears its read readiness if no more data is available.
     pub(crate) fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.try_read(buffer)
+    }
+
+    /// Like [`ReadBuffer::poll_fill_at_most`], but takes a buffer from the pool only once the socket is readable.
+    #[inline(never)]
+    pub(crate) fn poll_fill(
+        &self,
+        cx: &mut Context<'_>,
+        read_buf: &mut ReadBuffer,
+        buffers: &ReadBufferPool,
+        max: usize,
+    ) -> Poll<io::Result<usize>> {
+        while self.poll_read_ready(cx)?.is_ready() {
+            let read = |space: &mut [u8]| {
+                let end = space.len().min(max);
+                self.0.try_read(&mut space[..end])
+            };
+            match read_buf.prepare_read(buffers).read_with(read) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                result => return Poll::Ready(result),
+            }
+        }
+        read_buf.release_if_empty(buffers);
+        Poll::Pending
     }
 
     /// Writes to the socket without blocking. The caller keeps track of write readiness.

@@ -4,6 +4,7 @@
 use std::{
     cell::{Cell, RefCell},
     io::{self, ErrorKind, IoSlice},
+    os::fd::{AsFd, BorrowedFd},
     rc::Rc,
     sync::Arc,
     task::{Context, Poll, Waker},
@@ -56,6 +57,8 @@ enum ReadState {
     Idle,
     /// The socket is not readable, and tokio calls its [`ReadinessWaker`] when that changes.
     Waiting,
+    /// tokio has just reported the socket as readable, and its owner reads from it directly.
+    Woken,
     /// The socket is readable, and the next io_uring batch reads from it.
     Queued,
     /// A batched read from the socket has returned EOF.
@@ -104,7 +107,7 @@ impl SocketState {
         self.errno.get().is_some_and(|errno| errno != libc::EPIPE)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let Some(registration) = &self.registration else { return self.stream.poll_read_ready(cx) };
         self.reader.borrow_mut().clone_from(cx.waker());
@@ -112,16 +115,23 @@ impl SocketState {
             return Poll::Ready(Ok(()));
         }
         let previous = self.read_state.replace(ReadState::Waiting);
-        if previous == ReadState::Waiting {
-            return Poll::Pending;
-        }
-        let readiness = self.stream.poll_read_ready(&mut Context::from_waker(&registration.waker));
+        let readiness = match previous {
+            ReadState::Waiting => return Poll::Pending,
+            ReadState::Woken => {
+                self.read_state.set(ReadState::Idle);
+                return Poll::Ready(Ok(()));
+            }
+            ReadState::Idle | ReadState::Queued | ReadState::Closed => {
+                self.stream.poll_read_ready(&mut Context::from_waker(&registration.waker))
+            }
+        };
         if readiness.is_ready() {
             self.read_state.set(previous);
         }
         readiness
     }
 
+    #[inline]
     pub(super) fn try_read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         if let Some(received) = self.received.take() {
             let n = received.len().min(buffer.len());
@@ -131,7 +141,9 @@ impl SocketState {
         }
         let result = match self.read_state.replace(ReadState::Idle) {
             ReadState::Closed => Ok(0),
-            ReadState::Idle | ReadState::Waiting | ReadState::Queued => raw_io::receive(&self.stream, buffer),
+            ReadState::Idle | ReadState::Waiting | ReadState::Woken | ReadState::Queued => {
+                raw_io::receive(&self.stream, buffer)
+            }
         };
         self.record_read(&result, buffer.len());
         // Once the kernel has reported a reset, reads return the remaining data and then 0, which would look like EOF.
@@ -143,7 +155,7 @@ impl SocketState {
 
     /// Copies `parts` into the socket's queue for the next io_uring batch, and returns their total length. Returns
     /// `None` if they must be written directly.
-    #[inline]
+    #[inline(always)]
     pub(super) fn queue_write(self: &Rc<Self>, parts: &[IoSlice<'_>]) -> Option<usize> {
         let batch = &self.registration.as_ref()?.batch;
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -153,10 +165,10 @@ impl SocketState {
             return None;
         }
         let mut unsent = self.unsent.borrow_mut();
-        let unsent = unsent.get_or_insert_with(|| {
+        if unsent.is_none() {
             batch.enqueue(self, Direction::Send);
-            batch.take_buffer()
-        });
+        }
+        let unsent = unsent.get_or_insert_with(|| batch.take_buffer());
         parts.iter().for_each(|part| unsent.extend_from_slice(part));
         Some(length)
     }
@@ -164,6 +176,11 @@ impl SocketState {
     /// Sends the socket's queued writes now. Fails with `WouldBlock` if the kernel does not accept all of them.
     #[inline]
     pub(super) fn send_queued(&self) -> io::Result<()> {
+        if self.unsent_bytes() == 0 { self.check_error() } else { self.send_unsent() }
+    }
+
+    #[inline(never)]
+    fn send_unsent(&self) -> io::Result<()> {
         while let Some(unsent) = self.unsent.take() {
             let result = raw_io::send(&self.stream, &unsent);
             self.record_send(unsent, &result);
@@ -192,7 +209,7 @@ impl SocketState {
                 batch.enqueue(self, Direction::Receive);
             }
             Some(_) | None => {
-                self.read_state.set(ReadState::Idle);
+                self.read_state.set(ReadState::Woken);
                 self.reader.borrow().wake_by_ref();
             }
         }
@@ -257,6 +274,7 @@ impl SocketState {
         }
     }
 
+    #[inline(always)]
     fn record_send(&self, unsent: Vec<u8>, result: &io::Result<usize>) {
         let consumed = match result {
             Ok(n) => *n,
@@ -276,15 +294,26 @@ impl SocketState {
     }
 
     /// Removes the first `n` bytes of `buffer`, and returns it. If no bytes remain, it goes back to the buffer pool.
+    #[inline(always)]
     fn consume(&self, mut buffer: Vec<u8>, n: usize) -> Option<Vec<u8>> {
         if n == buffer.len() {
             self.registration.as_ref()?.batch.put_buffer(buffer);
             return None;
         }
-        if n > 0 {
+        #[cold]
+        fn remove_front(buffer: &mut Vec<u8>, n: usize) {
             buffer.drain(..n);
         }
+        if n > 0 {
+            remove_front(&mut buffer, n);
+        }
         Some(buffer)
+    }
+}
+
+impl AsFd for SocketState {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
     }
 }
 

@@ -35,12 +35,14 @@ pub(crate) fn is_loop(request: &mut Head) -> bool {
 
 /// Decrements the `Max-Forwards` header, which applies only to OPTIONS and TRACE. If it is already zero, the request
 /// must not be forwarded, and the proxy's own response is returned.
+#[inline]
 pub(crate) fn decrement_max_forwards(request: &mut Head) -> Option<Arc<LocalResponse>> {
-    let is_trace = match request.method() {
-        b"OPTIONS" => false,
-        b"TRACE" => true,
-        _ => return None,
-    };
+    if matches!(request.method(), b"OPTIONS" | b"TRACE") { count_hop(request) } else { None }
+}
+
+#[cold]
+fn count_hop(request: &mut Head) -> Option<Arc<LocalResponse>> {
+    let is_trace = request.method() == b"TRACE";
     let is_max_forwards =
         |header: &HeaderField<'_>| header.name.eq_ignore_ascii_case(MAX_FORWARDS.as_bytes());
     let value = request.iter().find(is_max_forwards)?.value;

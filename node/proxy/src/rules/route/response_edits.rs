@@ -1,6 +1,6 @@
 //! A route's changes to response headers, including those that yield to the target's own. Pure.
 
-use flotilla_http::head::Head;
+use flotilla_http::head::{Head, header_lines::HeaderLine};
 use flotilla_spec::ResponseRule;
 use regex::bytes::Regex;
 
@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct ResponseEdits {
     edits: HeaderEdits,
     /// The headers that are added only if the response lacks them.
-    defaults: Vec<(Box<str>, Box<str>)>,
+    defaults: Vec<HeaderLine>,
     rules: Vec<(ResponseRule, HeaderEdits)>,
     has_templates: bool,
 }
@@ -33,8 +33,9 @@ impl ResponseEdits {
     ) -> Result<Self, EditError> {
         let mut config = config.clone();
         let defaults = config.set.extract_if(.., |(name, _)| name.starts_with('?'));
-        let defaults =
-            defaults.map(|(name, value)| validate_header(&name[1..], &value)).collect::<Result<_, _>>()?;
+        let line = |(name, value): (Box<str>, Box<str>)| HeaderLine::new(&name, &value);
+        let defaults = defaults.map(|(name, value)| validate_header(&name[1..], &value).map(line));
+        let defaults = defaults.collect::<Result<_, _>>()?;
         let compile = |config: &EditConfig| HeaderEdits::compile_for_responses(config, pattern);
         let rules = rules.iter().map(|rule| Ok((rule.clone(), compile(&edits(&rule.edits()))?)));
         let all = Self {
@@ -61,7 +62,7 @@ impl ResponseEdits {
 
     pub(crate) fn modifies(&self, name: &str, response: &Head) -> bool {
         self.edits.modifies(name)
-            || self.defaults.iter().any(|(own, _)| own.eq_ignore_ascii_case(name))
+            || self.defaults.iter().any(|own| own.name().eq_ignore_ascii_case(name.as_bytes()))
             || self.rules.iter().any(|(rule, edits)| edits.modifies(name) && matches(rule, response))
     }
 
@@ -81,7 +82,9 @@ impl ResponseEdits {
 
     pub(crate) fn apply(&self, head: &mut Head, values: &[Option<Vec<u8>>]) {
         let values = &mut values.iter();
-        self.edits.apply_to_response(head, values);
+        if !self.edits.is_empty() {
+            self.edits.apply_to_response(head, values);
+        }
         for (rule, edits) in &self.rules {
             match matches(rule, head) {
                 true => edits.apply_to_response(head, values),
@@ -92,9 +95,9 @@ impl ResponseEdits {
         if head.status() == 304 {
             return;
         }
-        for (name, value) in &self.defaults {
-            if head.get_all_named(name.as_bytes()).next().is_none() {
-                head.add(name, &[value.as_bytes()]);
+        for line in &self.defaults {
+            if head.get_all_named(line.name()).next().is_none() {
+                head.add_line(line);
             }
         }
     }

@@ -92,13 +92,13 @@ impl LocalEndpoint {
         self: &Rc<Self>,
         conn: ClientConn,
         holder: Holder,
-    ) -> Option<UpstreamConn> {
+    ) -> Option<Box<UpstreamConn>> {
         let key = self.confirm_http2(&conn).await.then(|| self.multiplexed.new_key(holder))?;
         Some(self.open_stream(key, self.multiplexed.conns.borrow_mut().entry(key).or_insert(conn)))
     }
 
     /// Opens a stream on a connection of `holder`, or else on the oldest idle one, so that those of a peak can time out.
-    pub(crate) fn checkout_stream(self: &Rc<Self>, holder: Holder) -> Option<UpstreamConn> {
+    pub(crate) fn checkout_stream(self: &Rc<Self>, holder: Holder) -> Option<Box<UpstreamConn>> {
         let mut conns = self.multiplexed.conns.borrow_mut();
         if holder != Holder::Request
             && let Some((key, conn)) =
@@ -118,7 +118,7 @@ impl LocalEndpoint {
 
     /// Waits for a connection that `holder` is opening, and opens a stream on it. Returns `None` if connecting failed or
     /// took too long, or if the connection is at its stream limit.
-    pub(crate) async fn wait_for_stream(self: &Rc<Self>, holder: Holder) -> Option<UpstreamConn> {
+    pub(crate) async fn wait_for_stream(self: &Rc<Self>, holder: Holder) -> Option<Box<UpstreamConn>> {
         let stream = poll_fn(|cx| {
             match (
                 self.checkout_stream(holder),
@@ -132,7 +132,7 @@ impl LocalEndpoint {
         timeout(PENDING_CONNECT_TIMEOUT, stream).await.ok().flatten()
     }
 
-    fn open_stream(self: &Rc<Self>, key: Key, conn: &mut ClientConn) -> UpstreamConn {
+    fn open_stream(self: &Rc<Self>, key: Key, conn: &mut ClientConn) -> Box<UpstreamConn> {
         UpstreamConn::http2(conn.new_stream(Some(Checkout(Rc::clone(self), key))))
     }
 }
