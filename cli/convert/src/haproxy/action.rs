@@ -3,7 +3,7 @@
 use super::{
     config::Section,
     context::Context,
-    edits::{self, Edit, HeaderEdit},
+    edits::{self, Edit, HeaderEdit, Part},
     format,
     lexer::Line,
     redirect, rewrite,
@@ -96,23 +96,7 @@ pub(super) fn parse<'a>(cx: &mut Context<'a>, line: &Line, words: &[&str]) -> Op
             _ => unsupported("`upstream.host` takes only a fixed value"),
         },
         ["set-header" | "add-header" | "del-header" | "replace-header" | "replace-value", name, ..] => {
-            let edit = header_edit(cx, line, words).or_else(|| {
-                // The target must not mistake the client's header for the proxy's.
-                let is_replaced = words[0] == "set-header" && edits::is_editable(name);
-                is_replaced.then(|| (name.to_ascii_lowercase(), HeaderEdit::Remove))
-            });
-            return match edit {
-                Some((name, edit)) => Some(Action::Edit(Edit::Header(name, edit))),
-                None if words[0] == "del-header" && edits::is_editable(name)
-                    || name.eq_ignore_ascii_case("host")
-                    || words.contains(&"-m") =>
-                {
-                    Some(unsupported(
-                        "this change of a header is not supported; write `request_headers` or `upstream.host`",
-                    ))
-                }
-                None => None,
-            };
+            request_header(cx, line, words, name.to_ascii_lowercase())
         }
         ["set-path", format] => rewritten(rewrite::set_path(format)),
         ["replace-path", regex, _] if rewrite::needs_space(regex) => return None,
@@ -123,6 +107,10 @@ pub(super) fn parse<'a>(cx: &mut Context<'a>, line: &Line, words: &[&str]) -> Op
         ),
         // `settings` converts it.
         ["cache-use", ..] => return None,
+        ["normalize-uri", normalizer, ..] if normalizer.starts_with("percent-") => {
+            cx.unsupported(line, "the action is left out");
+            Action::Edit(Edit::LeftOut(Part::Query))
+        }
         [
             "normalize-uri"
             | "early-hint"
@@ -180,6 +168,29 @@ pub(super) fn header_edit(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> 
         );
     }
     edit
+}
+
+/// The target must not mistake the client's header for one that HAProxy has set or cleaned.
+fn request_header<'a>(cx: &mut Context<'a>, line: &Line, words: &[&str], name: String) -> Action<'a> {
+    let unsupported = || {
+        let advice = "this change of a header is not supported; write `request_headers` or `upstream.host`";
+        Action::Unsupported(advice.to_owned())
+    };
+    let reaches_target = edits::is_editable(&name) && !edits::is_forwarding_header(&name);
+    if reaches_target && words[0].starts_with("replace-") {
+        return unsupported();
+    }
+    match header_edit(cx, line, words) {
+        Some((name, edit)) => Action::Edit(Edit::Header(name, edit)),
+        None if name == "host" || words.contains(&"-m") => unsupported(),
+        None if words[0] == "del-header" && edits::is_editable(&name) => unsupported(),
+        None if reaches_target => {
+            cx.difference(line, "the client's own header of this name is removed");
+            Action::Edit(Edit::Discard(name))
+        }
+        None if words[0] == "set-header" && edits::is_editable(&name) => Action::Edit(Edit::Discard(name)),
+        None => Action::Edit(Edit::LeftOut(Part::Header(name))),
+    }
 }
 
 fn fixed_response(cx: &mut Context<'_>, status: u16, options: &[&str]) -> Result<Response, String> {

@@ -1,5 +1,7 @@
 //! The sum of what the rules have done to a request so far.
 
+use std::collections::BTreeSet;
+
 use super::{
     access::IpRules,
     condition::{Condition, Test},
@@ -29,11 +31,23 @@ const PROTECTED_HEADERS: [&str; 13] = [
 pub(super) enum Edit {
     /// The name is in lower case. That of a removal may have a `*`.
     Header(String, HeaderEdit),
+    /// Removes a header in place of an edit that cannot be converted. Its value in HAProxy is unknown from here on.
+    Discard(String),
+    /// Changes nothing, in place of an edit that cannot be converted.
+    LeftOut(Part),
     Host(String),
     Rewrite(Table),
     Restrict(IpRules),
     /// The fields of `access.basic`.
     Authenticate(Table),
+}
+
+/// A part of a request.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Part {
+    /// The name is in lower case, and may have a `*`.
+    Header(String),
+    Query,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,6 +68,8 @@ pub(super) struct Edits {
     pub(super) rewrite: Option<Table>,
     pub(super) ip_rules: IpRules,
     pub(super) basic: Option<Table>,
+    /// What HAProxy may have changed in a way that is not converted, so that no later rule can read it.
+    pub(super) unknown: BTreeSet<Part>,
 }
 
 pub(super) fn is_editable(header: &str) -> bool {
@@ -126,8 +142,16 @@ impl Edits {
                 if let HeaderEdit::Set(value) | HeaderEdit::Add(value) = edit {
                     self.check_placeholders(&value.as_str().into())?;
                 }
+                if !matches!(edit, HeaderEdit::Add(_)) {
+                    self.unknown.remove(&Part::Header(name.clone()));
+                }
                 self.headers.apply(name, edit.clone());
             }
+            Edit::Discard(name) => {
+                self.headers.apply(name, HeaderEdit::Remove);
+                self.unknown.insert(Part::Header(name.clone()));
+            }
+            Edit::LeftOut(part) => drop(self.unknown.insert(part.clone())),
             Edit::Host(host) => self.host = Some(host.clone()),
             Edit::Rewrite(_) if self.rewrite.is_some() => {
                 return Err("a route rewrites the path only once; combine the rules in one `rewrite`");
@@ -146,9 +170,10 @@ impl Edits {
 
     /// Placeholders have the values that the client sent, and HAProxy's samples those after the earlier rules.
     pub(super) fn check_placeholders(&self, value: &Value) -> Result<(), &'static str> {
+        let is_edited = |name: &str| self.headers.get(name).is_some() || self.is_unknown(name);
         let is_changed = |placeholder: &str| match placeholder.split_once('.') {
-            Some(("header", name)) => self.headers.get(name).is_some(),
-            Some(("cookie", _)) => self.headers.get("cookie").is_some(),
+            Some(("header", name)) => is_edited(name),
+            Some(("cookie", _)) => is_edited("cookie"),
             _ if placeholder == "host" => self.host.is_some(),
             _ => self.rewrite.is_some() && ["path", "uri"].contains(&placeholder),
         };
@@ -168,6 +193,11 @@ impl Edits {
     /// Routes match the request as it arrived, so a test of something that a rule has changed needs another answer.
     pub(super) fn decide(&self, test: &Test) -> Option<Condition> {
         let Test::Text(subject, patterns) = test else { return None };
+        if subject.header().is_some_and(|name| self.is_unknown(name))
+            || matches!(subject, Subject::Parameter(_)) && self.unknown.contains(&Part::Query)
+        {
+            return Some(Condition::unknown("it tests the result of an earlier rule that is not supported"));
+        }
         let is_presence =
             !matches!(subject, Subject::Cookie(_)) && patterns.iter().any(|it| it.kind == Kind::Found);
         let is_changed = match subject.header().and_then(|name| self.headers.get(name)) {
@@ -182,6 +212,10 @@ impl Edits {
         is_changed.then(|| {
             Condition::unknown("it tests what an earlier rule has changed; test the original request instead")
         })
+    }
+
+    fn is_unknown(&self, header: &str) -> bool {
+        self.unknown.iter().any(|part| matches!(part, Part::Header(pattern) if name_matches(pattern, header)))
     }
 }
 

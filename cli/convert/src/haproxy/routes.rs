@@ -10,7 +10,7 @@ use super::{
     condition::{Condition, Facts, Test},
     config::Section,
     context::Context,
-    edits::{self, Edit, Edits, HeaderEdit},
+    edits::{self, Edit, Edits, HeaderEdit, Part},
     lexer::Line,
     matcher,
     pattern::Subject,
@@ -136,14 +136,18 @@ impl<'a> Expansion<'_, 'a> {
         if let Some(reason) = condition.unknown_reason() {
             action = Some(match &rule.action {
                 Action::Edit(Edit::Header(name, edit)) => {
-                    self.unconditional_header_edit(rule.line, name, edit, reason)?
+                    self.unconditional_header_edit(rule.line, name, edit, reason)
                 }
+                Action::Edit(Edit::Discard(_) | Edit::LeftOut(_)) => rule.action.clone(),
                 Action::Unsupported(reason) => Action::Unsupported(reason.clone()),
                 _ => Action::Unsupported(reason.to_owned()),
             });
         }
         let condition = way.facts.simplify(&condition.widened());
-        (condition != Condition::NEVER).then_some((condition, action))
+        // A rule that changes nothing is not worth doubling the routes.
+        let is_left_out = matches!(action.as_ref().unwrap_or(&rule.action), Action::Edit(Edit::LeftOut(_)));
+        (condition != Condition::NEVER)
+            .then_some((if is_left_out { Condition::ALWAYS } else { condition }, action))
     }
 
     fn with_host_for_sni(&mut self, line: &Line, condition: &Condition) -> Condition {
@@ -166,7 +170,7 @@ impl<'a> Expansion<'_, 'a> {
         name: &str,
         edit: &HeaderEdit,
         reason: &str,
-    ) -> Option<Action<'a>> {
+    ) -> Action<'a> {
         let is_dropped = edits::is_forwarding_header(name) || matches!(edit, HeaderEdit::Add(_));
         let effect = if is_dropped {
             "the rule is left out"
@@ -174,7 +178,8 @@ impl<'a> Expansion<'_, 'a> {
             "the header is removed whenever the rule may apply"
         };
         self.cx.unsupported(line, &format!("{effect}: {reason}"));
-        (!is_dropped).then(|| Action::Edit(Edit::Header(name.to_owned(), HeaderEdit::Remove)))
+        let name = name.to_owned();
+        Action::Edit(if is_dropped { Edit::LeftOut(Part::Header(name)) } else { Edit::Discard(name) })
     }
 
     fn respond(&mut self, way: Way<'a>, line: &'a Line, response: &Response) {
@@ -201,6 +206,7 @@ impl<'a> Expansion<'_, 'a> {
         if lines.last() != Some(&line) && (lines.is_empty() || matches!(outcome, Outcome::Respond(_))) {
             lines.push(line);
         }
+        edits.unknown.clear();
         edits.headers = edits.headers.without_defaults(self.listener.scheme(), self.listener.port);
         if matches!(outcome, Outcome::Respond(_)) {
             edits = Edits { ip_rules: edits.ip_rules, basic: edits.basic, ..Edits::default() };

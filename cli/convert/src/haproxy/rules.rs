@@ -8,7 +8,7 @@ use super::{
     condition::{Condition, Test},
     config::Section,
     context::Context,
-    edits::{Edit, HeaderEdit},
+    edits::{self, Edit, HeaderEdit},
     keywords,
     lexer::Line,
     map_file,
@@ -183,6 +183,11 @@ fn http_request<'a>(
                 ),
             ),
         },
+        ["replace-header" | "replace-value", name, ..] if edits::is_editable(name) => {
+            let found =
+                Test::Text(Subject::Header(name.to_ascii_lowercase()), vec![Pattern::new(Kind::Found, "")]);
+            (Condition::all([condition, Condition::Test(found)]), action::parse(cx, line, words)?)
+        }
         _ => (condition, action::parse(cx, line, words)?),
     };
     Some(Rule { line, condition, action })

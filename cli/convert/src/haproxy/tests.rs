@@ -340,3 +340,34 @@ fn a_file_that_haproxy_would_reject_is_rejected_with_its_line() {
         assert_eq!(try_convert(text).unwrap_err().to_string(), expected);
     }
 }
+
+#[test]
+fn a_rule_that_reads_the_result_of_an_unsupported_edit_fails_closed() {
+    let deny = "http-request deny if { hdr(x-a) 1 }";
+    for (edit, reader) in [
+        ("set-header X-A %[src,map_ip(/geo.map)]", deny),
+        ("add-header X-A %[src,map_ip(/geo.map)]", deny),
+        ("set-header X-A 1 if { ssl_c_used }", deny),
+        ("add-header X-A 1 if { ssl_c_used }", deny),
+        ("del-header X- -m beg if { ssl_c_used }", deny),
+        ("add-header X-A 1 if { ssl_c_used }", "http-request set-header X-B %[hdr(x-a)]"),
+        ("set-header Cookie %[var(txn.c)]", "use_backend api if { cook(a) 1 }"),
+        ("set-header Upgrade a", "http-request deny if { hdr(upgrade) a }"),
+        ("normalize-uri percent-decode-unreserved", "http-request deny if { urlp(a) b }"),
+    ] {
+        assert!(frontend("http", &format!("http-request {edit}")).is_complete(), "{edit}");
+        let conversion = frontend("http", &format!("http-request {edit}; {reader}"));
+        assert_eq!(lines_with(&conversion, NoteKind::FailsClosed), [reader], "{edit}");
+        assert!(!conversion.specs.contains("targets"), "{}", conversion.specs);
+    }
+    let removed = format!("http-request set-header X-A %[ssl_c_s_dn]; http-request del-header X-A; {deny}");
+    assert!(frontend("http", &removed).is_complete());
+}
+
+#[test]
+fn a_target_does_not_get_the_header_of_a_client_in_place_of_an_unsupported_edit() {
+    check(&frontend("http", "http-request add-header X-A %[ssl_c_s_dn]"), &[r#"remove = ["x-a"]"#]);
+    let conversion = frontend("http", "http-request replace-header X-A .* guest");
+    check(&conversion, &["targets", "x-a = { present = true } } } respond = { status = 503 }"]);
+    assert!(!conversion.is_complete());
+}
