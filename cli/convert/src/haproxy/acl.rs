@@ -242,14 +242,16 @@ impl<'w> Acl<'w> {
         }
         if subject != Subject::Base && subject.header() == Some("host") {
             // `a.example a.example:443` is how HAProxy's users ignore the port.
-            let names = patterns.clone();
-            let is_listed = |name: &str| names.iter().any(|pattern| pattern.text == name);
-            patterns
-                .retain(|pattern| !pattern.text.rsplit_once(':').is_some_and(|(name, _)| is_listed(name)));
+            let is_listed = |name: &str| patterns.iter().any(|pattern| pattern.text == name);
+            let mut names = patterns.clone();
+            names.retain(|it| {
+                it.kind == Kind::Regex || !it.text.rsplit_once(':').is_some_and(|(name, _)| is_listed(name))
+            });
             subject = Subject::Header("host".to_owned());
             if ignores_port
-                || patterns.iter().all(|pattern| !pattern.text.contains(':') && pattern.kind != Kind::Regex)
+                || names.iter().all(|pattern| !pattern.text.contains(':') && pattern.kind != Kind::Regex)
             {
+                patterns = names;
                 subject = Subject::Host;
                 if !ignores_port || patterns.iter().any(|pattern| !pattern.ignores_case) {
                     cx.difference(line, "the host is matched in any case, and with any port");

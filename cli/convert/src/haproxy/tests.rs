@@ -371,3 +371,15 @@ fn a_target_does_not_get_the_header_of_a_client_in_place_of_an_unsupported_edit(
     check(&conversion, &["targets", "x-a = { present = true } } } respond = { status = 503 }"]);
     assert!(!conversion.is_complete());
 }
+
+#[test]
+fn a_host_keeps_its_ports_unless_all_ports_are_ignored() {
+    for (acl, expected) in [
+        ("hdr(host) a a:1", r#"host = ["a"]"#),
+        ("hdr(host) a a:1 b:1", "^(a|a:1|b:1)$"),
+        ("hdr_end(host) a a:1 :2", "(a|a:1|:2)$"),
+        ("hdr_reg(host) a$ a$:1|b", "a$|a$:1|b"),
+    ] {
+        check(&frontend("http", &format!("http-request deny if {{ {acl} }}")), &[expected]);
+    }
+}
