@@ -39,6 +39,7 @@ pub(super) fn rules<'a>(
         let condition = listener.specialize(&condition);
         match words.first().copied().unwrap_or_default() {
             _ if condition == Condition::NEVER || action::has_no_effect(words) => {}
+            // `settings` converts it.
             "cache-store" => {}
             "set-header" | "add-header" | "del-header" | "replace-header" | "replace-value" => {
                 let Some((name, edit)) = action::header_edit(cx, line, words) else { continue };

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use super::{config::Section, context::Context};
+use super::{config::Section, context::Context, lexer::Line};
 use crate::table::Table;
 
 const WAIT_MAX: Duration = Duration::from_secs(300);
 const IDLE_MAX: Duration = Duration::from_secs(30 * 86_400);
+const CACHING_HEADERS: [&str; 4] = ["cache-control", "expires", "pragma", "vary"];
+const NOT_CACHED: &str = "nothing is cached, because rules decide what HAProxy stores or serves; give the routes that they mean a `cache`";
 
 /// Returns the fields of an app that come from its frontend alone, in either mode.
 pub(super) fn of_frontend<'a>(cx: &mut Context<'a>, frontend: &'a Section, table: &mut Table) {
@@ -50,14 +52,7 @@ pub(super) fn of_http_backend<'a>(
     route.set_if_some("timeouts.tunnel", tunnel_timeout(cx, frontend, backend));
     route.set_if_some("retry", retry(cx, backend));
     route.set_if_some("compression", compression(cx, backend).or_else(|| compression(cx, frontend)));
-    for line in [frontend, backend].into_iter().flat_map(|proxy| proxy.all("http-request cache-use")) {
-        if line.words.len() > 3 {
-            cx.unsupported(line, "nothing is cached; give the routes that the condition means a `cache`");
-        } else {
-            cx.difference(line, "Flotilla's cache decides what is stored, and for how long, and adds `Cache-Status`; see cache.md");
-            route.set("cache", Table::new());
-        }
-    }
+    route.set_if_some("cache", cache(cx, [frontend, backend]));
 }
 
 pub(super) fn of_tcp_backend<'a>(
@@ -108,6 +103,39 @@ fn retry<'a>(cx: &mut Context<'a>, backend: &'a Section) -> Option<Table> {
     cx.difference(line, "only idempotent requests are repeated, within a budget; see retries.md");
     let retries = cx.take(backend, "retries").and_then(|line| line.word(1).parse::<u16>().ok()).unwrap_or(3);
     (!retry.is_empty()).then(|| retry.with("attempts", retries.min(9) + 1))
+}
+
+/// A route caches all its responses or none, so anything that keeps some out of HAProxy's cache turns it off.
+fn cache(cx: &mut Context<'_>, proxies: [&Section; 2]) -> Option<Table> {
+    let all = |keyword| proxies.into_iter().flat_map(move |proxy| proxy.all(keyword));
+    let is_unconditional = |line: &Line| line.words.len() == 3;
+    // The cache sees a response before `response_headers` apply.
+    let edits_freshness = all("http-response").any(|line| {
+        let is_edit = line.word(1).ends_with("-header") || line.word(1) == "replace-value";
+        is_edit && CACHING_HEADERS.iter().any(|name| line.word(2).eq_ignore_ascii_case(name))
+    });
+    let mut cache = None;
+    for proxy in proxies {
+        let mut may_be_skipped = false;
+        for line in proxy.all("http-request") {
+            may_be_skipped |= line.word(1) == "allow";
+            if line.word(1) != "cache-use" {
+                continue;
+            }
+            let is_stored = all("http-response cache-store")
+                .any(|store| is_unconditional(store) && store.word(2) == line.word(2));
+            if is_unconditional(line) && !may_be_skipped && is_stored && !edits_freshness {
+                cx.difference(line, "Flotilla's cache decides what is stored, and for how long, and adds `Cache-Status`; see cache.md");
+                cache = Some(Table::new());
+            } else {
+                cx.unsupported(line, NOT_CACHED);
+            }
+        }
+    }
+    for line in all("http-response cache-store").filter(|line| cache.is_none() && !is_unconditional(line)) {
+        cx.unsupported(line, NOT_CACHED);
+    }
+    cache
 }
 
 fn compression<'a>(cx: &mut Context<'a>, proxy: &'a Section) -> Option<Table> {

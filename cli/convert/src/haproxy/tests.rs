@@ -383,3 +383,20 @@ fn a_host_keeps_its_ports_unless_all_ports_are_ignored() {
         check(&frontend("http", &format!("http-request deny if {{ {acl} }}")), &[expected]);
     }
 }
+
+#[test]
+fn nothing_is_cached_if_rules_keep_some_responses_out_of_the_cache() {
+    let (lookup, store) = ("http-request cache-use k", "http-response cache-store k");
+    check(&frontend("http", &format!("{lookup}; {store}")), &["cache"]);
+    for lines in [
+        format!("{lookup}; {store} if {{ var(txn.path) -m beg /static }}"),
+        format!("{lookup} if {{ path /a }}; {store}"),
+        format!("{lookup}; http-response cache-store other"),
+        format!("http-request allow if {{ cook(id) -m found }}; {lookup}; {store}"),
+        format!("{lookup}; http-response set-header Cache-Control private; {store}"),
+    ] {
+        let conversion = frontend("http", &lines);
+        assert!(!conversion.specs.replace("cache-", "").contains("cache"), "{}", conversion.specs);
+        assert!(lines_with(&conversion, NoteKind::Unsupported)[0].starts_with(lookup), "{lines}");
+    }
+}
