@@ -14,6 +14,8 @@ use crate::table::{Table, Value};
 
 /// An app's limit.
 const PORTS_MAX: u16 = 1_000;
+/// The options of a `crt-list` entry that decide which clients are admitted.
+const CLIENT_OPTIONS: [&str; 5] = ["ca-file", "ca-verify-file", "client-sigalgs", "crl-file", "verify"];
 const TUNING_FLAGS: [&str; 14] = [
     "allow-0rtt",
     "defer-accept",
@@ -198,13 +200,13 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
                 for entry in
                     list.lines().map(str::trim).filter(|entry| !entry.is_empty() && !entry.starts_with('#'))
                 {
-                    if entry.contains("verify ") {
+                    let (file, rest) = entry.split_once([' ', '\t', '[']).unwrap_or((entry, ""));
+                    if rest.split([' ', '\t', '[', ']']).any(|word| CLIENT_OPTIONS.contains(&word)) {
                         return Err(format!(
                             "{path} verifies clients by host; give each such host an app with `tls.client_ca`"
                         ));
                     }
-                    has_directory |=
-                        !add_certificate(cx, entry.split_whitespace().next().unwrap_or(entry), &mut tls);
+                    has_directory |= !add_certificate(cx, file, &mut tls);
                 }
                 cx.difference(
                     line,

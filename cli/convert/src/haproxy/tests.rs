@@ -4,11 +4,15 @@ use std::io;
 
 use crate::{Conversion, NoteKind, SourceError, SourceFile};
 
-const FILES: [(&str, &str); 4] = [
+const FILES: &[(&str, &str)] = &[
     ("/hosts.map", "# tenants\na.example api\nb.example api\nc.example missing\n"),
     ("/blocked.lst", "192.0.2.0/24\n\n2001:db8::/48\n"),
     ("/503.http", "HTTP/1.0 503 Service Unavailable\r\nContent-Type: text/plain\r\n\r\nBack soon\n"),
     ("/mtls.list", "/a.pem [verify required ca-file /ca.pem] a.example\n"),
+    ("/tab.list", "/a.pem [verify\trequired]\n"),
+    ("/ca.list", "/a.pem[ca-file /own.pem] a.example\n"),
+    ("/crl.list", "/a.pem [alpn h2 crl-file /own.pem] a.example\n"),
+    ("/plain.list", "/a.pem [alpn h2] verify.example\n"),
 ];
 
 /// `;` separates lines.
@@ -398,5 +402,20 @@ fn nothing_is_cached_if_rules_keep_some_responses_out_of_the_cache() {
         let conversion = frontend("http", &lines);
         assert!(!conversion.specs.replace("cache-", "").contains("cache"), "{}", conversion.specs);
         assert!(lines_with(&conversion, NoteKind::Unsupported)[0].starts_with(lookup), "{lines}");
+    }
+}
+
+#[test]
+fn a_port_stays_closed_if_its_certificate_list_has_options_for_clients() {
+    for (list, is_open) in [("tab", false), ("ca", false), ("crl", false), ("plain", true)] {
+        let conversion = frontend(
+            "http",
+            &format!("bind :::443 ssl crt-list /{list}.list verify required ca-file /ca.pem"),
+        );
+        assert_eq!(
+            (conversion.specs.contains("https:443"), conversion.is_complete()),
+            (is_open, is_open),
+            "{list}"
+        );
     }
 }
