@@ -42,6 +42,12 @@ pub(super) fn convert<'a>(
     preferred: Option<&str>,
 ) -> Result<Table, NoPool> {
     let mut servers = server::servers(cx, backend, port);
+    for server in servers.iter().filter(|server| server.has("disabled")) {
+        cx.difference(server.line, "a disabled server is left out; add it with `flotilla target add`");
+    }
+    // HAProxy skips a `use-server` whose server is down.
+    let preferred = preferred.filter(|name| !servers.iter().any(|it| it.name == *name && it.has("disabled")));
+    servers.retain(|server| !server.has("disabled"));
     // The server whose options stand for all.
     let model = servers
         .iter()
@@ -50,7 +56,9 @@ pub(super) fn convert<'a>(
         .cloned()
         .ok_or(NoPool::NoServer)?;
     servers.retain(|server| is_compatible(cx, server, &model));
-    let preferred = preferred.filter(|name| servers.iter().any(|server| server.name == *name));
+    if let Some(name) = preferred {
+        prefer(cx, backend, &mut servers, name)?;
+    }
     let is_backup = |server: &Server<'_>| preferred.map_or(server.has("backup"), |name| server.name != name);
 
     let mut balance = balance(cx, backend, &servers, &model);
@@ -115,6 +123,24 @@ pub(super) fn convert<'a>(
         pool.set("upstream.protocol", "http1");
     }
     Ok(pool)
+}
+
+/// Puts the server of a `use-server` first, so that it is the one that stays if another has the same address.
+fn prefer(
+    cx: &mut Context<'_>,
+    backend: &Section,
+    servers: &mut [Server<'_>],
+    name: &str,
+) -> Result<(), NoPool> {
+    let Some(index) = servers.iter().position(|server| server.name == name) else {
+        for line in backend.all("use-server").into_iter().filter(|line| line.word(1) == name) {
+            cx.fails_closed(line, "its requests get a 503: the server is not among the targets");
+        }
+        return Err(NoPool::FailsClosed);
+    };
+    servers[..=index].rotate_right(1);
+    servers[0].ignore_zero_weight();
+    Ok(())
 }
 
 fn close(cx: &mut Context<'_>, line: &Line, reason: &str) -> NoPool {
@@ -184,7 +210,7 @@ fn balance<'a>(
     let line = cx.take(backend, "balance");
     let mut balance = line.map_or(policy("round_robin"), |line| algorithm(cx, line, servers, model));
     for line in cx.take_all(backend, "stick") {
-        match (line.word(1), line.word(2), line.words.contains(&"if".to_owned())) {
+        match (line.word(1), line.word(2), line.words.iter().any(|word| word == "if" || word == "unless")) {
             ("on" | "match" | "store-request", "src", false) => {
                 cx.difference(
                     line,

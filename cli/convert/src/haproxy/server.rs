@@ -112,9 +112,6 @@ pub(super) fn servers<'a>(cx: &mut Context<'a>, backend: &'a Section, port: u16)
             .try_for_each(|(line, skip)| server.read_options(cx, line, skip));
         match parsed.and_then(|()| address(line.word(address_index), port)) {
             Err(reason) => cx.fails_closed(line, &format!("the server is left out: {reason}")),
-            Ok(_) if server.has("disabled") => {
-                cx.difference(line, "a disabled server is left out; add it with `flotilla target add`")
-            }
             Ok(address) => servers.push(Server { address, ..server }),
         }
     }
@@ -136,6 +133,11 @@ impl<'a> Server<'a> {
 
     pub(super) fn duration(&self, cx: &mut Context<'_>, option: &str) -> Option<std::time::Duration> {
         cx.parsed(self.line, self.get(option)?, units::duration)
+    }
+
+    /// Weight 0 keeps a server out of the balancing, but not out of `use-server`.
+    pub(super) fn ignore_zero_weight(&mut self) {
+        self.options.retain(|option, value| *option != "weight" || value.parse() != Ok(0_u32));
     }
 
     pub(super) fn proxy_protocol(&self) -> Option<&'static str> {

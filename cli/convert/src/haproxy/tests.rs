@@ -419,3 +419,23 @@ fn a_port_stays_closed_if_its_certificate_list_has_options_for_clients() {
         );
     }
 }
+
+#[test]
+fn use_server_reaches_its_server_or_fails_closed() {
+    let convert = |server: &str| {
+        backend(&format!("mode http; use-server d1 if {{ path /d }}; server c 10.0.0.1:1; {server}"))
+    };
+    let preferred = r#"["10.0.0.2:1", { address = "10.0.0.1:1", backup = true }]"#;
+    check(&convert("server d1 10.0.0.2:1 weight 0"), &[preferred, "weight = 0"]);
+    check(&convert("server e 10.0.0.2:1; server d1 10.0.0.2:1"), &[preferred]);
+    assert!(convert("server d1 10.0.0.2:1 disabled").is_complete());
+    for server in ["server d1 10.0.0.2:1 ssl", "server-template d 2 d.example:1"] {
+        check(&convert(server), &[r#"{ path = "/d" } respond = { status = 503 }"#]);
+    }
+}
+
+#[test]
+fn a_conditional_stick_rule_is_reported() {
+    let conversion = backend("stick on src unless LOCALHOST; server a a:1; server b b:1");
+    assert_eq!(lines_with(&conversion, NoteKind::Unsupported), ["stick on src unless LOCALHOST"]);
+}
