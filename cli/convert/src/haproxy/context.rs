@@ -87,7 +87,22 @@ impl<'a> Context<'a> {
 
     /// Returns the name under which a certificate file is to be imported.
     pub(super) fn certificate(&mut self, path: &str) -> String {
-        self.register(path, |name| Command::CertImport { name, cert: path.to_owned(), key: None })
+        let key = self.separate_key(path);
+        self.register(path, |name| Command::CertImport { name, cert: path.to_owned(), key: key.clone() })
+    }
+
+    /// Returns the file from which HAProxy loads the key of a certificate that has none in its own.
+    pub(super) fn separate_key(&mut self, path: &str) -> Option<String> {
+        let stem = match (self.global("ssl-load-extra-del-ext"), path.strip_suffix(".crt")) {
+            (Some(_), Some(stem)) => stem,
+            _ => path,
+        };
+        let key = format!("{stem}.key");
+        let is_separate = match self.read(path) {
+            Ok(text) => !text.contains("PRIVATE KEY-----"),
+            Err(_) => self.read(&key).is_ok(),
+        };
+        is_separate.then_some(key)
     }
 
     /// Returns the `secret:NAME` under which a file is to be stored.

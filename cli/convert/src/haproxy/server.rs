@@ -163,6 +163,12 @@ impl<'a> Server<'a> {
         }
         if let Some(certificate) = self.get("crt") {
             let certificate = cx.resolve("crt-base", certificate);
+            if let Some(key) = cx.separate_key(&certificate) {
+                cx.difference(
+                    self.line,
+                    &format!("the secret must have the key too: append {key} to {certificate}"),
+                );
+            }
             tls.set("certificate", cx.secret(&certificate));
         }
         tls

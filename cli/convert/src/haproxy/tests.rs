@@ -13,6 +13,8 @@ const FILES: &[(&str, &str)] = &[
     ("/ca.list", "/a.pem[ca-file /own.pem] a.example\n"),
     ("/crl.list", "/a.pem [alpn h2 crl-file /own.pem] a.example\n"),
     ("/plain.list", "/a.pem [alpn h2] verify.example\n"),
+    ("/alone.crt", "-----BEGIN CERTIFICATE-----\n"),
+    ("/both.pem", "-----BEGIN CERTIFICATE-----\n-----BEGIN EC PRIVATE KEY-----\n"),
 ];
 
 /// `;` separates lines.
@@ -438,4 +440,18 @@ fn use_server_reaches_its_server_or_fails_closed() {
 fn a_conditional_stick_rule_is_reported() {
     let conversion = backend("stick on src unless LOCALHOST; server a a:1; server b b:1");
     assert_eq!(lines_with(&conversion, NoteKind::Unsupported), ["stick on src unless LOCALHOST"]);
+}
+
+#[test]
+fn a_key_in_a_file_of_its_own_is_imported_with_the_certificate() {
+    for (lines, expected) in [
+        ("/both.pem", "both --cert /both.pem"),
+        ("/alone.crt", "alone --cert /alone.crt --key /alone.crt.key"),
+        ("/alone.crt; global; ssl-load-extra-del-ext", "alone --cert /alone.crt --key /alone.key"),
+    ] {
+        let conversion = frontend("http", &format!("bind :::443 ssl crt {lines}"));
+        assert_eq!(conversion.commands[0].to_string(), format!("flotilla cert import {expected}"));
+    }
+    let conversion = backend("server a a:1 ssl verify none crt /alone.crt");
+    assert!(conversion.notes.iter().any(|note| note.message.contains("append /alone.crt.key")));
 }
