@@ -67,6 +67,8 @@ pub(super) struct Edits {
     pub(super) host: Option<String>,
     pub(super) rewrite: Option<Table>,
     pub(super) ip_rules: IpRules,
+    /// Whether an `http-request` rule is among the `ip_rules`, so that a rejected client gets a response.
+    pub(super) has_http_ip_rules: bool,
     pub(super) basic: Option<Table>,
     /// What HAProxy may have changed in a way that is not converted, so that no later rule can read it.
     pub(super) unknown: BTreeSet<Part>,

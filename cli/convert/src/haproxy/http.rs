@@ -77,6 +77,12 @@ pub(super) fn body<'a>(
         }
         body.routes.push(section);
     }
+    // The IP lists of an app reset the connection, like `tcp-request`. Those of a route respond with 403.
+    if !routes.iter().any(|route| route.edits.has_http_ip_rules) {
+        for field in ["access.allow", "access.deny"] {
+            move_to_app(&mut body, field, |_| true);
+        }
+    }
     move_shared_fields(&mut body);
     if !pages.is_empty() {
         body.table.set("error_page", pages);
@@ -132,9 +138,7 @@ fn respond(response: Response, route: &mut output::Section) {
 fn move_shared_fields(body: &mut Body) {
     let forwards = |route: &output::Section| route.table.get("pool").is_some();
     let only_forwards = body.routes.iter().all(forwards);
-    for field in ["access.allow", "access.deny", "access.basic"] {
-        move_to_app(body, field, |_| true);
-    }
+    move_to_app(body, "access.basic", |_| true);
     for field in FORWARDING_FIELDS {
         move_to_app(body, field, forwards);
     }

@@ -10,7 +10,7 @@ use super::{
     condition::{Condition, Facts, Test},
     config::Section,
     context::Context,
-    edits::{self, Edit, Edits, HeaderEdit, Part},
+    edits::{self, Edit, Edits, HeaderEdit, HeaderEdits, Part},
     lexer::Line,
     matcher,
     pattern::Subject,
@@ -94,7 +94,10 @@ impl<'a> Expansion<'_, 'a> {
             let Some((condition, action)) = self.resolve(rule, &way) else { continue };
             let (line, rest) = (rule.line, &rules[index + 1..]);
             let mut inner = way.narrowed(line, &condition);
-            match action.as_ref().unwrap_or(&rule.action) {
+            let action = action.as_ref().unwrap_or(&rule.action);
+            inner.edits.has_http_ip_rules |=
+                matches!(action, Action::Edit(Edit::Restrict(_))) && line.is("http-request");
+            match action {
                 Action::Edit(edit) => match inner.edits.apply(edit) {
                     Ok(()) if condition == Condition::ALWAYS || inner.edits == way.edits => {
                         way.edits = inner.edits;
@@ -209,7 +212,7 @@ impl<'a> Expansion<'_, 'a> {
         edits.unknown.clear();
         edits.headers = edits.headers.without_defaults(self.listener.scheme(), self.listener.port);
         if matches!(outcome, Outcome::Respond(_)) {
-            edits = Edits { ip_rules: edits.ip_rules, basic: edits.basic, ..Edits::default() };
+            edits = Edits { headers: HeaderEdits::default(), host: None, rewrite: None, ..edits };
         }
         self.routes.push(Route { lines, condition: Condition::all(conditions), edits, outcome });
     }

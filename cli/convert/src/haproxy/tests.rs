@@ -455,3 +455,12 @@ fn a_key_in_a_file_of_its_own_is_imported_with_the_certificate() {
     let conversion = backend("server a a:1 ssl verify none crt /alone.crt");
     assert!(conversion.notes.iter().any(|note| note.message.contains("append /alone.crt.key")));
 }
+
+#[test]
+fn only_the_ip_lists_of_tcp_rules_move_to_the_app_where_they_reset_connections() {
+    let list = r#"access = { allow = ["10.0.0.0/8"] }"#;
+    check(&frontend("http", "http-request deny unless { src 10.0.0.0/8 }"), &["[[app.route]]", list]);
+    let conversion = frontend("http", "tcp-request connection reject unless { src 10.0.0.0/8 }");
+    check(&conversion, &[list]);
+    assert!(!conversion.specs.contains("[[app.route]]"), "{}", conversion.specs);
+}
