@@ -46,6 +46,8 @@ pub(super) enum Action<'a> {
 pub(super) enum Response {
     /// A plain 403, which an IP list can give as well.
     Forbidden,
+    /// A 403 for a request whose `Connection` hides a header from the routes.
+    HiddenHeader,
     /// The fields of `respond`.
     Fixed(Table),
     /// The fields of `redirect`.

@@ -42,7 +42,10 @@ pub(super) fn body<'a>(
     if routes.iter().any(|route| responds(route, &[Response::Stats]))
         && routes.iter().all(|route| {
             has_no_server(route)
-                || responds(route, &[Response::Stats, Response::NoServer, Response::Forbidden])
+                || responds(
+                    route,
+                    &[Response::Stats, Response::NoServer, Response::Forbidden, Response::HiddenHeader],
+                )
         })
     {
         return None;
@@ -127,6 +130,7 @@ fn respond(response: Response, route: &mut output::Section) {
         Response::Fixed(fields) => return route.table.set("respond", fields),
         Response::Redirect(fields) => return route.table.set("redirect", fields),
         Response::Forbidden => (403, None),
+        Response::HiddenHeader => (403, Some("`Connection` must not hide a header from the routes below.")),
         Response::Stats => (404, Some("HAProxy served its statistics here.")),
         Response::NoServer => (503, Some("HAProxy has no server for these requests.")),
         Response::FailsClosed => (503, Some("FAILS CLOSED: see the notes of the conversion.")),

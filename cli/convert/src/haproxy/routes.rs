@@ -3,6 +3,8 @@
 //! A rule that ends a request becomes one route. A conditional edit splits the remaining rules in two: first come the
 //! routes with its condition and the edit, then those without. Conditions that the way so far decides are left out.
 
+use std::collections::BTreeSet;
+
 use super::{
     access::IpRules,
     action::{Action, Response},
@@ -13,7 +15,7 @@ use super::{
     edits::{self, Edit, Edits, HeaderEdit, HeaderEdits, Part},
     lexer::Line,
     matcher,
-    pattern::Subject,
+    pattern::{Kind, Pattern, Subject},
     rules::Rule,
 };
 
@@ -21,6 +23,9 @@ use super::{
 const ROUTES_MAX: usize = 1_000;
 /// The depth of the recursion.
 const NESTED_CONDITIONS_MAX: usize = 32;
+/// Routes see these even if `Connection` names them.
+const ALWAYS_VISIBLE_HEADERS: [&str; 7] =
+    ["connection", "host", "http2-settings", "keep-alive", "proxy-connection", "te", "upgrade"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route<'a> {
@@ -68,7 +73,9 @@ pub(super) fn expand<'a>(
             "its conditional rules combine to too many routes; divide them among backends or frontends";
         expansion.close(Way::default(), &frontend.header, reason);
     }
-    without_redundant(expansion.routes)
+    let mut routes = without_redundant(expansion.routes);
+    routes.splice(..0, hidden_header_guard(cx, frontend, &routes));
+    routes
 }
 
 impl<'a> Way<'a> {
@@ -191,7 +198,11 @@ impl<'a> Expansion<'_, 'a> {
                 fields.get("headers").map_or(Ok(()), |headers| way.edits.check_placeholders(headers))
             }
             Response::Redirect(_) => way.edits.check_placeholders(&"{host}{uri}".into()),
-            Response::Forbidden | Response::Stats | Response::NoServer | Response::FailsClosed => Ok(()),
+            Response::Forbidden
+            | Response::HiddenHeader
+            | Response::Stats
+            | Response::NoServer
+            | Response::FailsClosed => Ok(()),
         };
         match checked {
             Ok(()) => self.end(way, line, Outcome::Respond(response.clone())),
@@ -216,6 +227,46 @@ impl<'a> Expansion<'_, 'a> {
         }
         self.routes.push(Route { lines, condition: Condition::all(conditions), edits, outcome });
     }
+}
+
+/// Headers that `Connection` names are removed before routing, whereas HAProxy's rules see them. Returns a route that
+/// rejects the requests which would hide a tested header, if there is a guard to get past.
+fn hidden_header_guard<'a>(
+    cx: &mut Context<'a>,
+    frontend: &'a Section,
+    routes: &[Route<'a>],
+) -> Option<Route<'a>> {
+    let is_guard = |route: &Route<'_>| {
+        matches!(route.outcome, Outcome::Respond(_))
+            || route.edits.ip_rules != IpRules::default()
+            || route.edits.basic.is_some()
+    };
+    let names: BTreeSet<_> = routes
+        .iter()
+        .flat_map(|route| route.condition.tests())
+        .filter_map(|test| if let Test::Text(subject, _) = test { subject.header() } else { None })
+        .filter(|name| !ALWAYS_VISIBLE_HEADERS.contains(name))
+        .collect();
+    let Edits { ip_rules, basic, .. } = routes.first()?.edits.clone();
+    if names.is_empty() || !routes.iter().any(is_guard) {
+        return None;
+    }
+    cx.difference(
+        &frontend.header,
+        "a request gets a 403 if its `Connection` names a header that rules test, which routes would not see",
+    );
+    let patterns =
+        names.into_iter().map(|name| Pattern { ignores_case: true, ..Pattern::new(Kind::Exact, name) });
+    Some(Route {
+        lines: vec![&frontend.header],
+        condition: Condition::Test(Test::Text(
+            Subject::HeaderValue("connection".to_owned()),
+            patterns.collect(),
+        )),
+        // Access rules that all routes have are written once, for the app.
+        edits: Edits { ip_rules, basic, ..Edits::default() },
+        outcome: Outcome::Respond(Response::HiddenHeader),
+    })
 }
 
 /// Splits `deny if A !{ src … }` into `A` and an IP list, which is exact for any network and easier to read than an `expr`.

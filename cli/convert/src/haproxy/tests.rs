@@ -464,3 +464,13 @@ fn only_the_ip_lists_of_tcp_rules_move_to_the_app_where_they_reset_connections()
     check(&conversion, &[list]);
     assert!(!conversion.specs.contains("[[app.route]]"), "{}", conversion.specs);
 }
+
+#[test]
+fn a_client_cannot_hide_a_header_from_a_guard_by_naming_it_in_connection() {
+    let conversion =
+        frontend("http", "http-request deny if { hdr(x-a) -m found } || { cook(a) 1 } || { hdr(upgrade) a }");
+    check(&conversion, &["connection = { regex", "(cookie|x-a)", "status = 403", r#""x-a" in"#]);
+    for lines in ["use_backend api if { hdr(x-a) 1 }", "http-request deny if { hdr(host) a:1 }"] {
+        assert!(!frontend("http", lines).specs.contains("connection"), "{lines}");
+    }
+}
