@@ -221,6 +221,10 @@ impl<'w> Acl<'w> {
         }
         let mut subject = self.subject(cx, line)?;
         let mut patterns = self.patterns()?;
+        if subject == Subject::Path {
+            // No path has a space, and a spec that tests for one is invalid. Pattern files are often shared with headers.
+            patterns.retain(|pattern| pattern.kind == Kind::Regex || !pattern.text.contains([' ', '\t']));
+        }
         let mut ignores_port = false;
         for converter in &self.converters {
             match *converter {
@@ -325,7 +329,7 @@ impl<'w> Acl<'w> {
                 "reg" if pattern::is_supported_regex(value) => Pattern::new(Kind::Regex, value),
                 "reg" => {
                     return Err(
-                        "write the regular expression without look-around and backreferences".to_owned()
+                        r"write the regular expression without look-around, backreferences, `\<` and `\>`, and escape `[`, `&&`, `--` and `~~` in a class".to_owned()
                     );
                 }
                 method => return Err(format!("the match method `{method}` is not supported")),

@@ -1,5 +1,7 @@
 //! The parts of a request that ACLs read, and the text patterns that they are compared with.
 
+use regex_syntax::ast::{self, AssertionKind, Ast};
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Subject {
     Path,
@@ -102,7 +104,9 @@ impl Pattern {
 pub(super) fn to_regex(subject: &Subject, patterns: &[Pattern]) -> String {
     let (start, inside, end) = match subject {
         Subject::HeaderValue(_) => (r"(^|,)\s*".to_owned(), "", r"\s*(,|$)"),
-        Subject::Cookie(name) => (format!(r"(^|;)\s*(?-i:{})=", escape(name)), "[^;]*", r"\s*(;|$)"),
+        Subject::Cookie(name) => {
+            (format!(r"(^|[;,])\s*(?-i:{})\s*=\s*", escape(name)), "[^;]*", r"\s*([;,]|$)")
+        }
         _ => ("^".to_owned(), "", "$"),
     };
     let anywhere = if inside.is_empty() { String::new() } else { format!("{start}{inside}") };
@@ -117,6 +121,8 @@ pub(super) fn to_regex(subject: &Subject, patterns: &[Pattern]) -> String {
             Kind::Prefix => format!("{start}{text}"),
             Kind::Suffix => format!("{anywhere}{text}{end}"),
             Kind::Substring => format!("{anywhere}{text}"),
+            // HAProxy does not find a cookie whose `=` ends the header.
+            Kind::Found if matches!(subject, Subject::Cookie(_)) => format!("{start}."),
             Kind::Found => start.clone(),
             Kind::Regex => group[0].text.clone(),
         };
@@ -135,7 +141,33 @@ pub(super) fn escape(text: &str) -> String {
     text.chars().flat_map(|c| r"\.+*?()|[]{}^$".contains(c).then_some('\\').into_iter().chain([c])).collect()
 }
 
-/// Whether the proxy can compile a PCRE. It has no look-around and no backreferences.
+/// Whether the proxy can compile a PCRE, and reads it the same way. It has no look-around and no backreferences.
 pub(super) fn is_supported_regex(regex: &str) -> bool {
     regex::bytes::RegexBuilder::new(regex).unicode(false).size_limit(128 << 10).build().is_ok()
+        && ast::parse::Parser::new().parse(regex).is_ok_and(|ast| ast::visit(&ast, SameInPcre).is_ok())
+}
+
+/// Fails on syntax that is literal text in PCRE: `&&`, `--`, `~~` and `[` in a class, `\<` and `\>`.
+struct SameInPcre;
+
+impl ast::Visitor for SameInPcre {
+    type Output = ();
+    type Err = ();
+
+    fn finish(self) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn visit_pre(&mut self, ast: &Ast) -> Result<(), ()> {
+        let angles = [AssertionKind::WordBoundaryStartAngle, AssertionKind::WordBoundaryEndAngle];
+        if matches!(ast, Ast::Assertion(it) if angles.contains(&it.kind)) { Err(()) } else { Ok(()) }
+    }
+
+    fn visit_class_set_item_pre(&mut self, item: &ast::ClassSetItem) -> Result<(), ()> {
+        if matches!(item, ast::ClassSetItem::Bracketed(_)) { Err(()) } else { Ok(()) }
+    }
+
+    fn visit_class_set_binary_op_pre(&mut self, _: &ast::ClassSetBinaryOp) -> Result<(), ()> {
+        Err(())
+    }
 }

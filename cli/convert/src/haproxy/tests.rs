@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::pattern::{Kind, Pattern, Subject, to_regex};
 use crate::{Conversion, NoteKind, SourceError, SourceFile};
 
 const FILES: &[(&str, &str)] = &[
@@ -15,6 +16,7 @@ const FILES: &[(&str, &str)] = &[
     ("/plain.list", "/a.pem [alpn h2] verify.example\n"),
     ("/alone.crt", "-----BEGIN CERTIFICATE-----\n"),
     ("/both.pem", "-----BEGIN CERTIFICATE-----\n-----BEGIN EC PRIVATE KEY-----\n"),
+    ("/mixed.lst", "/a\nBad Bot\n"),
 ];
 
 /// `;` separates lines.
@@ -473,4 +475,28 @@ fn a_client_cannot_hide_a_header_from_a_guard_by_naming_it_in_connection() {
     for lines in ["use_backend api if { hdr(x-a) 1 }", "http-request deny if { hdr(host) a:1 }"] {
         assert!(!frontend("http", lines).specs.contains("connection"), "{lines}");
     }
+}
+
+#[test]
+fn patterns_match_what_they_match_in_haproxy() {
+    let cookie = |pattern, header| {
+        let regex = to_regex(&Subject::Cookie("role".to_owned()), &[pattern]);
+        regex::Regex::new(&regex).unwrap().is_match(header)
+    };
+    for header in ["a=1, role=guest", "role = guest", "role=guest, a=1", "a=1;role=guest"] {
+        assert!(cookie(Pattern::new(Kind::Exact, "guest"), header), "{header}");
+    }
+    assert!(!cookie(Pattern::new(Kind::Found, ""), "role="));
+    check(&frontend("http", "http-request deny if { path_beg -f /mixed.lst }"), &[r#"path_regex = "^/a""#]);
+}
+
+#[test]
+fn a_regex_that_pcre_reads_differently_fails_closed() {
+    for regex in ["[a&&b]", "[a~~b]", "[a[b]]", r"a\<b"] {
+        assert!(
+            !frontend("http", &format!("http-request deny if {{ path_reg '{regex}' }}")).is_complete(),
+            "{regex}"
+        );
+    }
+    assert!(frontend("http", "http-request deny if { path_reg [[:digit:]&-] }").is_complete());
 }
