@@ -291,7 +291,13 @@ impl<'w> Acl<'w> {
                 Subject::Path
             }
             "base" => Subject::Base,
-            "method" => Subject::Method,
+            "method" => {
+                let has = |method: &str| self.values.iter().any(|value| value.eq_ignore_ascii_case(method));
+                if has("GET") && !has("HEAD") {
+                    cx.difference(line, "a route that restricts or redirects `GET` does the same to `HEAD`");
+                }
+                Subject::Method
+            }
             "hdr" | "fhdr" if edits::is_forwarding_header(&name) => {
                 return Err("a client's forwarding headers are replaced before routing; list the proxy in front in `trusted_proxies`, and use `match.scheme` or `access`".to_owned());
             }
@@ -299,7 +305,7 @@ impl<'w> Acl<'w> {
             "fhdr" if has_name => Subject::Header(name),
             "cook" if has_name => Subject::Cookie(self.argument.to_owned()),
             "urlp" | "url_param" if has_name => {
-                cx.difference(line, "a parameter without `=` counts as empty, `;` separates none, and an `expr` sees only the first of a name");
+                cx.difference(line, "a parameter without `=` counts as empty, `;` separates none, a guard also matches the decoded value, and an `expr` sees only the first of a name");
                 Subject::Parameter(self.argument.to_owned())
             }
             "ssl_sni" | "req_ssl_sni" => Subject::PassedSni,

@@ -9,7 +9,10 @@ use super::{
     redirect, rewrite,
     rules::Rule,
 };
-use crate::{NoteKind, table::Table};
+use crate::{
+    NoteKind,
+    table::{Table, Value},
+};
 
 /// Actions that only record or tune. An ACL or a sample that reads what they record is reported where it is used.
 const WITHOUT_EFFECT: [&str; 13] = [
@@ -163,6 +166,13 @@ pub(super) fn header_edit(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> 
         ["add-header", _, format] => value(format).map(|value| (name, HeaderEdit::Add(value))),
         _ => None,
     };
+    if matches!(&edit, Some((_, HeaderEdit::Set(value) | HeaderEdit::Add(value))) if value.contains("{header."))
+    {
+        cx.difference(
+            line,
+            "the whole header is copied, whereas `hdr` takes the last of its comma-separated values",
+        );
+    }
     if edit.is_none() {
         cx.unsupported(
             line,
@@ -216,7 +226,13 @@ fn fixed_response(cx: &mut Context<'_>, status: u16, options: &[&str]) -> Result
             "file" => respond.set("body", cx.read(value)?),
             "hdr" if edits::is_editable(value) => {
                 let text = words.next().and_then(format::template).ok_or_else(unsupported)?;
-                respond.table("headers").insert(&value.to_ascii_lowercase(), text);
+                let (name, headers) = (value.to_ascii_lowercase(), respond.table("headers"));
+                let text = match headers.get(&name) {
+                    Some(Value::Text(first)) if name != "set-cookie" => format!("{first}, {text}"),
+                    Some(_) => return Err(unsupported()),
+                    None => text,
+                };
+                headers.insert(&name, text);
             }
             _ => return Err(unsupported()),
         }

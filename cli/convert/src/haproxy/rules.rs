@@ -127,6 +127,7 @@ fn of_section<'a>(cx: &mut Context<'a>, proxy: &'a Section, mut limits: Option<&
         rules.push(Rule { line, condition, action: Action::Respond(response) });
     }
     if let Some(line) = cx.take(proxy, "monitor-uri").filter(|_| !proxy.header.is("backend")) {
+        cx.difference(line, "the path also responds if the request has a query");
         let response = Response::Fixed(Table::new().with("status", 200_u16));
         rules.push(Rule {
             line,
@@ -147,6 +148,12 @@ fn of_section<'a>(cx: &mut Context<'a>, proxy: &'a Section, mut limits: Option<&
     }
     if let Some(line) = cx.take(proxy, "option forwardfor") {
         let name = line.words.iter().skip_while(|word| *word != "header").nth(1);
+        if line.words.iter().any(|word| word == "except" || word == "if-none") {
+            cx.difference(
+                line,
+                "`except` and `if-none` are left out: list the proxies in front in `trusted_proxies`",
+            );
+        }
         let edit = |name: &String| {
             Edit::Header(name.to_ascii_lowercase(), HeaderEdit::Add("{client_ip}".to_owned()))
         };

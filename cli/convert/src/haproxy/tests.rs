@@ -500,3 +500,23 @@ fn a_regex_that_pcre_reads_differently_fails_closed() {
     }
     assert!(frontend("http", "http-request deny if { path_reg [[:digit:]&-] }").is_complete());
 }
+
+#[test]
+fn differences_that_remain_are_listed_with_their_line() {
+    for (line, message) in [
+        ("http-request set-header X-A %[hdr(x-b)]", "the whole header"),
+        ("http-request deny if { method GET }", "`HEAD`"),
+        ("http-request deny if { urlp(a) b }", "decoded"),
+        ("monitor-uri /up", "a query"),
+        ("option forwardfor except 10.0.0.1", "`except`"),
+    ] {
+        let notes = frontend("http", line).notes;
+        assert!(notes.iter().any(|note| note.directive == line && note.message.contains(message)), "{line}");
+    }
+}
+
+#[test]
+fn a_fixed_response_keeps_every_value_of_a_header() {
+    check(&frontend("http", "http-request return hdr X a hdr X b"), &[r#"x = "a, b""#]);
+    assert!(!frontend("http", "http-request return hdr Set-Cookie a=1 hdr Set-Cookie b=2").is_complete());
+}
