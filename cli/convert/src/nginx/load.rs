@@ -31,6 +31,16 @@ const STOCK_FILES: [(&str, &str); 8] = [
     ),
 ];
 
+/// The classes of glob(3) that are ranges. A [`Reader`] has only the latter.
+const GLOB_CLASSES: [(&str, &str); 6] = [
+    ("[:digit:]", "0-9"),
+    ("[:lower:]", "a-z"),
+    ("[:upper:]", "A-Z"),
+    ("[:alpha:]", "a-zA-Z"),
+    ("[:alnum:]", "a-zA-Z0-9"),
+    ("[:xdigit:]", "a-fA-F0-9"),
+];
+
 pub(super) struct Tree {
     /// An `include` remains only where its file could not be read.
     pub(super) directives: Vec<Directive>,
@@ -125,6 +135,11 @@ impl Loader<'_> {
 
     /// A dump is complete, and may come from another machine, so the local files do not count for it.
     fn read(&self, path: &str) -> io::Result<Vec<Result<SourceFile, SourceError>>> {
+        let path =
+            &GLOB_CLASSES.iter().fold(path.to_owned(), |path, (class, range)| path.replace(class, range));
+        if [":]", "=]", "[[.", "[^", "[]"].iter().any(|syntax| path.contains(syntax)) {
+            return Err(io::Error::other("the pattern has an unsupported character class"));
+        }
         if self.dump.is_empty() {
             let files = (self.reader)(path)?;
             return Ok(files.iter().map(|(name, bytes)| SourceFile::decode(name, bytes)).collect());

@@ -343,3 +343,20 @@ fn a_file_that_includes_itself_is_an_error() {
         super::convert(&file, &|name| Ok(vec![(name.to_owned(), b"include n.conf;".to_vec())])).unwrap_err();
     assert_eq!(error.to_string(), "n.conf:1: the includes are too deep or too large");
 }
+
+/// Checks whether each body of a server fails closed.
+#[track_caller]
+fn check_closed(cases: &[(&str, bool)]) {
+    for (body, is_closed) in cases {
+        let conversion = convert(&format!("server {{ {body} }}"));
+        assert_eq!(!conversion.is_complete(), *is_closed, "{body}\n{}", conversion.specs);
+    }
+}
+
+#[test]
+fn an_include_may_have_a_character_class() {
+    let conversion =
+        convert_with("server { include acl/[[:digit:]]*.conf; }", &[("acl/10.conf", "deny all;")]);
+    assert!(flat(&conversion).contains("status = 403"));
+    check_closed(&[("include acl/[[:punct:]]*;", true)]);
+}
