@@ -29,6 +29,7 @@ mod variables;
 mod access;
 mod files;
 mod headers;
+mod index;
 mod log;
 mod media_type;
 mod path_rewrite;

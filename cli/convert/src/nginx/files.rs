@@ -205,19 +205,23 @@ impl<'a> Router<'a> {
     /// Returns the index files. nginx searches the locations again for one, so that a script is run and not sent.
     fn index(&self, scope: &Scope<'a>, request: &Request<'a>) -> Vec<String> {
         let directives = scope.all(&["index"]);
-        let mut names = Vec::from_iter(directives.is_empty().then(|| "index.html".to_owned()));
-        for (directive, name) in
-            directives.iter().flat_map(|directive| directive.args.iter().map(move |name| (directive, name)))
+        let listed = directives
+            .iter()
+            .flat_map(|&directive| directive.args.iter().map(move |name| (directive, name.as_str())));
+        let mut names = Vec::new();
+        for (directive, name) in listed.chain(directives.is_empty().then_some((scope.block(), "index.html")))
         {
             if name.contains(['/', '$']) {
                 self.notes.unsupported(
                     directive,
                     "an index is the constant name of a file in the requested directory",
                 );
-            } else if self.is_handled_elsewhere(name, scope, request) {
+            } else if self.is_index_forwarded(name, scope)
+                || (!directives.is_empty() && self.is_handled_elsewhere(name, scope, request))
+            {
                 self.notes.fails_closed(directive, &format!("nginx passes `{name}` to an application or rejects it, so it is not an index here. Write a route for the directories that have one"));
             } else {
-                names.push(name.clone());
+                names.push(name.to_owned());
             }
         }
         names

@@ -354,6 +354,28 @@ fn check_closed(cases: &[(&str, bool)]) {
 }
 
 #[test]
+fn an_index_that_is_forwarded_in_some_directory_is_not_served() {
+    for (location, is_served) in [
+        (r"~ ^/blog/.+\.php$", false),
+        ("= /blog/index.php", false),
+        (r"~* ^/(a|b)/\d+/[^/]+\.php(/|$)", false),
+        ("/blog/index", false),
+        (r"~ ^/blog/.+\.cgi$", true),
+        ("~ ^/api(/.*)?$", true),
+        ("/api/", true),
+    ] {
+        for own in ["", "try_files $uri $uri/ =404;"] {
+            let conversion = convert(&format!(
+                "server {{ root /w; index index.php; location / {{ {own} }} location {location} {{ proxy_pass http://t; }} }}"
+            ));
+            assert_eq!(flat(&conversion).contains(r#"index = ["index.php"]"#), is_served, "{location}");
+            assert_eq!(conversion.is_complete(), is_served, "{location}");
+        }
+    }
+    check_closed(&[(r"root /w; location ~ \.html$ { proxy_pass http://t; }", true)]);
+}
+
+#[test]
 fn an_include_may_have_a_character_class() {
     let conversion =
         convert_with("server { include acl/[[:digit:]]*.conf; }", &[("acl/10.conf", "deny all;")]);
