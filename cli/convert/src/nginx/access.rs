@@ -129,6 +129,9 @@ impl<'a> Router<'a> {
             logins.set("forward", self.forward(auth, scope, request)?);
         }
         let lists = address_lists(scope)?;
+        if lists.as_ref().is_some_and(|lists| !lists.is_empty()) {
+            self.server.check_client_address(scope)?;
+        }
         let Some(satisfy) = scope.get("satisfy").filter(|_| satisfies_any(scope) && !logins.is_empty())
         else {
             return Ok((lists.unwrap_or_default(), logins));

@@ -163,7 +163,7 @@ fn name_pattern(name: &str) -> Option<String> {
     name.strip_prefix('~').map(str::to_owned).or(wildcard_regex(name).filter(|_| name.ends_with(".*")))
 }
 
-/// Keeps the requests for other servers' patterns from the default server, which would get them for want of `hosts`.
+/// Keeps the requests for other servers' patterns, and for TLS servers without an app, from the default server.
 fn unmatchable_names<'a>(default: &Server<'a>, servers: &'a [Server<'a>]) -> Vec<Branch<'a>> {
     let is_rival = |other: &&Server<'_>| {
         !std::ptr::eq(other.scope.block(), default.scope.block())
@@ -182,5 +182,18 @@ fn unmatchable_names<'a>(default: &Server<'a>, servers: &'a [Server<'a>]) -> Vec
             .chain(not_own);
         Some(Branch { conditions: conditions.collect(), routes: vec![Route::closed(directive, directive)] })
     });
-    branches.collect()
+    let is_left_out = |other: &&Server<'_>| {
+        other.listeners.iter().any(|listener| listener.has_tls && shares_port(default, listener))
+            && tls::is_left_out(other)
+    };
+    let left_out = servers.iter().filter(is_rival).filter(is_left_out).filter_map(|other| {
+        let hosts = Vec::from_iter(other.hosts().into_iter().filter(|host| !own.contains(host)));
+        let block = other.scope.block();
+        // Unlike `Host`, this subject allows wildcards.
+        (!hosts.is_empty()).then(|| Branch {
+            conditions: vec![Condition::new(Subject::ServerName, Test::OneOf(hosts))],
+            routes: vec![Route::closed(block, block)],
+        })
+    });
+    branches.chain(left_out).collect()
 }

@@ -1,11 +1,14 @@
 //! A `server` block's names and listeners, and what the servers on one port must have in common.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
 };
 
-use super::{access::network, condition::is_host_name, notes::Notes, scope::Scope, syntax::Directive};
+use super::{
+    access::network, condition::is_host_name, notes::Notes, router::Converted, scope::Scope,
+    syntax::Directive,
+};
 
 pub(super) struct Server<'a> {
     pub(super) scope: Scope<'a>,
@@ -114,6 +117,23 @@ impl<'a> Server<'a> {
         self.listeners.iter().any(|listener| !listener.trusted_proxies.is_empty())
     }
 
+    /// Fails if the listeners do not find the client's address as nginx does in this scope.
+    pub(super) fn check_client_address(&self, scope: &Scope<'a>) -> Converted<'a, ()> {
+        let sources = scope.all(&["set_real_ip_from"]);
+        let wanted =
+            BTreeSet::from_iter(sources.iter().map(|from| from.arg(0)).filter(|from| *from != "unix:"));
+        let header =
+            |scope: &Scope<'_>| scope.get("real_ip_header").map(|header| header.arg(0).to_ascii_lowercase());
+        let is_same =
+            |listener: &Listener<'_>| wanted == listener.trusted_proxies.iter().map(String::as_str).collect();
+        match sources.first() {
+            Some(from) if !self.listeners.iter().all(is_same) || header(scope) != header(&self.scope) => {
+                Err(from.unconvertible("access rules would see another address than in nginx, because the apps on a port share `trusted_proxies`. Give all its servers the same addresses and header, outside their locations"))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Whether clients send no port in `Host`, so that `{host}` equals `$host`.
     pub(super) fn has_default_ports(&self) -> bool {
         self.listeners.iter().all(|listener| listener.port == if listener.has_tls { 443 } else { 80 })
@@ -126,17 +146,7 @@ impl<'a> Listener<'a> {
     }
 
     fn parse(&self, listen: &'a Directive, notes: &Notes) -> Option<Self> {
-        let text = listen.arg(0);
-        let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
-            Some(parts) => parts,
-            None if text.parse::<u16>().is_ok() => ("*", text),
-            None => (text, "80"),
-        };
-        let address = match host {
-            "*" => Some(IpAddr::from(Ipv4Addr::UNSPECIFIED)),
-            "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
-            _ => host.trim_matches(['[', ']']).parse().ok(),
-        };
+        let (address, port) = address_and_port(listen);
         let (Some(address), Ok(port @ 1..)) = (address, port.parse::<u16>()) else {
             notes.fails_closed(
                 listen,
@@ -163,6 +173,22 @@ impl<'a> Listener<'a> {
         self.has_proxy_protocol |= other.has_proxy_protocol;
         self.is_default |= other.is_default;
     }
+}
+
+/// The address is `None` for a host name or a Unix socket.
+fn address_and_port(listen: &Directive) -> (Option<IpAddr>, &str) {
+    let text = listen.arg(0);
+    let (host, port) = match text.rsplit_once(':').filter(|_| !text.ends_with(']')) {
+        Some(parts) => parts,
+        None if text.parse::<u16>().is_ok() => ("*", text),
+        None => (text, "80"),
+    };
+    let address = match host {
+        "*" => Some(IpAddr::from(Ipv4Addr::UNSPECIFIED)),
+        "localhost" => Some(Ipv4Addr::LOCALHOST.into()),
+        _ => host.trim_matches(['[', ']']).parse().ok(),
+    };
+    (address, port)
 }
 
 /// Makes the servers of each port agree, and marks its default server.
@@ -201,28 +227,39 @@ pub(super) fn share_ports(servers: &mut [Server<'_>], extent: Extent, notes: &No
     }
 }
 
-/// The apps on a port must have the same addresses: all of them if a server has that, or else those of the first server.
+/// The apps on a port must have the same addresses, so only addresses with the same servers are kept.
+///
+/// A wildcard listener would also accept the connections to another address, and bypass the servers that nginx has
+/// there. Single addresses therefore win over it.
 fn keep_common_address(servers: &mut [Server<'_>], socket: (u16, bool), notes: &Notes) {
-    let addresses = |server: &Server<'_>| -> BTreeSet<Option<IpAddr>> {
-        server
-            .listeners
-            .iter()
-            .filter(|listener| listener.socket() == socket)
-            .map(|listener| listener.address)
-            .collect()
+    let mut groups: BTreeMap<Option<IpAddr>, Vec<(usize, &Listener<'_>)>> = BTreeMap::new();
+    for (index, server) in servers.iter().enumerate() {
+        for listener in server.listeners.iter().filter(|listener| listener.socket() == socket) {
+            groups.entry(listener.address).or_default().push((index, listener));
+        }
+    }
+    let behaviour = |group: &[(usize, &Listener<'_>)]| {
+        let default = group.iter().position(|(_, listener)| listener.is_default).unwrap_or(0);
+        let has_tls = group.iter().any(|(_, listener)| listener.has_tls);
+        let has_proxy_protocol = group.iter().any(|(_, listener)| listener.has_proxy_protocol);
+        (Vec::from_iter(group.iter().map(|(index, _)| *index)), default, has_tls, has_proxy_protocol)
     };
-    let common = match servers.iter().any(|server| addresses(server).contains(&None)) {
-        true => BTreeSet::from([None]),
-        false => servers.iter().map(addresses).find(|set| !set.is_empty()).unwrap_or_default(),
-    };
+    let groups = BTreeMap::from_iter(groups.iter().map(|(address, group)| (*address, behaviour(group))));
+    let has_unknown_address = servers.iter().flat_map(|server| server.scope.own("listen")).any(|listen| {
+        matches!(address_and_port(listen), (None, port) if (port.parse(), listen.has("udp")) == (Ok(socket.0), socket.1))
+    });
+    let is_uniform = !has_unknown_address
+        && groups.get(&None).is_some_and(|wildcard| groups.values().all(|group| group == wildcard));
+    let first = groups.iter().filter(|(address, _)| address.is_some()).map(|(_, group)| group).min();
     for server in servers {
-        let own = addresses(server);
-        server.listeners.retain(|listener| {
-            let is_kept = listener.socket() != socket || (own.is_superset(&common) && common.contains(&listener.address));
-            if !is_kept && !own.contains(&None) {
-                notes.fails_closed(listener.origin, "the apps on a port must have the same address, so this listener is left out. Give it another port");
+        server.listeners.retain(|listener| match listener.address {
+            _ if listener.socket() != socket => true,
+            address if is_uniform => address.is_none(),
+            address if address.is_some() && groups.get(&address) == first => true,
+            _ => {
+                notes.fails_closed(listener.origin, "another address of this port has other servers, but the apps on a port must have the same addresses, so this listener is left out. Give one of them another port");
+                false
             }
-            is_kept
         });
     }
 }

@@ -59,6 +59,9 @@ fn app<'a>(
 ) -> Converted<'a, App> {
     let (scope, block) = (&server.scope, server.scope.block());
     catalog::check_guards(scope)?;
+    if !scope.all(&["allow", "deny"]).is_empty() {
+        server.check_client_address(scope)?;
+    }
     let has_tls = server.listeners.iter().any(|listener| listener.has_tls);
     let tls = if has_tls { tls::table(server, setup, notes) } else { Some(Table::new()) };
     let tls = tls.ok_or_else(|| block.unconvertible("it accepts no TLS handshake"))?;

@@ -376,9 +376,36 @@ fn an_index_that_is_forwarded_in_some_directory_is_not_served() {
 }
 
 #[test]
+fn a_wildcard_listener_does_not_take_the_connections_of_another_address() {
+    for listen in ["listen 127.0.0.2:80;", "listen 80; listen 127.0.0.2:80;"] {
+        let conversion = convert(&format!(
+            "http {{ server {{ return 204; }} server {{ {listen} server_name b; deny all; }} }}"
+        ));
+        let specs = flat(&conversion);
+        assert!(specs.contains(r#"["http:127.0.0.2:80"]"#) && !specs.contains("204"), "{specs}");
+        assert!(!conversion.is_complete());
+    }
+    check_server("listen 80; listen 127.0.0.2:80; return 204;", &[r#"["http:80"]"#]);
+}
+
+#[test]
 fn an_include_may_have_a_character_class() {
     let conversion =
         convert_with("server { include acl/[[:digit:]]*.conf; }", &[("acl/10.conf", "deny all;")]);
     assert!(flat(&conversion).contains("status = 403"));
     check_closed(&[("include acl/[[:punct:]]*;", true)]);
+}
+
+#[test]
+fn the_default_server_does_not_get_the_requests_of_a_listener_that_is_left_out() {
+    let specs = |servers: &str| {
+        flat(&convert(&format!("http {{ ssl_certificate /c; ssl_certificate_key /k; {servers} }}")))
+    };
+    assert!(
+        !specs("server { return 204; } server { listen intranet:80; } server { listen 81; }").contains("204")
+    );
+    let specs = specs(
+        "server { listen 443 ssl; return 204; } server { listen 443 ssl; server_name b; ssl_verify_client optional_no_ca; }",
+    );
+    assert!(specs.contains(r#"match = { host = ["b"] } respond = { status = 503 }"#), "{specs}");
 }

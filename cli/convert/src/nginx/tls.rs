@@ -13,6 +13,11 @@ const TLS_1_2_CIPHERS: [&str; 6] = [
 ];
 const GROUPS: [&str; 5] = ["X25519MLKEM768", "x25519", "prime256v1", "secp256r1", "secp384r1"];
 
+/// Whether [`table`] returns `None`.
+pub(super) fn is_left_out(server: &Server<'_>) -> bool {
+    table(server, &Setup::new(""), &Notes::default()).is_none()
+}
+
 /// Returns the `tls` table of the server's listeners, or `None` if they must not accept connections.
 pub(super) fn table(server: &Server<'_>, setup: &Setup, notes: &Notes) -> Option<Table> {
     let scope = &server.scope;
