@@ -14,6 +14,8 @@ mod units;
 
 // Values and conditions.
 mod condition;
+mod encoding;
+mod fidelity;
 mod pattern;
 mod template;
 

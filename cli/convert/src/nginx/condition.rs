@@ -1,6 +1,9 @@
 //! Conditions on a request, what follows from them, and their form in a route's `match`.
 
-use super::pattern::{Pattern, escape};
+use super::{
+    encoding::{decode_path, for_normalised_path, is_unreserved},
+    pattern::{Pattern, escape},
+};
 use crate::table::{Table, Value};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -21,7 +24,10 @@ pub(super) enum Subject {
     Method,
     ClientIp,
     Header(String),
+    /// By its name in any case.
     Parameter(String),
+    /// How many spellings of a parameter's name the query has.
+    Spellings(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -118,8 +124,41 @@ impl Condition {
             Subject::Method => "request.method".to_owned(),
             Subject::ClientIp => "source.ip".to_owned(),
             Subject::Header(name) => format!("request.headers[{}]", quote(name)),
-            Subject::Parameter(name) => format!("request.query[{}]", quote(name)),
+            Subject::Parameter(name) => {
+                // A missing parameter is empty, so the search is for a value with the other result.
+                let matches_missing = self.test.passes("");
+                let test =
+                    Self { is_negated: matches_missing, ..self.clone() }.applied_to("request.query[k]");
+                let not = if matches_missing == self.is_negated { "" } else { "!" };
+                return format!("{not}request.query.exists(k, {} && {test})", is_named(name));
+            }
+            Subject::Spellings(name) => format!("string(size(request.query.filter(k, {})))", is_named(name)),
         };
+        self.applied_to(&subject)
+    }
+
+    /// Returns the condition as a pattern if its path has a character that clients may send encoded or not.
+    fn with_all_encodings(&self) -> Option<Self> {
+        let (paths, end) = match (&self.subject, &self.test) {
+            (Subject::Path, Test::OneOf(paths)) => (paths.as_slice(), "$"),
+            (Subject::Path, Test::Prefix(prefix)) => (std::slice::from_ref(prefix), ""),
+            _ => return None,
+        };
+        let paths = Vec::from_iter(paths.iter().map(|path| decode_path(path)));
+        paths
+            .concat()
+            .bytes()
+            .find(|&byte| byte.is_ascii_graphic() && !is_unreserved(byte) && !b"/%#?".contains(&byte))?;
+        let pcre = Vec::from_iter(paths.iter().map(|path| format!("^{}{end}", escape(path)))).join("|");
+        Some(Self { test: Test::Matches(Pattern::for_path(&pcre, "~")?), ..self.clone() })
+    }
+
+    /// Whether the condition compares a parameter with percent-encoded text.
+    pub(super) fn has_encoded_operand(&self) -> bool {
+        matches!(self.subject, Subject::Parameter(_)) && self.expression().contains('%')
+    }
+
+    fn applied_to(&self, subject: &str) -> String {
         let not = if self.is_negated { "!" } else { "" };
         match &self.test {
             Test::OneOf(values) => match values.as_slice() {
@@ -132,6 +171,9 @@ impl Condition {
                 }
             },
             Test::Prefix(prefix) => format!("{not}{subject}.startsWith({})", quote(prefix)),
+            Test::Matches(pattern) if self.subject == Subject::Path => {
+                format!("{not}{subject}.matches({})", quote(&for_normalised_path(pattern.source())))
+            }
             Test::Matches(pattern) => format!("{not}{subject}.matches({})", quote(pattern.source())),
         }
     }
@@ -192,6 +234,7 @@ pub(super) fn to_match(conditions: &[Condition], captures: Option<&Pattern>, tak
             continue;
         }
         facts.push(condition.clone());
+        let condition = condition.with_all_encodings().unwrap_or_else(|| condition.clone());
         let has_path = ["path", "path_prefix", "path_regex"].iter().any(|name| table.get(name).is_some());
         let is_free =
             |name: &str| table.get(name).is_none() && !(has_path && condition.subject == Subject::Path);
@@ -214,6 +257,11 @@ pub(super) fn is_host_name(name: &str) -> bool {
             && !label.ends_with('-')
     };
     name != "_" && name.split('.').all(is_label)
+}
+
+/// Writes the test of the parameter name `k`.
+fn is_named(name: &str) -> String {
+    format!("k.matches({})", quote(&format!("(?i)^{}$", escape(name))))
 }
 
 /// Writes a CEL string.

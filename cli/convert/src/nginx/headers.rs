@@ -2,6 +2,7 @@
 
 use super::{
     access::copied_headers,
+    fidelity::has_replaced_header,
     pattern::Pattern,
     request::Request,
     route::{Action, Route},
@@ -52,6 +53,9 @@ impl<'a> Router<'a> {
         for header in scope.all(&[&format!("{module}_set_header")]) {
             let name = header.arg(0).to_ascii_lowercase();
             let value = self.expand(header.arg(1), scope, request);
+            if name != "x-forwarded-for" && has_replaced_header(&value) {
+                self.notes.difference(header, "the proxy replaces or removes the client's header that this one is taken from. A proxy in front must pass the value under a name that is not `X-Forwarded-*`, `X-Real-IP`, `Forwarded` or `Client-Cert`");
+            }
             if AUTOMATIC.contains(&name.as_str())
                 || copied.contains(&name)
                 || self.is_sent_anyway(&name, header, &value)

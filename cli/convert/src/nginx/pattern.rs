@@ -5,6 +5,8 @@ use std::rc::Rc;
 use regex::bytes::{Regex, RegexBuilder};
 use regex_syntax::hir::{Look, literal::Extractor};
 
+use super::encoding::encode_pattern;
+
 #[derive(Clone, Debug)]
 pub(super) struct Pattern(Rc<Compiled>);
 
@@ -20,25 +22,12 @@ struct Compiled {
 impl Pattern {
     /// Returns `None` for what only PCRE has, such as most lookarounds and backreferences.
     pub(super) fn from_pcre(pcre: &str, operator: &str) -> Option<Self> {
-        let flags = if operator.ends_with('*') { "(?i)" } else { "" };
-        let source = escape_literals(pcre);
-        Self::new(&format!("{flags}{}", expand_negative_lookahead(&source).unwrap_or(source)))
+        Self::new(&translate(pcre, operator))
     }
 
     /// Like [`Self::from_pcre`] for a path, which nginx matches decoded and a route matches percent-encoded.
     pub(super) fn for_path(pcre: &str, operator: &str) -> Option<Self> {
-        let (mut in_class, mut encoded, mut chars) = (false, String::new(), pcre.chars());
-        while let Some(first) = chars.next() {
-            let escaped = (first == '\\').then(|| chars.next()).flatten();
-            let c = escaped.unwrap_or(first);
-            in_class = if escaped.is_some() { in_class } else { (in_class || c == '[') && c != ']' };
-            let is_literal = !in_class && (escaped.is_some() || !c.is_ascii_graphic() || "#%".contains(c));
-            match encoded_form(c).filter(|_| is_literal) {
-                Some(form) => encoded.push_str(&form),
-                None => encoded.extend([first].into_iter().chain(escaped)),
-            }
-        }
-        Self::from_pcre(&encoded, operator)
+        Self::new(&encode_pattern(&translate(pcre, operator))?)
     }
 
     /// Splits `^/text(?!a)b` into `^/textb` and the exception `^/text(?:a)`.
@@ -63,7 +52,8 @@ impl Pattern {
     /// Returns a pattern that matches at least the paths that an untranslatable one does.
     pub(super) fn superset(pcre: &str, operator: &str) -> Option<Self> {
         let optional = |text: String, start: &&str| text.replace(start, "(?:|");
-        Self::for_path(&["(?!", "(?=", "(?<!", "(?<="].iter().fold(pcre.to_owned(), optional), operator)
+        let pcre = pcre.replace("\\b", "").replace("\\B", "");
+        Self::for_path(&["(?!", "(?=", "(?<!", "(?<="].iter().fold(pcre, optional), operator)
     }
 
     pub(super) fn new(source: &str) -> Option<Self> {
@@ -137,11 +127,10 @@ impl PartialEq for Pattern {
     }
 }
 
-/// Returns a pattern for a character that a path has only percent-encoded.
-fn encoded_form(c: char) -> Option<String> {
-    let text = c.to_string();
-    let encoded = if c == '%' { "%25".to_owned() } else { encode_path(&text) };
-    (encoded != text).then(|| format!("(?:{encoded})"))
+fn translate(pcre: &str, operator: &str) -> String {
+    let flags = if operator.ends_with('*') { "(?i)" } else { "" };
+    let source = escape_literals(pcre);
+    format!("{flags}{}", expand_negative_lookahead(&source).unwrap_or(source))
 }
 
 pub(super) fn encode_path(path: &str) -> String {

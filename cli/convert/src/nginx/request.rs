@@ -203,17 +203,31 @@ fn condition(piece: &Piece, test: &Test) -> Option<Condition> {
         Piece::Text(_) | Piece::Group(..) | Piece::Unknown(_) => return None,
     };
     let subject = match (name, name.split_once('_')) {
-        ("host" | "http_host", _) => Subject::Host,
+        ("host", _) => Subject::Host,
+        // Every request has a host. Other tests need the header, with its port and its case.
+        ("http_host", _) if matches!(test, Test::OneOf(values) if values.contains(&String::new())) => {
+            Subject::Host
+        }
         ("scheme", _) => Subject::Scheme,
         ("request_method", _) => Subject::Method,
         ("remote_addr", _) => Subject::ClientIp,
         ("content_type", _) => Subject::Header("content-type".to_owned()),
         (_, Some(("http", header))) => Subject::Header(header.replace('_', "-")),
-        (_, Some(("arg", parameter))) => Subject::Parameter(parameter.to_owned()),
+        (_, Some(("arg", parameter))) => return Some(parameter_condition(parameter, test)),
         (_, Some(("cookie", cookie))) => return cookie_condition(cookie, test),
         _ => return None,
     };
     Some(Condition::new(subject, test.clone()))
+}
+
+/// Near a guard, the proxy also tests the decoded value. No query has a plain space, so accepting one adds no request.
+fn parameter_condition(name: &str, test: &Test) -> Condition {
+    let mut test = test.clone();
+    if let Test::OneOf(values) = &mut test {
+        let decoded = values.iter().filter(|value| value.contains('+')).map(|value| value.replace('+', " "));
+        values.extend(Vec::from_iter(decoded));
+    }
+    Condition::new(Subject::Parameter(name.to_owned()), test)
 }
 
 /// Returns the test of the client's path that equals a test of `path`, if that is the client's with another prefix.

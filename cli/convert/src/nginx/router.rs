@@ -51,6 +51,7 @@ impl<'a> Router<'a> {
     pub(super) fn routes(&self) -> Routes<'a> {
         let server = self.server.scope.block();
         let routes = self.run_script(&self.server.scope, Request::new(server));
+        let routes = first_match(self.ambiguous_requests(&routes), routes);
         let is_bounded = routes.len() <= ROUTES_MAX && self.steps.get() <= STEPS_MAX;
         self.or_close(server, if is_bounded { Ok(routes) } else { Err(server.unconvertible(TOO_COMPLEX)) })
     }

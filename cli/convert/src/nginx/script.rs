@@ -121,6 +121,16 @@ impl<'a> Router<'a> {
         let mut taken =
             Cursor { request: Request { origin, ..cursor.request.assuming(&conditions) }, ..cursor.clone() };
         let routes = matching(&mut taken).map(|routes| routes.unwrap_or_else(|| self.resume(taken)));
+        if condition.is_negated && condition.has_encoded_operand() {
+            // A guard also matches if the decoded value differs, which it always does. An exemption before it does not.
+            let conditions = vec![condition.negated()];
+            let others =
+                self.resume(Cursor { request: cursor.request.assuming(&conditions), ..cursor.clone() });
+            return Ok(Flow::Done(first_match(
+                vec![Branch { conditions, routes: others }],
+                self.or_close(origin, routes),
+            )));
+        }
         cursor.request.facts.push(condition.negated());
         Ok(Flow::Continue(Some(Branch { conditions, routes: self.or_close(origin, routes) })))
     }
@@ -136,21 +146,25 @@ impl<'a> Router<'a> {
                     .file_test(block, &file, state, cursor)
                     .or_else(|cause| self.skip(block, cursor, cause.reason));
             }
-            [variable] => (
-                Some(Comparison {
-                    value: expand(variable),
-                    test: Test::OneOf(vec![String::new(), "0".to_owned()]),
-                }),
-                true,
-            ),
+            [variable] => {
+                let comparison = self.comparison(block, expand(variable), "=", "", &cursor.scope);
+                let test = Test::OneOf(vec![String::new(), "0".to_owned()]);
+                (comparison.map(|comparison| Comparison { test, ..comparison }), true)
+            }
             [variable, operator @ ("=" | "!="), operand] => {
-                let comparison = expand(operand)
-                    .constant()
-                    .and_then(|operand| self.comparison(block, expand(variable), "=", operand));
+                let comparison = expand(operand).constant().and_then(|operand| {
+                    self.comparison(block, expand(variable), "=", operand, &cursor.scope)
+                });
                 (comparison, operator == "!=")
             }
             [variable, operator @ ("~" | "~*" | "!~" | "!~*"), pcre] => (
-                self.comparison(block, expand(variable), operator.trim_start_matches('!'), pcre),
+                self.comparison(
+                    block,
+                    expand(variable),
+                    operator.trim_start_matches('!'),
+                    pcre,
+                    &cursor.scope,
+                ),
                 operator.starts_with('!'),
             ),
             _ => (None, false),

@@ -376,6 +376,71 @@ fn an_index_that_is_forwarded_in_some_directory_is_not_served() {
 }
 
 #[test]
+fn a_pattern_matches_the_escapes_of_its_characters() {
+    for (pcre, matching, other) in [
+        (r"^/docs/[\w -]+\.pdf$", "/docs/a%20b.pdf", "/docs/a%21b.pdf"),
+        ("[<>]", "/a%3Cb", "/a3Cb"),
+        ("<", "/a<b", "/a%3Eb"),
+        ("^/my.files/", "/my%20files/a", "/my%20%20files/a"),
+        (r"^/\S+$", "/a%21", "/a%20b"),
+        ("^/[^ ]+$", "/%C3%A9", "/a%20b"),
+        (r"^/[\w.@+-]+$", "/a%40b.c", "/a%2Ab"),
+        ("^/.{2}$", "/a%25", "/%20"),
+        (r"\.git\b", "/.git%20", "/.gitx"),
+    ] {
+        let pattern = super::pattern::Pattern::for_path(pcre, "~").unwrap();
+        assert_eq!(
+            [matching, other].map(|path| pattern.regex().is_match(path.as_bytes())),
+            [true, false],
+            "{pcre}"
+        );
+    }
+    check_server("location '/a{' { deny all; }", &["%7B"]);
+    check_server("if ($uri !~ '^/a b') { return 403; }", &[r"\\x2520"]);
+    check_closed(&[(r"location ~ \badmin { deny all; }", true)]);
+}
+
+#[test]
+fn a_final_newline_does_not_evade_a_guard() {
+    check_server(r"location ~ \.sql$ { deny all; }", &["%0A$", "status = 400", "status = 403"]);
+}
+
+#[test]
+fn address_rules_fail_closed_if_they_would_see_the_load_balancer() {
+    check_closed(&[
+        ("set_real_ip_from 10.0.0.1; allow 10.0.0.0/8; deny all; root /w; } server { server_name b;", true),
+        ("root /w; location / { set_real_ip_from 10.0.0.1; deny 192.0.2.1; }", true),
+        ("root /w; set_real_ip_from 10.0.0.1; location / { real_ip_header X-A; deny 192.0.2.1; }", true),
+        ("set_real_ip_from lb.example; if ($remote_addr = 192.0.2.1) { return 403; }", true),
+        ("set_real_ip_from 10.0.0.1; allow 10.0.0.0/8; deny all; root /w;", false),
+        ("set_real_ip_from 10.0.0.1; root /w; } server { server_name b;", false),
+    ]);
+}
+
+#[test]
+fn a_guard_on_a_value_that_routes_read_differently_fails_closed() {
+    check_closed(&[
+        ("if ($http_x_real_ip) { return 403; }", true),
+        ("if ($http_forwarded) { return 403; }", true),
+        ("if ($http_x_forwarded_host) { return 403; }", true),
+        ("set $a $http_x_forwarded_for; if ($a ~ ^10) { return 403; }", true),
+        ("if ($http_x_forwarded_proto = http) { set $a 1; } if ($a) { return 403; }", true),
+        ("if ($http_x_forwarded_proto = http) { return 301 https://a; }", false),
+        ("if ($request_uri ~* ^/.*passwd) { return 403; }", true),
+        ("if ($request_uri != /a) { return 403; }", true),
+        ("if ($request_uri ~* ^/admin) { return 403; }", false),
+    ]);
+}
+
+#[test]
+fn the_keys_of_a_map_that_guards_ignore_case() {
+    check(
+        "map $http_x_a $bad { evil 1; } server { if ($bad) { return 403; } }",
+        &["(?i)^evil$", "status = 403"],
+    );
+}
+
+#[test]
 fn a_wildcard_listener_does_not_take_the_connections_of_another_address() {
     for listen in ["listen 127.0.0.2:80;", "listen 80; listen 127.0.0.2:80;"] {
         let conversion = convert(&format!(
@@ -386,6 +451,39 @@ fn a_wildcard_listener_does_not_take_the_connections_of_another_address() {
         assert!(!conversion.is_complete());
     }
     check_server("listen 80; listen 127.0.0.2:80; return 204;", &[r#"["http:80"]"#]);
+}
+
+#[test]
+fn the_name_of_a_parameter_ignores_case() {
+    check_server(
+        "if ($arg_author) { return 403; }",
+        &["request.query.filter(", "status = 400", r#"'request.query.exists(k, k.matches("(?i)^author$")"#],
+    );
+}
+
+#[test]
+fn an_encoded_parameter_passes_a_guard_that_requires_it() {
+    check_server(
+        "if ($arg_t != a%2Bb) { return 403; } return 204;",
+        &[r#"== "a%2Bb""#, "status = 204", "status = 403"],
+    );
+    check_server("if ($arg_t != a+b) { return 403; }", &[r#"["a+b", "a b"]"#]);
+}
+
+#[test]
+fn http_host_has_the_port() {
+    check_server("if ($http_host ~ :81$) { return 403; }", &[r#"headers = { host = { regex = ":81$" } }"#]);
+}
+
+#[test]
+fn removed_request_headers_are_listed() {
+    let conversion = convert(
+        "server { location / { proxy_pass http://t;\nproxy_set_header X-Forwarded-User $http_x_forwarded_user; } }",
+    );
+    let has = |line, text| {
+        conversion.notes.iter().any(|note| note.position.line == line && note.message.contains(text))
+    };
+    assert!(has(1, "`Proxy-Authorization` are removed") && has(2, "replaces or removes"));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use super::{
     condition::{Condition, Test},
+    fidelity::{has_replaced_header, rejects_by_path, variables},
     files,
     pattern::{Pattern, encode_path, escape},
     request::{Decision, Query, Request},
@@ -153,19 +154,23 @@ impl<'a> Router<'a> {
             request
         };
         let mut cases = Vec::new();
+        let is_case_relevant = !["$host", "$scheme", "$request_method"].contains(&map.arg(0));
+        let must_ignore_case = is_case_relevant && (map.arg(0) == "$http_host" || self.feeds_guard(map));
         for entry in map_entries(map)? {
-            let (operator, key) = map_key(map, entry);
+            let (operator, key) = match map_key(map, entry) {
+                ("=", key) if must_ignore_case && key.contains(char::is_alphabetic) => {
+                    ("~*", format!("^{}$", escape(&key)))
+                }
+                other => other,
+            };
             let Comparison { value, test } =
-                self.comparison(map, self.expand(map.arg(0), scope, request), operator, &key)?;
+                self.comparison(map, self.expand(map.arg(0), scope, request), operator, &key, scope)?;
             let condition = match request.decide(&value, &test)? {
                 Decision::Never => continue,
                 Decision::Always => None,
                 Decision::When(condition) => Some(condition),
             };
-            if operator == "="
-                && condition.is_some()
-                && !["$host", "$scheme", "$request_method"].contains(&map.arg(0))
-                && key.contains(char::is_alphabetic)
+            if operator == "=" && condition.is_some() && is_case_relevant && key.contains(char::is_alphabetic)
             {
                 self.notes.difference(map, "nginx ignores the case of the keys, but the routes do not");
             }
@@ -184,18 +189,29 @@ impl<'a> Router<'a> {
     }
 
     /// Builds the test of `value` against an `operand`, for the operators `=`, `~` and `~*`.
+    /// Returns `None` if a route would read another value, unless the difference cannot weaken a guard.
     pub(super) fn comparison(
         &self,
         directive: &Directive,
         value: Template,
         operator: &str,
         operand: &str,
+        scope: &Scope<'a>,
     ) -> Option<Comparison> {
-        if directive
-            .args
-            .iter()
-            .any(|arg| arg.contains("$http_x_forwarded_") || arg.contains("$http_x_real_ip"))
+        let reads_address = variables(&value).any(|name| name == "remote_addr");
+        if has_replaced_header(&value) || (reads_address && self.server.check_client_address(scope).is_err())
         {
+            return None;
+        }
+        // These two have been expanded to the scheme and the host, which are never missing.
+        let reads = |name: &str| directive.args.iter().any(|arg| arg.to_ascii_lowercase().contains(name));
+        if reads("http_x_forwarded_proto") || reads("http_x_forwarded_host") {
+            let is_trusted =
+                self.server.is_behind_proxy() && !reads("http_x_forwarded_host") && !operand.is_empty();
+            if (operand.is_empty() && directive.name == "if") || (!is_trusted && self.feeds_guard(directive))
+            {
+                return None;
+            }
             let message = "the header counts only from `trusted_proxies`; from other clients it is replaced by what the node sees. List your load balancer there";
             self.notes.difference(directive, message);
         }
@@ -203,6 +219,7 @@ impl<'a> Router<'a> {
             && !operand.contains(['=', '&', '%'])
             && !operand.contains(if operator == "=" { "?" } else { "\\?" });
         let value = match value == Template::variable("request_uri") && is_about_path {
+            true if !rejects_by_path(directive, operand) && self.feeds_guard(directive) => return None,
             true => {
                 self.notes.difference(
                     directive,
