@@ -269,7 +269,9 @@ impl Origin {
     /// it then does with the connection.
     pub(crate) async fn respond_once(response: impl Into<Vec<u8>>, after: AfterResponse) -> Origin {
         let response = response.into();
-        Origin::new(move |mut stream| {
+        // Another test's proxy may still connect to an ephemeral port, which would count as accepted.
+        let listener = TcpListener::bind(free_addr()).await.unwrap();
+        Origin::on(listener, move |mut stream| {
             let response = response.clone();
             Box::pin(async move {
                 if read_head(&mut stream).await.is_err() {
@@ -283,7 +285,6 @@ impl Origin {
                 }
             })
         })
-        .await
     }
 }
 
