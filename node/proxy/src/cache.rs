@@ -25,7 +25,7 @@ use crate::{
 pub(crate) mod backoff;
 pub(crate) mod complete_body;
 pub(crate) mod conditional;
-mod directives;
+pub(crate) mod directives;
 pub(crate) mod fetch;
 pub(crate) mod fill;
 pub(crate) mod freshness;
@@ -379,7 +379,7 @@ impl AppCache {
             .find(|it| it.scope == scope && it.config == *config && it.rules == *rules);
         same.unwrap_or_else(|| {
             let (id, config, app) = (self.shared.next_id(), config.clone(), Arc::clone(self));
-            let (rules, key_parts) = (rules.clone(), key::parts(&rules.key));
+            let (rules, key_parts) = (rules.clone(), rules.key.parts());
             let policy =
                 Arc::new(CachePolicy { id, scope, config, rules, key_parts, credential_headers, app });
             policies.push(Arc::downgrade(&policy));

@@ -1,8 +1,8 @@
 //! Warnings about settings that are valid but risky or without effect. Performs no I/O.
 
 use crate::{
-    Access, AppSpec, CacheKey, ClientAuth, Limits, Listen, Override, Protocol, RedirectHttps, Retry, Route,
-    Scheme, Tls, TlsVersion, UpstreamTls, protocols,
+    Access, AppSpec, ClientAuth, Limits, Listen, Override, Protocol, RedirectHttps, Retry, Route, Scheme,
+    Tls, TlsVersion, UpstreamTls, protocols,
 };
 
 mod identity_headers;
@@ -53,12 +53,10 @@ fn unused_settings(spec: &AppSpec) -> impl Iterator<Item = String> {
 }
 
 fn replaced_cache_keys(spec: &AppSpec) -> impl Iterator<Item = String> {
-    let separates =
-        |key: &CacheKey| !(key.headers.is_empty() && key.cookies.is_empty() && key.template.is_empty());
     let loses_key = move |route: &Route| {
-        separates(&spec.cache_rules.key)
-            && matches!(route.cache, Override::Set(_))
-            && !separates(&route.cache_rules.key)
+        let kept = route.cache_rules.key.parts();
+        matches!(route.cache, Override::Set(_))
+            && spec.cache_rules.key.parts().iter().any(|part| !kept.contains(part))
     };
     spec.route.iter().enumerate().filter(move |(_, route)| loses_key(route)).map(|(index, route)| {
         format!(

@@ -30,6 +30,10 @@ impl Claims {
         Claims { of_app: earlier.map(|earlier| (Box::new(earlier), Arc::clone(app_headers))), ..self }
     }
 
+    pub(crate) fn of_app(&self) -> Option<&Claims> {
+        self.of_app.as_ref().map(|(claims, _)| &**claims)
+    }
+
     pub(crate) fn for_header(&self, name: &str) -> &Claims {
         match &self.of_app {
             Some((claims, headers)) if headers.iter().any(|header| header == name) => claims.for_header(name),

@@ -10,7 +10,7 @@ const RESTRICTIONS: [&[u8]; 3] = [b"private", b"no-store", b"no-cache"];
 
 /// The cache directives of a response that apply to a shared cache. Durations are in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Directives {
+pub(crate) struct Directives {
     /// Whether the response's cache directives come from `CDN-Cache-Control`, which replaces both `Cache-Control` and
     /// `Expires`.
     pub(super) is_targeted: bool,
@@ -30,7 +30,12 @@ pub(super) struct Directives {
 }
 
 impl Directives {
-    pub(super) fn of(response: &Head) -> Directives {
+    /// Whether a shared cache may store the response to an authenticated request (RFC 9111 §3.5).
+    pub(crate) fn is_public(&self) -> bool {
+        self.public || self.s_maxage.is_some() || self.is_targeted && self.max_age.is_some()
+    }
+
+    pub(crate) fn of(response: &Head) -> Directives {
         let targeted = || list(response, b"cdn-cache-control");
         // RFC 9213 §2.2: an invalid header is ignored as a whole.
         let is_targeted = targeted().next().is_some() && targeted().all(is_structured_member);

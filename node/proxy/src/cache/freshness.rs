@@ -165,9 +165,7 @@ pub(crate) fn evaluate(
     let remaining =
         explicit.min(explicit_lifetime(&directives, response, (date + 1).max(arrival.unix_seconds)));
     let has_consent = request.shares_cache || remaining.is_some_and(|seconds| seconds > 0);
-    let is_public = directives.public
-        || directives.s_maxage.is_some()
-        || directives.is_targeted && directives.max_age.is_some();
+    let is_public = directives.is_public();
     let credentials_max = match (has_consent, is_public || request.shares_cache) {
         (false, _) => Credentials::None,
         // RFC 9111 §3.5: a lifetime is not enough for an authenticated request.

@@ -10,10 +10,7 @@ use flotilla_http::{
     head::{Head, KnownHeader},
     percent::decoded_bytes,
 };
-use flotilla_spec::{
-    CacheKey,
-    template::{self, Part, Placeholder},
-};
+use flotilla_spec::{CacheKey, template::Placeholder};
 
 use super::freshness::Credentials;
 use crate::{model::AppSettings, query};
@@ -57,20 +54,41 @@ pub(super) fn filters_query(key: &CacheKey) -> bool {
     key.keep_query.is_some() || !key.drop_query.is_empty()
 }
 
-/// Whether `response` is a redirect, which often adds, repeats or removes parameters, and the key drops one of `request`.
+/// Whether the key drops a parameter of `request`, and `response` is no success. A redirect often repeats parameters, and
+/// an error may be caused by one.
 pub(crate) fn may_depend_on_dropped(response: &Head, request: &Head, key: &CacheKey) -> bool {
     let count = |query: &str| query::pairs(query).count();
-    matches!(response.status(), 300..=303 | 307 | 308)
+    !matches!(response.status(), 200..=299 | 304)
         && filters_query(key)
         && count(&filter_query(request.query(), key, &[])) < count(request.query())
 }
 
-/// Some targets ignore the case of a name, and take `page[]` for `page`.
+/// Whether `response` sets a cookie of the key, so that it belongs to another key than its request.
+pub(crate) fn sets_own_cookie(response: &Head, parts: &[Placeholder]) -> bool {
+    let is_part = |name: &[u8]| {
+        parts.iter().any(|part| match part {
+            Placeholder::Cookie(cookie) => cookie.as_bytes() == name,
+            Placeholder::Header(header) => header == "cookie",
+            _ => false,
+        })
+    };
+    let mut names =
+        response.get_all_named(b"set-cookie").filter_map(|line| line.split(|byte| *byte == b'=').next());
+    names.any(|name| is_part(name.trim_ascii()))
+}
+
+/// Some targets ignore the case of a name, and take `page[]` or `[page]` for `page`. PHP also reads `a.b` as `a_b`, and
+/// ends a name at NUL.
 fn may_be_among(name: &[u8], patterns: &[String]) -> bool {
-    let (name, patterns) =
-        (name.to_ascii_lowercase(), Vec::from_iter(patterns.iter().map(|it| it.to_ascii_lowercase())));
-    let stem = name.split(|byte| *byte == b'[').next().unwrap_or_default();
-    query::is_among(&name, &patterns) || query::is_among(stem, &patterns)
+    let simplify = |name: &[u8]| {
+        let name = name.split(|byte| *byte == 0).next().unwrap_or_default().trim_ascii_start();
+        String::from_utf8_lossy(name).to_ascii_lowercase().replace(['.', ' '], "_").replace(']', "")
+    };
+    let patterns = Vec::from_iter(patterns.iter().map(|it| simplify(it.as_bytes()).replace('[', "_")));
+    let name = simplify(name);
+    let name = name.trim_start_matches('[');
+    let (ends, whole) = (name.match_indices('[').map(|(at, _)| at), name.replace('[', "_"));
+    ends.chain([name.len()]).any(|end| query::is_among(&whole.as_bytes()[..end], &patterns))
 }
 
 pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> String {
@@ -86,15 +104,6 @@ pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> Strin
     if kept.is_empty() { String::new() } else { format!("?{}", kept.join("&")) }
 }
 
-pub(super) fn parts(key: &CacheKey) -> Vec<Placeholder> {
-    let of_template = template::parse(&key.template, None).into_iter().filter_map(|part| match part {
-        Part::Placeholder(placeholder) => Some(placeholder),
-        Part::Text(_) | Part::Group(_) => None,
-    });
-    let headers = key.headers.iter().map(|name| Placeholder::Header(name.to_ascii_lowercase()));
-    headers.chain(key.cookies.iter().cloned().map(Placeholder::Cookie)).chain(of_template).collect()
-}
-
 /// Whether a request lacks one of the identities among `parts`, or all of the credentials. The key would then not tell its
 /// user from others.
 pub(crate) fn lacks_identity(
@@ -103,8 +112,10 @@ pub(crate) fn lacks_identity(
     has_value: impl Fn(usize, &Placeholder) -> bool,
 ) -> bool {
     let tokens = || app.access_configs().filter_map(|access| access.spec.jwt.as_ref());
+    // An `ext_authz` service does not declare the headers that it sets.
+    let has_ext_authz = || app.access_configs().any(|access| access.ext_authz_pool.is_some());
     let is_identity = |part: &Placeholder| match part {
-        Placeholder::Header(name) => app.summary.identity_headers.contains(name),
+        Placeholder::Header(name) => app.summary.identity_headers.contains(name) || has_ext_authz(),
         other => other.is_identity(),
     };
     let is_credential = |part: &Placeholder| match part {
@@ -148,7 +159,7 @@ pub(crate) fn write_parts(
 
 /// Maps all percent-encoded spellings of a path and a query to one, so that a purge finds them all.
 pub(crate) fn canonical([path, query]: [&str; 2]) -> [Cow<'_, str>; 2] {
-    [decode(path, b"%#/?"), decode(query, b"%#")]
+    [decode(path, b"%#/?"), decode(query, b"%#&")]
 }
 
 /// Decodes the escapes of all visible ASCII characters except `delimiters`, and encodes the other bytes. A `+` counts as

@@ -115,6 +115,8 @@ pub(super) struct RequestPolicyState {
     pub(super) claims: Option<Claims>,
     /// The names of the request headers that `ext_authz` has set or removed.
     pub(super) authz_headers: Vec<String>,
+    /// The query parameters that it has set, which count for the cache whatever its key drops.
+    pub(super) authz_parameters: Vec<u8>,
     rate_limit_headers: RateLimitHeaders,
     /// The `Host` of a mirrored request, if the route's own pool has replaced it.
     mirror_host: Option<String>,

@@ -9,7 +9,7 @@ use std::{
 use flotilla_http::head::{Head, tokens};
 
 use super::{AccessSettings, AppSettings, CacheScope, RouteSettings};
-use crate::config::EditConfig;
+use crate::{cache::directives::Directives, config::EditConfig};
 
 #[derive(Clone, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Summary {
@@ -49,6 +49,7 @@ impl Summary {
 
 impl AppSettings {
     /// Whether a response varies on a header that a login, forward auth or a claim fills, or on one of `others`.
+    /// Unless it is public, a response need not name `Authorization` (RFC 9111 §3.5).
     pub(crate) fn varies_on_identity(&self, response: &Head, others: &[String]) -> bool {
         let is_identity = |name: &[u8]| {
             let of_access = self.access_configs().flat_map(headers_set_by).chain(others);
@@ -56,6 +57,7 @@ impl AppSettings {
             names.any(|it| it.as_bytes().eq_ignore_ascii_case(name))
         };
         response.get_all_named(b"vary").flat_map(tokens).any(is_identity)
+            || is_identity(b"authorization") && !Directives::of(response).is_public()
     }
 }
 

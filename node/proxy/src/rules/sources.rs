@@ -14,7 +14,7 @@ pub(crate) fn mark_response(
     response: &mut Head,
 ) -> bool {
     let has_sources = |it: &RouteFilters| {
-        !it.request.copied_fields().is_empty()
+        it.request.templates().next().is_some()
             || it.response.has_templates()
             || it.rewrite.templates().next().is_some()
     };

@@ -522,6 +522,8 @@ struct OkHttpResponse {
     headers: Vec<HeaderValueOption>,
     #[prost(message, repeated, tag = "6")]
     response_headers_to_add: Vec<HeaderValueOption>,
+    #[prost(message, repeated, tag = "7")]
+    query_parameters_to_set: Vec<HeaderPair>,
     #[prost(string, repeated, tag = "8")]
     query_parameters_to_remove: Vec<String>,
 }
@@ -541,15 +543,15 @@ struct HeaderPair {
 }
 
 /// Starts an `ext_authz` gRPC service that allows requests with `x-say: pass`, and fails the call for `x-say: error`.
-async fn ext_authz_service() -> Origin {
-    Origin::new(|stream| {
+async fn ext_authz_service(host: &'static str) -> Origin {
+    Origin::new(move |stream| {
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
             let mut calls = JoinSet::new();
             while let Some(Ok((request, mut respond))) = connection.accept().await {
                 calls.spawn(async move {
                     assert_eq!(request.uri().path(), "/envoy.service.auth.v3.Authorization/Check");
-                    assert_eq!(request.uri().host(), Some("authz.test"));
+                    assert_eq!(request.uri().host(), Some(host));
                     assert_eq!(request.headers()["content-type"], "application/grpc");
                     let mut body = request.into_body();
                     let mut bytes = Vec::new();
@@ -581,6 +583,12 @@ async fn ext_authz_service() -> Origin {
                                 field("set-cookie", "a=1"),
                                 field("set-cookie", "b=2"),
                             ],
+                            query_parameters_to_set: Vec::from_iter(
+                                ["cid", "dan"]
+                                    .into_iter()
+                                    .filter(|name| has("x-name", name))
+                                    .filter_map(|name| field("user", name).header),
+                            ),
                             query_parameters_to_remove: vec!["b".to_owned()],
                         };
                         let status = Some(StatusValue { value: 0 });
@@ -614,7 +622,7 @@ async fn ext_authz_service() -> Origin {
 
 #[tokio::test]
 async fn ext_authz_authorizes_requests_over_grpc() {
-    let service = ext_authz_service().await;
+    let service = ext_authz_service("authz.test").await;
     let (_proxy, _origin, listen) = serve_with_auth(|app| {
         let grpc = PoolConfig {
             host: Some("authz.test".to_owned()),
@@ -642,6 +650,27 @@ async fn ext_authz_authorizes_requests_over_grpc() {
     }
     assert_eq!(get_with_headers(&mut client, "x-say: error\r\n").await.0, 503);
     assert_eq!(service.accepted(), 1, "one connection is enough");
+}
+
+#[tokio::test]
+async fn the_cache_key_knows_what_ext_authz_sets_and_omits() {
+    let (service, origin) = (ext_authz_service("127.0.0.1").await, Origin::mirror().await);
+    for (key, is_stored) in [("keep_query = []", true), ("headers = ['x-group']", false)] {
+        let (proxy, listen) = (proxy(), free_addr());
+        let settings = format!(
+            "check = 'none'\naccess.ext_authz = {{ targets = ['{}'] }}
+            cache = {{ default_ttl = '1h', key.{key} }}\nroute = [{{ share_cache = true }}]",
+            service.address
+        );
+        let spec = tcp_spec(listen, &[origin.address], &settings).replace("'tcp:", "'http:");
+        serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+        for (name, is_hit) in [("cid", false), ("dan", false), ("dan", is_stored)] {
+            let headers =
+                format!("x-say: pass\r\nx-say: 2\r\nupgrade: a\r\ncontent-length: 0\r\nx-name: {name}\r\n");
+            let (status, head, _) = get_with_headers(&mut connect(listen).await, &headers).await;
+            assert_eq!((status, head.contains("; hit")), (200, is_hit), "{key}: {head}");
+        }
+    }
 }
 
 #[tokio::test]

@@ -261,9 +261,36 @@ async fn a_cache_key_on_the_header_of_a_token_shares_nothing_among_users_of_its_
     serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
     let [ann, bob] = ["ann", "bob"].map(|user| format!("cookie: t={}", &token_of(user)[7..]));
     let bearer = format!("authorization: {}", token());
-    for (header, is_hit) in [(&ann, false), (&bob, false), (&bearer, false), (&bearer, true)] {
+    let [staff_ann, staff_bob] = [&ann, &bob].map(|cookie| format!("{cookie}\r\nauthorization: Basic YTpi"));
+    let misses = [&ann, &bob, &staff_ann, &staff_bob, &bearer].map(|header| (header, false));
+    for (header, is_hit) in misses.into_iter().chain([(&bearer, true)]) {
         let mut client = connect(listen).await;
         send(&mut client, format!("GET / HTTP/1.1\r\nhost: a\r\n{header}\r\n\r\n")).await;
+        let (head, _) = read_response(&mut client).await;
+        assert_eq!((status(&head), head.contains("; hit")), (200, is_hit), "{head}");
+    }
+}
+
+#[tokio::test]
+async fn a_claim_in_a_cache_key_counts_for_the_token_of_the_app_and_that_of_the_route() {
+    let (proxy, origin, listen) = (proxy(), Origin::mirror().await, free_addr());
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&keys, KEYS).unwrap();
+    let settings = "check = 'none'
+        access.jwt = { jwks = 'KEYS', algorithms = ['hs256'] }
+        request_headers.set.x-user = '{claim.sub}'
+        cache = { default_ttl = '1h', key.template = '{claim.sub}' }
+        route = [{ share_cache = true, access.jwt = { jwks = 'KEYS', algorithms = ['hs256'], header = 'x-token' } }]";
+    let settings = settings.replace("KEYS", &keys.path().display().to_string());
+    let spec = tcp_spec(listen, &[origin.address], &settings).replace("'tcp:", "'http:");
+    serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+    for (user, is_hit) in [("ann", false), ("bob", false), ("bob", true)] {
+        let (mut client, [own, device]) = (connect(listen).await, [user, "phone"].map(token_of));
+        send(
+            &mut client,
+            format!("GET / HTTP/1.1\r\nhost: a\r\nauthorization: {own}\r\nx-token: {device}\r\n\r\n"),
+        )
+        .await;
         let (head, _) = read_response(&mut client).await;
         assert_eq!((status(&head), head.contains("; hit")), (200, is_hit), "{head}");
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     Override,
     table::{OFF, Table, days, secs},
+    template::{self, Part, Placeholder},
 };
 
 /// The `cache` table as it is written. [`Cache`] is released and cannot grow, so [`CacheRules`] holds the newer keys.
@@ -81,6 +82,19 @@ pub struct StatusLifetime {
     /// How long such a response is fresh; 0s = it is not stored.
     #[setting(no_default, range = OFF..=days(3650), example = r#""1m""#)]
     pub ttl: Duration,
+}
+
+impl CacheKey {
+    /// Returns the headers, the cookies and the placeholders of the template.
+    #[doc(hidden)]
+    pub fn parts(&self) -> Vec<Placeholder> {
+        let of_template = template::parse(&self.template, None).into_iter().filter_map(|part| match part {
+            Part::Placeholder(placeholder) => Some(placeholder),
+            Part::Text(_) | Part::Group(_) => None,
+        });
+        let headers = self.headers.iter().map(|name| Placeholder::Header(name.to_ascii_lowercase()));
+        headers.chain(self.cookies.iter().cloned().map(Placeholder::Cookie)).chain(of_template).collect()
+    }
 }
 
 impl StatusLifetime {

@@ -4,6 +4,7 @@ use crate::{
     AppSpec, Cache, CacheKey, CacheRules, Override, StatusLifetime,
     diagnostic::{CONTRADICTION, MISSING, OUT_OF_RANGE, WRONG_VALUE},
     table::Table as _,
+    template::{self, Part},
     validate::{
         Findings, balance::is_header_name, check::validate_statuses, route::validate_parameter_patterns,
     },
@@ -49,6 +50,18 @@ fn validate_key(key: &CacheKey, findings: &mut Findings) {
         }
     }
     findings.check_range("cache.key.template", template.len(), 0..=1024);
+    if template::parse(template, None)
+        .iter()
+        .any(|part| matches!(part, Part::Text(text) if text.contains('{')))
+    {
+        findings
+            .add(
+                "cache.key.template",
+                WRONG_VALUE,
+                "it has braces that are no placeholder, which would not count",
+            )
+            .help("write placeholders such as `{header.x-tenant}`, in lower case and without wildcards");
+    }
     if template.contains("{request_id}") {
         findings.add(
             "cache.key.template",

@@ -50,7 +50,13 @@ fn a_setting_without_effect_is_reported() {
         ("'https:443'", "tls = { client_auth = 'require', client_ca = 'staff' }", ""),
         ("'http:80'", "balance.hash_on = 'client_ip'", "`p2c` does not hash"),
         ("'http:80'", "balance = { policy = 'maglev', hash_on = 'client_ip' }", ""),
+        ("'http:80'", "cache.key.template = '{cookie.logged_in_*}'", "error: it has braces"),
         ("'http:80'", "cache.key.headers = ['a']\nroute = [{ cache = {} }]", "the `cache` of route"),
+        (
+            "'http:80'",
+            "cache.key.headers = ['a']\nroute = [{ cache.key.cookies = ['b'] }]",
+            "the `cache` of route",
+        ),
         ("'http:80'", "cache.key.headers = ['a']\nroute = [{ cache.key.headers = ['a'] }]", ""),
         ("'http:80'", "retry.on = [503]", "`retry.on`"),
         ("'http:80'", "retry = { on = [503], attempts = 2 }", ""),

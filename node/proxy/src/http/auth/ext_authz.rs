@@ -218,7 +218,11 @@ pub(super) async fn authorize<C: Downstream>(
         decode_message(&auth_response.body).ok_or(ProxyError::Upstream("malformed ext_authz response\n"))?;
     if let Some(ok) = &verdict.ok {
         let set = ok.headers.iter().filter_map(|option| Some(&option.header.as_ref()?.key));
-        policy_state.get_or_insert_default().authz_headers.extend(set.chain(&ok.headers_to_remove).cloned());
+        let state = policy_state.get_or_insert_default();
+        state.authz_headers.extend(set.chain(&ok.headers_to_remove).cloned());
+        ok.query_parameters_to_set
+            .iter()
+            .for_each(|it| state.authz_parameters.extend(it.encode_length_delimited_to_vec()));
     }
     apply_check_response(verdict, request, auth_headers).map_err(ProxyError::from_response)
 }

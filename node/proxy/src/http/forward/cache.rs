@@ -17,6 +17,7 @@ use self::{
 };
 use super::{Exchange, RequestBuffers, admit::RoutedRequest};
 use crate::{
+    auth::Claims,
     cache::{
         CachePolicy, CacheResult,
         backoff::Backoff,
@@ -189,7 +190,7 @@ pub(super) fn look_up<C: Downstream>(
     let is_get = matches!(request.method(), b"GET" | b"HEAD") && !cache.is_unsafe;
     let input = || super::template_input(connection, &worker_config, bufs.policy_state.as_deref(), None);
     let has_value = |index: usize, part: &Placeholder| {
-        cache.had_key_parts.get(index) == Some(&true) || !input().value(part, request).is_empty()
+        cache.had_key_parts.get(index) == Some(&true) || identifies(input(), part, request)
     };
     if !is_get
         || is_excluded
@@ -214,7 +215,7 @@ pub(super) fn look_up<C: Downstream>(
         is_secure: client_info.is_secure(),
     };
     if !policy.key_parts.is_empty() {
-        let value_of = |part: &Placeholder| input().owned_value(part, request);
+        let value_of = |part: &Placeholder| key_value(input(), part, request);
         key::write_parts(&policy.key_parts, request, value_of, &mut cache.identity);
         // Authentication may have removed a part, such as the cookie of a login.
         if let Some(sent) = &cache.sent_request {
@@ -223,7 +224,9 @@ pub(super) fn look_up<C: Downstream>(
     }
     let filters = route.and_then(|route| generation.router.route_filters(route));
     let own_parameters = filters.map_or(&[][..], |filters| filters.rewrite.added_parameters());
+    let of_authz = bufs.policy_state.as_ref().map_or(&[][..], |state| &state.authz_parameters);
     selector.write(request, (&policy.rules.key, own_parameters), &mut cache.identity);
+    cache.identity.extend(of_authz);
     // A secret changes without a new generation, and may select another account at the target.
     if let Some(hash) = filters.and_then(|filters| filters.request.hash_secrets(request)) {
         cache.identity.extend(hash.to_le_bytes());
@@ -426,6 +429,24 @@ pub(super) fn handle_response<C: Downstream>(
     Ok(None)
 }
 
+/// Whether the request has a value for a part of the key. A password beside a JWT may be that of many users.
+fn identifies(input: TemplateInput<'_>, part: &Placeholder, request: &Head) -> bool {
+    let value = input.value(part, request);
+    let is_password = matches!(part, Placeholder::Header(name) if name == "authorization")
+        && value.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
+    !value.is_empty() && !is_password
+}
+
+/// The target may get the claims of the app's check beside those of the route's, so both count.
+fn key_value(input: TemplateInput<'_>, part: &Placeholder, request: &Head) -> Vec<u8> {
+    let mut value = input.owned_value(part, request);
+    if let Some(earlier) = input.claims.and_then(Claims::of_app) {
+        value.push(0);
+        value.extend(key_value(TemplateInput { claims: Some(earlier), ..input }, part, request));
+    }
+    value
+}
+
 fn is_credential(placeholder: &Placeholder) -> bool {
     !matches!(placeholder, Placeholder::Header(name) if !Credentials::may_be_in(name.as_bytes()))
 }
@@ -443,11 +464,10 @@ impl CacheExchange {
         key::write_parts(
             &policy.key_parts,
             request,
-            |part| input.owned_value(part, request),
+            |part| key_value(input, part, request),
             &mut self.identity,
         );
-        self.had_key_parts =
-            policy.key_parts.iter().map(|part| !input.value(part, request).is_empty()).collect();
+        self.had_key_parts = policy.key_parts.iter().map(|part| identifies(input, part, request)).collect();
         if edits.rewrite.changes_query() && Credentials::may_be_in_query(request.query()) {
             self.credentials = self.credentials.max(Credentials::Cookie);
         }

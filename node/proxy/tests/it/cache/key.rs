@@ -18,7 +18,7 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
     let origin = Origin::mirror().await;
     let settings = "cache = { default_ttl = '1h', key = { drop_query = ['utm_*'], headers = ['x-lang'], cookies = ['c'] } }
     route = [
-      { match.path_prefix = '/k', cache = { default_ttl = '1h', key = { keep_query = ['page'], template = '{header.x-b}' } } },
+      { match.path_prefix = '/k', cache = { default_ttl = '1h', key = { keep_query = ['page', 'sort_by', 'f[a]'], template = '{header.x-b}' } } },
       { share_cache = true },
     ]";
     let site = Site::with_spec(&origin, "", settings).await;
@@ -42,7 +42,14 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
         ("/k?page=1&p%61ge=2", &[], false),
         ("/k?page=1&Page=2", &[], false),
         ("/k?page=1&page[]=2", &[], false),
+        ("/k?page=1&[page]=2", &[], false),
+        ("/k?page=1&+page%00=2", &[], false),
+        ("/k?page=1&sort.by=2", &[], false),
+        ("/k?page=1&f[a][]=2", &[], false),
+        ("/k?page=1&f[b]=2&page_size=2", &[], true),
         ("/k?page=1", &[("x-b", "1")], false),
+        ("/long?utm_a=1", &[("x-status", "414")], false),
+        ("/long", &[], false),
         ("/moved?utm_a=1", &[("x-status", "301")], false),
         ("/moved", &[("x-status", "301")], false),
         ("/moved", &[], true),
@@ -147,6 +154,35 @@ async fn users_who_lack_the_identity_in_the_key_share_nothing() {
 }
 
 #[tokio::test]
+async fn a_response_that_sets_a_cookie_of_the_key_is_not_stored() {
+    for (cookie, is_stored) in [("session", false), ("other", true)] {
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nset-cookie: {cookie}=1\r\ncache-control: s-maxage=60\r\ncontent-length: 0\r\nconnection: close\r\n\r\n"
+        );
+        let origin = Origin::respond_once(response, AfterResponse::Close).await;
+        let site = Site::with_spec(&origin, "", "cache.key.cookies = ['session']").await;
+        let client = site.client(VERSIONS[0]).await;
+        client.get("/", &[]).await;
+        assert_eq!(is_hit(&client, "/", &[]).await, is_stored, "{cookie}");
+    }
+}
+
+#[tokio::test]
+async fn a_response_to_credentials_that_the_proxy_has_added_is_private() {
+    let allowed =
+        "HTTP/1.1 200 OK\r\nauthorization: Bearer ann\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+    let (auth, origin) = (Origin::respond_once(allowed, AfterResponse::Close).await, Origin::mirror().await);
+    for settings in [
+        format!("access.forward = {{ targets = ['{}'], copy = ['authorization'] }}", auth.address),
+        "request_headers.set.authorization = 'Address {client_ip}'".to_owned(),
+    ] {
+        let site = Site::with_spec(&origin, "", &settings).await;
+        let response = site.client(VERSIONS[0]).await.get("/", &[]).await;
+        assert_eq!(response.header("cache-control"), Some("private"), "{settings}");
+    }
+}
+
+#[tokio::test]
 async fn a_purge_finds_a_url_with_parameters_that_do_not_count() {
     let origin = Origin::mirror().await;
     let site =
@@ -155,7 +191,7 @@ async fn a_purge_finds_a_url_with_parameters_that_do_not_count() {
     for path in ["/?id=1&utm_a=1", "/?id=2"] {
         client.get(path, &[]).await;
     }
-    let urls = Vec::from_iter(UrlPattern::parse("/?utm_b=2&id=1"));
+    let urls = Vec::from_iter(UrlPattern::parse("/?utm_b=R%26D&id=1"));
     site.proxy.purge_cache("web", Purge { urls, ..Purge::default() });
     assert_eq!([is_hit(&client, "/?id=1", &[]).await, is_hit(&client, "/?id=2", &[]).await], [false, true]);
 }

@@ -223,8 +223,9 @@ impl OwnFetch {
         // The client may have logged in on another stream since the lookup.
         self.traits.forbids_storing |= upstream.is_private();
         let status = response.status();
-        self.traits.forbids_storing |=
-            key::may_depend_on_dropped(response, request, &self.fetch.policy().rules.key);
+        let policy = self.fetch.policy();
+        self.traits.forbids_storing |= key::may_depend_on_dropped(response, request, &policy.rules.key)
+            || key::sets_own_cookie(response, &policy.key_parts);
         if let Some(stale) = self.stale.take_if(|_| ends_stale_serving(status)) {
             self.fetch.remove(&stale);
         }
