@@ -1,9 +1,11 @@
-//! Tests `balance = "failover"` with the sessions that an upgrade has left in the old process.
+//! Tests `balance = "failover"` across upgrades and moves.
 
 use std::{fs, net::SocketAddr, time::Duration};
 
 use flotilla_chaos_tests::{
-    origin::Echo,
+    client::get_with_host,
+    origin::{self, Echo},
+    poll::eventually,
     process::{NodeSettings, SOON, TestFleet},
     spec,
 };
@@ -55,5 +57,27 @@ async fn sessions_in_a_replaced_process_follow_later_applies_and_drains() {
     for session in &mut sessions {
         let _closed =
             timeout(SOON, session.read_to_end(&mut Vec::new())).await.expect("the session is closed");
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_is_given_an_app_stays_on_the_target_that_the_others_use() {
+    let fleet = TestFleet::start(PROGRAM, 2).await;
+    let targets = ["one", "other"].map(origin::Http::start);
+    let settings = "balance = { policy = 'failover', failback = false }\nplacement.replicas = 1";
+    fleet
+        .apply(&spec::app("db", "'http:9000'", &targets.each_ref().map(origin::Http::address), settings))
+        .await
+        .assert_exit(0);
+    let first = targets[0].address().to_string();
+    for command in ["drain", "undrain"] {
+        fleet.cli(["target", command, "db", &first, "--wait"]).await.assert_exit(0);
+    }
+    fleet.cli(["app", "scale", "db", "2"]).await.assert_exit(0);
+    for node in 0..2 {
+        let address = fleet.node(node).port(9000);
+        let (_, name) =
+            eventually("the node serves", SOON, async || get_with_host(address, "db", "/").await).await;
+        assert_eq!(name.trim(), "other");
     }
 }

@@ -881,8 +881,13 @@ impl ControlState {
         };
         for name in &*dirty {
             let Some(app) = apps.get_mut(name) else { continue };
+            let is_reachable = |entry: &GenerationEntry| entry.holds_ports() || is_served(&entry.generation);
+            if !app.generations.values().any(|entry| is_reachable(entry)) {
+                let pools = app.generations.values().flat_map(|entry| &entry.pools);
+                pools.for_each(|pool| pool.upstream.end_serving());
+            }
             app.generations.retain(|_, entry| {
-                if entry.holds_ports() || is_served(&entry.generation) {
+                if is_reachable(entry) {
                     return true;
                 }
                 match entry.phase {

@@ -76,11 +76,21 @@ pub(crate) struct PoolServices {
     resolver: Arc<Resolver>,
     checks: Arc<shared_check::Registry>,
     pub(crate) healthy: Arc<known_healthy::KnownHealthy>,
+    /// The active servers of the failover pools that do not fail back, here and on other nodes.
+    pub(crate) choices: Arc<known_healthy::KnownHealthy>,
+    pub(crate) choices_elsewhere: Arc<std::sync::Mutex<std::collections::BTreeSet<u64>>>,
 }
 
 impl PoolServices {
     pub(crate) fn new(resolver: Arc<Resolver>) -> Self {
-        Self { resolver, checks: Arc::new(shared_check::Registry::new()), healthy: Arc::default() }
+        let (healthy, choices, choices_elsewhere) = Default::default();
+        Self {
+            resolver,
+            checks: Arc::new(shared_check::Registry::new()),
+            healthy,
+            choices,
+            choices_elsewhere,
+        }
     }
 }
 

@@ -240,6 +240,12 @@ impl LocalReadiness {
         (checks.outranked, checks.outranked_until) = (Arc::new(outranked), Some(Instant::now() + valid_for));
     }
 
+    pub(crate) fn record_failover_choices(&self, ids: Vec<u64>) {
+        if let Some(proxy) = &self.proxy {
+            proxy.set_failover_choices(ids);
+        }
+    }
+
     /// Suspends a drain for `valid_for`, or until a leader replies.
     pub(super) fn presume_needed(&self, valid_for: Duration) {
         let mut checks = self.checks.lock();

@@ -308,6 +308,8 @@ pub struct NodeLoad {
     pub unanswered: BTreeMap<GenerationKey, u64>,
     /// The connections that the same generations have accepted. Version 0.4 does not report them.
     pub accepted: BTreeMap<GenerationKey, u64>,
+    /// See [`flotilla_proxy::Proxy::failover_choices`].
+    pub failover_choices: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -181,6 +181,36 @@ async fn sessions_of_an_earlier_version_follow_the_choice_and_do_not_affect_it()
 }
 
 #[tokio::test]
+async fn a_rollback_returns_to_a_target_only_if_a_change_and_no_failure_has_left_it() {
+    let (all, node) = (databases().await, Node::new(1));
+    node.serve(1, &all[..2], "balance.failback = false").await;
+    node.expect([true; 2], b'a').await;
+    node.serve(2, &all[1..], "balance.failback = false").await;
+    let on_b = node.expect([true; 2], b'b').await;
+    node.proxy.serve("web", 1).unwrap();
+    assert_closed(on_b).await;
+    node.proxy.remove("web", 2, None).unwrap();
+    node.expect([true; 2], b'a').await;
+
+    node.serve(3, &all[..2], "balance.failback = false\nresolve.min_ttl = '2s'").await;
+    all[0].fails.store(1, SeqCst);
+    node.expect([false, true], b'b').await;
+    all[0].fails.store(0, SeqCst);
+    node.expect([true; 2], b'b').await;
+    node.proxy.serve("web", 1).unwrap();
+    node.expect([true; 2], b'b').await;
+}
+
+#[tokio::test]
+async fn sessions_close_when_the_app_has_left_the_node() {
+    let (all, node) = (databases().await, Node::new(1));
+    node.serve(1, &all, "").await;
+    let session = node.expect([true; 3], b'a').await;
+    node.proxy.remove("web", 1, None).unwrap();
+    assert_closed(session).await;
+}
+
+#[tokio::test]
 async fn a_drain_closes_the_sessions_even_if_no_other_target_is_up() {
     let (all, node) = (databases().await, Node::new(1));
     all[1].fails.store(1, SeqCst);

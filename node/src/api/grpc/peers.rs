@@ -216,6 +216,7 @@ impl Peer for Service {
             stop_blockers: control.balancers.stop_blockers_of(from, wants_to_stop && !stopping),
             outranked: Some(cluster::convert::outranked_to_pb(&control.balancers.outranked(from, &rotation))),
             applied: replica.fleet().index,
+            failover_choices: control.reports.failover_choices(),
             takes_changes: true,
             reached,
             is_double: false,

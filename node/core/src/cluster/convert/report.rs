@@ -39,6 +39,7 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         counts.collect()
     });
     v1::NodeLoad {
+        failover_choices: load.failover_choices.clone(),
         quiet_ms: u64::try_from(load.quiet_for.as_millis()).unwrap_or(u64::MAX),
         cpu_percent: load.cpu_percent,
         apps: apps.collect(),
@@ -66,6 +67,7 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
             .collect::<Result<_, MalformedMessage>>()
     });
     Ok(NodeLoad {
+        failover_choices: load.failover_choices,
         quiet_for: Duration::from_millis(load.quiet_ms),
         cpu_percent: load.cpu_percent,
         apps: apps.collect::<Result<_, MalformedMessage>>()?,
@@ -497,6 +499,7 @@ mod tests {
             overloaded: true,
             is_stalled: true,
             panics: 7,
+            failover_choices: vec![u64::MAX],
             unanswered: [(generation_key("web", 8).unwrap(), 9)].into(),
             accepted: [(generation_key("web", 8).unwrap(), 0)].into(),
             concerns: vec!["a file is missing".to_owned()],

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     limit::lock,
     upstream::{
-        Endpoint, NamedAddress, Resolution, Upstream,
+        Endpoint, NamedAddress, PoolServices, Resolution, Upstream,
         known_healthy::{self, HealthyGuard},
         select::Selection,
     },
@@ -41,8 +41,12 @@ struct Active {
     server: NamedAddress,
     /// Empty while it gets no traffic.
     addresses: Vec<NamedAddress>,
+    /// Whether it was chosen only because a version does not list the one before, so that a rollback returns there.
+    is_forced: bool,
     /// Tells the process that replaces this one.
     _guard: HealthyGuard,
+    /// Tells other nodes, unless the pool fails back.
+    report: Option<HealthyGuard>,
 }
 
 /// What one version of a pool remembers.
@@ -81,6 +85,15 @@ impl Upstream {
         let Some(shared) = self.choice.get() else { return };
         lock(shared).serving = Arc::downgrade(self);
         self.weights_changed.notify_one();
+    }
+
+    /// For an app that has left this proxy. No later failover would reach its sessions, so traffic leaves the server now.
+    pub(crate) fn end_serving(&self) {
+        let Some(mut shared) = self.choice.get().map(|shared| lock(shared)) else { return };
+        let Some(active) = &mut shared.active else { return };
+        (active.addresses, active.report) = (Vec::new(), None);
+        shared.serving = Weak::new();
+        shared.announce();
     }
 }
 
@@ -131,7 +144,7 @@ impl PoolTask {
         let chosen = promoted.or_else(|| choose(&states, current, failback).filter(|_| !must_wait));
         let chosen = chosen.map(|index| &servers[index]);
         if let Some(server) = chosen {
-            self.activate(server, &mut shared);
+            self.activate(server, &servers, failback, &mut shared);
         } else if self.decides(&shared)
             && current.map_or(!states.contains(&State::Unchecked), |index| states[index] == State::Down)
         {
@@ -170,10 +183,18 @@ impl PoolTask {
     /// Returns the index of the server that had the traffic last.
     fn current(&self, servers: &[Server], shared: &SharedChoice) -> Option<usize> {
         let find = |id: &NamedAddress| servers.iter().position(|server| server.id() == Some(id));
-        let known = shared.active.iter().map(|active| &active.server).chain(&self.choice.server);
-        let was_active = |id| self.upstream.services.healthy.contains(self.active_id(id));
-        let inherited = || servers.iter().position(|server| server.id().is_some_and(was_active));
-        known.filter_map(find).next().or_else(inherited)
+        let mut known = [shared.active.as_ref().map(|active| &active.server), self.choice.server.as_ref()];
+        if shared.active.as_ref().is_some_and(|active| active.is_forced) {
+            known.reverse();
+        }
+        let PoolServices { healthy, choices_elsewhere, .. } = &self.upstream.services;
+        let first = |was_active: &dyn Fn(u64) -> bool| {
+            servers.iter().position(|server| server.id().is_some_and(|id| was_active(self.active_id(id))))
+        };
+        let inherited = || {
+            first(&|id| healthy.contains(id)).or_else(|| first(&|id| lock(choices_elsewhere).contains(&id)))
+        };
+        known.into_iter().flatten().find_map(find).or_else(inherited)
     }
 
     fn active_id(&self, server: &NamedAddress) -> u64 {
@@ -184,13 +205,18 @@ impl PoolTask {
         shared.serving.as_ptr() == Arc::as_ptr(&self.upstream)
     }
 
-    fn activate(&mut self, server: &Server, shared: &mut SharedChoice) {
+    fn activate(&mut self, server: &Server, all: &[Server], failback: bool, shared: &mut SharedChoice) {
         self.choice.server = server.id().cloned();
         let Some(id) = server.id().filter(|_| self.decides(shared)) else { return };
         let active = Active {
             server: id.clone(),
             addresses: server.addresses.iter().map(|(address, _)| address.clone()).collect(),
+            is_forced: shared.active.as_ref().is_some_and(|before| match before.server == *id {
+                true => before.is_forced,
+                false => all.iter().all(|other| other.id() != Some(&before.server)),
+            }),
             _guard: self.upstream.services.healthy.insert(self.active_id(id)),
+            report: (!failback).then(|| self.upstream.services.choices.insert(self.active_id(id))),
         };
         match shared.active.replace(active).map(|before| before.server) {
             Some(from) if from == *id => return,
