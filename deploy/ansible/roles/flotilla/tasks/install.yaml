@@ -64,6 +64,8 @@
         # A node that has just started rejects commands until it has opened its store.
         undrain() { for _ in $(seq 60); do node undrain && return 0; sleep 1; done; exit 1; }
         trap 'undrain{{ "; node cordon || exit 1" if inventory_hostname in cordoned else "" }}' EXIT
+        # An interrupted play hangs up, after which nobody reads the output. dash runs no EXIT trap on a signal.
+        trap 'exec >/dev/null 2>&1; exit 1' HUP INT TERM
         node drain --deadline 1m
         {% endif %}
         systemctl restart flotilla
