@@ -197,7 +197,7 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
     client_info.tls = is_secure.then_some(TlsVersion::V13);
     client_info.apply_forwarded_headers(
         &head,
-        request.client.and(Some(&Networks::new(&port.listen.trusted_proxies))),
+        request.client.and(Some(&Networks::new(port.listen.forwarding_proxies()))),
         rules.client_ip_header,
     );
     let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(app, port)).collect();

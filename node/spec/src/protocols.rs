@@ -99,6 +99,7 @@ mod tests {
             ("'udp:53'", "limits.rate = { per_second = 2, scope = 'fleet' }", Err("cannot wait")),
             ("'udp:53'", "upstream.protocol = 'http2'", Err("only to HTTP ports")),
             ("'udp:53'", "hosts = ['a.example']", Err("no host name")),
+            ("{ port = 80, client_ip_header = 'proxy_protocol' }", "", Err("accepts no PROXY header")),
         ] {
             let text = format!("[[app]]\nname = 'web'\nlisten = [{listen}]\ntargets = ['a:1']\n{more}");
             match (parse(&text, Format::Toml).map(|apps| warnings(&apps[0])), expected) {

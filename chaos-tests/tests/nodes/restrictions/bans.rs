@@ -147,6 +147,11 @@ async fn nodes_and_trusted_proxies_are_not_banned_by_accident_and_bad_input_chan
     run(&fleet, 0, "ban add 192.0.2.1 --app web").await.assert_exit(0);
     assert_eq!(json(&fleet, 0, "ban remove --all").await["count"], 2);
     assert_all(&fleet, CLIENT, "200 OK").await;
+
+    // Anyone may send the PROXY header, which makes nobody a trusted proxy.
+    let listen = r#"{ port = 8081, protocol = "http", proxy_protocol = "accept", trusted_proxies = ["0.0.0.0/0"], client_ip_header = "proxy_protocol" }"#;
+    fleet.apply(&spec::app("open", listen, &[web.address()], "")).await.assert_exit(0);
+    run(&fleet, 0, "ban add 192.0.2.9 --app open").await.assert_exit(0);
 }
 
 #[tokio::test]

@@ -25,11 +25,13 @@ impl Protected {
         for (name, stored) in fleet.apps.iter().filter(|(name, _)| app.is_none_or(|app| name.as_str() == app))
         {
             let listeners = fleet.specs_in_use(stored).flat_map(|spec| &spec.listen);
-            let trusted =
-                listeners.flat_map(|listen| &listen.trusted_proxies).map(|network| normalize(*network));
-            for network in
-                trusted.filter(|network| app.is_some() || network.prefix_len() >= TRUSTED_PREFIX_MIN)
-            {
+            let trusted = listeners.flat_map(|listen| {
+                // A wide network of senders of the PROXY header also has the clients.
+                let protects_all = app.is_some() && !listen.forwarding_proxies().is_empty();
+                let networks = listen.trusted_proxies.iter().map(|network| normalize(*network));
+                networks.filter(move |network| protects_all || network.prefix_len() >= TRUSTED_PREFIX_MIN)
+            });
+            for network in trusted {
                 networks.entry(network).or_insert_with(|| format!("a trusted proxy of app {name}"));
             }
         }

@@ -22,7 +22,9 @@ const HEADER_RECENT_SECONDS: u64 = 5;
 pub(crate) struct ListenerFilters {
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) proxy_protocol: ProxyProtocol,
-    /// Proxies that are trusted to report the client address, in a PROXY header or in request headers.
+    /// The peers whose PROXY header is accepted.
+    pub(crate) proxy_header_senders: Networks,
+    /// The peers that are proxies and not clients, also if a PROXY header names them. Their request headers are trusted.
     pub(crate) trusted_proxies: Networks,
     pub(crate) client_ip_header: Option<String>,
     /// Whether routes match on SNI, so that the ClientHello must be read even if the proxy does not terminate TLS.
@@ -51,14 +53,13 @@ impl ListenerFilters {
                 Some(Arc::new(tls.map_err(|error| format!("port {}: {error}", port.listen.port))?))
             }
         };
-        let (proxy_protocol, trusted_proxies) =
-            (port.listen.proxy_protocol, Networks::new(&port.listen.trusted_proxies));
-        let has_work = tls.is_some() || !trusted_proxies.is_empty() || routes_by_sni;
+        let has_work = tls.is_some() || !port.listen.trusted_proxies.is_empty() || routes_by_sni;
         Ok(has_work.then(|| {
             Arc::new(ListenerFilters {
                 tls,
-                proxy_protocol,
-                trusted_proxies,
+                proxy_protocol: port.listen.proxy_protocol,
+                proxy_header_senders: Networks::new(&port.listen.trusted_proxies),
+                trusted_proxies: Networks::new(port.listen.forwarding_proxies()),
                 client_ip_header: port.listen.client_ip_header.clone(),
                 routes_by_sni,
                 created_at: Instant::now(),

@@ -322,8 +322,15 @@ impl ActiveConfig {
 
     /// Whether the address rules of either generation would be applied to a load balancer at `peer`, in place of its client.
     pub(crate) fn lacks_client_address(&self, peer: IpAddr) -> bool {
-        self.lacks_proxy_header && self.generation.config.summary.has_address_rules && self.trusts(peer)
+        self.lacks_proxy_header
+            && self.generation.config.summary.has_address_rules
+            && self.trusts_proxy_header(peer)
             || self.split.as_ref().is_some_and(|split| split.older.lacks_client_address(peer))
+    }
+
+    /// Whether `peer` may send a PROXY header.
+    pub(crate) fn trusts_proxy_header(&self, peer: IpAddr) -> bool {
+        self.listener_filters.as_ref().is_some_and(|filters| filters.proxy_header_senders.contains(peer))
     }
 
     /// Whether `peer` is a trusted proxy.

@@ -519,7 +519,12 @@ pub(crate) fn has_media_type(response: &Head, patterns: &[String]) -> bool {
 /// Removes what a client may have written of its address, on a port whose trusted proxies report it in the header `name`.
 #[cold]
 pub(crate) fn keep_only_client_ip_header(head: &mut Head, name: &str, client_info: &ClientInfo) {
-    [name, "x-forwarded-for", "forwarded"].iter().for_each(|name| head.remove(name.as_bytes()));
+    head.remove(b"forwarded");
+    // The proxy has appended to this one, so targets get the whole chain.
+    if name.eq_ignore_ascii_case("x-forwarded-for") {
+        return;
+    }
+    [name, "x-forwarded-for"].iter().for_each(|name| head.remove(name.as_bytes()));
     if client_info.is_peer_trusted() && client_info.client_address().is_some() {
         head.add(name, &[client_info.client_ascii()]);
     }

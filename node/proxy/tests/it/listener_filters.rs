@@ -511,3 +511,34 @@ async fn a_client_that_offers_a_post_quantum_key_exchange_gets_it() {
     let group = stream.get_ref().1.negotiated_key_exchange_group().unwrap();
     assert_eq!(group.name(), rustls::NamedGroup::X25519MLKEM768);
 }
+
+#[tokio::test]
+async fn a_listener_can_take_the_client_only_from_the_proxy_header_or_the_last_hop() {
+    let origin = Origin::mirror().await;
+    for (setting, client, chain) in [
+        ("", Some("192.0.2.1"), "192.0.2.1, 192.0.2.2, 192.0.2.7"),
+        ("client_ip_header = 'x-forwarded-for'", Some("192.0.2.2"), "192.0.2.1, 192.0.2.2, 192.0.2.7"),
+        ("client_ip_header = 'proxy_protocol'", Some("192.0.2.7"), "192.0.2.7"),
+    ] {
+        let (proxy, listen) = (proxy(), free_addr());
+        let spec = format!(
+            "[[app]]\nname = 'web'\ntargets = ['{}']\ncheck = 'none'\nrequest_headers.set.x-client = '{{client_ip}}'
+            [[app.listen]]\naddress = '{}'\nport = {}\nprotocol = 'http'
+            proxy_protocol = 'require'\ntrusted_proxies = ['0.0.0.0/0']\n{setting}",
+            origin.address,
+            listen.ip(),
+            listen.port()
+        );
+        serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+        let request = "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\nGET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
+            x-forwarded-for: 192.0.2.1, 192.0.2.2\r\nx-forwarded-proto: https\r\n\r\n";
+        let response = exchange(listen, request.as_bytes()).await.unwrap();
+        let (_, seen) = response.split_once("\r\n\r\n").unwrap();
+        let scheme = if chain.contains(',') { "https" } else { "http" };
+        assert_eq!(
+            ["x-client", "x-forwarded-for", "x-forwarded-proto"].map(|name| header_value(seen, name)),
+            [client, Some(chain), Some(scheme)],
+            "{setting}"
+        );
+    }
+}

@@ -57,7 +57,7 @@ pub struct Listen {
     /// Pool for the sessions of a tcp or udp port; default: the app's targets.
     #[setting(example = r#""canary""#)]
     pub pool: Option<String>,
-    /// The header in which trusted_proxies report the client's address, instead of X-Forwarded-For.
+    /// The only header in which trusted_proxies report the client's address, or proxy_protocol.
     #[setting(since = 4, example = r#""cf-connecting-ip""#)]
     pub client_ip_header: Option<String>,
 }
@@ -191,6 +191,17 @@ impl Default for Listen {
 }
 
 impl Listen {
+    /// The value of `client_ip_header` that names the PROXY header.
+    pub const PROXY_HEADER: &str = "proxy_protocol";
+
+    /// Returns the proxies whose request headers are trusted. There are none if only the PROXY header counts.
+    pub fn forwarding_proxies(&self) -> &[IpNet] {
+        match &self.client_ip_header {
+            Some(name) if name.eq_ignore_ascii_case(Self::PROXY_HEADER) => &[],
+            _ => &self.trusted_proxies,
+        }
+    }
+
     /// Whether HTTP/3 is enabled, so that the listener binds both the TCP and the UDP port.
     pub fn has_http3(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.http3)

@@ -156,7 +156,13 @@ pub(crate) fn missing_client_ca(table: &str, field: &str) -> Violation {
 fn validate_client_ip_header(path: &str, listen: &Listen, findings: &mut Findings) {
     let Some(name) = &listen.client_ip_header else { return };
     super::route::validate_header(path, name, "", findings);
-    if ["x-forwarded-for", "forwarded"].iter().any(|default| name.eq_ignore_ascii_case(default)) {
+    if name.eq_ignore_ascii_case(Listen::PROXY_HEADER) {
+        if listen.proxy_protocol == ProxyMode::Off {
+            findings
+                .add(path, MISSING, "the port accepts no PROXY header")
+                .help("write `proxy_protocol = \"require\"`");
+        }
+    } else if name.eq_ignore_ascii_case("forwarded") {
         findings
             .add(path, CONTRADICTION, format!("`{name}` is read by default"))
             .help("remove `client_ip_header`");

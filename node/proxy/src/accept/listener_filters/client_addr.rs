@@ -39,7 +39,7 @@ pub(super) async fn identify_client(
         .listener_filters
         .as_ref()
         .map_or(ProxyProtocol::Off, |filters| filters.proxy_protocol);
-    let is_trusted = worker_config.shared.trusts(client.peer.ip());
+    let is_trusted = worker_config.shared.trusts_proxy_header(client.peer.ip());
     // The fleet makes its balancers send a header to every port that accepts one, and cannot know their source address.
     // Waiting for it would delay other clients only where the server may speak first.
     let client_speaks_first = worker_config.shared.protocol.is_http() || worker_config.shared.tls().is_some();
