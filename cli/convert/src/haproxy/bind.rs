@@ -2,6 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use flotilla_spec::Listen;
+
 use super::{
     condition::{Condition, Test},
     config::Section,
@@ -132,6 +134,7 @@ impl Listener<'_> {
         if !self.trusted_proxies.is_empty() {
             table.set("proxy_protocol", "require");
             table.set("trusted_proxies", self.trusted_proxies.clone());
+            table.set("client_ip_header", Listen::PROXY_HEADER);
         }
         table.into()
     }
@@ -192,7 +195,10 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
                 "a client that names an unknown host may get a certificate; set `hosts` to refuse it",
             ),
             "v6only" => cx.difference(line, "a listener on `::` accepts IPv4 as well"),
-            "accept-proxy" => trusted_proxies = vec!["0.0.0.0/0", "::/0"],
+            "accept-proxy" => {
+                trusted_proxies = vec!["0.0.0.0/0", "::/0"];
+                cx.difference(line, "only the PROXY header is trusted, so `X-Forwarded-*` headers are replaced. As with HAProxy, anyone who reaches the port may send it: list just your load balancers in `trusted_proxies`");
+            }
             "crt" | "default-crt" => has_directory |= !add_certificate(cx, value()?, &mut tls),
             "crt-list" => {
                 let path = cx.resolve("crt-base", value()?);

@@ -22,9 +22,6 @@ use crate::{
     table::{Table, Value},
 };
 
-const PRIVATE_NETWORKS: [&str; 6] =
-    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "127.0.0.0/8", "fc00::/7", "::1"];
-
 /// An app without its name and its listeners.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Body {
@@ -65,7 +62,7 @@ pub(super) fn apps(cx: &mut Context<'_>) -> Vec<App> {
 /// Returns the protocol, and the listeners that behave alike with their common body.
 fn groups<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> (&'static str, Vec<(Vec<Listener<'a>>, Body)>) {
     cx.take(frontend, "mode");
-    let mut listeners = bind::listeners(cx, frontend);
+    let listeners = bind::listeners(cx, frontend);
     if listeners.is_empty() {
         // A `listen` section without `bind` may still be a backend.
         if frontend.header.is("frontend") || frontend.lines.iter().any(|line| line.is("bind")) {
@@ -81,9 +78,6 @@ fn groups<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> (&'static str, Vec
         frontend.is_http() || !backends.is_empty() && backends.iter().all(|backend| backend.is_http());
     let mut limits = Table::new();
     let rules = if is_http { rules::of_frontend(cx, frontend, &choices, &mut limits) } else { Vec::new() };
-    if is_http {
-        listeners.iter_mut().for_each(|listener| limit_trust(cx, listener, &rules));
-    }
     let mut groups: Vec<(Vec<Listener<'a>>, Body)> = Vec::new();
     for listener in listeners {
         let body = if is_http {
@@ -119,21 +113,6 @@ fn has_test(rules: &[Rule<'_>], is_wanted: &impl Fn(&Test) -> bool) -> bool {
     })
 }
 
-/// HAProxy takes a PROXY header from anyone. Here a trusted address may also send `X-Forwarded-For`, even as the client in
-/// that header, so trusting all addresses would let every client choose its own.
-fn limit_trust(cx: &mut Context<'_>, listener: &mut Listener<'_>, rules: &[Rule<'_>]) {
-    if listener.trusted_proxies.is_empty() {
-        return;
-    }
-    if has_test(rules, &|test| matches!(test, Test::Source(_))) {
-        listener.trusted_proxies = vec!["127.0.0.1"];
-        cx.fails_closed(listener.line, "rules depend on the client's address, so only 127.0.0.1 is trusted: list your load balancers in `trusted_proxies`");
-    } else {
-        listener.trusted_proxies = PRIVATE_NETWORKS.to_vec();
-        cx.difference(listener.line, "only private networks may send the PROXY header, and also `X-Forwarded-For`: list just your load balancers in `trusted_proxies`");
-    }
-}
-
 fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule<'_>]) {
     let mut note = |message| cx.difference(&frontend.header, message);
     note(
@@ -154,7 +133,7 @@ fn merge_https_redirect(groups: &mut Vec<(Vec<Listener<'_>>, Body)>) {
     groups.sort_by_key(|(listeners, _)| listeners[0].tls.is_some());
     let [(plain, redirecting), (secure, body)] = &mut groups[..] else { return };
     let [redirect] = &redirecting.routes[..] else { return };
-    // A trusted proxy can report another scheme than that of the port.
+    // A PROXY header can report another scheme than that of the port.
     let are = |listeners: &[Listener<'_>], scheme| {
         listeners.iter().all(|it| it.scheme() == scheme && it.trusted_proxies.is_empty())
     };

@@ -227,8 +227,8 @@ fn independent_conditional_edits_cannot_exhaust_the_memory() {
 #[test]
 fn clients_behind_the_proxy_protocol_cannot_choose_the_address_that_rules_see() {
     let conversion = frontend("http", "bind :::81 accept-proxy; http-request deny unless { src 10.0.0.0/8 }");
-    check(&conversion, &[r#"proxy_protocol = "require", trusted_proxies = ["127.0.0.1"]"#]);
-    assert!(!conversion.is_complete());
+    check(&conversion, &[r#"proxy_protocol = "require""#, r#"client_ip_header = "proxy_protocol""#]);
+    assert!(conversion.is_complete());
 }
 
 #[test]
