@@ -243,7 +243,7 @@ pub fn rejected(rejection: &Rejection) -> Status {
             Code::FailedPrecondition,
             "E0201",
             "`flotilla app ports` shows which app uses each port; set `hosts` in `listen` to share the port, or use \
-             `port = 0` to let the cluster choose",
+             `port = 0` to let the cluster choose. An app can list a port only once, with one address or none",
         ),
         Rejection::CannotShare { .. } => (
             Code::FailedPrecondition,
