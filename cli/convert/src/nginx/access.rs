@@ -158,7 +158,7 @@ impl<'a> Router<'a> {
         match (realm.constant(), file.as_ref().and_then(Template::constant)) {
             (Some("off"), _) => Ok(None),
             (Some(realm), Some(file)) => {
-                self.notes.difference(basic, "the password file must have bcrypt hashes, from `htpasswd -B`");
+                self.notes.difference(basic, "the password file must have bcrypt hashes, from `htpasswd -B`. `WWW-Authenticate` also names a charset");
                 Ok(Some(Table::new().with("file", self.setup.secret(file)).with("realm", realm)))
             }
             _ => Err(basic.unconvertible("`access.basic` needs a constant realm and password file")),

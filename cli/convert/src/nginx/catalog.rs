@@ -203,7 +203,8 @@ pub(super) fn audit(directives: &[Directive], parent: &str, notes: &Notes) {
             ("upstream", "keepalive_timeout" | "keepalive_requests") => (NoteKind::Tuning, ""),
             (
                 "location",
-                "keepalive_timeout" | "keepalive_requests" | "set_real_ip_from" | "real_ip_header",
+                "keepalive_timeout" | "keepalive_requests" | "set_real_ip_from" | "real_ip_header"
+                | "real_ip_recursive",
             ) => (
                 NoteKind::Unsupported,
                 "the setting applies to a whole app, so only that of the `server` is converted",

@@ -28,6 +28,10 @@ pub(super) enum Subject {
     Parameter(String),
     /// How many spellings of a parameter's name the query has.
     Spellings(String),
+    /// Several values in a row, as in `$request_method:$http_accept`.
+    Joined(Vec<Subject>),
+    /// A constant part of [`Subject::Joined`].
+    Text(String),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -35,6 +39,33 @@ pub(super) enum Test {
     OneOf(Vec<String>),
     Prefix(String),
     Matches(Pattern),
+}
+
+impl Subject {
+    /// Returns the names of the request headers that it reads.
+    pub(super) fn headers(&self) -> impl Iterator<Item = &str> {
+        let parts =
+            if let Self::Joined(parts) = self { parts.as_slice() } else { std::slice::from_ref(self) };
+        parts.iter().filter_map(|part| if let Self::Header(name) = part { Some(name.as_str()) } else { None })
+    }
+
+    fn expression(&self) -> String {
+        match self {
+            Self::Path => "request.path".to_owned(),
+            Self::Host | Self::ServerName => "request.host".to_owned(),
+            // The proxy has set this header when it matches routes.
+            Self::Scheme => "request.headers[\"x-forwarded-proto\"]".to_owned(),
+            Self::Method => "request.method".to_owned(),
+            Self::ClientIp => "source.ip".to_owned(),
+            Self::Header(name) => format!("request.headers[{}]", quote(name)),
+            Self::Parameter(_) => "request.query[k]".to_owned(),
+            Self::Spellings(name) => format!("string(size(request.query.filter(k, {})))", is_named(name)),
+            Self::Joined(parts) => {
+                format!("({})", Vec::from_iter(parts.iter().map(Self::expression)).join(" + "))
+            }
+            Self::Text(text) => quote(text),
+        }
+    }
 }
 
 impl Test {
@@ -98,7 +129,7 @@ impl Condition {
             (Subject::Path, Test::Prefix(prefix)) if prefix == "/" || prefix.is_empty() => Some(true),
             (Subject::Path, Test::Matches(pattern)) if pattern.matches_every_path() => Some(true),
             (Subject::Path, test) => Test::Prefix("/".to_owned()).implies(test),
-            (Subject::Host, Test::OneOf(values))
+            (Subject::Host | Subject::Method | Subject::ClientIp, Test::OneOf(values))
                 if values.iter().all(|value| value.is_empty() || value == "0") =>
             {
                 Some(false)
@@ -116,25 +147,13 @@ impl Condition {
     }
 
     fn expression(&self) -> String {
-        let subject = match &self.subject {
-            Subject::Path => "request.path".to_owned(),
-            Subject::Host | Subject::ServerName => "request.host".to_owned(),
-            // The proxy has set this header when it matches routes.
-            Subject::Scheme => "request.headers[\"x-forwarded-proto\"]".to_owned(),
-            Subject::Method => "request.method".to_owned(),
-            Subject::ClientIp => "source.ip".to_owned(),
-            Subject::Header(name) => format!("request.headers[{}]", quote(name)),
-            Subject::Parameter(name) => {
-                // A missing parameter is empty, so the search is for a value with the other result.
-                let matches_missing = self.test.passes("");
-                let test =
-                    Self { is_negated: matches_missing, ..self.clone() }.applied_to("request.query[k]");
-                let not = if matches_missing == self.is_negated { "" } else { "!" };
-                return format!("{not}request.query.exists(k, {} && {test})", is_named(name));
-            }
-            Subject::Spellings(name) => format!("string(size(request.query.filter(k, {})))", is_named(name)),
-        };
-        self.applied_to(&subject)
+        let subject = self.subject.expression();
+        let Subject::Parameter(name) = &self.subject else { return self.applied_to(&subject) };
+        // A missing parameter is empty, so the search is for a value with the other result.
+        let matches_missing = self.test.passes("");
+        let test = Self { is_negated: matches_missing, ..self.clone() }.applied_to(&subject);
+        let not = if matches_missing == self.is_negated { "" } else { "!" };
+        format!("{not}request.query.exists(k, {} && {test})", is_named(name))
     }
 
     /// Returns the condition as a pattern if its path has a character that clients may send encoded or not.

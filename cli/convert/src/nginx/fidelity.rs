@@ -4,13 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     condition::{Condition, Subject, Test},
-    pattern::Pattern,
+    pattern::{Pattern, escape},
     route::{Branch, Route},
     router::Router,
     syntax::Directive,
     template::{Piece, Template},
 };
 use crate::table::Value;
+
+/// Routes see these even if `Connection` names them.
+const ALWAYS_VISIBLE_HEADERS: [&str; 7] =
+    ["connection", "host", "http2-settings", "keep-alive", "proxy-connection", "te", "upgrade"];
 
 /// Returns whether the value has a header that the proxy replaces or removes before it matches routes.
 pub(super) fn has_replaced_header(value: &Template) -> bool {
@@ -121,6 +125,30 @@ impl<'a> Router<'a> {
                 Branch { conditions: vec![rejected], routes: vec![Route::status(route.origin, 400)] }
             });
         }
-        branches.into_values().collect()
+        self.hidden_header(guarded).into_iter().chain(branches.into_values()).collect()
+    }
+
+    /// The headers that `Connection` names are removed before routing, whereas nginx's tests see them.
+    fn hidden_header(&self, guarded: &[Route<'a>]) -> Option<Branch<'a>> {
+        let tested = guarded.iter().flat_map(|route| {
+            let names = route.conditions.iter().flat_map(|condition| condition.subject.headers());
+            names
+                .filter(|name| !ALWAYS_VISIBLE_HEADERS.contains(name))
+                .map(|name| (escape(name), route.origin))
+        });
+        let (names, origins): (BTreeSet<_>, Vec<_>) = tested.unzip();
+        let origin = *origins.first()?;
+        let pattern = Pattern::new(&format!(r"(?i)\b(?:{})\b", Vec::from_iter(names).join("|")))?;
+        self.notes.difference(
+            origin,
+            "a request gets 403 if its `Connection` names a header that is tested before a guard",
+        );
+        Some(Branch {
+            conditions: vec![Condition::new(
+                Subject::Header("connection".to_owned()),
+                Test::Matches(pattern),
+            )],
+            routes: vec![Route::status(origin, 403)],
+        })
     }
 }

@@ -18,7 +18,7 @@ use crate::table::{Table, Value};
 
 /// Where Debian, Red Hat and the container images have nginx's prefix.
 const PREFIX: &str = "/usr/share/nginx";
-const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405, or skip a route with `fall_through`. The redirect to a directory's slash has no added headers";
+const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in, whatever `default_type` says. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405 with `Allow`, or skip a route with `fall_through`. The redirect to a directory's slash has no added headers. `ETag` has another format, a 206 has `Accept-Ranges`, a listing has another layout and a charset, and a 404 page has no `ETag` and is not compressed";
 
 pub(super) struct File {
     pub(super) root: String,
@@ -114,12 +114,19 @@ impl<'a> Router<'a> {
         scope: &Scope<'a>,
         request: Request<'a>,
     ) -> Converted<'a, Routes<'a>> {
-        self.note_error_pages(scope, |status| matches!(status, 401 | 403 | 405));
+        let has_access = route.table.get("access").is_some();
+        // Directories without an index and other methods fall through like missing files.
+        let fallback = error_page(404, scope, &request).filter(|page| takes_status_of_target(page));
+        self.note_error_pages(scope, &request, |status| match status {
+            401 | 403 if has_access => true,
+            403 | 405 => fallback.is_none() || error_page(status, scope, &request) != fallback,
+            _ => false,
+        });
         let Some(page) = error_page(404, scope, &request) else {
-            self.note_error_pages(scope, |status| status == 404 && !request.is_internal);
+            self.note_error_pages(scope, &request, |status| status == 404);
             return Ok(vec![route]);
         };
-        let routes = self.follow_error_page(page, scope, request)?;
+        let routes = self.follow_error_page(page, scope, request.clone())?;
         if takes_status_of_target(page) {
             fall_through(&mut route);
             return Ok([vec![route], routes].concat());
@@ -130,7 +137,7 @@ impl<'a> Router<'a> {
         };
         match page_file {
             Some(file) => route.table.set("files.not_found", file),
-            None => self.note_error_pages(scope, |status| status == 404),
+            None => self.note_error_pages(scope, &request, |status| status == 404),
         }
         Ok(vec![route])
     }

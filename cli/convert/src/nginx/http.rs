@@ -26,6 +26,8 @@ use crate::{
     table::Table,
 };
 
+const ALWAYS_DIFFERENT: &str = "TRACE is handled like other methods; for nginx's 405, add a first route that matches it. An ambiguous path is normalised or rejected, and one with `%00` or an invalid escape may be forwarded. The proxy's own errors and redirects have other bodies, and an empty response has no `Content-Type`. A `Location` may be relative, lack a default port or have a `/` added";
+
 /// A server with the tables of its listeners.
 struct Site<'a> {
     server: &'a Server<'a>,
@@ -115,7 +117,13 @@ fn app<'a>(
     });
     let mut routes = first_match(plain.collect(), routes(main));
     close_invalid_routes(&name, &head, &mut routes, notes);
-    assemble(name, head, own, routes, notes)
+    let (app, scope) = (assemble(name, head, own, routes, notes), &main.server.scope);
+    notes.difference(scope.block(), ALWAYS_DIFFERENT);
+    if ["access.allow", "access.deny"].iter().any(|list| app.section.table.get(list).is_some()) {
+        let rule = scope.all(&["allow", "deny"]).pop().unwrap_or(scope.block());
+        notes.difference(rule, "the address rules apply to the whole app, so the connection of a denied client may be closed without a 403");
+    }
+    app
 }
 
 fn listeners(index: usize, servers: &[Server<'_>], setup: &Setup, notes: &Notes) -> Vec<Table> {

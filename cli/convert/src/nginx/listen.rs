@@ -2,9 +2,11 @@
 
 use std::net::SocketAddr;
 
+use flotilla_spec::Listen;
+
 use super::{
     notes::Notes,
-    server::{Listener, Server},
+    server::{Listener, Server, client_ip_header},
 };
 use crate::table::{Table, Value};
 
@@ -26,29 +28,28 @@ pub(super) fn table(
             table.set("tls.http3", true);
         }
     }
-    let header = server
-        .scope
-        .get("real_ip_header")
-        .map_or("x-real-ip".to_owned(), |header| header.arg(0).to_ascii_lowercase());
+    let mut header =
+        client_ip_header(&server.scope).filter(|_| protocol == "http" || listener.has_proxy_protocol);
     let mut trusted = listener.trusted_proxies.clone();
     if listener.has_proxy_protocol {
         table.set("proxy_protocol", "require");
         if trusted.is_empty() {
             notes.fails_closed(listener.origin, "PROXY headers are accepted only from `trusted_proxies`, which has just this machine. List your load balancers");
-            trusted = vec!["127.0.0.1".to_owned()];
+            (trusted, header) = (vec!["127.0.0.1".to_owned()], Some(Listen::PROXY_HEADER.to_owned()));
+        } else if server.is_behind_proxy() {
+            notes.difference(listener.origin, "the client's address comes from the PROXY header, and from `real_ip_header` only if that address is in `trusted_proxies`");
         }
-    } else if protocol == "http"
-        && !trusted.is_empty()
-        && !["x-forwarded-for", "proxy_protocol"].contains(&header.as_str())
-    {
-        table.set("client_ip_header", header);
     }
     if !trusted.is_empty() {
-        if let Some(from) = server.scope.get("set_real_ip_from").filter(|_| protocol == "http") {
-            let message = "`trusted_proxies` skips all trusted addresses in the chain, and also trusts `X-Forwarded-Proto`, `-Host` and `Client-Cert`: the proxy in front must set or remove them";
+        if let Some(from) = server.scope.get("set_real_ip_from").filter(|_| server.is_behind_proxy()) {
+            let message = "`trusted_proxies` also trusts `X-Forwarded-Proto`, `-Host`, `Client-Cert` and, without `client_ip_header`, `Forwarded`: the proxy in front must set or remove them. Of a list in `client_ip_header`, the last address counts";
             notes.difference(from, message);
         }
         table.set("trusted_proxies", trusted);
+        table.set_if_some("client_ip_header", header);
+    }
+    if listener.origin.has("ipv6only=off") {
+        notes.difference(listener.origin, "IPv4 clients have their plain address, without `::ffff:`");
     }
     table
 }

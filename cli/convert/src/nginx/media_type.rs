@@ -1,8 +1,11 @@
-//! Converts `add_header` and `expires` whose value is a `map $sent_http_content_type` to rules by media type.
+//! Finds the media type of a `return`, and converts `add_header` and `expires` whose value is a
+//! `map $sent_http_content_type` to rules by media type.
 
 use super::{
+    condition::{Condition, Subject, Test},
     headers::on_success_rule,
     pattern::Pattern,
+    request::Request,
     router::Router,
     scope::Scope,
     syntax::Directive,
@@ -16,7 +19,61 @@ const COMMON_TYPES: &str = "text/html text/css text/javascript text/plain text/x
     application/pdf application/wasm image/png image/jpeg image/gif image/webp image/avif image/svg+xml image/x-icon
     font/woff font/woff2 font/ttf font/otf audio/mpeg video/mp4 video/webm";
 
+/// The text formats of the usual `mime.types`, for an input without that file.
+const USUAL_TYPES: [(&str, &str); 8] = [
+    ("html", "text/html"),
+    ("htm", "text/html"),
+    ("css", "text/css"),
+    ("xml", "text/xml"),
+    ("txt", "text/plain"),
+    ("js", "application/javascript"),
+    ("json", "application/json"),
+    ("svg", "image/svg+xml"),
+];
+
 impl<'a> Router<'a> {
+    /// nginx types the text of a `return` by the extension of the path, and only otherwise by `default_type`.
+    pub(super) fn media_type_of_text(
+        &self,
+        directive: &Directive,
+        scope: &Scope<'a>,
+        request: &Request<'a>,
+    ) -> Option<&'a str> {
+        let default = scope.get("default_type").map(|default| default.arg(0));
+        let blocks = scope.all(&["types"]);
+        let mut types =
+            Vec::from_iter(blocks.iter().flat_map(|block| block.children()).flat_map(|entry| {
+                entry.args.iter().map(|extension| (extension.as_str(), entry.name.as_str()))
+            }));
+        types.extend(USUAL_TYPES.into_iter().filter(|_| blocks.is_empty()));
+        let located =
+            request.facts.iter().rev().filter(|_| request.path.is_path()).find_map(|fact| match fact {
+                Condition { subject: Subject::Path, test: Test::OneOf(paths), is_negated: false }
+                    if paths.len() == 1 =>
+                {
+                    Some((paths[0].as_str(), true))
+                }
+                Condition { subject: Subject::Path, test: Test::Prefix(prefix), is_negated: false } => {
+                    Some((prefix.as_str(), false))
+                }
+                _ => None,
+            });
+        let (path, is_exact) =
+            request.path.constant().map(|path| (path, true)).or(located).unwrap_or_default();
+        if !is_exact && !types.is_empty() {
+            self.notes.difference(
+                directive,
+                "the media type does not vary with the extension of the requested path",
+            );
+        }
+        let extension = path.rsplit_once('.').map_or("", |(_, extension)| extension);
+        types
+            .iter()
+            .rfind(|(listed, _)| listed.eq_ignore_ascii_case(extension))
+            .map(|(_, name)| *name)
+            .or(default)
+    }
+
     pub(super) fn media_type_map(&self, value: &str) -> Option<&'a Directive> {
         let map = self.map(value.strip_prefix('$')?)?;
         let is_constant =

@@ -30,23 +30,10 @@ impl Pattern {
         Self::new(&encode_pattern(&translate(pcre, operator))?)
     }
 
-    /// Splits `^/text(?!a)b` into `^/textb` and the exception `^/text(?:a)`.
+    /// Like [`split_exception`] for a path.
     pub(super) fn with_exception(pcre: &str, operator: &str) -> Option<(Self, Self)> {
-        let (start, rest) = pcre.split_once("(?!")?;
-        let is_fixed = start
-            .strip_prefix('^')?
-            .replace("\\.", "")
-            .replace("\\/", "")
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "/-_".contains(c));
-        // The lookahead ends at the first parenthesis that leaves two valid patterns.
-        let (pattern, exception) = rest.match_indices(')').find_map(|(end, _)| {
-            let exception = Self::for_path(&format!("{start}(?:{})", &rest[..end]), operator)?;
-            Some((Self::for_path(&format!("{start}{}", &rest[end + 1..]), operator)?, exception))
-        })?;
-        // Groups inside the lookahead would shift the numbers of the later ones.
-        let keeps_groups = exception.regex().captures_len() == 1 || pattern.regex().captures_len() == 1;
-        (is_fixed && keeps_groups && pattern.0.is_anchored).then_some((pattern, exception))
+        let (pattern, exception) = split_exception(pcre)?;
+        Self::for_path(&pattern, operator).zip(Self::for_path(&exception, operator))
     }
 
     /// Returns a pattern that matches at least the paths that an untranslatable one does.
@@ -107,6 +94,20 @@ impl Pattern {
         !self.0.is_anchored && self.0.is_anchored_at_end && !source.contains(['/', '.', '^', '\\'])
     }
 
+    /// Whether it only tests that a path other than `/` ends with a slash.
+    pub(super) fn is_trailing_slash(&self) -> bool {
+        ["/(.*)/$", "(.*)/$", "(.+)/$"].contains(&self.core())
+    }
+
+    /// Returns the number of the group in a final `/(.*)`, if every match has it.
+    pub(super) fn rest_group(&self) -> Option<usize> {
+        // What precedes it is a pattern by itself unless the group is nested, and a `|` outside groups makes it optional.
+        let before = self.core().strip_suffix("/(.*)")?;
+        let mut parser = regex_syntax::ast::parse::Parser::new();
+        let is_sequence = !matches!(parser.parse(before).ok()?, regex_syntax::ast::Ast::Alternation(_));
+        is_sequence.then(|| self.regex().captures_len() - 1)
+    }
+
     pub(super) fn matches_every_path(&self) -> bool {
         ["", "/", ".", ".*", ".+", "(.*)", "(.+)", "/.*", "/(.*)", "(/.*)"].contains(&self.core())
     }
@@ -125,6 +126,27 @@ impl PartialEq for Pattern {
     fn eq(&self, other: &Self) -> bool {
         self.source() == other.source()
     }
+}
+
+/// Splits `^/text(?!a)b` into `^/textb` and the exception `^/text(?:a)`.
+pub(super) fn split_exception(pcre: &str) -> Option<(String, String)> {
+    let (start, rest) = pcre.split_once("(?!")?;
+    let is_fixed = start
+        .strip_prefix('^')?
+        .replace("\\.", "")
+        .replace("\\/", "")
+        .chars()
+        .all(|c| c.is_ascii_alphanumeric() || "/-_".contains(c));
+    // The lookahead ends at the first parenthesis that leaves two valid patterns.
+    let (sources, pattern, exception) = rest.match_indices(')').find_map(|(end, _)| {
+        let sources = (format!("{start}{}", &rest[end + 1..]), format!("{start}(?:{})", &rest[..end]));
+        let (pattern, exception) =
+            Pattern::from_pcre(&sources.0, "~").zip(Pattern::from_pcre(&sources.1, "~"))?;
+        Some((sources, pattern, exception))
+    })?;
+    // Groups inside the lookahead would shift the numbers of the later ones.
+    let keeps_groups = exception.regex().captures_len() == 1 || pattern.regex().captures_len() == 1;
+    (is_fixed && keeps_groups && pattern.0.is_anchored).then_some(sources)
 }
 
 fn translate(pcre: &str, operator: &str) -> String {

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use super::{
+    condition::Test,
+    fidelity::has_replaced_header,
     notes::Notes,
-    request::Request,
-    route::Route,
-    router::{Converted, Router},
+    request::{Decision, Purpose, Request},
+    route::{Branch, Route, first_match},
+    router::{Converted, Router, Routes},
     scope::Scope,
     syntax::Directive,
     template::{Piece, Template},
@@ -171,7 +173,13 @@ impl<'a> Router<'a> {
                 .filter(|name| !name.contains('$') && !name.starts_with("x_forwarded")),
         ) {
             _ if is_by_address(zone) => {}
-            (_, Some(header)) => table.set("key", format!("header:{}", header.replace('_', "-"))),
+            (_, Some(header)) => {
+                table.set("key", format!("header:{}", header.replace('_', "-")));
+                self.notes.difference(
+                    zone,
+                    "requests without the header are not exempt, but limited by the client's address",
+                );
+            }
             (key, None) if key == "$server_name" || !key.contains('$') => table.set("key", "route"),
             _ => self
                 .notes
@@ -229,6 +237,9 @@ impl<'a> Router<'a> {
             .filter(|(module, _)| scope.enabled(module).is_some());
         let (modules, codings): (Vec<_>, Vec<_>) = modules.unzip();
         let Some(module) = modules.last() else { return route.table.set("compression", false) };
+        if let Some(on) = scope.get(module) {
+            self.notes.difference(on, "responses that can be compressed always get `Vary: Accept-Encoding`, whatever `gzip_vary` says");
+        }
         let mut table = Table::new().with("codings", codings);
         if let Some(level) = scope.get("gzip_comp_level").and_then(|level| level.arg(0).parse::<u64>().ok()) {
             table.set("level", level);
@@ -276,9 +287,6 @@ impl<'a> Router<'a> {
                 .filter_map(|piece| if let Piece::Variable(name) = piece { Some(name) } else { None })
                 .collect()
         };
-        let is_credential = |name: &String| {
-            name.starts_with("cookie_") || name == "http_authorization" || name == "http_upgrade"
-        };
         let is_url = |name: &String| {
             [
                 "scheme",
@@ -300,15 +308,11 @@ impl<'a> Router<'a> {
             .filter(|name| !is_url(name))
             .map(|name| Some(name.strip_prefix("http_")?.replace('_', "-")))
             .collect();
-        let exceptions = [variables(&["proxy_cache_bypass"]), variables(&["proxy_no_cache"])].concat();
         let headers = headers.into_iter().collect::<Option<Vec<_>>>();
-        let Some(headers) =
-            headers.filter(|_| !cache.arg(0).contains('$') && exceptions.iter().all(is_credential))
-        else {
-            return self.notes.unsupported(
-                cache,
-                "its key or its exceptions are not converted, so nothing is cached. See `cache`",
-            );
+        let Some(headers) = headers.filter(|_| !cache.arg(0).contains('$')) else {
+            return self
+                .notes
+                .unsupported(cache, "its key is not converted, so nothing is cached. See `cache`");
         };
         let mut table = Table::new().with("heuristic_max", "0s");
         if !headers.is_empty() {
@@ -330,6 +334,49 @@ impl<'a> Router<'a> {
             table.push("lifetime", Table::new().with("status", statuses).with("ttl", ttl));
         }
         route.table.set("cache", table);
-        self.notes.difference(cache, "the cache is in each node's memory, and obeys `Cache-Control` and `Set-Cookie` whatever `proxy_ignore_headers` says. Requests with cookies or credentials bypass it (see `share_cache`), and the headers of its key are added to `Vary`");
+        self.notes.difference(cache, "the cache is in each node's memory, and obeys `Cache-Control` and `Set-Cookie` whatever `proxy_ignore_headers` says, but not `X-Accel-Expires`. Requests with cookies or credentials share only responses that state a lifetime (see `share_cache`). The key always has the host and the query, and its headers are added to `Vary`. Responses get `Cache-Status`, and a HEAD is forwarded as HEAD");
+    }
+
+    /// Precedes a cached route by one without the cache for each exception of `proxy_cache_bypass` and `proxy_no_cache`.
+    pub(super) fn with_cache_exceptions(
+        &self,
+        route: Route<'a>,
+        scope: &Scope<'a>,
+        request: &Request<'a>,
+    ) -> Routes<'a> {
+        let mut uncached = route.clone();
+        if uncached.table.remove("cache").is_none() || request.purpose == Purpose::Authorization {
+            return vec![route];
+        }
+        let mut branches: Vec<Branch<'a>> = Vec::new();
+        for exception in [scope.all(&["proxy_cache_bypass"]), scope.all(&["proxy_no_cache"])].concat() {
+            let values = Vec::from_iter(exception.args.iter().map(|arg| self.expand(arg, scope, request)));
+            // An upgrade is never cached.
+            let values = values.iter().filter(|value| {
+                value.constant() != Some("0") && **value != Template::variable("http_upgrade")
+            });
+            for value in values.flat_map(Template::pieces).cloned().map(Template::from) {
+                let is_empty =
+                    request.decide(&value, &Test::equals("")).filter(|_| !has_replaced_header(&value));
+                match is_empty.map(Decision::negated) {
+                    Some(Decision::Never) => {}
+                    Some(Decision::Always) => return vec![uncached],
+                    Some(Decision::When(condition)) => {
+                        let conditions = vec![condition];
+                        if branches.iter().all(|known| known.conditions != conditions) {
+                            branches.push(Branch { conditions, routes: vec![uncached.clone()] });
+                        }
+                    }
+                    None => {
+                        self.notes.unsupported(
+                            exception,
+                            "routes cannot test for this exception, so nothing is cached. See `cache`",
+                        );
+                        return vec![uncached];
+                    }
+                }
+            }
+        }
+        first_match(branches, vec![route])
     }
 }

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::table::Table;
 
-const ALWAYS_DIFFERENT: &str = "bodies are streamed, not buffered, and by default a request's may pause for 30 s. Targets get HTTP/1.1, WebSocket upgrades, headers with underscores, and `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`, which replace a client's own unless it is in `trusted_proxies`. A client's other `X-Forwarded-*` headers, `X-Real-IP`, `Forwarded`, `Client-Cert` and `Proxy-Authorization` are removed. `Host` keeps its case and port, and a path its escapes, such as `%2F`. An ambiguous path is normalised or rejected. A target's `X-Accel-*` headers reach the client";
+const ALWAYS_DIFFERENT: &str = "bodies are streamed, not buffered, and by default a request's may pause for 30 s. Targets get HTTP/1.1, WebSocket upgrades, headers with underscores, and `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`, which replace a client's own unless it is in `trusted_proxies`. A client's other `X-Forwarded-*` headers, `X-Real-IP`, `Forwarded`, `Client-Cert` and `Proxy-Authorization` are removed. Targets may also get `CDN-Loop` and, with an access log, `X-Request-Id`. `Host` keeps its case and port, and a path its escapes, such as `%2F`. A target's `X-Accel-*` headers reach the client";
 
 /// The argument of `proxy_pass`.
 struct Url {
@@ -87,8 +87,10 @@ impl<'a> Router<'a> {
         // nginx's default rule replaces only the address as it is written. A target uses the `Host` that it has got.
         let is_named_by_rule =
             host.is_some() && !url.address.ends_with(if url.has_tls { ":443" } else { ":80" });
-        if is_named_by_rule && self.reverses_redirects(pass, &rewrite, scope) {
-            rewrite.set("reverse", true);
+        match (has_default_redirect_rule(pass, scope), is_named_by_rule) {
+            (false, _) => {}
+            (true, true) => self.reverse_redirects(pass, &mut rewrite),
+            (true, false) => self.notes.difference(pass, "the default `proxy_redirect` is left out, so a `Location` with the target's own address reaches the client. If the target sends one, see `rewrite.reverse`"),
         }
         if !query.added.is_empty() {
             self.notes.difference(
@@ -109,11 +111,13 @@ impl<'a> Router<'a> {
         self.add_timeouts(&mut route, module, scope);
         self.add_retry(&mut route, module, scope);
         self.add_cache(&mut route, scope);
-        self.note_error_pages(scope, |status| {
-            scope.enabled("proxy_intercept_errors").is_some()
-                || matches!(status, 400 | 401 | 403 | 408 | 413 | 429 | 494..)
+        let route = self.complete(route, scope, request)?;
+        self.note_error_pages(scope, request, |status| match status {
+            _ if scope.enabled("proxy_intercept_errors").is_some() => true,
+            401 | 403 => route.table.get("access").is_some(),
+            _ => matches!(status, 400 | 408 | 413 | 429 | 494..),
         });
-        self.complete(route, scope, request)
+        Ok(route)
     }
 
     /// Returns `upstream.host`, or `None` for the client's.
@@ -152,23 +156,24 @@ impl<'a> Router<'a> {
         }
     }
 
-    /// Returns whether the route needs `rewrite.reverse` for the effect of `proxy_redirect`.
-    fn reverses_redirects(&self, pass: &Directive, rewrite: &Table, scope: &Scope<'a>) -> bool {
-        let rules = scope.all(&["proxy_redirect"]);
-
-        let is_default = rules.is_empty() || rules.iter().any(|rule| rule.args == ["default"]);
-
-        if pass.name != "proxy_pass" || pass.arg(0).contains('$') || !is_default {
-            return false;
-        }
+    /// Converts the default rule of `proxy_redirect`.
+    fn reverse_redirects(&self, pass: &Directive, rewrite: &mut Table) {
         let is_reversible = rewrite.get("regex").is_none();
         match (is_reversible, rewrite.is_empty()) {
             (true, true) => {}
             (true, false) => self.notes.difference(pass, "`rewrite.reverse` maps the prefix back also in a relative `Location` and in the paths of cookies"),
             (false, _) => self.notes.difference(pass, "a `Location` with the target's address is not mapped back after a rewrite by `regex`"),
         }
-        is_reversible
+        if is_reversible {
+            rewrite.set("reverse", true);
+        }
     }
+}
+
+fn has_default_redirect_rule(pass: &Directive, scope: &Scope<'_>) -> bool {
+    let rules = scope.all(&["proxy_redirect"]);
+    let is_default = rules.is_empty() || rules.iter().any(|rule| rule.args == ["default"]);
+    pass.name == "proxy_pass" && !pass.arg(0).contains('$') && is_default
 }
 
 /// Returns what nginx sends to the target, or `None` if the location's prefix cannot be found in a rewritten path.

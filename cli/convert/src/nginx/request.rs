@@ -9,6 +9,7 @@ use super::{
     scope::Scope,
     syntax::Directive,
     template::{Piece, Template},
+    variables::variable_name,
 };
 
 #[derive(Clone)]
@@ -123,6 +124,12 @@ impl<'a> Request<'a> {
         Self { facts: [&self.facts, conditions].concat(), depth: self.depth + 1, ..self.clone() }
     }
 
+    /// Records that a directive gives the variable in its first argument a value that no spec can express.
+    pub(super) fn overwrite(&mut self, directive: &Directive) {
+        let name = variable_name(directive.arg(0));
+        self.variables.insert(name.clone(), Piece::Unknown(name).into());
+    }
+
     pub(super) fn file_state(&self, file: &Template) -> Option<FileState> {
         self.files.iter().find(|(known, _)| known == file).map(|(_, state)| *state)
     }
@@ -131,7 +138,11 @@ impl<'a> Request<'a> {
     pub(super) fn decide(&self, value: &Template, test: &Test) -> Option<Decision> {
         let condition = match value.pieces() {
             [piece] if !matches!(piece, Piece::Group(..)) => condition(piece, test),
-            _ => before_rewrite(value, test).map(|test| Condition::new(Subject::Path, test)),
+            _ => match before_rewrite(value, test) {
+                Some(test) => Some(Condition::new(Subject::Path, test)),
+                // The tests of a path are for its encoded form.
+                None => joined(value, test).filter(|_| *value != self.path),
+            },
         };
         let result = match (value.constant(), condition) {
             (Some(text), _) => test.passes(text),
@@ -187,6 +198,19 @@ impl<'a> Request<'a> {
 }
 
 impl Decision {
+    /// Returns the conditions under which all tests pass, or `None` if one never does.
+    pub(super) fn all(decisions: Vec<Self>) -> Option<Vec<Condition>> {
+        let mut conditions = Vec::new();
+        for decision in decisions {
+            match decision {
+                Self::Always => {}
+                Self::Never => return None,
+                Self::When(condition) => conditions.push(condition),
+            }
+        }
+        Some(conditions)
+    }
+
     pub(super) fn negated(self) -> Self {
         match self {
             Self::Always => Self::Never,
@@ -209,6 +233,10 @@ fn condition(piece: &Piece, test: &Test) -> Option<Condition> {
             Subject::Host
         }
         ("scheme", _) => Subject::Scheme,
+        ("https", _) if test.passes("on") != test.passes("") => {
+            let scheme = if test.passes("on") { "https" } else { "http" };
+            return Some(Condition::new(Subject::Scheme, Test::equals(scheme)));
+        }
         ("request_method", _) => Subject::Method,
         ("remote_addr", _) => Subject::ClientIp,
         ("content_type", _) => Subject::Header("content-type".to_owned()),
@@ -218,6 +246,18 @@ fn condition(piece: &Piece, test: &Test) -> Option<Condition> {
         _ => return None,
     };
     Some(Condition::new(subject, test.clone()))
+}
+
+/// Returns the test of several values in a row, if an expression reads each of them as it is.
+fn joined(value: &Template, test: &Test) -> Option<Condition> {
+    let any = Test::Prefix(String::new());
+    let parts = value.pieces().iter().map(|piece| match piece {
+        Piece::Text(text) => Some(Subject::Text(text.clone())),
+        _ => condition(piece, &any)
+            .map(|condition| condition.subject)
+            .filter(|subject| !matches!(subject, Subject::Path | Subject::Parameter(_))),
+    });
+    Some(Condition::new(Subject::Joined(parts.collect::<Option<_>>()?), test.clone()))
 }
 
 /// Near a guard, the proxy also tests the decoded value. No query has a plain space, so accepting one adds no request.
@@ -232,6 +272,10 @@ fn parameter_condition(name: &str, test: &Test) -> Condition {
 
 /// Returns the test of the client's path that equals a test of `path`, if that is the client's with another prefix.
 fn before_rewrite(path: &Template, test: &Test) -> Option<Test> {
+    let is_about_end = |pattern: &Pattern| pattern.is_within_last_segment() || pattern.is_trailing_slash();
+    if matches!(test, Test::Matches(pattern) if is_about_end(pattern)) && keeps_last_segment(path) {
+        return Some(test.clone());
+    }
     let (old, new) = replaced_prefix(path)?;
     let restore = |text: &String| text.strip_prefix(new).map(|rest| format!("{old}{rest}"));
     match test {
@@ -247,11 +291,20 @@ fn before_rewrite(path: &Template, test: &Test) -> Option<Test> {
     }
 }
 
+/// Whether a path ends with the segments that a final `/(.*)$` has captured from the client's, and neither is `/`.
+fn keeps_last_segment(path: &Template) -> bool {
+    let [.., Piece::Text(before), Piece::Group(pattern, number)] = path.pieces() else { return false };
+    before.ends_with('/')
+        && before != "/"
+        && pattern.rest_group() == Some(*number)
+        && !pattern.regex().is_match(b"/")
+}
+
 /// Routes cannot match a single cookie, so this searches the `Cookie` header.
 fn cookie_condition(name: &str, test: &Test) -> Option<Condition> {
     let Test::OneOf(values) = test else { return None };
     let has = |value: &str| {
-        let pattern = Pattern::new(&format!("(?:^|; *)(?i:{name})={value}"))?;
+        let pattern = Pattern::new(&format!("(?:^|; *)(?i:{name}) *={value}"))?;
         Some(Condition::new(Subject::Header("cookie".to_owned()), Test::Matches(pattern)))
     };
     match values.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {

@@ -3,6 +3,7 @@
 use super::{
     catalog,
     headers::{Added, SUCCESS_STATUSES, append},
+    location::Selector,
     pattern::Pattern,
     request::{Purpose, Query, Request},
     route::Route,
@@ -46,12 +47,11 @@ impl<'a> Router<'a> {
             return self.respond_with_status(status, scope, request);
         }
         let mut route = self.local_route(status, scope, &request)?;
-        let media_type =
-            scope.get("default_type").map(|default| default.arg(0)).filter(|name| *name != "text/plain");
-        if let Some(media_type) =
-            media_type.filter(|_| route.table.get("respond.headers.content-type").is_none())
-        {
-            route.table.set("respond.headers.content-type", media_type);
+        if route.table.get("respond.headers.content-type").is_none() {
+            let media_type = self.media_type_of_text(directive, scope, &request);
+            route
+                .table
+                .set_if_some("respond.headers.content-type", media_type.filter(|name| *name != "text/plain"));
         }
         route.table.set("respond.body", body);
         Ok(vec![route])
@@ -72,7 +72,7 @@ impl<'a> Router<'a> {
         if let Some(page) = error_page(status, scope, &request).filter(|page| takes_status_of_target(page)) {
             return self.follow_error_page(page, scope, request);
         }
-        self.note_error_pages(scope, |listed| listed == status);
+        self.note_error_pages(scope, &request, |listed| listed == status);
         Ok(vec![self.local_route(status, scope, &request)?])
     }
 
@@ -83,6 +83,11 @@ impl<'a> Router<'a> {
         request: Request<'a>,
     ) -> Converted<'a, Routes<'a>> {
         let target = self.expand(page.args.last().map_or("", String::as_str), scope, &request);
+        if page.args.last().is_some_and(|target| is_url(target)) {
+            let status = [301, 303, 307, 308].into_iter().find(|status| page.has(&format!("={status}")));
+            let (url, query) = Query::split(&target);
+            return Ok(vec![self.redirect(page, status.unwrap_or(302), (&url, &query), scope, &request)?]);
+        }
         let purpose = if scope.enabled("recursive_error_pages").is_some() && target.start().starts_with('@') {
             request.purpose
         } else {
@@ -92,10 +97,36 @@ impl<'a> Router<'a> {
     }
 
     /// Lists the `error_page` directives for the statuses that a route can have.
-    pub(super) fn note_error_pages(&self, scope: &Scope<'a>, is_possible: impl Fn(u16) -> bool) {
-        for page in scope.all(&["error_page"]).into_iter().filter(|page| statuses(page).any(&is_possible)) {
-            self.notes.unsupported(page, "the client gets the error itself. For a static page, copy its file beside the spec and add an `error_page` with `file`");
+    pub(super) fn note_error_pages(
+        &self,
+        scope: &Scope<'a>,
+        request: &Request<'a>,
+        is_possible: impl Fn(u16) -> bool,
+    ) {
+        let pages = scope.all(&["error_page"]).into_iter().filter(|_| request.purpose == Purpose::Client);
+        for page in pages.filter(|page| statuses(page).any(&is_possible)) {
+            match self.routes_requests(page) {
+                true => self.notes.fails_closed(page, "a request is not routed again after an error, so the client gets the error itself. For a login, let the service of `access.forward` send the redirect, or use `access.oidc`. For a fallback, see `backup` targets and `retry`"),
+                false => self.notes.unsupported(page, "the client gets the error itself. For a static page, copy its file beside the spec and add an `error_page` with `file`"),
+            }
         }
+    }
+
+    /// Whether an `error_page` can turn an error into a redirect or a success, rather than only give it a body.
+    fn routes_requests(&self, page: &Directive) -> bool {
+        let target = page.args.last().map_or("", String::as_str);
+        let ends_error =
+            |arg: &String| arg.strip_prefix('=').is_some_and(|status| !status.starts_with(['4', '5']));
+        let redirects = |directive: &Directive| match directive.name.as_str() {
+            "return" => !directive.arg(0).starts_with(['4', '5']),
+            "rewrite" => is_url(directive.arg(1)) || directive.has("redirect") || directive.has("permanent"),
+            _ => false,
+        };
+        let mut named =
+            self.server.scope.own("location").filter(|it| Selector::of(it) == Selector::Named(target));
+        // 497 is plain HTTP on a TLS port, which no route receives.
+        statuses(page).any(|status| status != 497)
+            && (page.args.iter().any(ends_error) || is_url(target) || named.any(|it| it.contains(&redirects)))
     }
 
     pub(super) fn note_empty_query(&self, directive: &Directive) {
@@ -192,15 +223,21 @@ impl<'a> Router<'a> {
 }
 
 pub(super) fn error_page<'a>(status: u16, scope: &Scope<'a>, request: &Request<'a>) -> Option<&'a Directive> {
-    let is_local = |page: &&Directive| page.args.last().is_some_and(|target| target.starts_with(['/', '@']));
+    let is_known = |page: &&Directive| {
+        page.args.last().is_some_and(|target| target.starts_with(['/', '@']) || is_url(target))
+    };
     let page =
         scope.all(&["error_page"]).into_iter().find(|page| statuses(page).any(|listed| listed == status));
-    page.filter(is_local).filter(|_| request.purpose == Purpose::Client)
+    page.filter(is_known).filter(|_| request.purpose == Purpose::Client)
 }
 
-/// With `=`, an error page is an ordinary internal redirect.
+/// With `=`, an error page is an ordinary internal redirect. With a URL, it is a redirect.
 pub(super) fn takes_status_of_target(page: &Directive) -> bool {
-    page.has("=") || page.has("=200")
+    page.has("=") || page.has("=200") || page.args.last().is_some_and(|target| is_url(target))
+}
+
+pub(super) fn is_url(text: &str) -> bool {
+    ["http://", "https://", "$scheme"].iter().any(|start| text.starts_with(start))
 }
 
 fn statuses(page: &Directive) -> impl Iterator<Item = u16> {

@@ -21,7 +21,7 @@ use super::{
 };
 
 /// nginx's own limit, after which it responds with 500.
-const INTERNAL_REDIRECTS_MAX: usize = 10;
+pub(super) const INTERNAL_REDIRECTS_MAX: usize = 10;
 /// Conditions multiply the routes. Beyond these bounds, the requests of a server are rejected.
 const ROUTES_MAX: usize = 1000;
 const STEPS_MAX: usize = 20_000;
@@ -82,9 +82,9 @@ impl<'a> Router<'a> {
     ) -> Routes<'a> {
         let mut branches: Vec<_> = cases
             .into_iter()
-            .map(|Case { condition, mut request }| {
+            .map(|Case { conditions, mut request }| {
                 request.depth += 1;
-                Branch { conditions: Vec::from_iter(condition), routes: convert(request) }
+                Branch { conditions, routes: convert(request) }
             })
             .collect();
         let otherwise = branches.pop().map(|last| last.routes).unwrap_or_default();
@@ -191,6 +191,9 @@ impl<'a> Router<'a> {
         if request.purpose != Purpose::Authorization && access::denies_all(scope)? {
             return self.respond_with_status(403, scope, request);
         }
+        if request.purpose != Purpose::Authorization && scope.enabled("auth_request").is_some() {
+            scope.all(&["auth_request_set"]).into_iter().for_each(|set| request.overwrite(set));
+        }
         if let Some(cases) = self.map_cases(&content_texts(scope), scope, &request) {
             return Ok(self.for_each_case(cases, |request| self.content(scope, request)));
         }
@@ -203,7 +206,9 @@ impl<'a> Router<'a> {
             (None, Some(handler)) if handler.name == "stub_status" => {
                 Ok(vec![Route::status(request.origin, 404)])
             }
-            (None, Some(pass)) => Ok(vec![self.proxy(pass, scope, &request)?]),
+            (None, Some(pass)) => {
+                Ok(self.with_cache_exceptions(self.proxy(pass, scope, &request)?, scope, &request))
+            }
             (None, None) => self.static_files(scope, request),
         }
     }

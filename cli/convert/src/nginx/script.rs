@@ -5,12 +5,13 @@ use super::{
     files,
     pattern::Pattern,
     request::{Decision, FileState, Query, Request, Rewrite},
-    route::{Action, Branch, first_match},
-    router::{Converted, Router, Routes, UNTRANSLATABLE},
+    respond::is_url,
+    route::{Action, Branch, Route, first_match},
+    router::{Converted, INTERNAL_REDIRECTS_MAX, Router, Routes, UNTRANSLATABLE},
     scope::Scope,
     syntax::Directive,
-    template::{Piece, Template},
-    variables::Comparison,
+    template::Template,
+    variables::{Comparison, variable_name},
 };
 
 /// The rest of a script for one class of requests.
@@ -68,6 +69,10 @@ impl<'a> Router<'a> {
         cursor.steps.pop();
         match step.name.as_str() {
             "set" => self.set(step, cursor).map(|()| Flow::Continue(None)),
+            "set_escape_uri" | "set_unescape_uri" => {
+                cursor.request.overwrite(step);
+                Ok(Flow::Continue(None))
+            }
             "if" => self.conditional(step, cursor),
             "rewrite" => self.rewrite(step, cursor),
             "return" => self.respond(step, &cursor.scope, cursor.request.clone()).map(Flow::Done),
@@ -81,13 +86,19 @@ impl<'a> Router<'a> {
     fn finish(&self, Cursor { scope, base, request, .. }: Cursor<'a>) -> Converted<'a, Routes<'a>> {
         match (base.block().name.as_str(), request.rewrite) {
             ("server", _) => Ok(self.find_location(request)),
+            // The fallback page of `if (!-e …)` is missing itself.
+            (_, Rewrite::Pending)
+                if request.internal_redirects >= INTERNAL_REDIRECTS_MAX && !request.files.is_empty() =>
+            {
+                Ok(vec![Route::status(request.origin, 500)])
+            }
             (_, Rewrite::Pending) => Ok(self.find_location(self.count_redirect(request.origin, request)?)),
             (_, Rewrite::None | Rewrite::Final) => Ok(self.content(&scope, request)),
         }
     }
 
     fn set(&self, set: &'a Directive, cursor: &mut Cursor<'a>) -> Converted<'a, ()> {
-        let name = set.arg(0).trim_start_matches('$').to_ascii_lowercase();
+        let name = variable_name(set.arg(0));
         let value = self.expand(set.arg(1), &cursor.scope, &cursor.request);
         match name.as_str() {
             "args" => cursor.request.query = Query::split(&Template::text("?").join(&value)).1,
@@ -193,10 +204,7 @@ impl<'a> Router<'a> {
     fn skip(&self, block: &'a Directive, cursor: &mut Cursor<'a>, reason: String) -> Converted<'a, Flow<'a>> {
         for child in block.children() {
             match child.name.as_str() {
-                "set" if child.arg(0) != "$args" => {
-                    let name = child.arg(0).trim_start_matches('$').to_ascii_lowercase();
-                    cursor.request.variables.insert(name.clone(), Piece::Unknown(name).into());
-                }
+                "set" if child.arg(0) != "$args" => cursor.request.overwrite(child),
                 "add_header" | "expires" | "access_log" | "gzip" | "limit_rate" => {}
                 _ => return Err(block.unconvertible(reason)),
             }
@@ -287,8 +295,7 @@ impl<'a> Router<'a> {
             &cursor.scope,
             &cursor.request,
         ));
-        let is_absolute = ["http://", "https://", "$scheme"].iter().any(|start| text.starts_with(start));
-        let is_redirect = is_absolute || flag == "permanent" || flag == "redirect";
+        let is_redirect = is_url(text) || flag == "permanent" || flag == "redirect";
         if !text.ends_with('?') {
             if query.keeps_original && is_redirect {
                 self.notes
@@ -347,8 +354,8 @@ impl<'a> Cursor<'a> {
 }
 
 fn steps(block: &Directive) -> Vec<&Directive> {
-    let is_step =
-        |child: &&Directive| ["set", "if", "rewrite", "return", "break"].contains(&child.name.as_str());
+    let names = ["set", "set_escape_uri", "set_unescape_uri", "if", "rewrite", "return", "break"];
+    let is_step = |child: &&Directive| names.contains(&child.name.as_str());
     block.children().iter().rev().filter(is_step).collect()
 }
 

@@ -1,9 +1,12 @@
 //! A `server` block's names and listeners, and what the servers on one port must have in common.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr},
 };
+
+use flotilla_spec::Listen;
 
 use super::{
     access::network, condition::is_host_name, notes::Notes, router::Converted, scope::Scope,
@@ -30,6 +33,16 @@ pub(super) struct Listener<'a> {
     /// The server gets the names that no other one has.
     pub(super) is_default: bool,
     pub(super) trusted_proxies: Vec<String>,
+    /// What the server is to the clients of IPv4 and of IPv6.
+    roles: [Role; 2],
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    Absent,
+    Named,
+    /// `default_server`
+    Default,
 }
 
 /// Whether the input has all servers, so that the first one on a port is known to be its default.
@@ -63,6 +76,7 @@ impl<'a> Server<'a> {
             has_proxy_protocol: false,
             is_default: false,
             trusted_proxies: trusted.collect(),
+            roles: [Role::Named, Role::Absent],
         };
         let mut listeners: Vec<Listener<'a>> = Vec::new();
         for listener in scope.own("listen").filter_map(|listen| implicit.parse(listen, notes)) {
@@ -114,7 +128,12 @@ impl<'a> Server<'a> {
     }
 
     pub(super) fn is_behind_proxy(&self) -> bool {
-        self.listeners.iter().any(|listener| !listener.trusted_proxies.is_empty())
+        !self.trusts_only_proxy_header()
+            && self.listeners.iter().any(|listener| !listener.trusted_proxies.is_empty())
+    }
+
+    fn trusts_only_proxy_header(&self) -> bool {
+        client_ip_header(&self.scope).as_deref() == Some(Listen::PROXY_HEADER)
     }
 
     /// Fails if the listeners do not find the client's address as nginx does in this scope.
@@ -122,16 +141,25 @@ impl<'a> Server<'a> {
         let sources = scope.all(&["set_real_ip_from"]);
         let wanted =
             BTreeSet::from_iter(sources.iter().map(|from| from.arg(0)).filter(|from| *from != "unix:"));
-        let header =
-            |scope: &Scope<'_>| scope.get("real_ip_header").map(|header| header.arg(0).to_ascii_lowercase());
-        let is_same =
-            |listener: &Listener<'_>| wanted == listener.trusted_proxies.iter().map(String::as_str).collect();
-        match sources.first() {
-            Some(from) if !self.listeners.iter().all(is_same) || header(scope) != header(&self.scope) => {
-                Err(from.unconvertible("access rules would see another address than in nginx, because the apps on a port share `trusted_proxies`. Give all its servers the same addresses and header, outside their locations"))
-            }
-            _ => Ok(()),
-        }
+        let Some(from) = sources.first() else { return Ok(()) };
+        let header = client_ip_header(scope);
+        let is_same = |listener: &Listener<'_>| {
+            (self.trusts_only_proxy_header() && !listener.has_proxy_protocol)
+                || wanted == listener.trusted_proxies.iter().map(String::as_str).collect()
+        };
+        let is_chain = header.as_ref().is_some_and(|name| name.contains("forwarded"));
+        let reason = if !self.listeners.iter().all(is_same) || header != client_ip_header(&self.scope) {
+            "the apps on a port share `trusted_proxies`. Give all its servers the same addresses and header, outside their locations"
+        } else if self.is_behind_proxy() && self.listeners.iter().any(|listener| listener.has_proxy_protocol)
+        {
+            "nginx ignores the address in the PROXY header here. Use `real_ip_header proxy_protocol`, or write the listener by hand"
+        } else if is_chain && scope.enabled("real_ip_recursive").is_some() {
+            "trusted addresses are skipped only in `X-Forwarded-For`. Let the proxy in front send that"
+        } else {
+            return Ok(());
+        };
+        Err(from
+            .unconvertible(format!("access rules would see another address than in nginx, because {reason}")))
     }
 
     /// Whether clients send no port in `Host`, so that `{host}` equals `$host`.
@@ -154,6 +182,8 @@ impl<'a> Listener<'a> {
             );
             return None;
         };
+        let is_default = listen.has("default_server") || listen.has("default");
+        let role = if is_default { Role::Default } else { Role::Named };
         Some(Self {
             origin: listen,
             address: (!address.is_unspecified()).then_some(address),
@@ -162,8 +192,10 @@ impl<'a> Listener<'a> {
             has_tls: self.has_tls || listen.has("ssl") || listen.has("quic"),
             has_quic: listen.has("quic"),
             has_proxy_protocol: listen.has("proxy_protocol"),
-            is_default: listen.has("default_server") || listen.has("default"),
+            is_default,
             trusted_proxies: self.trusted_proxies.clone(),
+            roles: [address.is_ipv4() || listen.has("ipv6only=off"), address.is_ipv6()]
+                .map(|is_open| if is_open { role } else { Role::Absent }),
         })
     }
 
@@ -172,7 +204,16 @@ impl<'a> Listener<'a> {
         self.has_quic |= other.has_quic;
         self.has_proxy_protocol |= other.has_proxy_protocol;
         self.is_default |= other.is_default;
+        self.roles = [0, 1].map(|family| self.roles[family].max(other.roles[family]));
     }
+}
+
+/// Returns the `client_ip_header` that finds the client as nginx does, or `None` for the chain in `X-Forwarded-For`.
+pub(super) fn client_ip_header(scope: &Scope<'_>) -> Option<String> {
+    let is_stream = scope.own("proxy_pass").next().is_some() && scope.block().name == "server";
+    let default = if is_stream { Listen::PROXY_HEADER } else { "x-real-ip" };
+    let name = scope.get("real_ip_header").map_or(default, |header| header.arg(0)).to_ascii_lowercase();
+    (name != "x-forwarded-for" || scope.enabled("real_ip_recursive").is_none()).then_some(name)
 }
 
 /// The address is `None` for a host name or a Unix socket.
@@ -197,21 +238,26 @@ pub(super) fn share_ports(servers: &mut [Server<'_>], extent: Extent, notes: &No
         servers.iter().flat_map(|server| &server.listeners).map(Listener::socket).collect();
     for socket in sockets {
         keep_common_address(servers, socket, notes);
+        let default = choose_default(servers, socket, extent, notes);
         let on_port = |listener: &&Listener<'_>| listener.socket() == socket;
+        let has_proxy_protocol = servers
+            .iter()
+            .flat_map(|server| &server.listeners)
+            .filter(on_port)
+            .any(|it| it.has_proxy_protocol);
+        for server in
+            servers.iter_mut().filter(|server| server.trusts_only_proxy_header() && !has_proxy_protocol)
+        {
+            let plain = server.listeners.iter_mut().filter(|listener| listener.socket() == socket);
+            plain.for_each(|listener| listener.trusted_proxies.clear());
+        }
         let all: Vec<_> =
             servers.iter().flat_map(|server| &server.listeners).filter(on_port).cloned().collect();
-        let position = |is_wanted: &dyn Fn(&Server<'_>, &Listener<'_>) -> bool| {
-            servers.iter().position(|server| {
-                server.listeners.iter().filter(on_port).any(|listener| is_wanted(server, listener))
-            })
-        };
-        let default = position(&|_, listener| listener.is_default)
-            .or_else(|| position(&|server, _| extent == Extent::Complete || server.hosts().is_empty()));
         for (index, server) in servers.iter_mut().enumerate() {
             for listener in server.listeners.iter_mut().filter(|listener| listener.socket() == socket) {
                 // In nginx, these are options of the socket, which any one server can turn on.
                 listener.has_tls = all.iter().any(|other| other.has_tls);
-                listener.has_proxy_protocol = all.iter().any(|other| other.has_proxy_protocol);
+                listener.has_proxy_protocol = has_proxy_protocol;
                 listener.is_default = default == Some(index);
                 let count = listener.trusted_proxies.len();
                 listener
@@ -227,7 +273,43 @@ pub(super) fn share_ports(servers: &mut [Server<'_>], extent: Extent, notes: &No
     }
 }
 
-/// The apps on a port must have the same addresses, so only addresses with the same servers are kept.
+/// Returns the index of a port's default server. nginx has one for IPv4 and one for IPv6, but here a port has only one.
+fn choose_default(
+    servers: &mut [Server<'_>],
+    socket: (u16, bool),
+    extent: Extent,
+    notes: &Notes,
+) -> Option<usize> {
+    let [ipv4, ipv6] = [0, 1].map(|family| {
+        let listeners = servers.iter().enumerate().filter_map(|(index, server)| {
+            let listener = server.listeners.iter().find(|listener| listener.socket() == socket)?;
+            let is_deliberate = listener.roles[family] == Role::Default || server.hosts().is_empty();
+            let is_candidate =
+                listener.roles[family] != Role::Absent && (is_deliberate || extent == Extent::Complete);
+            is_candidate.then_some((listener.roles[family], index, listener.origin, is_deliberate))
+        });
+        listeners.min_by_key(|(role, index, ..)| (Reverse(*role), *index))
+    });
+    let (Some((_, default, ..)), Some((_, other, origin, is_deliberate))) = (ipv4, ipv6) else {
+        return ipv4.or(ipv6).map(|(_, index, ..)| index);
+    };
+    if default != other && is_deliberate {
+        notes.fails_closed(origin, "IPv4 has another default server on this port, but a port has only one, so it is closed for IPv6. Give both the same `default_server`");
+        for server in servers {
+            server
+                .listeners
+                .retain(|listener| listener.socket() != socket || listener.roles[0] != Role::Absent);
+            for listener in server.listeners.iter_mut().filter(|listener| listener.socket() == socket) {
+                listener.address.get_or_insert(Ipv4Addr::UNSPECIFIED.into());
+            }
+        }
+    } else if default != other {
+        notes.difference(origin, "unknown names go to the default server of IPv4, also over IPv6");
+    }
+    Some(default)
+}
+
+/// A port has one address, or all of them.
 ///
 /// A wildcard listener would also accept the connections to another address, and bypass the servers that nginx has
 /// there. Single addresses therefore win over it.
@@ -250,14 +332,14 @@ fn keep_common_address(servers: &mut [Server<'_>], socket: (u16, bool), notes: &
     });
     let is_uniform = !has_unknown_address
         && groups.get(&None).is_some_and(|wildcard| groups.values().all(|group| group == wildcard));
-    let first = groups.iter().filter(|(address, _)| address.is_some()).map(|(_, group)| group).min();
+    let first = groups.iter().filter_map(|(address, group)| Some((group, (*address)?))).min();
     for server in servers {
         server.listeners.retain(|listener| match listener.address {
             _ if listener.socket() != socket => true,
             address if is_uniform => address.is_none(),
-            address if address.is_some() && groups.get(&address) == first => true,
+            Some(address) if first.is_some_and(|(_, first)| first == address) => true,
             _ => {
-                notes.fails_closed(listener.origin, "another address of this port has other servers, but the apps on a port must have the same addresses, so this listener is left out. Give one of them another port");
+                notes.fails_closed(listener.origin, "this port also has another address, but the apps on a port have one address or all, so this listener is left out. Listen on all addresses, or give one of them another port");
                 false
             }
         });

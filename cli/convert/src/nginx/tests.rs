@@ -181,6 +181,14 @@ fn idioms_become_their_equivalents() {
         "location / { error_page 418 = @t; return 418; } location @t { proxy_pass http://t; }",
         &[r#"["t:80"]"#],
     );
+    check_server(
+        "root /w; location / { if (!-e $request_filename) { rewrite ^ /index.html last; } }",
+        &["fall_through = true", r#"replace = "/index.html""#, "status = 500"],
+    );
+    check_server(
+        "listen 80; listen 443 ssl; ssl_certificate /c; ssl_certificate_key /k; if ($https = '') { return 403; }",
+        &[r#"scheme = "http" }"#],
+    );
     check_server("rewrite ^(.+)/$ $1 permanent;", &[r#"path_regex = "^/(.*)/$""#, r#"path = "/${1}""#]);
     check_server(
         "location / { proxy_pass http://t; } location /p/ { internal; alias /d/; }",
@@ -257,6 +265,10 @@ fn a_rewritten_path_is_followed_to_its_location_as_far_as_that_is_known() {
     let locations = r"location /a/ { rewrite ^/a/(.*) /b/$1 last; } location /b/ { return 200 b; } location /b/c/ { return 200 c; }";
     check_server(locations, &[r#""^/a/c/""#, r#"body = "c""#, r#"body = "b""#]);
     assert!(!convert(&format!("server {{ {locations} location ~ /x/ {{ deny all; }} }}")).is_complete());
+    check_server(
+        r"rewrite ^/(.*)/$ /$1 permanent; location /en/ { rewrite ^/(.*)/$ /$1 permanent; location ~ \.x$ { return 403; } return 204; } location / { rewrite ^/(de|fr)/(.*)$ /en/$2 last; }",
+        &["(de|fr)", "status = 403", "(de|fr)", "status = 204"],
+    );
 }
 
 #[test]
@@ -414,7 +426,165 @@ fn address_rules_fail_closed_if_they_would_see_the_load_balancer() {
         ("set_real_ip_from lb.example; if ($remote_addr = 192.0.2.1) { return 403; }", true),
         ("set_real_ip_from 10.0.0.1; allow 10.0.0.0/8; deny all; root /w;", false),
         ("set_real_ip_from 10.0.0.1; root /w; } server { server_name b;", false),
+        (
+            "listen 80 proxy_protocol; set_real_ip_from 10.0.0.1; real_ip_header X-A; deny 192.0.2.1; root /w;",
+            true,
+        ),
+        (
+            "set_real_ip_from 10.0.0.1; real_ip_header X-Forwarded-For; root /w; location / { real_ip_recursive on; deny 192.0.2.1; }",
+            true,
+        ),
+        (
+            "set_real_ip_from 10.0.0.1; real_ip_header X-Was-Forwarded-For; real_ip_recursive on; deny 192.0.2.1; root /w;",
+            true,
+        ),
     ]);
+}
+
+#[test]
+fn a_listener_reads_the_address_only_where_nginx_does() {
+    let trusted = r#"trusted_proxies = ["0.0.0.0/0"]"#;
+    for (source, listeners) in [
+        (
+            "listen 80; listen 81 proxy_protocol; real_ip_header proxy_protocol;",
+            &[r#""http:80""#, trusted, r#"client_ip_header = "proxy_protocol""#][..],
+        ),
+        ("real_ip_header X-Forwarded-For;", &[trusted, r#"client_ip_header = "x-forwarded-for""#]),
+        ("real_ip_header X-Forwarded-For; real_ip_recursive on;", &[&format!("{trusted} }}")]),
+    ] {
+        check_server(&format!("{source} set_real_ip_from 0.0.0.0/0; deny 192.0.2.1; root /w;"), listeners);
+    }
+}
+
+#[test]
+fn a_set_does_not_hide_the_other_source_of_a_variable() {
+    let guard = "if ($uri = /health) { set $v 0; } if ($v) { return 403; }";
+    for source in ["geo $v { default 1; }", "split_clients $uri $v { * 1; }", "geoip2 /db { $v country; }"] {
+        assert!(!convert(&format!("{source} server {{ {guard} }}")).is_complete(), "{source}");
+    }
+    check_closed(&[
+        (guard, false),
+        (&guard.replace("$v", "$invalid_referer"), true),
+        ("set $v 0; set_unescape_uri $v $arg_a; if ($v) { return 403; }", true),
+    ]);
+    check_server(
+        "set $u guest; location = /a { internal; proxy_pass http://auth/verify; }
+        location / { auth_request /a; auth_request_set $u $upstream_http_x_user; proxy_set_header X-A $u; proxy_pass http://t; }",
+        &[r#"remove = ["x-a"]"#],
+    );
+}
+
+#[test]
+fn a_map_tries_no_pattern_on_an_empty_value() {
+    check(
+        "map $http_x_key $none { default 1; ~.* 0; } server { if ($none) { return 401; } return 204; }",
+        &[r#"'request.headers["x-key"] == ""' } respond = { status = 401 }"#, "status = 204"],
+    );
+}
+
+#[test]
+fn a_map_may_join_values_and_exclude_a_prefix() {
+    let value = r#"(request.method + ":" + request.headers["accept"])"#;
+    check(
+        "map $request_method:$http_accept $to { default a; ~^(?!GET).*:x b; } server { location / { proxy_pass http://$to; } }",
+        &[&format!(r#"{value}.matches("^.*:x") && !{value}.matches("^(?:GET)")' pool = "b""#)],
+    );
+}
+
+#[test]
+fn connection_does_not_hide_a_header_from_a_guard() {
+    check_server(
+        "if ($http_user_agent ~ bot) { return 403; }",
+        &[r"connection = { regex = '(?i)\b(?:user-agent)\b' }", "status = 403", "status = 403"],
+    );
+}
+
+#[test]
+fn a_port_has_one_address_and_one_default_server() {
+    let specs = |servers: &str| {
+        let conversion = convert(&format!("http {{ {servers} }}"));
+        assert!(!conversion.is_complete(), "{servers}");
+        flat(&conversion)
+    };
+    assert!(specs("server { listen 127.0.0.1:80; listen [::1]:80; }").contains(r#"["http:127.0.0.1:80"]"#));
+    let specs = specs(
+        "server { listen [::]:80 default_server; server_name a; return 204; } server { listen 80 default_server; return 444; }",
+    );
+    assert!(
+        specs.contains(r#"["http:0.0.0.0:80"]"#) && specs.contains("444") && !specs.contains("204"),
+        "{specs}"
+    );
+    check(
+        "http { server { listen [::]:80; server_name a; return 204; } server { listen 80; return 444; } }",
+        &[r#"hosts = ["a"]"#, "204", "444"],
+    );
+}
+
+#[test]
+fn a_text_has_the_media_type_of_its_extension() {
+    check_server(
+        "default_type a/b; location = /a.js { return 200 a; } location = /b.txt { return 200 b; } location = /c { return 200 c; }",
+        &["application/javascript", r#"respond = { status = 200, body = "b" }"#, "a/b"],
+    );
+    check_server("types { a/c js; } location = /a.js { return 200 a; }", &["a/c"]);
+}
+
+#[test]
+fn an_error_page_that_routes_is_converted_or_fails_closed() {
+    let site = |rules: &str| {
+        format!(
+            "location / {{ {rules} proxy_pass http://t; }} location @old {{ proxy_pass http://old; }}
+            location @in {{ return 302 /in; }} location = /a {{ proxy_pass http://auth/a; }}"
+        )
+    };
+    check_closed(&[
+        (&site("auth_request /a; error_page 401 = @in;"), true),
+        (&site("auth_request /a; error_page 401 @in;"), true),
+        (&site("proxy_intercept_errors on; error_page 404 = @old;"), true),
+        (&site("error_page 502 https://status.example/;"), true),
+        (&site("error_page 401 = @in;"), false),
+        ("root /w; error_page 403 404 405 = @t; location @t { proxy_pass http://t; }", false),
+        (&site("error_page 502 =503 /sorry.html;"), false),
+    ]);
+    check_server(
+        "root /w; error_page 404 =301 https://a.example/;",
+        &["fall_through = true", "status = 301", "a.example"],
+    );
+}
+
+#[test]
+fn the_exceptions_of_a_cache_get_routes_without_it() {
+    let cached = |rules: &str| {
+        let specs = flat(&convert(&format!(
+            "server {{ proxy_cache c; {rules} location / {{ proxy_pass http://t; }} }}"
+        )));
+        Vec::from_iter(
+            specs
+                .split("[[app.route]]")
+                .skip(1)
+                .map(|route| (route.contains("match"), route.contains("cache"))),
+        )
+    };
+    let (exception, rest) = ((true, false), (false, true));
+    assert_eq!(
+        cached("proxy_cache_bypass $cookie_s; proxy_no_cache $cookie_s $http_authorization;"),
+        [exception, exception, rest]
+    );
+    assert_eq!(cached("proxy_cache_bypass $http_upgrade 0;"), [rest]);
+    for rules in ["proxy_no_cache 1;", "proxy_no_cache $upstream_http_x_a;"] {
+        assert!(!cached(rules).contains(&rest), "{rules}");
+    }
+}
+
+#[test]
+fn differences_that_no_setting_avoids_are_listed() {
+    let conversion = convert(
+        "limit_req_zone $http_x_key zone=k:1m rate=1r/s; server { allow 10.0.0.1; deny all; gzip on; limit_req zone=k;
+        location / { proxy_set_header Host $host; proxy_pass http://t; } }",
+    );
+    for text in ["TRACE", "without a 403", "without the header", "default `proxy_redirect`", "gzip_vary"] {
+        assert!(conversion.notes.iter().any(|note| note.message.contains(text)), "{text}");
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use super::{
     condition::{Condition, Test},
     fidelity::{has_replaced_header, rejects_by_path, variables},
     files,
-    pattern::{Pattern, encode_path, escape},
+    pattern::{Pattern, encode_path, escape, split_exception},
     request::{Decision, Query, Request},
     router::Router,
     scope::Scope,
@@ -17,9 +17,9 @@ const VALUE_BYTES_MAX: usize = 64 << 10;
 const PIECES_MAX: usize = 64;
 const INDIRECTIONS_MAX: usize = 3;
 
-/// One entry of a `map`, with the requests that take it. The last case has no condition.
+/// One entry of a `map`, with the requests that take it. The last case has no conditions.
 pub(super) struct Case<'a> {
-    pub(super) condition: Option<Condition>,
+    pub(super) conditions: Vec<Condition>,
     /// With the map's variable set.
     pub(super) request: Request<'a>,
 }
@@ -83,7 +83,7 @@ impl<'a> Router<'a> {
         let is_original_query = request.query == Query::original(Template::default());
         let scheme = || self.server.scheme().map_or(Template::variable("scheme"), Template::text);
         let is_set = |directive: &Directive| {
-            directive.name == "set" && directive.arg(0).strip_prefix('$') == Some(name) && !is_builtin(name)
+            directive.name == "set" && variable_name(directive.arg(0)) == name && !is_builtin(name)
         };
         Some(match name {
             "uri" | "document_uri" => request.path.clone(),
@@ -105,13 +105,29 @@ impl<'a> Router<'a> {
             "request_filename" => files::absolute(&self.locate_file(scope, request, &request.path).ok()?),
             _ if name.starts_with(|c: char| c.is_ascii_digit()) => Template::default(),
             _ if self.server.scope.directives().any(|other| other.contains(&is_set))
-                && self.map(name).is_none() =>
+                && !self.has_own_value(name) =>
             {
                 // nginx reads a variable that no `set` has reached as empty.
                 Template::default()
             }
             _ => return None,
         })
+    }
+
+    /// Whether a module computes the variable wherever no `set` has replaced its value.
+    fn has_own_value(&self, name: &str) -> bool {
+        let is_named =
+            |text: &str| text.strip_prefix('$').is_some_and(|text| text.eq_ignore_ascii_case(name));
+        let defines = |directive: &Directive| match directive.name.as_str() {
+            "map" | "geo" | "split_clients" => directive.args.last().is_some_and(|last| is_named(last)),
+            "js_set" | "js_var" | "perl_set" => is_named(directive.arg(0)),
+            "geoip2" => directive.children().iter().any(|entry| is_named(&entry.name)),
+            "server_name" => {
+                directive.args.iter().any(|arg| arg.to_ascii_lowercase().contains(&format!("<{name}>")))
+            }
+            _ => false,
+        };
+        name == "invalid_referer" || self.server.scope.directives().any(defines)
     }
 
     pub(super) fn map(&self, name: &str) -> Option<&'a Directive> {
@@ -138,7 +154,7 @@ impl<'a> Router<'a> {
         Some(self.evaluate(map, &name, scope, request).unwrap_or_else(|| {
             let mut request = request.clone();
             request.variables.insert(name.clone(), Piece::Unknown(name).into());
-            vec![Case { condition: None, request }]
+            vec![Case { conditions: Vec::new(), request }]
         }))
     }
 
@@ -153,7 +169,7 @@ impl<'a> Router<'a> {
             request.variables.insert(name.to_owned(), self.expand(value, scope, &request));
             request
         };
-        let mut cases = Vec::new();
+        let (mut cases, mut has_empty_case) = (Vec::new(), false);
         let is_case_relevant = !["$host", "$scheme", "$request_method"].contains(&map.arg(0));
         let must_ignore_case = is_case_relevant && (map.arg(0) == "$http_host" || self.feeds_guard(map));
         for entry in map_entries(map)? {
@@ -163,28 +179,47 @@ impl<'a> Router<'a> {
                 }
                 other => other,
             };
-            let Comparison { value, test } =
-                self.comparison(map, self.expand(map.arg(0), scope, request), operator, &key, scope)?;
-            let condition = match request.decide(&value, &test)? {
-                Decision::Never => continue,
-                Decision::Always => None,
-                Decision::When(condition) => Some(condition),
+            let (key, exception) = match split_exception(&key).filter(|_| operator != "=") {
+                Some((key, exception)) => (key, Some(exception)),
+                None => (key, None),
             };
-            if operator == "=" && condition.is_some() && is_case_relevant && key.contains(char::is_alphabetic)
-            {
+            let compare = |key: &str| {
+                self.comparison(map, self.expand(map.arg(0), scope, request), operator, key, scope)
+            };
+            let Comparison { value, test } = compare(&key)?;
+            // nginx tries no regular expression on an empty value.
+            if operator != "=" && test.passes("") && !has_empty_case {
+                has_empty_case = true;
+                match request.decide(&value, &Test::equals(""))? {
+                    Decision::Never => {}
+                    Decision::Always => break,
+                    Decision::When(empty) => cases.push(Case {
+                        request: bind(request.assuming(std::slice::from_ref(&empty)), map_default(map)),
+                        conditions: vec![empty],
+                    }),
+                }
+            }
+            has_empty_case |= operator == "=" && key.is_empty();
+            let mut decisions = vec![request.decide(&value, &test)?];
+            if let Some(exception) = exception {
+                let exception = compare(&exception)?;
+                decisions.push(request.decide(&exception.value, &exception.test)?.negated());
+            }
+            let Some(conditions) = Decision::all(decisions) else { continue };
+            let is_last = conditions.is_empty();
+            if operator == "=" && !is_last && is_case_relevant && key.contains(char::is_alphabetic) {
                 self.notes.difference(map, "nginx ignores the case of the keys, but the routes do not");
             }
-            let mut matching = request.assuming(condition.as_slice());
+            let mut matching = request.assuming(&conditions);
             if let Test::Matches(pattern) = &test {
                 matching.capture(&value, pattern);
             }
-            let is_last = condition.is_none();
-            cases.push(Case { condition, request: bind(matching, entry.arg(0)) });
+            cases.push(Case { conditions, request: bind(matching, entry.arg(0)) });
             if is_last {
                 return Some(cases);
             }
         }
-        cases.push(Case { condition: None, request: bind(request.clone(), map_default(map)) });
+        cases.push(Case { conditions: Vec::new(), request: bind(request.clone(), map_default(map)) });
         Some(cases)
     }
 
@@ -237,6 +272,10 @@ impl<'a> Router<'a> {
         };
         Some(Comparison { value, test })
     }
+}
+
+pub(super) fn variable_name(argument: &str) -> String {
+    argument.trim_start_matches('$').to_ascii_lowercase()
 }
 
 fn is_builtin(name: &str) -> bool {
