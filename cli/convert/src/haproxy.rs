@@ -38,6 +38,7 @@ mod response;
 mod server;
 mod settings;
 mod tcp;
+mod trust;
 
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;

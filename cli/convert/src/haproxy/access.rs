@@ -18,8 +18,8 @@ use crate::table::Table;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct IpRules {
     /// `None` allows all clients.
-    allow: Option<Vec<IpNet>>,
-    deny: Vec<IpNet>,
+    pub(super) allow: Option<Vec<IpNet>>,
+    pub(super) deny: Vec<IpNet>,
 }
 
 impl IpRules {
@@ -61,16 +61,6 @@ impl IpRules {
 
     /// Returns the fields of `access`.
     pub(super) fn table(&self) -> Table {
-        let list = |networks: &[IpNet]| -> Vec<String> {
-            let text = |net: &IpNet| {
-                if net.prefix_len() == net.max_prefix_len() {
-                    net.addr().to_string()
-                } else {
-                    net.to_string()
-                }
-            };
-            networks.iter().map(text).collect()
-        };
         let table = match self.allow.as_deref() {
             // An empty `allow` would admit everyone.
             Some([]) => return Table::new().with("deny", vec!["0.0.0.0/0", "::/0"]),
@@ -79,6 +69,14 @@ impl IpRules {
         };
         if self.deny.is_empty() { table } else { table.with("deny", list(&self.deny)) }
     }
+}
+
+/// Writes networks as a spec lists them.
+pub(super) fn list(networks: &[IpNet]) -> Vec<String> {
+    let text = |net: &IpNet| {
+        if net.prefix_len() == net.max_prefix_len() { net.addr().to_string() } else { net.to_string() }
+    };
+    networks.iter().map(text).collect()
 }
 
 /// Returns each `tcp-request` rule that may reject a client, with the condition under which it is reached and does.

@@ -59,7 +59,7 @@ pub(super) struct Listener<'a> {
     pub(super) port: u16,
     pub(super) tls: Option<Table>,
     /// The senders whose PROXY header is accepted; empty without `accept-proxy`.
-    pub(super) trusted_proxies: Vec<&'static str>,
+    pub(super) trusted_proxies: Vec<String>,
 }
 
 /// Leaves out a `bind` that cannot be converted, so that its port stays closed.
@@ -99,10 +99,26 @@ impl Listener<'_> {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// Decides the tests that have the same result for all clients of the listener.
-    pub(super) fn specialize(&self, condition: &Condition) -> Condition {
+    pub(super) fn reads_proxy_header(&self) -> bool {
+        !self.trusted_proxies.is_empty()
+    }
+
+    /// The port that HAProxy takes as the client's destination; `None` if a PROXY header names it.
+    pub(super) fn destination_port(&self) -> Option<u16> {
+        (!self.reads_proxy_header()).then_some(self.port)
+    }
+
+    /// Decides the tests of a rule that have the same result for all clients of the listener.
+    pub(super) fn specialize(&self, rule: &Line, condition: &Condition) -> Condition {
+        // `trust::restrict_senders` converts the rules that run before the PROXY header is read.
+        if self.reads_proxy_header() && rule.is("tcp-request connection") {
+            return Condition::NEVER;
+        }
         condition.replace(&|test| match (test, self.tls.is_some()) {
             (Test::Tls, is_tls) => Some(Condition::Constant(is_tls)),
+            (Test::Port(_), _) if self.reads_proxy_header() => Some(Condition::unknown(
+                "`dst_port` is the port in the PROXY header, which routes cannot test; let the balancer send each port to a frontend of its own",
+            )),
             (Test::Port(ranges), _) => {
                 Some(Condition::Constant(ranges.iter().any(|it| it.contains(&self.port.into()))))
             }
@@ -163,7 +179,7 @@ fn parse<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<Vec<Listener<'a>>, 
             address,
             port,
             tls: tls.clone(),
-            trusted_proxies: trusted_proxies.clone(),
+            trusted_proxies: trusted_proxies.iter().map(|network| (*network).to_owned()).collect(),
         };
         listeners.extend((first..=last).map(listener));
         if address == Ipv6Addr::UNSPECIFIED {

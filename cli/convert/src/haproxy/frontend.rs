@@ -14,7 +14,7 @@ use super::{
     pattern::Subject,
     routes,
     rules::{self, Rule},
-    settings, tcp,
+    settings, tcp, trust,
 };
 use crate::{
     NoteKind, app_name,
@@ -62,7 +62,8 @@ pub(super) fn apps(cx: &mut Context<'_>) -> Vec<App> {
 /// Returns the protocol, and the listeners that behave alike with their common body.
 fn groups<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> (&'static str, Vec<(Vec<Listener<'a>>, Body)>) {
     cx.take(frontend, "mode");
-    let listeners = bind::listeners(cx, frontend);
+    let mut listeners = bind::listeners(cx, frontend);
+    listeners.retain_mut(|listener| trust::restrict_senders(cx, frontend, listener));
     if listeners.is_empty() {
         // A `listen` section without `bind` may still be a backend.
         if frontend.header.is("frontend") || frontend.lines.iter().any(|line| line.is("bind")) {

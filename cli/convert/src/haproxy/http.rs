@@ -110,10 +110,11 @@ fn forward<'a>(
 ) -> Result<(), Response> {
     let Target { frontend, backend, server, listener } = *target;
     let rules = response::rules(cx, frontend, backend, listener).map_err(|_| Response::FailsClosed)?;
-    let mut pool = pool::convert(cx, backend, listener.port, server).map_err(|reason| match reason {
-        NoPool::NoServer => Response::NoServer,
-        NoPool::FailsClosed => Response::FailsClosed,
-    })?;
+    let mut pool =
+        pool::convert(cx, backend, listener.destination_port(), server).map_err(|reason| match reason {
+            NoPool::NoServer => Response::NoServer,
+            NoPool::FailsClosed => Response::FailsClosed,
+        })?;
     pool.set_if_some("upstream.host", route.edits.host.as_deref());
     table.set("pool", body.add_pool(cx, backend, pool));
     table.set_if_some("rewrite", route.edits.rewrite.clone());

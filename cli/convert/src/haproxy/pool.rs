@@ -34,11 +34,11 @@ pub(super) enum NoPool {
     FailsClosed,
 }
 
-/// `port` is that of the listener. With `preferred`, which comes from `use-server`, the other servers become backups.
+/// `port` is the client's destination. With `preferred`, which comes from `use-server`, the other servers become backups.
 pub(super) fn convert<'a>(
     cx: &mut Context<'a>,
     backend: &'a Section,
-    port: u16,
+    port: Option<u16>,
     preferred: Option<&str>,
 ) -> Result<Table, NoPool> {
     let mut servers = server::servers(cx, backend, port);

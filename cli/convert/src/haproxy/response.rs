@@ -36,7 +36,7 @@ pub(super) fn rules<'a>(
     for (proxy, line) in lines {
         let words = line.after(line.word(0)).unwrap_or_default();
         let (words, condition) = acl::split(cx, proxy, line, &words);
-        let condition = listener.specialize(&condition);
+        let condition = listener.specialize(line, &condition);
         match words.first().copied().unwrap_or_default() {
             _ if condition == Condition::NEVER || action::has_no_effect(words) => {}
             // `settings` converts it.

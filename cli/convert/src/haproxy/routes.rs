@@ -134,8 +134,15 @@ impl<'a> Expansion<'_, 'a> {
 
     /// Returns a condition that a route can match, and the action if it is not the rule's own; `None` skips the rule.
     fn resolve(&mut self, rule: &Rule<'a>, way: &Way<'a>) -> Option<(Condition, Option<Action<'a>>)> {
-        let condition = self.listener.specialize(&rule.condition).replace(&|test| way.edits.decide(test));
+        let condition =
+            self.listener.specialize(rule.line, &rule.condition).replace(&|test| way.edits.decide(test));
         let condition = way.facts.simplify(&self.with_host_for_sni(rule.line, &condition));
+        if let Action::Edit(Edit::Header(_, HeaderEdit::Set(value) | HeaderEdit::Add(value))) = &rule.action
+            && value.contains("{port}")
+            && self.listener.reads_proxy_header()
+        {
+            self.cx.difference(rule.line, "the port may be the listener's, and not that in the PROXY header");
+        }
         let (condition, mut action) = match (&rule.action, split_ip_rules(&condition)) {
             (Action::Respond(Response::Forbidden), Some((rest, rules))) => {
                 (rest, Some(Action::Edit(Edit::Restrict(rules))))

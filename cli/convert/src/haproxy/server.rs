@@ -95,8 +95,8 @@ pub(super) struct Server<'a> {
     options: BTreeMap<&'a str, &'a str>,
 }
 
-/// `port` is that of the listener, which a server without a port of its own gets.
-pub(super) fn servers<'a>(cx: &mut Context<'a>, backend: &'a Section, port: u16) -> Vec<Server<'a>> {
+/// `port` is the client's destination, if it is known, which a server without a port of its own gets.
+pub(super) fn servers<'a>(cx: &mut Context<'a>, backend: &'a Section, port: Option<u16>) -> Vec<Server<'a>> {
     let defaults = cx.take_all(backend, "default-server");
     let mut lines = [cx.take_all(backend, "server"), cx.take_all(backend, "server-template")].concat();
     lines.sort_by_key(|line| &line.position);
@@ -200,7 +200,7 @@ impl<'a> Server<'a> {
     }
 }
 
-fn address(text: &str, listener_port: u16) -> Result<String, String> {
+fn address(text: &str, destination_port: Option<u16>) -> Result<String, String> {
     let (host, port) = match text.split_once('@').unwrap_or(("", text)) {
         ("" | "unix", path) if path.starts_with('/') => return Ok(format!("unix:{path}")),
         ("" | "ipv4" | "ipv6" | "tcp" | "tcp4" | "tcp6", rest) => units::host_and_port(rest),
@@ -208,9 +208,9 @@ fn address(text: &str, listener_port: u16) -> Result<String, String> {
     };
     let port = match port {
         _ if host.starts_with('_') => return Ok(format!("srv:{host}")),
-        "" => Some(listener_port),
+        "" => destination_port,
         offset if offset.starts_with(['+', '-']) => {
-            offset.parse().ok().and_then(|offset| listener_port.checked_add_signed(offset))
+            offset.parse().ok().and_then(|offset| destination_port?.checked_add_signed(offset))
         }
         port => port.parse().ok(),
     };

@@ -30,7 +30,7 @@ pub(super) fn body<'a>(
     let mut rules = ip_rules(cx, frontend, listener, Some(&mut limits));
     let mut first: Option<(IpRules, Table)> = None;
     for Choice { line, condition, backend } in choices {
-        let condition = listener.specialize(condition);
+        let condition = listener.specialize(line, condition);
         if condition == Condition::NEVER {
             continue;
         }
@@ -38,9 +38,9 @@ pub(super) fn body<'a>(
         if hosts.is_none() {
             rules = close(cx, line, condition.unknown_reason().unwrap_or(ROUTING));
         }
-        match backend
-            .and_then(|backend| Some((backend, pool::convert(cx, backend, listener.port, None).ok()?)))
-        {
+        match backend.and_then(|backend| {
+            Some((backend, pool::convert(cx, backend, listener.destination_port(), None).ok()?))
+        }) {
             Some((backend, pool)) => {
                 let own_rules = match std::ptr::eq(backend, frontend) {
                     true => IpRules::default(),
@@ -113,7 +113,7 @@ fn ip_rules<'a>(
 ) -> IpRules {
     let mut rules = keywords::review(cx, proxy).map_or_else(IpRules::default, |_| IpRules::deny_all());
     for (line, condition) in access::tcp_rejections(cx, proxy, limits) {
-        let condition = listener.specialize(&condition);
+        let condition = listener.specialize(line, &condition);
         let reason = condition
             .unknown_reason()
             .unwrap_or("`access` has one list of allowed and one of denied addresses");

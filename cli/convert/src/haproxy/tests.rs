@@ -520,3 +520,25 @@ fn a_fixed_response_keeps_every_value_of_a_header() {
     check(&frontend("http", "http-request return hdr X a hdr X b"), &[r#"x = "a, b""#]);
     assert!(!frontend("http", "http-request return hdr Set-Cookie a=1 hdr Set-Cookie b=2").is_complete());
 }
+
+#[test]
+fn connection_rules_test_the_sender_of_a_proxy_header_and_later_rules_its_content() {
+    for mode in ["tcp", "http"] {
+        let convert = |lines: &str| {
+            try_convert(&format!("listen db; mode {mode}; bind :::81 accept-proxy; server a a:1; {lines}"))
+                .unwrap()
+        };
+        let conversion = convert(
+            "tcp-request connection reject unless { src 10.0.0.5 }; tcp-request content reject if { src 192.0.2.1 }",
+        );
+        check(&conversion, &[r#"trusted_proxies = ["10.0.0.5"]"#, r#"access = { deny = ["192.0.2.1"] }"#]);
+        assert!(conversion.is_complete());
+        for line in [
+            "tcp-request connection reject if { src 10.0.0.5 }",
+            "tcp-request content reject if { dst_port 80 }",
+            "server b b",
+        ] {
+            assert_eq!(lines_with(&convert(line), NoteKind::FailsClosed), [line], "{mode}");
+        }
+    }
+}
