@@ -45,6 +45,8 @@ pub(super) fn convert<'a>(
     for server in servers.iter().filter(|server| server.has("disabled")) {
         cx.difference(server.line, "a disabled server is left out; add it with `flotilla target add`");
     }
+    let listed = backend.all("server").len() + backend.all("server-template").len();
+    let enabled = listed - servers.iter().filter(|server| server.has("disabled")).count();
     // HAProxy skips a `use-server` whose server is down.
     let preferred = preferred.filter(|name| !servers.iter().any(|it| it.name == *name && it.has("disabled")));
     servers.retain(|server| !server.has("disabled"));
@@ -56,6 +58,14 @@ pub(super) fn convert<'a>(
         .cloned()
         .ok_or(NoPool::NoServer)?;
     servers.retain(|server| is_compatible(cx, server, &model));
+    if servers.len() < enabled && servers.iter().all(|server| server.has("backup")) {
+        return Err(close(cx, &backend.header, "only backups are left of its servers"));
+    }
+    if !model.has("check") && servers.iter().any(Server::is_active) {
+        for backup in servers.extract_if(.., |it| it.has("backup") && preferred != Some(it.name)) {
+            cx.difference(backup.line, "the backup is left out, because no server is marked down without `check`; to switch by hand, use `flotilla target`");
+        }
+    }
     if let Some(name) = preferred {
         prefer(cx, backend, &mut servers, name)?;
     }
@@ -64,6 +74,9 @@ pub(super) fn convert<'a>(
     let mut balance = balance(cx, backend, &servers, &model);
     let is_failover = balance.get("policy") == Some(&"failover".into());
     let mut pool = Table::new().with("targets", targets(cx, &servers, &is_backup, is_failover));
+    if !is_failover && servers.iter().any(is_backup) && !servers.iter().all(is_backup) {
+        cx.difference(&backend.header, "a connection that fails at all primary targets goes to a backup at once, whereas HAProxy waits for their checks to fail");
+    }
     if let Some(period) = model.duration(cx, "slowstart").filter(|_| !is_failover) {
         balance.set("slow_start", period);
     }
@@ -75,8 +88,22 @@ pub(super) fn convert<'a>(
     if model.has("check") {
         let mut check =
             check::convert(cx, backend, &model).map_err(|(line, reason)| close(cx, line, reason))?;
-        if model.get("on-marked-down") == Some("shutdown-sessions") && !backend.is_http() {
+        if model.has("on-marked-down") && backend.is_http() {
+            cx.unsupported(model.line, "`on-marked-down` is left out, so requests in progress continue");
+        } else if model.get("on-marked-down") == Some("shutdown-sessions") {
             check.set("close_sessions", true);
+            if is_failover && !model.has("on-marked-up") {
+                cx.difference(
+                    model.line,
+                    "the sessions of a backup are also closed when traffic returns to an earlier target",
+                );
+            }
+        }
+        if model.has("observe") && is_failover {
+            cx.unsupported(
+                model.line,
+                "`observe` is left out: with `failover`, only the check moves traffic",
+            );
         }
         if model.has("on-marked-up") && !is_failover {
             cx.unsupported(model.line, "`on-marked-up` is left out; it needs `balance = \"failover\"`");
@@ -233,11 +260,15 @@ fn balance<'a>(
         backend.is_http() && has_values
     });
     let backups: Vec<_> = servers.iter().filter(|server| server.has("backup")).collect();
-    if let ([_, second, ..], None) = (&backups[..], cx.take(backend, "option allbackups")) {
-        let is_failover = balance.get("policy") == Some(&"failover".into());
-        if !is_failover && servers.len() - backups.len() <= 1 && model.has("check") && cookie.is_none() {
+    let uses_one_backup = cx.take(backend, "option allbackups").is_none() || backups.len() == 1;
+    if uses_one_backup && balance.get("policy") != Some(&"failover".into()) {
+        // A template stands for several servers.
+        let is_one_at_a_time = servers.len() > 1
+            && servers.len() - backups.len() <= 1
+            && !servers.iter().any(|server| is_dynamic(server) && !server.has("backup"));
+        if is_one_at_a_time && model.has("check") && cookie.is_none() {
             balance = policy("failover");
-        } else if !is_failover {
+        } else if let [_, second, ..] = backups[..] {
             cx.difference(second.line, "all backups are used at once, as with `option allbackups`");
         }
     }

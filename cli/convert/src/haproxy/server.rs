@@ -135,6 +135,11 @@ impl<'a> Server<'a> {
         cx.parsed(self.line, self.get(option)?, units::duration)
     }
 
+    /// Whether the server gets traffic while it is up.
+    pub(super) fn is_active(&self) -> bool {
+        !self.has("backup") && self.get("weight") != Some("0")
+    }
+
     /// Weight 0 keeps a server out of the balancing, but not out of `use-server`.
     pub(super) fn ignore_zero_weight(&mut self) {
         self.options.retain(|option, value| *option != "weight" || value.parse() != Ok(0_u32));

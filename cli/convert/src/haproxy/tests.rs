@@ -542,3 +542,18 @@ fn connection_rules_test_the_sender_of_a_proxy_header_and_later_rules_its_conten
         }
     }
 }
+
+#[test]
+fn a_backup_gets_traffic_only_after_a_failed_check_or_a_note_says_otherwise() {
+    let backup = "server z 10.0.0.9:1 backup";
+    check(&backend(&format!("default-server check; server a a:1; {backup}")), &[r#"balance = "failover""#]);
+    check(&backend(&format!("server a a:1; {backup}")), &[r#"targets = ["a:1"]"#]);
+    for primaries in ["server a a:1; server b b:1", "server-template a 2 a:1"] {
+        let conversion = backend(&format!("default-server check; {primaries}; {backup}"));
+        check(&conversion, &["backup = true", "round_robin"]);
+        assert_eq!(lines_with(&conversion, NoteKind::Difference)[0], "listen db");
+    }
+    let conversion = backend(&format!("server a a:1 track other/a; {backup}"));
+    assert!(!conversion.is_complete() && !conversion.specs.contains("10.0.0.9"), "{}", conversion.specs);
+    check(&backend(&format!("server a a:1 disabled; {backup}")), &[r#"targets = ["10.0.0.9:1"]"#]);
+}
