@@ -45,10 +45,8 @@ impl Conversion {
     /// terminal still shows them.
     pub fn report(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        let tuning: BTreeSet<_> = self
-            .notes_of(NoteKind::Tuning)
-            .filter_map(|note| note.directive.split_whitespace().next())
-            .collect();
+        let tuning: BTreeSet<_> =
+            self.notes_of(NoteKind::Tuning).map(|note| keyword(&note.directive)).collect();
         if !tuning.is_empty() {
             lines.push(format!("tuning without meaning here: {}", Vec::from_iter(tuning).join(", ")));
         }
@@ -85,6 +83,13 @@ impl Conversion {
         });
         lines.collect()
     }
+}
+
+/// Returns a directive without its arguments. Some of HAProxy's have two words.
+fn keyword(directive: &str) -> String {
+    let has_two =
+        ["http-request ", "option ", "tcp-request ", "timeout "].iter().any(|it| directive.starts_with(it));
+    Vec::from_iter(directive.split_whitespace().take(1 + usize::from(has_two))).join(" ")
 }
 
 fn describe(Diagnostic { message, help, line, .. }: Diagnostic) -> String {
@@ -130,10 +135,11 @@ mod tests {
             note(NoteKind::Difference, 7, "gzip on", "differs"),
             note(NoteKind::Difference, 3, "gzip on", "differs"),
             note(NoteKind::Tuning, 2, "sendfile on", ""),
+            note(NoteKind::Tuning, 5, "timeout tarpit 1s", ""),
             note(NoteKind::Converted, 4, "listen 80", ""),
         ];
         let expected = [
-            "tuning without meaning here: sendfile",
+            "tuning without meaning here: sendfile, timeout tarpit",
             "a.conf:3: difference: `gzip on`: differs",
             "  also at a.conf:7",
             "a.conf:1: fails closed: `if (-f x)`: no file tests",

@@ -298,7 +298,7 @@ impl<'w> Acl<'w> {
                 }
                 Subject::Method
             }
-            "hdr" | "fhdr" if edits::is_forwarding_header(&name) => {
+            "hdr" | "fhdr" if edits::is_forwarding_header(&name.replace('_', "-")) => {
                 return Err("a client's forwarding headers are replaced before routing; list the proxy in front in `trusted_proxies`, and use `match.scheme` or `access`".to_owned());
             }
             "hdr" if has_name => Subject::HeaderValue(name),

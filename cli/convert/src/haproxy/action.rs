@@ -147,7 +147,8 @@ pub(super) fn closed_connection() -> Response {
 /// Parses an action on a request or response header, and notes one that is not supported.
 pub(super) fn header_edit(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Option<(String, HeaderEdit)> {
     let name = words.get(1)?.to_ascii_lowercase();
-    let value = |format: &str| format::template(format.trim()).filter(|value| !value.is_empty());
+    let template = if line.is("http-request") { format::template } else { format::response_template };
+    let value = |format: &str| template(format.trim()).filter(|value| !value.is_empty());
     let wildcard = |pattern: String| {
         let is_valid = pattern.matches('*').count() == 1 && format::is_token(&pattern.replace('*', "-"));
         is_valid.then_some((pattern, HeaderEdit::Remove))
@@ -170,7 +171,7 @@ pub(super) fn header_edit(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> 
     {
         cx.difference(
             line,
-            "the whole header is copied, whereas `hdr` takes the last of its comma-separated values",
+            "the whole header is copied, whereas `hdr` takes the last of its comma-separated values, and an empty result is not sent",
         );
     }
     if edit.is_none() {
@@ -225,7 +226,8 @@ fn fixed_response(cx: &mut Context<'_>, status: u16, options: &[&str]) -> Result
             "lf-string" if !value.contains('%') => respond.set("body", value),
             "file" => respond.set("body", cx.read(value)?),
             "hdr" if edits::is_editable(value) => {
-                let text = words.next().and_then(format::template).ok_or_else(unsupported)?;
+                let text = words.next().and_then(format::template).filter(|text| format::is_expanded(text));
+                let text = text.ok_or_else(unsupported)?;
                 let (name, headers) = (value.to_ascii_lowercase(), respond.table("headers"));
                 let text = match headers.get(&name) {
                     Some(Value::Text(first)) if name != "set-cookie" => format!("{first}, {text}"),

@@ -196,9 +196,9 @@ fn parse<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<Vec<Listener<'a>>, 
 
 fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, Vec<&'static str>), String> {
     let is_tls = line.words.iter().any(|word| word == "ssl");
-    let defaults =
-        cx.global("ssl-default-bind-options").filter(|_| is_tls).map_or(&[][..], |line| &line.words[1..]);
-    let mut words = defaults.iter().chain(line.words.iter().skip(2)).map(String::as_str);
+    let defaults = cx.globals("ssl-default-bind-options").into_iter().filter(|_| is_tls);
+    let mut words =
+        defaults.flat_map(|line| &line.words[1..]).chain(line.words.iter().skip(2)).map(String::as_str);
     let (mut tls, mut trusted_proxies) = (Table::new(), Vec::new());
     let (mut verify, mut ca, mut crl, mut has_directory) = ("none", None, None, false);
     while let Some(option) = words.next() {

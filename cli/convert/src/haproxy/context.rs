@@ -54,6 +54,11 @@ impl<'a> Context<'a> {
         negation.is_none_or(|negation| negation.position < line.position).then_some(line)
     }
 
+    /// Returns the lines of a global setting that add up.
+    pub(super) fn globals(&mut self, keyword: &str) -> Vec<&'a Line> {
+        self.config.of_kind("global").flat_map(|section| self.take_all(section, keyword)).collect()
+    }
+
     pub(super) fn global(&mut self, keyword: &str) -> Option<&'a Line> {
         self.config.of_kind("global").filter_map(|section| self.take(section, keyword)).last()
     }

@@ -120,7 +120,7 @@ fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule
         "targets always get `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`; a client's own, and its `Forwarded` and `X-Real-IP`, are dropped unless it is in `trusted_proxies`, and such a request gets `CDN-Loop`",
     );
     note(
-        "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a failed connection to a target is a 502 instead of a 503, and a timeout that is not set has Flotilla's default",
+        "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a failed connection to a target is a 502 instead of a 503, with the `errorfile` for 502 if there is one, and a timeout that is not set has Flotilla's default",
     );
     if has_test(rules, &|test| matches!(test, Test::Text(Subject::Path | Subject::Base, _))) {
         note(

@@ -53,6 +53,7 @@ pub(super) fn body<'a>(
     let mut body = Body::default();
     settings::of_http_frontend(cx, frontend, &mut body.table);
     let pages = response::error_pages(cx, &[frontend]);
+    let local_headers = response::local_headers(cx, frontend, listener);
     for route in routes {
         let mut section = output::Section {
             comments: route.lines.iter().map(|line| line.origin()).collect(),
@@ -63,6 +64,14 @@ pub(super) fn body<'a>(
             Outcome::Forward(backend, server) => {
                 let target = Target { frontend, backend, server, listener };
                 forward(cx, &target, route, &mut body, &mut section.table).err()
+            }
+            Outcome::Respond(_) if local_headers.is_err() => Some(Response::FailsClosed),
+            Outcome::Respond(Response::Fixed(ref fields)) if fields.get("close").is_none() => {
+                let mut fields = fields.clone();
+                for (name, value) in local_headers.iter().flatten() {
+                    fields.table("headers").insert(name, value.clone());
+                }
+                Some(Response::Fixed(fields))
             }
             Outcome::Respond(ref response) => Some(response.clone()),
         };

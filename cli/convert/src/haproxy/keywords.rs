@@ -65,10 +65,29 @@ const PROXY_NOTES: [(&str, NoteKind, &str); 12] = [
     ),
     ("filter", FailsClosed, "write a WebAssembly filter, or use `access.forward`"),
     ("option transparent, option http_proxy, transparent, dispatch", FailsClosed, "targets must be listed"),
-    ("option", Unsupported, "the option is left out"),
+    (
+        "option accept-invalid-http-request, option accept-invalid-http-response, \
+        option accept-unsafe-violations-in-http-request, option accept-unsafe-violations-in-http-response, \
+        option disable-h2-upgrade, option h1-case-adjust-bogus-client, option h1-case-adjust-bogus-server, \
+        option http-restrict-req-hdr-names preserve, option http-tunnel, option http-use-htx, \
+        option http-use-proxy-header, option independant-streams, option persist",
+        Unsupported,
+        "the option is left out",
+    ),
 ];
 
-const GLOBAL_NOTES: [(&str, NoteKind, &str); 4] = [
+const GLOBAL_NOTES: [(&str, NoteKind, &str); 7] = [
+    (
+        "maxconn, maxconnrate, maxsessrate, maxsslconn, maxsslrate",
+        Unsupported,
+        "a node has its own limits, such as `limits.max_connections` in node.toml",
+    ),
+    ("hard-stop-after", Unsupported, "set `traffic.drain` in node.toml"),
+    (
+        "ssl-default-server-ciphers, ssl-default-server-ciphersuites, ssl-default-server-options",
+        Difference,
+        "connections to targets use TLS 1.2 or 1.3, with Flotilla's cipher suites",
+    ),
     (
         "ssl-default-bind-ciphers, ssl-default-bind-ciphersuites, ssl-default-bind-curves",
         Difference,
@@ -109,7 +128,7 @@ pub(super) fn review_rest(cx: &mut Context<'_>) {
     for section in &cx.config.sections {
         let (kind, message) = match section.header.word(0) {
             "global" | "defaults" => (NoteKind::Converted, ""),
-            "backend" | "listen" if section.all("server").is_empty() => (Tuning, ""),
+            "backend" | "listen" if section.all("server").is_empty() => (NoteKind::Converted, ""),
             "backend" | "listen" => (Difference, "no converted route leads here, so the section is left out"),
             "resolvers" => (
                 Difference,
@@ -123,8 +142,13 @@ pub(super) fn review_rest(cx: &mut Context<'_>) {
             cx.note(kind, &section.header, message);
         }
         for line in &section.lines {
-            let global = find(&GLOBAL_NOTES, line).filter(|_| section.header.is("global"));
-            let (kind, message) = global.unwrap_or((Tuning, String::new()));
+            let (kind, message) = match find(&GLOBAL_NOTES, line).filter(|_| section.header.is("global")) {
+                Some(note) => note,
+                None if line.is("http-after-response") => (Unsupported, "the rule is left out".to_owned()),
+                // It has no effect in HAProxy either, or its section has a note.
+                None if is_among(line, ROUTING) => (NoteKind::Converted, String::new()),
+                None => (Tuning, String::new()),
+            };
             if !cx.has_note(line) {
                 cx.note(kind, line, &message);
             }

@@ -184,6 +184,13 @@ fn text_expression(subject: &Subject, patterns: &[Pattern]) -> Option<String> {
     Some(match (map.filter(|_| matches_empty), patterns) {
         (Some(map), [Pattern { kind: Kind::Found, .. }]) => format!("{} in {map}", string(name)),
         (Some(map), _) => format!("({} in {map} && {comparison})", string(name)),
+        // A request without `Host` has the empty host.
+        (None, [Pattern { kind: Kind::Found, .. }]) if *subject == Subject::Host => {
+            format!(r#"{value} != """#)
+        }
+        (None, _) if *subject == Subject::Host && matches_empty => {
+            format!(r#"({value} != "" && {comparison})"#)
+        }
         (None, _) => comparison,
     })
 }

@@ -120,6 +120,10 @@ pub(super) fn convert<'a>(
     if let Some(limit) = model.number(cx, "maxconn").filter(|limit| *limit > 0) {
         pool.set("limits.target_hard", limit);
     }
+    // Such a connection may carry one client's login, as with NTLM.
+    if backend.is_http() && cx.take(backend, "http-reuse").is_some_and(|line| line.word(1) == "never") {
+        pool.set("upstream.max_idle", 0_u64);
+    }
     if let Some(version) = model.proxy_protocol() {
         if backend.is_http() {
             return Err(close(

@@ -24,8 +24,17 @@ pub(super) fn parse(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Result
     }
     let (kind, value) = target.ok_or(UNSUPPORTED)?;
     // Only `http-request redirect` expands samples.
-    let value =
-        if line.is("redirect") { format::literal(value).map(str::to_owned) } else { format::template(value) };
+    let value = if line.is("redirect") {
+        format::literal(value).map(str::to_owned)
+    } else {
+        if value.contains("%[url]") {
+            cx.difference(
+                line,
+                "`url` is the path and the query, also where HAProxy sees an absolute URL, as in HTTP/2",
+            );
+        }
+        format::template(&value.replace("%[url]", "%[pathq]"))
+    };
     let location = match (kind, value.ok_or(UNSUPPORTED)?) {
         ("scheme", scheme) if uri == "{uri}" && headers.is_empty() && scheme == "https" => {
             cx.difference(
@@ -39,7 +48,31 @@ pub(super) fn parse(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Result
         ("prefix", prefix) => prefix + uri,
         (_, location) => location,
     };
+    if uri == "{path}/" && kind != "location" {
+        cx.difference(line, "the slash is also appended to a path that ends with one");
+    }
+    let parameters = location.split_once('?').and_then(|(_, query)| query.split_once('='));
+    if parameters.is_some_and(|(_, values)| values.contains('{')) {
+        cx.difference(line, "a sample in the value of a parameter is percent-encoded");
+    }
+    if !format::is_expanded(&location) {
+        cx.difference(line, "the `Location` is an absolute URL");
+        let fields = route_fields(status, &location).filter(|_| headers.is_empty());
+        return fields.map(Response::Redirect).ok_or(UNSUPPORTED);
+    }
     // A `redirect` route would make the URL absolute and keep the query, which HAProxy does not.
     headers.entries.insert(0, ("location".to_owned(), location.into()));
     Ok(Response::Fixed(Table::new().with("status", status).with("headers", headers)))
+}
+
+/// Returns the fields of a `redirect` route for a location with a query, which replaces that of the request.
+fn route_fields(status: u16, location: &str) -> Option<Table> {
+    let (mut fields, mut path) = (Table::new().with("status", status), location);
+    if let Some((scheme @ ("http" | "https"), rest)) = location.split_once("://") {
+        let host = &rest[..rest.find('/')?];
+        fields = fields.with("scheme", scheme).with("host", format::literal(host)?);
+        path = &rest[host.len()..];
+    }
+    (path.starts_with('/') && !path.starts_with("//") && path.contains('?'))
+        .then(|| fields.with("path", path))
 }

@@ -12,6 +12,8 @@ use super::{
 use crate::table::{Table, Value};
 
 const PAGE_BYTES_MAX: usize = 64 << 10;
+/// The headers of the pages that come with HAProxy.
+const USUAL_PAGE_HEADERS: [&str; 4] = ["cache-control", "connection", "content-length", "content-type"];
 
 /// Returns the entries of `response_rule`. The error is a line that may withhold a response, and cannot be converted.
 pub(super) fn rules<'a>(
@@ -20,9 +22,33 @@ pub(super) fn rules<'a>(
     backend: &'a Section,
     listener: &Listener<'_>,
 ) -> Result<Vec<Table>, &'a Line> {
+    convert(cx, &["http-response", "http-after-response"], &[backend, frontend], listener)
+}
+
+/// Returns the headers that a frontend's `http-after-response` rules give to each of its own responses.
+pub(super) fn local_headers<'a>(
+    cx: &mut Context<'a>,
+    frontend: &'a Section,
+    listener: &Listener<'_>,
+) -> Result<Vec<(String, Value)>, &'a Line> {
+    let rules = convert(cx, &["http-after-response"], &[frontend], listener)?;
+    let unconditional = rules.into_iter().filter(|rule| rule.get("status").is_none());
+    let headers = unconditional.flat_map(|rule| rule.entries).filter_map(|(field, value)| match value {
+        Value::Table(headers) if field == "set" => Some(headers.entries),
+        _ => None,
+    });
+    Ok(headers.flatten().collect())
+}
+
+fn convert<'a>(
+    cx: &mut Context<'a>,
+    keywords: &[&str],
+    proxies: &[&'a Section],
+    listener: &Listener<'_>,
+) -> Result<Vec<Table>, &'a Line> {
     let mut lines: Vec<(&Section, &Line)> = Vec::new();
-    for keyword in ["http-response", "http-after-response"] {
-        for proxy in [backend, frontend] {
+    for keyword in keywords {
+        for &proxy in proxies {
             // A `listen` section, or a `defaults` section of both, runs its rules once.
             let new: Vec<_> = cx
                 .take_all(proxy, keyword)
@@ -48,7 +74,7 @@ pub(super) fn rules<'a>(
                     continue;
                 };
                 if line.is("http-after-response") {
-                    cx.difference(line, "only the responses of targets are changed; for HSTS on all, set `response_headers.hsts`");
+                    cx.difference(line, "the proxy's own errors and `redirect` routes are not changed, and fixed responses only by a frontend's unconditional `set-header`; for HSTS on all, set `response_headers.hsts`");
                 }
                 // A second value needs a rule of its own, because cookies cannot be joined.
                 let fits = |(same, edits): &(Vec<Value>, HeaderEdits)| {
@@ -128,11 +154,18 @@ pub(super) fn error_pages<'a>(cx: &mut Context<'a>, proxies: &[&'a Section]) -> 
             .map_err(|reason| cx.unsupported(line, &format!("the built-in page is used: {reason}")))
             .ok()
     };
-    files.into_values().filter_map(&mut page).collect()
+    let mut pages: Vec<_> = files.into_values().filter_map(&mut page).collect();
+    // A failed connection to a target is a 503 in HAProxy, and a 502 here.
+    let position =
+        |status: u16| pages.iter().position(|page| page.get("status") == Some(&vec![status].into()));
+    if let (None, Some(index)) = (position(502), position(503)) {
+        pages[index].set("status", vec![502_u16, 503]);
+    }
+    pages
 }
 
 /// An error file is a whole HTTP response.
-fn error_page(cx: &Context<'_>, line: &Line) -> Result<Table, String> {
+fn error_page(cx: &mut Context<'_>, line: &Line) -> Result<Table, String> {
     let status = line.word(1).parse::<u16>().ok().filter(|status| (400..600).contains(status));
     let status = status.ok_or("only pages for errors are supported")?;
     let text = cx.read(line.word(2))?;
@@ -142,6 +175,10 @@ fn error_page(cx: &Context<'_>, line: &Line) -> Result<Table, String> {
         return Err("a page must keep its status, and have a body of up to 64 KiB".to_owned());
     }
     let mut headers = head.lines().filter_map(|header| header.split_once(':'));
+    let is_usual = |name: &str| USUAL_PAGE_HEADERS.contains(&name.to_ascii_lowercase().as_str());
+    if let Some((name, _)) = headers.clone().find(|(name, _)| !is_usual(name)) {
+        cx.difference(line, &format!("only the body and its type are sent, and no header such as `{name}`"));
+    }
     let media_type = headers
         .find(|(name, _)| name.eq_ignore_ascii_case("content-type"))
         .map_or("text/html", |(_, value)| value.trim());

@@ -169,7 +169,24 @@ fn http_rules_become_routes_in_the_order_of_execution() {
             "http-response set-header X-A 1 if { status 200:299 }",
             &[r#"set = { x-a = "1" }, status = ["200-299"]"#],
         ),
-        ("errorfile 503 /503.http", &[r#"status = [503], type = "text/plain", body = "Back soon\n""#]),
+        ("http-request deny unless { req.hdr(host) -m found }", &[r#"!(request.host != "")"#]),
+        ("http-request deny if { hdr(host),host_only -m reg ^a*$ }", &[r#"request.host != "" && "#]),
+        (
+            "http-request redirect location https://b.example/s?%[query]",
+            &[r#"redirect = { status = 302, scheme = "https", host = "b.example", path = "/s?{query}" }"#],
+        ),
+        ("http-request redirect location https://b.example%[url]", &[r#""https://b.example{uri}""#]),
+        (
+            "http-after-response set-header X-A 1; redirect prefix https://b.example",
+            &[r#"location = "https://b.example{uri}", x-a = "1""#],
+        ),
+        (
+            "bind :::443 ssl crt /both.pem; global; ssl-default-bind-options ssl-min-ver TLSv1.3
+             ssl-default-bind-options no-tls-tickets",
+            &[r#"min_version = "1.3""#],
+        ),
+        ("use_backend own; backend own; http-reuse never; server a a:1", &["max_idle = 0"]),
+        ("errorfile 503 /503.http", &[r#"status = [502, 503], type = "text/plain", body = "Back soon\n""#]),
         ("stats enable", &[r#""/haproxy""#, r#"name.matches("^stats")"#, "respond = { status = 404 }"]),
         (
             "stick-table type ip size 1k store http_req_rate(10s); http-request track-sc0 src
@@ -209,6 +226,10 @@ fn unsupported_http_guards_close_the_requests_that_they_may_apply_to() {
         ("http-response deny if { status 200 }", all),
         ("filter spoe config /waf.conf", all),
         ("block if TRUE", all),
+        ("option http-restrict-req-hdr-names reject", all),
+        ("http-request deny if { hdr(x_real_ip) -m found }", all),
+        ("http-request return hdr X-A %[query]", all),
+        ("http-after-response set-status 404; http-request return", all),
     ] {
         let conversion = frontend("http", lines);
         check(&conversion, &[expected]);
@@ -508,6 +529,10 @@ fn differences_that_remain_are_listed_with_their_line() {
         ("http-request deny if { method GET }", "`HEAD`"),
         ("http-request deny if { urlp(a) b }", "decoded"),
         ("monitor-uri /up", "a query"),
+        ("http-response set-header X-A %[hdr(x-b)]", "not supported"),
+        ("http-response set-header X-A %[dst_port]", "not supported"),
+        ("http-request redirect location /a?b=%[path]", "percent-encoded"),
+        ("redirect prefix / drop-query append-slash", "ends with one"),
         ("option forwardfor except 10.0.0.1", "`except`"),
     ] {
         let notes = frontend("http", line).notes;
