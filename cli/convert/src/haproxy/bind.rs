@@ -187,7 +187,7 @@ fn parse<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<Vec<Listener<'a>>, 
         } else if !address.is_unspecified() && !address.is_loopback() {
             cx.difference(
                 line,
-                "each node that runs the app must have this address; otherwise leave the address out",
+                "each node that runs the app must have this address; a listener without one is open on all addresses",
             );
         }
     }
@@ -268,6 +268,7 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
     if verify != "none" {
         let ca = cx.resolve("ca-base", ca.ok_or("`verify` needs a `ca-file`")?);
         tls.set("client_ca", cx.secret(&ca));
+        cx.difference(line, "HTTP targets get the client's certificate in `Client-Cert`");
         if let Some(crl) = crl {
             let crl = cx.resolve("ca-base", crl);
             tls.set("client_crl", cx.secret(&crl));

@@ -95,7 +95,10 @@ fn protocol<'a>(
         ("httpchk", _) => http(cx, backend, line, connection)?,
         ("tcp-check", _) => steps(cx, backend, connection)?,
         ("redis-check", _) => of_type("redis"),
-        ("smtpchk", _) => of_type("smtp"),
+        ("smtpchk", _) => {
+            cx.difference(line, "the check reads the greeting, and sends no `HELO`; `check.steps` can");
+            of_type("smtp")
+        }
         ("mysql-check", "user") => of_type("mysql").with("user", line.word(3)),
         ("pgsql-check", "user") => {
             of_type("postgres").with("user", line.word(3)).with("database", line.word(3))
@@ -141,6 +144,7 @@ fn http<'a>(
 ) -> Result<Table, Blocker<'a>> {
     const UNSUPPORTED: &str =
         "an HTTP check sends one request without a body, and expects a status and a text";
+    cx.difference(option, "the check is an HTTP/1.1 request with `User-Agent` and `Accept`; its `Host`, unless `check.host` is set, and over TLS its SNI name the target");
     let (method, path) =
         if option.words.len() > 3 { (option.word(2), option.word(3)) } else { ("OPTIONS", option.word(2)) };
     let mut check = Table::new()

@@ -117,7 +117,10 @@ fn has_test(rules: &[Rule<'_>], is_wanted: &impl Fn(&Test) -> bool) -> bool {
 fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule<'_>]) {
     let mut note = |message| cx.difference(&frontend.header, message);
     note(
-        "targets always get `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`; a client's own, and its `Forwarded` and `X-Real-IP`, are dropped unless it is in `trusted_proxies`, and such a request gets `CDN-Loop`",
+        "targets always get `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`; a client's own, and its `Forwarded`, `X-Forwarded-Prefix` and `Client-Cert`, count only if it is in `trusted_proxies`, and such a request gets `CDN-Loop`",
+    );
+    note(
+        "targets do not get a client's `X-Real-IP`, other `X-Forwarded-*` headers such as `-User` and `-Ssl`, or `Proxy-Authorization`; a request without `Host` gets the target's address as one, and a 400 in place of a redirect that needs it",
     );
     note(
         "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a failed connection to a target is a 502 instead of a 503, with the `errorfile` for 502 if there is one, and a timeout that is not set has Flotilla's default",

@@ -118,6 +118,7 @@ pub(super) fn convert<'a>(
         pool.set("outlier.consecutive_failures", limit);
     }
     if let Some(limit) = model.number(cx, "maxconn").filter(|limit| *limit > 0) {
+        cx.difference(model.line, "`maxconn` applies to each pool of each app on each node, so their sum can be higher; divide `target_hard` among the pools, and set `limits.scope = \"fleet\"`");
         pool.set("limits.target_hard", limit);
     }
     // Such a connection may carry one client's login, as with NTLM.
@@ -284,7 +285,7 @@ fn balance<'a>(
             // In the other modes, the cookie is the application's own.
             let is_own = line.words.iter().any(|word| word == "insert");
             balance.set("sticky_cookie", if is_own { line.word(1) } else { "srv" });
-            cx.difference(line, "the sticky cookie has Flotilla's values and attributes, so sessions move once; the application's own cookies are not changed");
+            cx.difference(line, "the sticky cookie has Flotilla's values and attributes, so sessions move once; targets get it too, and the application's own cookies are not changed");
         }
         None => {}
     }

@@ -1,6 +1,6 @@
 //! Parses `server` lines, with the options of the `default-server` lines before them.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use super::{config::Section, context::Context, lexer::Line, units};
 use crate::table::Table;
@@ -163,7 +163,11 @@ impl<'a> Server<'a> {
             let ca = cx.resolve("ca-base", ca);
             tls.set("ca", cx.secret(&ca));
         }
-        if name.is_none() && (verify != Some("none") || self.has("sni")) {
+        // No address is sent in SNI.
+        let has_host_name = self.address.parse::<SocketAddr>().is_err();
+        if name != fixed_sni {
+            cx.difference(self.line, "the name in `verifyhost` is also sent in SNI, whatever `sni` says");
+        } else if name.is_none() && (verify != Some("none") || self.has("sni") || has_host_name) {
             cx.difference(self.line, "the server's own host is sent in SNI, and a verified certificate must cover it; otherwise set `upstream.tls.server_name`");
         }
         if let Some(certificate) = self.get("crt") {

@@ -14,13 +14,16 @@ const NOT_CACHED: &str = "nothing is cached, because rules decide what HAProxy s
 pub(super) fn of_frontend<'a>(cx: &mut Context<'a>, frontend: &'a Section, table: &mut Table) {
     if let Some(line) = cx.take(frontend, "maxconn") {
         let limit = cx.parsed(line, line.word(1), |text| text.parse::<u32>().ok()).filter(|limit| *limit > 0);
+        if limit.is_some() {
+            cx.difference(line, "clients above the limit are rejected, whereas HAProxy lets them wait; it applies to each app on each node");
+        }
         table.set_if_some("limits.max_connections", limit.map(u64::from));
     }
     let has_global_log = cx.global("log").is_some();
     if let Some(line) = cx.take(frontend, "log").filter(|line| has_global_log || line.word(1) != "global") {
         cx.difference(
             line,
-            "the access log goes to standard output in JSON; see logs.md for other formats and outputs",
+            "the access log goes to standard output in JSON; see logs.md for other formats and outputs. HTTP targets get the `X-Request-Id` of its lines",
         );
         table.set("log.format", "json");
     }

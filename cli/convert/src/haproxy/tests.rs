@@ -529,6 +529,7 @@ fn differences_that_remain_are_listed_with_their_line() {
         ("http-request deny if { method GET }", "`HEAD`"),
         ("http-request deny if { urlp(a) b }", "decoded"),
         ("monitor-uri /up", "a query"),
+        ("maxconn 2", "lets them wait"),
         ("http-response set-header X-A %[hdr(x-b)]", "not supported"),
         ("http-response set-header X-A %[dst_port]", "not supported"),
         ("http-request redirect location /a?b=%[path]", "percent-encoded"),
@@ -581,4 +582,21 @@ fn a_backup_gets_traffic_only_after_a_failed_check_or_a_note_says_otherwise() {
     let conversion = backend(&format!("server a a:1 track other/a; {backup}"));
     assert!(!conversion.is_complete() && !conversion.specs.contains("10.0.0.9"), "{}", conversion.specs);
     check(&backend(&format!("server a a:1 disabled; {backup}")), &[r#"targets = ["10.0.0.9:1"]"#]);
+}
+
+#[test]
+fn differences_of_a_backend_are_listed_with_their_line() {
+    for (line, message) in [
+        ("server b b:1 maxconn 2", "each pool"),
+        ("server b b:1 ssl sni req.hdr(host) verifyhost c", "SNI"),
+        ("server b b:1 ssl verify none", "SNI"),
+        ("option httpchk; server b b:1 check", "`check.host`"),
+        ("option smtpchk; server b b:1 check", "`HELO`"),
+        ("server b b:1 check on-marked-down shutdown-sessions; mode http", "`on-marked-down`"),
+    ] {
+        let notes = backend(line).notes;
+        let is_listed =
+            |note: &crate::Note| line.starts_with(&note.directive) && note.message.contains(message);
+        assert!(notes.iter().any(is_listed), "{line}");
+    }
 }
