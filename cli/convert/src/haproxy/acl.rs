@@ -7,7 +7,7 @@ use super::{
     edits,
     lexer::Line,
     pattern::{self, Kind, Pattern, Subject},
-    units,
+    trust, units,
 };
 
 const MATCH_SUFFIXES: [&str; 7] = ["beg", "end", "sub", "reg", "dir", "dom", "len"];
@@ -219,6 +219,14 @@ impl<'w> Acl<'w> {
                 value.iter().any(|value| self.values.iter().any(|own| is_equal(own, value))),
             ));
         }
+        if ["hdr", "fhdr"].contains(&self.fetch.trim_start_matches("req."))
+            && self.argument.eq_ignore_ascii_case("x-forwarded-proto")
+            && self.converters.is_empty()
+            && matches!(self.method, None | Some("str"))
+            && self.values == ["https"]
+        {
+            return Ok(Condition::Test(trust::forwarded_https()));
+        }
         let mut subject = self.subject(cx, line)?;
         let mut patterns = self.patterns()?;
         if subject == Subject::Path {
@@ -299,7 +307,7 @@ impl<'w> Acl<'w> {
                 Subject::Method
             }
             "hdr" | "fhdr" if edits::is_forwarding_header(&name.replace('_', "-")) => {
-                return Err("a client's forwarding headers are replaced before routing; list the proxy in front in `trusted_proxies`, and use `match.scheme` or `access`".to_owned());
+                return Err(trust::FORWARDING_HEADERS.to_owned());
             }
             "hdr" if has_name => Subject::HeaderValue(name),
             "fhdr" if has_name => Subject::Header(name),

@@ -10,6 +10,7 @@ use super::{
     context::Context,
     lexer::Line,
     pattern::Subject,
+    trust::{self, Front},
     units,
 };
 use crate::table::{Table, Value};
@@ -60,6 +61,8 @@ pub(super) struct Listener<'a> {
     pub(super) tls: Option<Table>,
     /// The senders whose PROXY header is accepted; empty without `accept-proxy`.
     pub(super) trusted_proxies: Vec<String>,
+    /// The HTTP proxy whose headers the rules read; never together with `accept-proxy`.
+    pub(super) front: Option<Front>,
 }
 
 /// Leaves out a `bind` that cannot be converted, so that its port stays closed.
@@ -103,6 +106,10 @@ impl Listener<'_> {
         !self.trusted_proxies.is_empty()
     }
 
+    pub(super) fn has_proxy_in_front(&self) -> bool {
+        self.reads_proxy_header() || self.front.is_some()
+    }
+
     /// The port that HAProxy takes as the client's destination; `None` if a PROXY header names it.
     pub(super) fn destination_port(&self) -> Option<u16> {
         (!self.reads_proxy_header()).then_some(self.port)
@@ -122,6 +129,10 @@ impl Listener<'_> {
             (Test::Port(ranges), _) => {
                 Some(Condition::Constant(ranges.iter().any(|it| it.contains(&self.port.into()))))
             }
+            // With TLS, a request without the header would count as HTTPS too.
+            (test, is_tls) if *test == trust::forwarded_https() && (is_tls || self.front.is_none()) => {
+                Some(Condition::unknown(trust::FORWARDING_HEADERS))
+            }
             (Test::Text(Subject::TerminatedSni, _), false) => Some(Condition::NEVER),
             _ => None,
         })
@@ -130,7 +141,7 @@ impl Listener<'_> {
     /// Returns the entry of `listen`. `protocol` is `http` or `tcp`, and `shared_tls` is the app's `tls`.
     pub(super) fn value(&self, protocol: &str, shared_tls: Option<&Table>) -> Value {
         let address = (self.address != Ipv6Addr::UNSPECIFIED).then(|| self.address.to_string());
-        if self.trusted_proxies.is_empty() && (self.tls.is_none() || self.tls.as_ref() == shared_tls) {
+        if !self.has_proxy_in_front() && (self.tls.is_none() || self.tls.as_ref() == shared_tls) {
             let scheme = match (protocol, self.tls.is_some()) {
                 ("http", true) => "https",
                 (_, true) => "tls",
@@ -151,6 +162,10 @@ impl Listener<'_> {
             table.set("proxy_protocol", "require");
             table.set("trusted_proxies", self.trusted_proxies.clone());
             table.set("client_ip_header", Listen::PROXY_HEADER);
+        }
+        if let Some(Front { networks, client_ip_header }) = &self.front {
+            table.set("trusted_proxies", networks.clone());
+            table.set_if_some("client_ip_header", client_ip_header.clone());
         }
         table.into()
     }
@@ -179,6 +194,7 @@ fn parse<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<Vec<Listener<'a>>, 
             address,
             port,
             tls: tls.clone(),
+            front: None,
             trusted_proxies: trusted_proxies.iter().map(|network| (*network).to_owned()).collect(),
         };
         listeners.extend((first..=last).map(listener));

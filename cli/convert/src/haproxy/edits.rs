@@ -123,6 +123,21 @@ impl HeaderEdits {
         Self(edits.collect())
     }
 
+    /// A trusted proxy's forwarding headers are kept, so their edits are needed. Targets always get `X-Forwarded-For`.
+    pub(super) fn behind_trusted_proxy(&self) -> Self {
+        let edits = self.0.iter().filter_map(|(name, edit)| match (name.as_str(), edit) {
+            ("x-forwarded-for", HeaderEdit::Add(value)) if value == "{client_ip}" => None,
+            ("x-forwarded-for", HeaderEdit::Remove) => {
+                Some((name.clone(), HeaderEdit::Set("{client_ip}".to_owned())))
+            }
+            (_, HeaderEdit::Add(value)) if is_forwarding_header(name) => {
+                Some((name.clone(), HeaderEdit::Set(value.clone())))
+            }
+            _ => Some((name.clone(), edit.clone())),
+        });
+        Self(edits.collect())
+    }
+
     pub(super) fn table(&self) -> Table {
         let mut table = Table::new();
         for (name, edit) in &self.0 {

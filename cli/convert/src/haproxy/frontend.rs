@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_spec::AppName;
 
 use super::{
-    action::Action,
     bind::{self, Listener},
     condition::Test,
     config::Section,
@@ -78,7 +77,9 @@ fn groups<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> (&'static str, Vec
     let is_http =
         frontend.is_http() || !backends.is_empty() && backends.iter().all(|backend| backend.is_http());
     let mut limits = Table::new();
-    let rules = if is_http { rules::of_frontend(cx, frontend, &choices, &mut limits) } else { Vec::new() };
+    let mut rules =
+        if is_http { rules::of_frontend(cx, frontend, &choices, &mut limits) } else { Vec::new() };
+    trust::set_front(cx, frontend, &mut listeners, &mut rules, &limits);
     let mut groups: Vec<(Vec<Listener<'a>>, Body)> = Vec::new();
     for listener in listeners {
         let body = if is_http {
@@ -107,13 +108,6 @@ fn groups<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> (&'static str, Vec
     (if is_http { "http" } else { "tcp" }, groups)
 }
 
-fn has_test(rules: &[Rule<'_>], is_wanted: &impl Fn(&Test) -> bool) -> bool {
-    rules.iter().any(|rule| {
-        rule.condition.tests().into_iter().any(is_wanted)
-            || matches!(&rule.action, Action::Enter(rules) if has_test(rules, is_wanted))
-    })
-}
-
 fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule<'_>]) {
     let mut note = |message| cx.difference(&frontend.header, message);
     note(
@@ -125,7 +119,8 @@ fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule
     note(
         "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a failed connection to a target is a 502 instead of a 503, with the `errorfile` for 502 if there is one, and a timeout that is not set has Flotilla's default",
     );
-    if has_test(rules, &|test| matches!(test, Test::Text(Subject::Path | Subject::Base, _))) {
+    if rules::with_test(rules, &|test| matches!(test, Test::Text(Subject::Path | Subject::Base, _))).is_some()
+    {
         note(
             "paths are matched after normalisation, so `//a` and `/%61` are `/a`, and an ambiguous path gets a 400",
         );
@@ -139,7 +134,7 @@ fn merge_https_redirect(groups: &mut Vec<(Vec<Listener<'_>>, Body)>) {
     let [redirect] = &redirecting.routes[..] else { return };
     // A PROXY header can report another scheme than that of the port.
     let are = |listeners: &[Listener<'_>], scheme| {
-        listeners.iter().all(|it| it.scheme() == scheme && it.trusted_proxies.is_empty())
+        listeners.iter().all(|it| it.scheme() == scheme && !it.has_proxy_in_front())
     };
     let has_same_access = redirecting.table.get("access") == body.table.get("access");
     if are(plain, "http")

@@ -7,6 +7,7 @@ use ipnet::IpNet;
 use super::{
     condition::{Condition, Test},
     pattern::{Kind, Pattern, Subject, to_regex},
+    trust,
 };
 use crate::table::{Table, Value};
 
@@ -27,6 +28,12 @@ pub(super) fn check(test: &Test) -> Option<Condition> {
 pub(super) fn table(condition: &Condition) -> Table {
     let (mut table, mut rest) = (Table::new(), Vec::new());
     for part in condition.conjuncts() {
+        if let Condition::Test(test) | Condition::Not(test) = part
+            && *test == trust::forwarded_https()
+        {
+            table.set("scheme", if matches!(part, Condition::Test(_)) { "https" } else { "http" });
+            continue;
+        }
         let is_set = matches!(part, Condition::Test(Test::Text(subject, patterns)) if set_field(&mut table, subject, patterns));
         if !is_set {
             rest.push(part.clone());

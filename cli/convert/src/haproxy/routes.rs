@@ -24,8 +24,16 @@ const ROUTES_MAX: usize = 1_000;
 /// The depth of the recursion.
 const NESTED_CONDITIONS_MAX: usize = 32;
 /// Routes see these even if `Connection` names them.
-const ALWAYS_VISIBLE_HEADERS: [&str; 7] =
-    ["connection", "host", "http2-settings", "keep-alive", "proxy-connection", "te", "upgrade"];
+const ALWAYS_VISIBLE_HEADERS: [&str; 8] = [
+    "connection",
+    "host",
+    "http2-settings",
+    "keep-alive",
+    "proxy-connection",
+    "te",
+    "upgrade",
+    "x-forwarded-proto",
+];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Route<'a> {
@@ -228,7 +236,10 @@ impl<'a> Expansion<'_, 'a> {
             lines.push(line);
         }
         edits.unknown.clear();
-        edits.headers = edits.headers.without_defaults(self.listener.scheme(), self.listener.port);
+        edits.headers = match self.listener.front {
+            Some(_) => edits.headers.behind_trusted_proxy(),
+            None => edits.headers.without_defaults(self.listener.scheme(), self.listener.port),
+        };
         if matches!(outcome, Outcome::Respond(_)) {
             edits = Edits { headers: HeaderEdits::default(), host: None, rewrite: None, ..edits };
         }

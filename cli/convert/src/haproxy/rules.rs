@@ -85,6 +85,15 @@ pub(super) fn of_frontend<'a>(
     rules
 }
 
+/// Returns the line of the first rule with such a test, also among those of the backends.
+pub(super) fn with_test<'a>(rules: &[Rule<'a>], is_wanted: &impl Fn(&Test) -> bool) -> Option<&'a Line> {
+    rules.iter().find_map(|rule| match &rule.action {
+        _ if rule.condition.tests().into_iter().any(is_wanted) => Some(rule.line),
+        Action::Enter(rules) => with_test(rules, is_wanted),
+        _ => None,
+    })
+}
+
 fn of_backend<'a>(cx: &mut Context<'a>, frontend: &'a Section, backend: &'a Section) -> Vec<Rule<'a>> {
     let mut rules = Vec::new();
     if !std::ptr::eq(frontend, backend) {

@@ -219,7 +219,8 @@ fn unsupported_http_guards_close_the_requests_that_they_may_apply_to() {
         ("http-request deny unless undefined", all),
         ("http-request deny unless { var(txn.p) -m str /a }; http-request set-var(txn.p) path", all),
         ("http-request set-path /x%[path]; http-request deny if { path /x/a }", all),
-        ("http-request redirect scheme https unless { hdr(x-forwarded-proto) https }", all),
+        ("http-request redirect scheme https if { hdr(x-forwarded-proto) http }", all),
+        ("http-request del-header X-A; http-request set-src hdr(x-a)", all),
         ("acl office src \"${OFFICE}\"; http-request deny unless office", all),
         (".if defined(PRIVATE); http-request deny; .endif", all),
         ("tcp-request connection reject if { src_get_gpc0 gt 0 }", all),
@@ -598,5 +599,36 @@ fn differences_of_a_backend_are_listed_with_their_line() {
         let is_listed =
             |note: &crate::Note| line.starts_with(&note.directive) && note.message.contains(message);
         assert!(notes.iter().any(is_listed), "{line}");
+    }
+}
+
+#[test]
+fn the_headers_of_a_proxy_in_front_count_unless_clients_could_then_choose_their_address() {
+    let redirect = "http-request redirect scheme https unless { hdr(X-Forwarded-Proto) https }";
+    let set_src = "http-request set-src req.hdr(CF-Connecting-IP) if { src 192.0.2.0/24 }";
+    let deny = "http-request deny if { src 10.0.0.1 }";
+    let scheme = r#"match = { scheme = "http" } redirect"#;
+    let trusted = r#"trusted_proxies = ["192.0.2.0/24"], client_ip_header = "cf-connecting-ip""#;
+    for (lines, expected) in [
+        (redirect.to_owned(), [r#""10.0.0.0/8""#, scheme]),
+        (format!("{set_src}; {redirect}; {deny}"), [trusted, scheme]),
+        (
+            format!("{set_src}; http-request set-header X-Forwarded-Proto http"),
+            [trusted, "x-forwarded-proto"],
+        ),
+    ] {
+        let conversion = frontend("http", &lines);
+        check(&conversion, &expected);
+        assert!(conversion.is_complete(), "{lines}");
+    }
+    for lines in [
+        format!("{redirect}; {deny}"),
+        format!("{redirect}; bind :::443 ssl crt /both.pem"),
+        format!("{deny}; {set_src}"),
+        format!("{set_src}; tcp-request connection reject if {{ src 10.0.0.1 }}"),
+        format!("{set_src}; bind :::81 accept-proxy"),
+        set_src.replace(" if ", " unless "),
+    ] {
+        assert!(!frontend("http", &lines).is_complete(), "{lines}");
     }
 }
