@@ -56,7 +56,7 @@ const TUNING_OPTIONS: [&str; 15] = [
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Listener<'a> {
     pub(super) line: &'a Line,
-    address: IpAddr,
+    pub(super) address: IpAddr,
     pub(super) port: u16,
     pub(super) tls: Option<Table>,
     /// The senders whose PROXY header is accepted; empty without `accept-proxy`.

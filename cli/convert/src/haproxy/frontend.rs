@@ -1,6 +1,10 @@
 //! Converts each frontend to an app, or to several if its listeners treat clients differently.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    time::Duration,
+};
 
 use flotilla_spec::AppName;
 
@@ -31,7 +35,7 @@ pub(super) struct Body {
 }
 
 pub(super) fn apps(cx: &mut Context<'_>) -> Vec<App> {
-    let (mut apps, mut taken) = (Vec::new(), BTreeSet::new());
+    let mut frontends = Vec::new();
     for frontend in cx.config.sections.iter().filter(|it| it.header.is("frontend") || it.header.is("listen"))
     {
         if frontend.is_disabled() {
@@ -43,6 +47,19 @@ pub(super) fn apps(cx: &mut Context<'_>) -> Vec<App> {
         if groups.is_empty() {
             cx.commands.truncate(earlier_commands);
         }
+        frontends.push((frontend, protocol, groups));
+    }
+    let listeners = frontends.iter().flat_map(|(_, _, groups)| groups).flat_map(|(listeners, _)| listeners);
+    let addresses = address_of_each_port(listeners);
+    let (mut apps, mut taken) = (Vec::new(), BTreeSet::new());
+    for (frontend, protocol, mut groups) in frontends {
+        groups.retain_mut(|(listeners, _)| {
+            for listener in listeners.extract_if(.., |it| it.address != addresses[&it.port]) {
+                let (port, kept) = (listener.port, addresses[&listener.port]);
+                cx.fails_closed(listener.line, &format!("port {port} is open only on {kept}, because a node binds a port on one address or on all; use another port, or other nodes"));
+            }
+            !listeners.is_empty()
+        });
         let has_several = groups.len() > 1;
         for (listeners, body) in groups {
             let name = if has_several {
@@ -56,6 +73,18 @@ pub(super) fn apps(cx: &mut Context<'_>) -> Vec<App> {
         }
     }
     apps
+}
+
+/// Chooses the first of the narrowest addresses, because a wildcard would take the clients of the other listeners.
+fn address_of_each_port<'l>(listeners: impl Iterator<Item = &'l Listener<'l>>) -> BTreeMap<u16, IpAddr> {
+    let mut listeners = Vec::from_iter(listeners);
+    // `::` takes IPv4 too.
+    listeners.sort_by_key(|it| it.address.is_unspecified().then_some(it.address.is_ipv6()));
+    let mut addresses = BTreeMap::new();
+    for listener in listeners {
+        addresses.entry(listener.port).or_insert(listener.address);
+    }
+    addresses
 }
 
 /// Returns the protocol, and the listeners that behave alike with their common body.

@@ -632,3 +632,16 @@ fn the_headers_of_a_proxy_in_front_count_unless_clients_could_then_choose_their_
         assert!(!frontend("http", &lines).is_complete(), "{lines}");
     }
 }
+
+#[test]
+fn a_port_on_several_addresses_keeps_the_first_specific_one() {
+    for (lines, left_out) in [
+        ("bind 10.0.0.1:80; bind 10.0.0.2:80", &["bind :::80", "bind 10.0.0.2:80"][..]),
+        ("frontend own; bind 10.0.0.1:80; default_backend api", &["bind :::80"]),
+    ] {
+        let conversion = frontend("http", lines);
+        check(&conversion, &[r#"listen = ["http:10.0.0.1:80"]"#]);
+        assert_eq!(conversion.specs.matches("[[app]]").count(), 1);
+        assert_eq!(lines_with(&conversion, NoteKind::FailsClosed), left_out);
+    }
+}
