@@ -71,8 +71,8 @@ impl<'a> Conflicts<'a> {
             .apps
             .values()
             .filter(|app| !app.deleted && fleet.teams.team_of_app(&app.spec.name).is_none());
-        for app in unowned.filter(|app| !is_own(&app.spec)) {
-            default_app_hosts(&app.spec).for_each(|host| others.add_host(&app.spec, host));
+        for spec in unowned.filter(|app| !is_own(&app.spec)).flat_map(|app| fleet.specs_in_use(app)) {
+            default_app_hosts(spec).for_each(|host| others.add_host(spec, host));
         }
         for spec in changed {
             match is_own(spec) {

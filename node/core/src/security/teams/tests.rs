@@ -1,6 +1,8 @@
 use std::collections::BTreeSet;
 
-use flotilla_raft_store::{ApplyResult, Change, NodeId, Origin, Rejection, TeamChange, TrustChange};
+use flotilla_raft_store::{
+    ApplyResult, Change, NodeId, Origin, Rejection, Step, TeamChange, Transition, TrustChange,
+};
 use serde_json::{Value, json};
 
 use super::{fixture::*, grants::missing_grants, *};
@@ -26,6 +28,20 @@ impl TestFleet {
     fn check(&self, scope: &Scope, fields: Value, expected: &str) {
         let spec = spec("shop-new", fields);
         check(scope.check_apply(&self.0.fleet, &[&spec]), expected);
+    }
+
+    /// Gives the team `shop` an app that takes domains, and the grants.
+    fn with_domains(grants: &str) -> Self {
+        let mut fixture = Self::with_teams();
+        fixture.grant("shop", grants);
+        let fields = merged(http_listener(80, &["edge.shop.test"]), json!({ "domains": {} }));
+        fixture.deploy(Some("shop"), spec("sites", fields));
+        fixture
+    }
+
+    #[track_caller]
+    fn check_domain(&self, host: &str, expected: &str) {
+        check(team("shop").check_domains(&self.0.fleet, &app("sites"), &[host.to_owned()]), expected);
     }
 }
 
@@ -430,7 +446,7 @@ fn a_team_does_not_see_the_history_of_a_deleted_app_of_the_same_name() {
     let (old, generation) = (fixture.0.fleet.index, fixture.0.fleet.apps[&app("web")].wanted);
     fixture.write(None, Change::DeleteApp { app: app("web"), if_version: None }).unwrap();
     fixture.0.take_control(NodeId(1));
-    let transition = flotilla_raft_store::Transition::Forget { node: NodeId(1), app: app("web"), generation };
+    let transition = Transition::Forget { node: NodeId(1), app: app("web"), generation };
     fixture.write(None, Change::Coordinate { term: 1, transition }).unwrap();
     fixture.deploy(Some("shop"), spec("web", json!({})));
     let (shop, fleet) = (Visibility(Some("shop".to_owned())), &fixture.0.fleet);
@@ -649,4 +665,20 @@ fn no_app_without_a_team_begins_to_use_a_key_of_a_team_unnoticed() {
     }
     fixture.deploy(None, spec("shop-new", serves("bank")));
     fixture.check(&Scope::default(), serves("bank"), "");
+}
+
+#[test]
+fn a_default_app_keeps_the_hosts_of_the_version_that_serves() {
+    let mut fixture = TestFleet::with_domains("domain=*");
+    fixture.deploy(None, spec("rest", route(json!({ "match": { "host": ["pay.test"] } }))));
+    let (generation, steps) = (fixture.0.fleet.apps[&app("rest")].wanted, vec![(NodeId(1), Step::Done)]);
+    fixture.0.take_control(NodeId(1));
+    for transition in [
+        Transition::Advance { app: app("rest"), generation, steps, why: String::new() },
+        Transition::Complete { app: app("rest"), generation },
+    ] {
+        fixture.write(None, Change::Coordinate { term: 1, transition }).unwrap();
+    }
+    fixture.deploy(None, spec("rest", json!({})));
+    fixture.check_domain("pay.test", "another app serves it");
 }
