@@ -10,10 +10,13 @@ use std::{
 
 use flotilla_proxy::NodeSettings;
 use flotilla_proxy::{Claim, Claimant};
-use flotilla_raft_store::{App, Fleet, Grant, NodeId, Team};
+use flotilla_raft_store::{App, Fleet, NodeId, Team};
 use flotilla_spec::{ANY_HOST, AppSpec, split_claim};
 
-use crate::{hosts::ListenerHost, security::teams::default_app_hosts};
+use crate::{
+    hosts::ListenerHost,
+    security::teams::{default_app_hosts, held_patterns},
+};
 
 pub(super) type Claims = BTreeMap<Claimant, BTreeSet<Claim>>;
 
@@ -67,15 +70,14 @@ pub(super) fn changed(
 }
 
 fn of_team(team: &Team) -> BTreeSet<Claim> {
-    let claim = |grant: &Grant| {
-        let Grant::Host(pattern) = grant else { return None };
+    let claim = |pattern: &str| {
         let (host, prefix) = split_claim(pattern);
         match host.parse::<Ipv6Addr>() {
             Ok(address) => Some(Claim::new(&format!("[{address}]{prefix}"))),
             Err(_) => (host != ANY_HOST).then(|| Claim::new(pattern)),
         }
     };
-    team.grants.iter().filter_map(claim).collect()
+    held_patterns(team).filter_map(claim).collect()
 }
 
 /// Returns the claims of the app's last fully rolled out version.
@@ -126,6 +128,13 @@ mod tests {
 
     use super::*;
     use crate::security::teams::fixture::{TestFleet, route, spec};
+
+    #[test]
+    fn a_grant_of_domains_is_a_claim_unless_it_is_for_all() {
+        let mut fixture = TestFleet::without_teams();
+        fixture.grant("saas", "domain=* domain=*.cust.test");
+        assert_eq!(of_team(fixture.0.fleet.teams.get("saas").unwrap()), [Claim::new("*.cust.test")].into());
+    }
 
     #[test]
     fn a_default_route_does_not_release_the_hosts_of_the_other_routes() {

@@ -73,6 +73,12 @@ fn granted_hosts(team: &Team) -> impl Iterator<Item = &str> {
         .filter_map(|grant| if let Grant::Host(pattern) = grant { Some(pattern.as_str()) } else { None })
 }
 
+/// Returns the patterns that a team holds against wider ones of others. `--domain '*'` allows names, but holds none.
+pub fn held_patterns(team: &Team) -> impl Iterator<Item = &str> {
+    let domains = team.grants.iter().filter_map(Grant::domain_pattern);
+    granted_hosts(team).chain(domains.filter(|pattern| *pattern != flotilla_spec::ANY_HOST))
+}
+
 /// Whether the cluster stores a certificate that covers one of the given hosts.
 pub fn has_certificate_for(fleet: &Fleet, hosts: &[String]) -> bool {
     let imports = fleet.certificates.values().filter(|certificate| certificate.origin == Origin::Imported);

@@ -15,8 +15,8 @@ use super::{
     conflicts::Conflicts,
     denial::MissingGrant,
     domains::{domain_denial, missing_domains},
-    granted_hosts,
     grants::{missing_grants, missing_network},
+    held_patterns,
     keys::missing_hosts,
     networks,
     pattern::{covers, is_narrower},
@@ -181,7 +181,7 @@ impl<'a> Owners<'a> {
         let (mut by_host, mut by_apps) =
             (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::<_, BTreeSet<_>>::new());
         for (name, team) in fleet.teams.iter() {
-            for host in granted_hosts(team) {
+            for host in held_patterns(team) {
                 by_host.entry(host).or_default().insert(name);
             }
         }

@@ -16,7 +16,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, spli
 use super::{
     Denial,
     domains::check_rival_grants,
-    granted_hosts, has_certificate_for, has_port,
+    granted_hosts, has_certificate_for, has_port, held_patterns,
     pattern::{covers, identified_app, is_narrower, normalize_path},
 };
 use crate::security::app_certificates;
@@ -226,7 +226,7 @@ impl<'a> Conflicts<'a> {
             );
         }
         let claims: Vec<&str> = match self.team {
-            Some((_, team)) => granted_hosts(team).collect(),
+            Some((_, team)) => held_patterns(team).collect(),
             None => self.own.wildcards.iter().map(String::as_str).collect(),
         };
         let claims: Vec<&str> = claims.into_iter().filter(|claim| covers(claim, host)).collect();
@@ -250,7 +250,7 @@ impl<'a> Conflicts<'a> {
             let is_shared = |other: &str| self.team.is_some() && claims.contains(&other);
             let overlaps = |other: &&str| counts(other) && (covers(other, host) || covers(host, other));
             if let Some(other) =
-                granted_hosts(team).filter(overlaps).find(|other| !beats(other) && !is_shared(other))
+                held_patterns(team).filter(overlaps).find(|other| !beats(other) && !is_shared(other))
             {
                 return Err((format!("{other} is granted to team {name}"), help()));
             }

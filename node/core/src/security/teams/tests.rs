@@ -682,3 +682,16 @@ fn a_default_app_keeps_the_hosts_of_the_version_that_serves() {
     fixture.deploy(None, spec("rest", json!({})));
     fixture.check_domain("pay.test", "another app serves it");
 }
+
+#[test]
+fn a_narrower_grant_of_domains_wins_and_reserves() {
+    let mut fixture = TestFleet::with_domains("domain=* domain=*.cust.bank.test domain=a.rest.test");
+    fixture.deploy(None, spec("rest", route(json!({ "match": { "host": ["*.rest.test"] } }))));
+    fixture.check_domain("a.cust.bank.test", "");
+    fixture.check_domain("a.bank.test", "granted to team bank");
+    fixture.check_domain("a.rest.test", "");
+    fixture.check_domain("b.rest.test", "another app serves");
+    fixture.grant("bank", "domain=* domain=*.cust.shop.test");
+    fixture.check(&team("shop"), http_listener(80, &["a.cust.shop.test"]), "granted to team bank");
+    fixture.check(&team("shop"), http_listener(80, &["a.shop.test"]), "");
+}
