@@ -377,10 +377,12 @@ async fn no_later_change_takes_a_domain_from_its_app() {
     fleet.apply(&closed("wide", "\"*.corp.test\", ")).await.assert_exit(0);
     assert_eq!(fetch(node, "a.corp.test", &root).await.as_deref(), Ok("own"));
     run(&fleet, "check").await.assert_contains("domain a.corp.test");
-    run(&fleet, "team add blue --host a.corp.test").await.assert_exit(0);
+    run(&fleet, "team add blue --host a.corp.test --host a.corp.test/api").await.assert_exit(0);
     run(&fleet, "domain add c.test --app web --wait").await.assert_exit(0);
     wait_for_https(node, "c.test", &root, SOON).await;
     assert_eq!(fetch(node, "a.corp.test", &root).await.as_deref(), Ok("own"));
+    let api = get_with_host(fleet.node(1).port(HTTP_PORT), "a.corp.test", "/api").await.unwrap();
+    assert_eq!(api.1.trim(), "own");
     run(&fleet, "team grant blue --host c.test").await.assert_exit(0).assert_contains("domain c.test");
 
     run(&fleet, "cluster backup backup").await.assert_exit(0);

@@ -155,8 +155,14 @@ impl HostRouter {
             owners = owners.or(Some(holders));
             None
         };
-        for key in Key::matching(host, path) {
-            // A domain is as narrow as an exact host of a spec, and so comes before a grant of that host.
+        // A domain is as narrow as an exact host of a spec, and comes before a grant of that host or of a path in it.
+        let is_grant_in_domain = |key: Key<'_>| {
+            matches!(key, Key::Path { .. })
+                && ownership.is_only_granted(key)
+                && self.apps.get(key).is_none()
+                && ownership.domains.app_of(host).is_some()
+        };
+        for key in Key::matching(host, path).filter(|key| !is_grant_in_domain(*key)) {
             let is_unlisted = matches!(key, Key::Exact(_)) && self.apps.get(key).is_none();
             let domain = is_unlisted.then(|| ownership.domains.app_of(host)).flatten();
             if let Some(found) =

@@ -84,6 +84,11 @@ impl Ownership {
         self.holders.get(key).map(Vec::as_slice)
     }
 
+    /// Whether groups hold a claim, and no app does.
+    pub(super) fn is_only_granted(&self, key: Key<'_>) -> bool {
+        self.holders(key).is_some_and(|all| all.iter().all(|it| matches!(it.claimant, Claimant::Group(_))))
+    }
+
     pub(super) fn has_path_prefixes(&self, host: &str) -> bool {
         self.holders.path_prefixes(host).is_some()
     }
