@@ -374,6 +374,10 @@ async fn no_later_change_takes_a_domain_from_its_app() {
     run(&fleet, "cert remove b.test").await.assert_exit(1).assert_contains("used by web");
 
     let (root, node) = (export_root_ca(&fleet).await, fleet.node(1).port(TLS_PORT));
+    let routed = "route = [{ match.host = [\"b.test\"], pool = \"default\" }]";
+    let rest = spec::app("rest", &format!("\"http:{HTTP_PORT}\""), &[other.address()], routed);
+    fleet.apply(&rest).await.assert_exit(0).assert_contains("no requests for b.test");
+    fleet.apply(&rest.replace("b.test", "d.test")).await.assert_exit(0);
     fleet.apply(&closed("wide", "\"*.corp.test\", ")).await.assert_exit(0);
     assert_eq!(fetch(node, "a.corp.test", &root).await.as_deref(), Ok("own"));
     run(&fleet, "check").await.assert_contains("domain a.corp.test");

@@ -28,7 +28,7 @@ use crate::{
         placement::{self, BalancedNodes, LivenessSets, PortLoads},
     },
     error::{ApiError, rejected},
-    security::teams::{Scope, lost_traffic, new_uses_of_teams},
+    security::teams::{Scope, lost_traffic, new_uses_of_teams, routes_behind_domains},
 };
 
 mod sync_hold;
@@ -155,6 +155,8 @@ fn change_warnings(control: &ControlPlane, before: &Fleet, after: &Fleet, apps: 
         .extend(export_warnings(before, after, apps, has_balancer).into_iter().take(BALANCER_WARNINGS_MAX));
     let replaced = apps.iter().filter_map(|app| certificates::domains::change_warning(before, after, app));
     warnings.extend(replaced.take(TRAFFIC_WARNINGS_MAX));
+    let hidden = apps.iter().flat_map(|app| routes_behind_domains(before, after, app));
+    warnings.extend(hidden.take(TRAFFIC_WARNINGS_MAX));
     let uses = apps.iter().flat_map(|app| new_uses_of_teams(before, after, app));
     warnings.extend(uses.take(TRAFFIC_WARNINGS_MAX));
     let overridden = apps.iter().filter(|app| {

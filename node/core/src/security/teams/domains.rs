@@ -1,11 +1,17 @@
 //! Which customer domains an app may have.
 
+use std::collections::BTreeSet;
+
 use flotilla_proxy::{Networks, certificate::CertificateInfo};
 use flotilla_raft_store::{Fleet, Grant, Object, Origin, Team};
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, covers};
 
 use super::{
-    Denial, Scope, conflicts::Conflicts, denial::MissingGrant, granted_hosts, networks, pattern::is_narrower,
+    Denial, Scope,
+    conflicts::{Conflicts, default_app_hosts},
+    denial::MissingGrant,
+    granted_hosts, networks,
+    pattern::is_narrower,
     scope::matches_any,
 };
 
@@ -65,6 +71,16 @@ impl<'a> DomainAdmission<'a> {
         }
         Ok(())
     }
+}
+
+/// Warns of each host that the routes of a default app have gained, and that a domain of another app keeps.
+pub fn routes_behind_domains(before: &Fleet, after: &Fleet, app: &AppName) -> Vec<String> {
+    let hosts = |fleet: &Fleet| {
+        BTreeSet::from_iter(fleet.live_app(app).into_iter().flat_map(|it| default_app_hosts(&it.spec)))
+    };
+    let is_taken = |host: &&String| after.domains().get(host).is_some_and(|domain| domain.app != *app);
+    let warning = |host| format!("app {app} gets no requests for {host}, which is a domain of another app");
+    hosts(after).difference(&hosts(before)).filter(is_taken).map(warning).collect()
 }
 
 /// Whether the grants allow an app to have a domain. Unlike [`DomainAdmission`], this visits no other app.
