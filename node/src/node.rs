@@ -601,7 +601,8 @@ impl Node {
             LastKnownGood { identity: replica.identity.clone(), fleet: replica.fleet() },
             Start::Cold,
         );
-        let control = Arc::new(ControlPlane::new(replica.clone(), serving.readiness.clone(), &config));
+        let control =
+            Arc::new(ControlPlane::new(replica.clone(), &serving, self.shared.proxy.clone(), &config));
         let ControlPlane { reports, balancers, .. } = &*control;
         let mut tasks = MemberTasks { tasks: JoinSet::new(), stop: self.stop.child_token() };
 

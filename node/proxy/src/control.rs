@@ -1018,6 +1018,16 @@ impl ControlState {
         Some(self.apps.get(app)?.connection_limit.count())
     }
 
+    /// Returns the TLS settings of the ports on which an app is the catch-all, or is prepared to be.
+    pub(crate) fn catch_all_tls(&self, app: &str) -> Vec<Arc<Tls>> {
+        let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
+        let ports = entries
+            .filter(|it| matches!(it.phase, Phase::Prepared | Phase::Serving))
+            .flat_map(|it| it.generation.listener_filters.iter().zip(it.generation.host_claims.iter()));
+        let ports = ports.filter(|(_, claims)| claims.names.contains(&HostClaim::Any));
+        ports.filter_map(|(filters, _)| filters.as_ref()?.tls.clone()).collect()
+    }
+
     pub(crate) fn stats(&self, app: &str, number: u64) -> Option<&SharedStats> {
         Some(&self.entry(app, number)?.generation.stats)
     }

@@ -687,6 +687,13 @@ impl Proxy {
         with_files.certificates()
     }
 
+    /// Returns the hosts and wildcards of the certificates that a catch-all app names, or reads from a directory.
+    #[doc(hidden)]
+    pub fn catch_all_certificate_hosts(&self, app: &str) -> Vec<String> {
+        let ports = self.0.state().catch_all_tls(app);
+        ports.iter().flat_map(|tls| tls.listed_hosts()).collect()
+    }
+
     /// Returns the names of all apps.
     pub fn apps(&self) -> Vec<Arc<str>> {
         self.0.state().apps().cloned().collect()

@@ -112,6 +112,10 @@ impl Tls {
         self.current.load().resolver.best(host).is_some()
     }
 
+    pub(crate) fn listed_hosts(&self) -> Vec<String> {
+        self.current.load().resolver.listed_hosts().cloned().collect()
+    }
+
     pub(crate) fn handshake_rank(&self, host: &str) -> HandshakeRank {
         let source = self.config.certificates.first();
         let is_internal =

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     agent::last_known_good::ServingState,
     api::{auth::AuditQueue, fleet_health::CertificateCache},
-    balancer::{Balancers, check_history::SharedChecks, local::LocalReadiness},
-    certificates::domains::{Progress, on_demand::OnDemand},
+    balancer::{Balancers, check_history::SharedChecks},
+    certificates::domains::{Progress, default_apps::DefaultApps, on_demand::OnDemand},
     cluster::{
         duplicate_identity::DuplicateDetector, handle::MembershipHandle, reports::Reports,
         ticket_keys::SharedTicketKeys,
@@ -86,6 +86,7 @@ pub(crate) struct ControlPlane {
     pub(crate) tracked_rollouts: TrackedRollouts,
     pub(crate) certificate_cache: CertificateCache,
     pub(crate) domains: Arc<Progress>,
+    pub(crate) default_apps: DefaultApps,
     pub(crate) on_demand: Arc<OnDemand>,
     /// Held from the check that a pool keeps a target until the change is committed.
     pub(crate) target_changes: tokio::sync::Mutex<()>,
@@ -94,16 +95,28 @@ pub(crate) struct ControlPlane {
 }
 
 impl ControlPlane {
-    pub(crate) fn new(replica: Arc<Replica>, readiness: Arc<LocalReadiness>, config: &Config) -> Self {
+    pub(crate) fn new(replica: Arc<Replica>, serving: &ServingState, proxy: Proxy, config: &Config) -> Self {
+        let default_apps = DefaultApps { proxy, running: serving.running.clone() };
         let reports =
             Arc::new(Reports::new(replica.liveness.clone()).watching(replica.peers.pending_appends.clone()));
         let (domains, claim_changes) = (Arc::<Progress>::default(), Arc::default());
         Self {
-            on_demand: Arc::new(OnDemand::new(replica.clone(), domains.clone(), Arc::clone(&claim_changes))),
+            on_demand: Arc::new(OnDemand::new(
+                replica.clone(),
+                domains.clone(),
+                default_apps.clone(),
+                Arc::clone(&claim_changes),
+            )),
+            default_apps,
             domains,
             duplicates: DuplicateDetector::new(config.raft.heartbeat * 6),
             coordinator: Arc::default(),
-            balancers: Arc::new(Balancers::new(replica.clone(), reports.clone(), readiness, config)),
+            balancers: Arc::new(Balancers::new(
+                replica.clone(),
+                reports.clone(),
+                serving.readiness.clone(),
+                config,
+            )),
             tracked_rollouts: TrackedRollouts::default(),
             certificate_cache: CertificateCache::default(),
             target_changes: tokio::sync::Mutex::default(),

@@ -12,7 +12,7 @@ use crate::{
     api::{context::NodeContext, convert},
     balancer::pollers::CheckFault,
     certificates,
-    host::clock,
+    host::{blocking::in_place, clock},
     raft::replica::Replica,
     security::teams::Visibility,
 };
@@ -79,6 +79,8 @@ pub(crate) async fn collect(
             // These findings are for operators, and may name the apps and hosts of other teams.
             survey.findings.clear();
         }
+        let local = in_place(|| teams::local_findings(&shared.proxy, &fleet, &visibility));
+        survey.findings.extend(local.into_iter().map(convert::finding_to_pb));
         if let Some(replica) = replica.filter(|replica| replica.leader_term().is_some()) {
             // This reads every spec once for each team.
             let findings = tokio::task::spawn_blocking(move || teams::findings(&fleet, &visibility)).await;

@@ -400,6 +400,56 @@ async fn no_later_change_takes_a_domain_from_its_app() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn a_default_app_keeps_the_names_of_its_certificates_and_an_admitted_domain_stays() {
+    let Some(_) = peers::program("curl") else { return };
+    let mut fleet = TestFleet::start(PROGRAM, 3).await;
+    let ([own, other], (url, _, _server)) =
+        (["own", "other"].map(origin::Http::start), start_ask_endpoint(&fleet).await);
+    let grants = format!("--domain * --port {TLS_PORT}-{HTTP_PORT} --target-net 127.0.0.0/8");
+    run(&fleet, &format!("team add red --host web.example {grants}")).await.assert_exit(0);
+    let red = User::add(&fleet, "red", "--role deployer --team red", 0).await;
+    let web = fleet.file("web.toml", &app("web", "internal", &own, &format!("ask = \"{url}\"")));
+    red.run(&format!("app apply -f {web}")).await.assert_exit(0);
+    red.run("domain add early.test --app web --wait").await.assert_exit(0);
+
+    // The app runs on one follower, and its rollout is not awaited.
+    let leader = fleet.leader().await;
+    let far = if leader == 1 { 2 } else { 1 };
+    fleet.node_mut(far).stop().await;
+    fleet.node_mut(far).settings_mut().extra_config = "[labels]\npool = 'far'".to_owned();
+    fleet.node_mut(far).start().await;
+    wait_for_output(&fleet, "node list -o wide", "pool=far").await;
+    fleet.wait_until_settled().await;
+    let names = ["early.test", "*.late.test", "customer-1.test"];
+    let sites = fleet.file("sites.pem", &Cert::self_signed(&names).pem_with_key());
+    let fields = format!(
+        "tls.certificate = {{ cert = '{sites}', key = '{sites}' }}\nplacement.require.pool = \"far\""
+    );
+    let secure = spec::app("secure", &format!("\"https:{TLS_PORT}\""), &[other.address()], &fields);
+    run(&fleet, &format!("app apply --no-wait -f {}", fleet.file("secure.toml", &secure)))
+        .await
+        .assert_exit(0);
+    red.run("domain add a.late.test --app web").await.assert_exit(1).assert_contains("--domain a.late.test");
+    fleet.apply(&secure).await.assert_exit(0);
+    let root = export_root_ca(&fleet).await;
+    assert_eq!(fetch(fleet.node(leader).port(TLS_PORT), "customer-1.test", &root).await, HANDSHAKE_FAILED);
+    assert_eq!(
+        fetch(fleet.node(leader).port(TLS_PORT), "customer-2.test", &root).await.as_deref(),
+        Ok("own")
+    );
+
+    red.run("domain add early.test --app web").await.assert_exit(0);
+    assert_eq!(fetch(fleet.node(far).port(TLS_PORT), "early.test", &root).await.as_deref(), Ok("own"));
+    run(&fleet, "check").await.assert_contains("domain early.test");
+
+    fleet.node_mut(far).kill();
+    red.run("domain add b.late.test --app web").await.assert_exit(1).assert_contains("no response from");
+    run(&fleet, "team grant red --domain b.late.test").await.assert_exit(0);
+    red.run("domain add b.late.test --app web").await.assert_exit(0);
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn faults_of_the_operator_are_reported_and_not_blamed_on_customers() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let Some(ca) = AcmeServer::start(&fleet, 0).await else { return };

@@ -1,6 +1,7 @@
 //! Customer domains: what each needs, and what its state is. Performs no I/O.
 //!
-//! `schedule` decides what is due, `tasks` does it, and `on_demand` adds the names of handshakes.
+//! `schedule` decides what is due, `tasks` does it, and `on_demand` adds the names of handshakes. `default_apps` guards
+//! the sites of other owners.
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Mutex, time::Duration};
 
@@ -11,6 +12,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, DnsTarget};
 use super::timestamp;
 use crate::security::app_certificates::{is_foreign, origin_of};
 
+pub mod default_apps;
 mod dns;
 mod gate;
 pub mod on_demand;

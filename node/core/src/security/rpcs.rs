@@ -152,6 +152,7 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         | RpcMethod::PeerBundlesReplicate
         | RpcMethod::PeerBundlesRead
         | RpcMethod::PeerDomainsAskDomain
+        | RpcMethod::PeerDomainsMatchCertificates
         | RpcMethod::PeerOidcClaimRefresh
         | RpcMethod::PeerOidcPublishRefresh
         | RpcMethod::PeerBalance

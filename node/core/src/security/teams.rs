@@ -30,7 +30,10 @@ pub use audit::{ResolvedName, lost_traffic, new_violations, violations};
 pub use bundles::{check_bundle_size, replace_bundle_quota};
 pub use conflicts::default_app_hosts;
 pub use denial::Denial;
-pub use domains::{DomainAdmission, grants_allow_domain, networks_of_app, routes_behind_domains};
+pub use domains::{
+    DomainAdmission, certificate_denial, grants_allow_domain, is_site_of, needs_unused_name, networks_of_app,
+    routes_behind_domains,
+};
 use grants::check_grants;
 pub use keys::split_owner;
 pub use permits::TeamPermits;

@@ -124,6 +124,11 @@ impl Resolver {
         self.covering(host, certificate::now()).first().map(|(rank, _)| *rank)
     }
 
+    /// Returns the hosts and wildcards of the files, and of the certificates that the spec names.
+    pub(super) fn listed_hosts(&self) -> impl Iterator<Item = &String> {
+        self.by_host.keys()
+    }
+
     /// Returns the TLS certificates currently served to clients, possibly with duplicates. `scanned` records the
     /// certificate stores that have already been read in full, so that each is read only once.
     pub(super) fn served(&self, scanned: &mut Vec<Store>) -> Vec<Arc<Entry>> {

@@ -52,9 +52,17 @@ impl Domains for Service {
     async fn add_domains(&self, request: Request<v1::AddDomainsRequest>) -> RpcResult<v1::DomainsChanged> {
         let (caller, request) = on_leader!(self, request, DomainsClient::new, add_domains);
         let (app, hosts) = (app_name(&request.app)?, parse_hosts(&request.hosts)?);
+        // Before the lock, so that a slow node delays no apply.
+        let certified = caller.control.default_apps.check(&caller, &app, &hosts).await;
         let _claims = caller.lock_claims().await;
-        let check = |scope: &Scope, fleet: &Fleet| scope.check_domains(fleet, &app, &hosts);
+        let check = |scope: &Scope, fleet: &Fleet| {
+            scope.check_domains(fleet, &app, &hosts)?;
+            certified.as_ref().ok().cloned().flatten().map_or(Ok(()), Err)
+        };
         let fleet = in_place(|| caller.authorize(&format!("add domains to {app}"), check))?.fleet;
+        certified.map_err(|error| {
+            conflict(&error.to_string(), "try again, or have an admin grant the names with `--domain`")
+        })?;
         fleet.live_app(&app).map_err(|rejection| rejected(&rejection))?;
         if Policy::of(&fleet, &app).is_none() {
             return Err(conflict(&format!("app {app} takes no domains"), "add `domains = {}` to its spec"));
@@ -188,6 +196,18 @@ impl PeerDomains for peers::Service {
             Verdict::Failed => Err(Status::unavailable("failed to ask the app")),
             verdict => Ok(Response::new(v1::AskDomainReply { added: verdict == Verdict::Added })),
         }
+    }
+
+    async fn match_certificates(
+        &self,
+        request: Request<v1::MatchCertificatesRequest>,
+    ) -> RpcResult<v1::MatchCertificatesReply> {
+        let v1::MatchCertificatesRequest { envelope, hosts, apps, index } = request.into_inner();
+        let fleet = self.check_envelope(envelope.as_ref())?.0.fleet();
+        let apps = apps.iter().map(|app| app_name(app)).collect::<Result<Vec<_>, _>>()?;
+        let hosts = self.shared.control_plane()?.default_apps.matching(&fleet, &apps, &hosts, index).await;
+        let hosts = hosts.map_err(|_| Status::unavailable("the node has not loaded the apps yet"))?;
+        Ok(Response::new(v1::MatchCertificatesReply { hosts }))
     }
 }
 

@@ -31,6 +31,7 @@ use tracing::{debug, info, warn};
 
 use super::{
     Progress,
+    default_apps::DefaultApps,
     gate::{Gate, Recent},
     is_stuck, lock, spec_of,
 };
@@ -58,6 +59,7 @@ const PROBES_MAX: usize = 8;
 pub struct OnDemand {
     replica: Arc<Replica>,
     progress: Arc<Progress>,
+    default_apps: DefaultApps,
     claim_changes: Arc<tokio::sync::Mutex<()>>,
     /// By app and name. The leader's also spares the app the questions of other nodes.
     refusals: Mutex<Recent>,
@@ -74,9 +76,10 @@ impl OnDemand {
     pub fn new(
         replica: Arc<Replica>,
         progress: Arc<Progress>,
+        default_apps: DefaultApps,
         claim_changes: Arc<tokio::sync::Mutex<()>>,
     ) -> Self {
-        Self { replica, progress, claim_changes, refusals: Mutex::default() }
+        Self { replica, progress, default_apps, claim_changes, refusals: Mutex::default() }
     }
 
     pub async fn run(self: Arc<Self>, proxy: Proxy) -> anyhow::Result<()> {
@@ -218,11 +221,18 @@ impl OnDemand {
         if !self.ask(&fleet, app, host).await? {
             return Ok(false);
         }
+        let hosts = vec![host.to_owned()];
+        let denial = self.default_apps.check(&self.replica, app, &hosts).await.inspect_err(|error| {
+            lock(&self.progress.ask_faults).entry(app.clone()).or_default().error = Some(error.to_string());
+        })?;
+        if denial.is_some() {
+            return Ok(false);
+        }
         if fleet.domains().counts(app).pending_on_demand >= PENDING_MAX {
             propose_change(&self.replica, make_room(&fleet, app).into()).await?;
         }
         let _claims = if fleet.teams.is_empty() { None } else { Some(self.claim_changes.lock().await) };
-        let (fleet, hosts) = (self.replica.fleet(), vec![host.to_owned()]);
+        let fleet = self.replica.fleet();
         // Whoever wrote the spec may be limited to this app.
         if in_place(|| DomainAdmission::new(&fleet, app, |spec| spec.name == *app).check(host)).is_err() {
             return Ok(false);

@@ -15,7 +15,7 @@ use flotilla_spec::{ANY_HOST, AppName, AppSpec, Reference, Resource, Usage, spli
 
 use super::{
     Denial,
-    domains::check_rival_grants,
+    domains::{check_rival_grants, grant_hint, is_granted_by_name, is_site_of},
     granted_hosts, has_certificate_for, has_port, held_patterns,
     pattern::{covers, identified_app, is_narrower, normalize_path},
 };
@@ -32,6 +32,8 @@ pub(super) struct Conflicts<'a> {
     team: Option<(&'a str, &'a Team)>,
     own: UsedResources<'a>,
     others: UsedResources<'a>,
+    /// The hosts in the routes of other teams' catch-all apps. They need no grant, and restrict only domains.
+    sites_of_teams: UsedResources<'a>,
 }
 
 #[derive(Default)]
@@ -66,13 +68,17 @@ impl<'a> Conflicts<'a> {
                 false => fleet.specs_in_use(app).for_each(|spec| others.add(spec)),
             }
         }
-        // A catch-all app on a port may name its hosts only in routes. Those of a team need no grant, and restrict no one.
-        let unowned = fleet
-            .apps
-            .values()
-            .filter(|app| !app.deleted && fleet.teams.team_of_app(&app.spec.name).is_none());
-        for spec in unowned.filter(|app| !is_own(&app.spec)).flat_map(|app| fleet.specs_in_use(app)) {
-            default_app_hosts(spec).for_each(|host| others.add_host(spec, host));
+        // A catch-all app on a port may name its hosts only in routes.
+        let mut sites_of_teams = UsedResources::default();
+        let foreign = fleet.apps.values().filter(|app| !app.deleted && !is_own(&app.spec));
+        for spec in foreign.flat_map(|app| fleet.specs_in_use(app)) {
+            for host in default_app_hosts(spec).filter(|host| is_site_of(fleet, &spec.name, host)) {
+                match fleet.teams.team_of_app(&spec.name) {
+                    None => others.add_host(spec, host),
+                    owner if owner != team => sites_of_teams.add_host(spec, host),
+                    Some(_) => {}
+                }
+            }
         }
         for spec in changed {
             match is_own(spec) {
@@ -82,7 +88,13 @@ impl<'a> Conflicts<'a> {
         }
         let of_acme = app_certificates::acme_secrets(fleet);
         others.resources.extend(of_acme.map(|name| Resource::Secret(name, Usage::Credentials)));
-        Self { fleet, team: team.and_then(|name| Some((name, fleet.teams.get(name)?))), own, others }
+        Self {
+            fleet,
+            team: team.and_then(|name| Some((name, fleet.teams.get(name)?))),
+            own,
+            others,
+            sites_of_teams,
+        }
     }
 
     pub(super) fn of_team(fleet: &'a Fleet, team: &'a str) -> Self {
@@ -215,7 +227,13 @@ impl<'a> Conflicts<'a> {
     /// Another team's grant of all hosts does not stand in the way, or no domain could be added beside it.
     pub(super) fn check_domain(&self, host: &str) -> Result<(), ConflictError> {
         self.check_claims(host, |grant| grant != ANY_HOST)?;
-        check_rival_grants(self.fleet, self.team.map(|(name, _)| name), host)
+        let team = self.team.map(|(name, _)| name);
+        if let Some(site) = self.sites_of_teams.overlapping(host).next()
+            && !team.is_some_and(|team| is_granted_by_name(self.fleet, team, host))
+        {
+            return Err((format!("an app of another team serves {site}"), grant_hint(team, host)));
+        }
+        check_rival_grants(self.fleet, team, host)
     }
 
     fn check_claims(&self, host: &str, counts: fn(&str) -> bool) -> Result<(), ConflictError> {

@@ -63,14 +63,32 @@ impl<'a> DomainAdmission<'a> {
         let missing = missing_domains(fleet, app, [host].into_iter()).collect();
         Denial::if_missing(team, &Object::App(AppName::clone(app)), &missing)?;
         conflicts.check_domain(host).map_err(|conflict| domain_denial(app, host, conflict))?;
-        if imports.iter().any(|info| info.covers(host))
-            && grants_for(fleet, team, host).all(|it| it == ANY_HOST)
-        {
-            let reason = "a certificate of another owner covers it".to_owned();
-            return Err(domain_denial(app, host, (reason, grant_hint(team, host))));
+        if imports.iter().any(|info| info.covers(host)) && needs_unused_name(fleet, app, host) {
+            return Err(certificate_denial(fleet, app, host));
         }
         Ok(())
     }
+}
+
+/// Whether only a grant of all names allows the domain, so that it must be no site of another owner.
+pub fn needs_unused_name(fleet: &Fleet, app: &AppName, host: &str) -> bool {
+    fleet.teams.team_of_app(app).is_some_and(|team| !is_granted_by_name(fleet, team, host))
+}
+
+pub(super) fn is_granted_by_name(fleet: &Fleet, team: &str, host: &str) -> bool {
+    grants_for(fleet, team, host).any(|pattern| pattern != ANY_HOST)
+}
+
+/// Whether a pattern in the routes or certificates of an app without `hosts` counts as its site. A team needs no grant
+/// for those, and must not be able to block all of `*.com`.
+pub fn is_site_of(fleet: &Fleet, app: &AppName, pattern: &str) -> bool {
+    let is_narrow = pattern.trim_start_matches("*.").contains('.') && !pattern.ends_with('*');
+    is_narrow || fleet.teams.team_of_app(app).is_none()
+}
+
+pub fn certificate_denial(fleet: &Fleet, app: &AppName, host: &str) -> Denial {
+    let help = grant_hint(fleet.teams.team_of_app(app), host);
+    domain_denial(app, host, ("a certificate of another owner covers it".to_owned(), help))
 }
 
 /// Warns of each host that the routes of a default app have gained, and that a domain of another app keeps.
@@ -100,8 +118,7 @@ pub(super) fn check_rival_grants(
     let rival =
         fleet.teams.iter().find_map(|(name, _)| Some((name, grants_for(fleet, name, host).find(wins)?)));
     rival.map_or(Ok(()), |(name, pattern)| {
-        let help = team.map_or_else(|| "an admin can add it".to_owned(), |team| grant_hint(team, host));
-        Err((format!("{pattern} is granted to team {name}"), help))
+        Err((format!("{pattern} is granted to team {name}"), grant_hint(team, host)))
     })
 }
 
@@ -136,6 +153,7 @@ fn grants_for<'a>(fleet: &'a Fleet, team: &str, host: &str) -> impl Iterator<Ite
     fleet.teams.get(team).into_iter().flat_map(patterns).filter(move |pattern| covers(pattern, host))
 }
 
-fn grant_hint(team: &str, host: &str) -> String {
+pub(super) fn grant_hint(team: Option<&str>, host: &str) -> String {
+    let Some(team) = team else { return "an admin can add it".to_owned() };
     format!("an admin can allow it with: flotilla team grant {team} --domain {host}")
 }

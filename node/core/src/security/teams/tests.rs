@@ -695,3 +695,16 @@ fn a_narrower_grant_of_domains_wins_and_reserves() {
     fixture.check(&team("shop"), http_listener(80, &["a.cust.shop.test"]), "granted to team bank");
     fixture.check(&team("shop"), http_listener(80, &["a.shop.test"]), "");
 }
+
+#[test]
+fn a_domain_takes_no_routed_host_of_another_teams_app_without_hosts() {
+    let mut fixture = TestFleet::with_domains("domain=* domain=given.web.test");
+    let hosts = ["wiki.test", "*.web.test", "*.test", "www.*"];
+    fixture.deploy(Some("bank"), spec("wiki", route(json!({ "match": { "host": hosts } }))));
+    for host in ["wiki.test", "a.web.test"] {
+        fixture.check_domain(host, "an app of another team serves");
+    }
+    for host in ["given.web.test", "other.test", "www.other.test"] {
+        fixture.check_domain(host, "");
+    }
+}
