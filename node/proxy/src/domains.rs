@@ -28,6 +28,9 @@ pub trait DomainRecords: Send + Sync {
 
     /// Whether there is a record, and it has a certificate or will get none soon.
     fn is_settled(&self, host: &str) -> bool;
+
+    /// Whether the domains of an app may be served with this certificate of the node's directory.
+    fn allows_file(&self, app: &AppName, name: &str) -> bool;
 }
 
 /// A handshake for a name that has no certificate.
@@ -114,6 +117,10 @@ impl Domains {
 impl AppDomains {
     pub(crate) fn contains(&self, host: &str) -> bool {
         self.all.app_of(host).is_some_and(|app| app == self.app)
+    }
+
+    pub(crate) fn allows_file(&self, name: &str) -> bool {
+        self.all.0.records.load().as_ref().is_some_and(|records| records.allows_file(&self.app, name))
     }
 }
 

@@ -6,13 +6,13 @@ use std::{
 };
 
 use flotilla_proxy::{Proxy, certificate::store::Entry, domains::DomainRecords};
-use flotilla_raft_store::{Domain, Domains, Fleet};
+use flotilla_raft_store::{Domain, Domains, Fleet, Teams};
 use flotilla_spec::AppName;
 use tracing::error;
 
 use crate::{
     certificates::domains::{is_stuck, origin_of_certificate},
-    security::{DataKey, DecryptedSecrets, app_certificates::kind_of},
+    security::{DataKey, DecryptedSecrets, app_certificates::kind_of, teams::allows_certificate_file},
 };
 
 /// Up to twice as many parsed certificates are kept. Then the half that was not used for longer is dropped.
@@ -24,6 +24,7 @@ type Parsed = [HashMap<Box<str>, (Arc<Domain>, Option<Arc<Entry>>)>; 2];
 #[derive(Clone, Default)]
 pub(super) struct Records {
     domains: Domains,
+    teams: Teams,
     key: Option<Arc<DataKey>>,
     parsed: Arc<Mutex<Parsed>>,
 }
@@ -38,8 +39,12 @@ impl Records {
     ) {
         let key = secrets.data_key();
         let has_same_key = key.as_ref().map(Arc::as_ptr) == self.key.as_ref().map(Arc::as_ptr);
-        if is_first || !has_same_key || !fleet.domains().is_shared_with(&self.domains) {
-            (self.domains, self.key) = (fleet.domains().clone(), key);
+        if is_first
+            || !has_same_key
+            || !fleet.domains().is_shared_with(&self.domains)
+            || fleet.teams != self.teams
+        {
+            (self.domains, self.teams, self.key) = (fleet.domains().clone(), fleet.teams.clone(), key);
             proxy.domains().set_records(self.clone());
         }
     }
@@ -81,5 +86,9 @@ impl DomainRecords for Records {
 
     fn is_settled(&self, host: &str) -> bool {
         self.domains.get(host).is_some_and(|domain| domain.certificate.is_some() || is_stuck(domain))
+    }
+
+    fn allows_file(&self, app: &AppName, name: &str) -> bool {
+        allows_certificate_file(&self.teams, app, name)
     }
 }

@@ -34,6 +34,7 @@ pub use domains::{
     DomainAdmission, certificate_denial, grants_allow_domain, is_site_of, needs_unused_name, networks_of_app,
     routes_behind_domains,
 };
+pub use grants::allows_certificate_file;
 use grants::check_grants;
 pub use keys::split_owner;
 pub use permits::TeamPermits;

@@ -192,6 +192,11 @@ impl Store {
         self.read().by_host.keys().cloned().collect()
     }
 
+    /// See [`Store::set_foreign`].
+    pub(crate) fn is_of_another_owner(&self, entry: &Entry) -> bool {
+        self.is_foreign(&self.read(), entry)
+    }
+
     fn is_foreign(&self, index: &Index, entry: &Entry) -> bool {
         let rule = self.app.as_ref().zip(index.is_foreign.as_ref());
         entry.kind == Kind::Imported && rule.is_some_and(|(app, is_foreign)| is_foreign(app, &entry.name))

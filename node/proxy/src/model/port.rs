@@ -111,8 +111,11 @@ impl TlsSettings {
         }
         let [client_ca, client_crl] =
             [tls.client_ca.take(), tls.client_crl.take()].map(|name| Some(node.pem_file(&name?)));
-        let domains = domains_of(app, listen, node).filter(|_| request != Request::Any);
-        let on_demand = app.domains.as_ref().filter(|table| table.ask.is_some() && domains.is_some());
+        let domains = domains_of(app, listen, node);
+        let on_demand = app
+            .domains
+            .as_ref()
+            .filter(|table| table.ask.is_some() && domains.is_some() && request != Request::Any);
         let on_demand_wait = on_demand.map(|table| table.wait);
         Self {
             spec: spec::Tls { http3: false, ..tls },

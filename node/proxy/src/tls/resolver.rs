@@ -106,14 +106,9 @@ impl Resolver {
         // A host whose certificate is still pending must not get that of another customer.
         let is_pending = |name| {
             let mut managed = self.stores.iter().filter(|source_hosts| source_hosts.request != Request::Any);
-            managed.any(|source_hosts| {
-                source_hosts.set.contains(name)
-                    || wildcard_of(name).is_some_and(|wildcard| source_hosts.set.contains(&wildcard))
-            })
+            managed.any(|source_hosts| source_hosts.has(name) || self.domains_with(name).is_some())
         };
-        match found.is_empty()
-            && !name.is_some_and(|name| is_pending(name) || self.domains_with(name).is_some())
-        {
+        match found.is_empty() && !name.is_some_and(is_pending) {
             true => self.defaults(now),
             false => found.into_iter().map(|(_, entry)| entry).collect(),
         }
@@ -154,13 +149,21 @@ impl Resolver {
     fn covering(&self, name: &str, now: i64) -> Ranked {
         let mut ranked: Ranked =
             self.stores.iter().flat_map(|source_hosts| source_hosts.select(name, now)).collect();
+        // An apply has checked the certificates that the app names, and those of its hosts, but not those of a domain.
+        let unchecked = self.domains_with(name).zip(self.stores.first()).filter(|(_, it)| !it.has(name));
         for pattern in [Some(name), wildcard_of(name).as_deref()].into_iter().flatten() {
             let listed = self.by_host.get(pattern).into_iter().flatten();
+            let listed =
+                listed.filter(|it| unchecked.is_none_or(|(domains, _)| domains.allows_file(&it.name)));
             ranked.extend(
                 listed.map(|entry| (Rank::listed(entry.validity(now), pattern != name), Arc::clone(entry))),
             );
         }
         ranked.extend(self.of_domain(name, now).unwrap_or_default());
+        if let Some((_, StoreHosts { store, .. })) = unchecked {
+            // A domain's own certificate is never an import.
+            ranked.retain(|(_, entry)| !store.is_of_another_owner(entry));
+        }
         ranked.sort_by_key(|(rank, _)| *rank);
         ranked
     }
@@ -171,7 +174,8 @@ impl Resolver {
 
     /// Returns a customer domain's own certificate, and those that it would get as one of the app's hosts.
     fn of_domain(&self, name: &str, now: i64) -> Option<Ranked> {
-        let (domains, StoreHosts { store, request, .. }) = (self.domains_with(name)?, self.stores.first()?);
+        let managed = self.stores.first().filter(|source_hosts| source_hosts.request != Request::Any)?;
+        let (domains, StoreHosts { store, request, .. }) = (self.domains_with(name)?, managed);
         let own = domains.all.certificate(name).and_then(|entry| {
             let (kind, validity) = (entry.kind, entry.validity(now));
             let candidate =
@@ -215,6 +219,10 @@ impl Resolver {
 }
 
 impl StoreHosts {
+    fn has(&self, name: &str) -> bool {
+        self.set.contains(name) || wildcard_of(name).is_some_and(|wildcard| self.set.contains(&wildcard))
+    }
+
     /// Selects certificates from the certificate store for the TLS server name (SNI) `name`.
     ///
     /// Certificates from ACME or the internal CA are looked up by the app's configured host name that matches `name`.
@@ -308,6 +316,49 @@ mod tests {
         assert_eq!(served(&resolver, None), "file");
         insert(&store, "www", Kind::Imported);
         assert_eq!([served(&resolver, None), served(&resolver, Some("blog"))], ["www", "blog"]);
+    }
+
+    #[test]
+    fn a_domain_gets_no_file_without_a_grant_and_no_import_of_another_owner() {
+        struct Records;
+        impl crate::domains::DomainRecords for Records {
+            fn app(&self, _: &str) -> Option<flotilla_spec::AppName> {
+                flotilla_spec::AppName::parse("web").ok()
+            }
+            fn certificate(&self, _: &str) -> Option<Arc<Entry>> {
+                None
+            }
+            fn is_settled(&self, _: &str) -> bool {
+                true
+            }
+            fn allows_file(&self, _: &flotilla_spec::AppName, name: &str) -> bool {
+                name == "granted.test"
+            }
+        }
+        let (store, all) = (Store::default().for_app("web"), crate::domains::Domains::default());
+        all.set_records(Records);
+        store.set_foreign(|_, name| name == "left.test");
+        for host in ["edge.test", "left.test", "own.test"] {
+            insert(&store, host, Kind::Imported);
+        }
+        let hosts = ["edge.test", "host.test"].map(str::to_owned).into();
+        let config = TlsSettings {
+            certificates: vec![CertificateSource::ByHost { store, request: Request::Any, hosts }],
+            domains: Some(AppDomains { all, app: flotilla_spec::AppName::parse("web").unwrap() }),
+            ..TlsSettings::default()
+        };
+        let mut resolver = Resolver::load(&config, None).unwrap();
+        for host in ["granted.test", "file.test", "host.test"] {
+            let file = flotilla_test_tls::Cert::self_signed(&[host]).pem();
+            let entry = Entry::new(host, Kind::Imported, &file, &[]).unwrap();
+            resolver.by_host.insert(host.to_owned(), vec![Arc::new(entry)]);
+        }
+        for host in ["own.test", "granted.test", "host.test"] {
+            assert_eq!(served(&resolver, Some(host)), host);
+        }
+        for host in ["left.test", "file.test"] {
+            assert_eq!(served(&resolver, Some(host)), "edge.test", "{host}");
+        }
     }
 
     #[test]

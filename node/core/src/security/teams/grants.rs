@@ -6,9 +6,10 @@ use std::{
 };
 
 use flotilla_proxy::Networks;
-use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team};
+use flotilla_raft_store::{Fleet, Grant, GrantKind, Object, Origin, Team, Teams};
 use flotilla_spec::{
-    ANY_HOST, AppSpec, Certificate, Listen, Reference, Resource, certificate_names, claims, split_claim,
+    ANY_HOST, AppName, AppSpec, Certificate, Listen, Reference, Resource, certificate_names, claims,
+    split_claim,
 };
 
 use super::{
@@ -200,10 +201,7 @@ impl<'a> Grants<'a> {
     fn may_use(&self, object: fn(String) -> Object, kind: GrantKind, name: &str) -> bool {
         match self.fleet.teams.team_of(&object(name.to_owned())) {
             Some(owner) => owner == self.name || self.patterns(kind).any(|pattern| pattern == name),
-            None => self.patterns(kind).any(|pattern| {
-                is_glob(kind, pattern) && matches(pattern, name)
-                    || kind == GrantKind::Certificate && certificate_names(pattern).any(|it| it == name)
-            }),
+            None => self.patterns(kind).any(|pattern| allows_unowned(kind, pattern, name)),
         }
     }
 
@@ -217,6 +215,17 @@ impl<'a> Grants<'a> {
             .is_some_and(|certificate| certificate.origin != Origin::Imported);
         is_managed && self.has_host(app_certificates::host_of_name(name))
     }
+}
+
+/// Whether an app could name this certificate of the nodes' directory.
+pub fn allows_certificate_file(teams: &Teams, app: &AppName, name: &str) -> bool {
+    let allows = |grant: &Grant| matches!(grant, Grant::Named(kind @ GrantKind::Certificate, pattern) if allows_unowned(*kind, pattern, name));
+    teams.team_of_app(app).and_then(|team| teams.get(team)).is_none_or(|team| team.grants.iter().any(allows))
+}
+
+fn allows_unowned(kind: GrantKind, pattern: &str, name: &str) -> bool {
+    is_glob(kind, pattern) && matches(pattern, name)
+        || kind == GrantKind::Certificate && certificate_names(pattern).any(|it| it == name)
 }
 
 /// Whether `*` in a grant matches any text. A leading `*.` is part of the name of a wildcard certificate.
