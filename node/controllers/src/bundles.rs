@@ -29,6 +29,7 @@ use crate::{cluster::observed::GenerationKey, config::Config, raft::replica::Rep
 mod neighbours;
 mod plan;
 mod transfer;
+mod uploads;
 
 /// Between two looks at the disk, while there is any bundle.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -36,6 +37,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub struct Bundles {
+    pub uploads: uploads::Uploads,
     store: Store,
     proxy: Proxy,
     settings: NodeSettings,
@@ -66,6 +68,7 @@ impl Bundles {
         settings.bundles = directory(config);
         let store = Store::at(&settings.bundles);
         Self {
+            uploads: uploads::Uploads::default(),
             store,
             proxy,
             settings,

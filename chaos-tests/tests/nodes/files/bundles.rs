@@ -225,7 +225,16 @@ async fn a_team_uploads_only_within_its_quota_and_its_own_directory() {
     let other = User::add(&fleet, "bob", "--role deployer --team blog", 0).await;
     let spec = user.run("app get site -o toml").await.stdout.replace("site", "blog").replace("8080", "8081");
     let apply = format!("app apply -f {}", fleet.file("blog.toml", &spec));
-    other.run(&apply).await.assert_exit(1).assert_contains("outside team blog");
+    other.run(&apply).await.assert_exit(1).assert_contains("has not uploaded");
+    let limited = User::add(&fleet, "lee", "--role deployer --app blog", 0).await;
+    let on_free_port = fleet.file("free.toml", &spec.replace("8081", "8082"));
+    limited
+        .run(&format!("app apply -f {on_free_port}"))
+        .await
+        .assert_exit(1)
+        .assert_contains("has not uploaded");
+    let same_files = fleet.file("same.toml", &APP.replace("site", "blog").replace("8080", "8081"));
+    other.run(&format!("app apply -f {same_files}")).await.assert_exit(0);
 
     fleet
         .apply(&APP.replace("listing = true", "spa = '/app.html'"))

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, io, pin::Pin};
 use flotilla_api::v1::{
     self, bundles_client::BundlesClient, bundles_server::Bundles, peer_bundles_server::PeerBundles,
 };
-use flotilla_raft_store::Change;
+use flotilla_raft_store::{Change, Fleet};
 use flotilla_spec::BundleId;
 use futures_util::{Stream, TryStreamExt as _};
 use tonic::{Code, Request, Response, Status};
 
 use super::{caller_context::CallerContext, forward::on_leader, peers, spawn_blocking};
-use crate::{api::context::NodeContext, bundles, error::status, security::teams};
+use crate::{api::context::NodeContext, bundles, error::status, host::blocking::in_place, security::teams};
 
 const PART_BYTES_MAX: usize = 2 << 20;
 
@@ -37,6 +37,20 @@ impl Bundles for Service {
         }
         let bundles = &self.shared.bundles;
         caller.changed.record(!data.is_empty());
+        let damaged = |error: io::Error| {
+            not_stored(
+                &format!("the upload is damaged: {error}"),
+                "apply again once nothing writes to the directory",
+            )
+        };
+        let fleet = caller.fleet();
+        let scope = teams::Scope::of(&fleet, caller.principal.as_ref())?;
+        let sent = in_place(|| {
+            scope
+                .uploader_of(&fleet, id)
+                .map_or(Ok(id.size), |user| bundles.uploads.push(user, id, *offset, data))
+        })
+        .map_err(damaged)?;
         let stored = bundles.append(&caller.control.replica, id, request.offset, request.data).await;
         // A majority may have it although this disk is full.
         let stored = match stored {
@@ -44,15 +58,13 @@ impl Bundles for Service {
             stored => stored,
         };
         let stored = stored.map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => not_stored(
-                &format!("the upload is damaged: {error}"),
-                "apply again once nothing writes to the directory",
-            ),
+            io::ErrorKind::InvalidData => damaged(error),
             _ => not_stored(
                 &format!("failed to store the bundle on the leader {}: {error}", caller.member.name),
                 "free space in its data directory, or run `flotilla cluster transfer-leader`",
             ),
         })?;
+        let stored = stored.min(sent);
         let replicated = match stored == id.size {
             true => bundles.replicate(&caller, id).await.map_err(|nodes| no_space(&nodes))?,
             false => 0,
@@ -81,7 +93,7 @@ impl PeerBundles for peers::Service {
     }
 }
 
-/// Fails unless a majority has each bundle that `change` is the first to name.
+/// Fails unless the caller may name the bundles of `change`, and a majority has each that it is the first to name.
 pub(super) async fn require_stored(
     shared: &NodeContext,
     caller: &CallerContext,
@@ -92,7 +104,11 @@ pub(super) async fn require_stored(
     if named.is_empty() {
         return Ok(());
     }
-    let fleet = caller.fleet();
+    let check = |scope: &teams::Scope, fleet: &Fleet| {
+        let uploads = &shared.bundles.uploads;
+        named.iter().try_for_each(|id| scope.check_bundle(fleet, *id, |user| uploads.is_whole(user, *id)))
+    };
+    let fleet = in_place(|| caller.authorize("use a bundle", check))?.fleet;
     for id in spawn_blocking(move || Ok(&named - &bundles::referenced(&fleet))).await? {
         if shared.bundles.replicate(caller, id).await != Ok(id.size) {
             let message = format!("the bundle {id} is not on a majority of the nodes");

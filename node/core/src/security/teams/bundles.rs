@@ -1,11 +1,11 @@
-//! Which bundles a team may name. Unlike its other quotas, the leader enforces that of bundles, because it is stored as a [`Grant`].
+//! Which bundles a caller may name. Unlike the other quotas of a team, the leader enforces that of bundles, because it is stored as a [`Grant`].
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
-use flotilla_raft_store::{App, Fleet, Grant, Object, Team};
+use flotilla_raft_store::{Fleet, Grant, Object, Team};
 use flotilla_spec::{AppName, AppSpec, BundleId};
 
-use super::Denial;
+use super::{Denial, Scope};
 
 /// Completes an update that sets the quota, so that it replaces the present one. 0 only removes that.
 pub fn replace_bundle_quota(team: Option<&Team>, grant: &mut BTreeSet<Grant>, revoke: &mut BTreeSet<Grant>) {
@@ -21,17 +21,37 @@ pub fn check_bundle_size(fleet: &Fleet, team: &str, bundle: BundleId) -> Result<
     check(fleet, team, || (usage(fleet, team, &[]), bundle.size))
 }
 
-pub(super) fn check_bundles(fleet: &Fleet, team: &str, changed: &[&AppSpec]) -> Result<(), Denial> {
-    // Names of bundles are in plans and logs, so knowing one does not prove having its files.
-    for id in BTreeSet::from_iter(changed.iter().flat_map(|spec| spec.bundles())) {
-        let names_it =
-            |app: &&Arc<App>| app.history.iter().any(|entry| entry.spec.bundles().any(|it| it == id));
-        let is_own = |app: &Arc<App>| fleet.teams.team_of_app(&app.spec.name) == Some(team);
-        if fleet.apps.values().filter(names_it).map(is_own).max() == Some(false) {
-            let message = format!("the bundle {id} belongs to an app outside team {team}");
-            return Err(Denial::conflict(message, "if the files are your own, change or add one"));
+impl Scope {
+    /// Returns the user, if that must upload a whole bundle before naming it. Names of bundles are in specs, plans and
+    /// logs, so knowing one does not prove having its files.
+    pub fn uploader_of(&self, fleet: &Fleet, id: BundleId) -> Option<&str> {
+        let has_it = || {
+            fleet.apps.values().any(|app| {
+                app.history.iter().any(|entry| entry.spec.bundles().any(|it| it == id))
+                    && self.check_app(fleet, &app.spec.name, None).is_ok()
+            })
+        };
+        ((self.team.is_some() || self.is_limited_to_apps()) && !has_it()).then_some(&self.user)
+    }
+
+    /// `has_uploaded` takes the name of the user.
+    pub fn check_bundle(
+        &self,
+        fleet: &Fleet,
+        id: BundleId,
+        has_uploaded: impl FnOnce(&str) -> bool,
+    ) -> Result<(), Denial> {
+        match self.uploader_of(fleet, id) {
+            Some(user) if !has_uploaded(user) => Err(Denial::conflict(
+                format!("{user} has not uploaded the bundle {id} to this leader, and has no app with it"),
+                "name its directory in `upload`, and apply the spec with the CLI",
+            )),
+            Some(_) | None => Ok(()),
         }
     }
+}
+
+pub(super) fn check_bundles(fleet: &Fleet, team: &str, changed: &[&AppSpec]) -> Result<(), Denial> {
     check(fleet, team, || (usage(fleet, team, &[]), usage(fleet, team, changed)))
 }
 
