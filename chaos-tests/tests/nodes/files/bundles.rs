@@ -218,8 +218,14 @@ async fn a_team_uploads_only_within_its_quota_and_its_own_directory() {
     run(&fleet, "team grant shop --max-bundle-size 1KiB").await.assert_exit(0);
     pad(&fleet, 1 << 19);
     user.run(&apply).await.assert_exit(0);
+    run(&fleet, "cluster backup backup").await.assert_exit(0);
+    run(&fleet, "app delete site --yes").await.assert_exit(0);
+    run(&fleet, "cluster restore backup --yes").await.assert_exit(0);
+    run(&fleet, "team release shop --app site").await.assert_exit(0);
+    run(&fleet, "team assign shop --app site").await.assert_exit(1).assert_contains("quota exceeded");
     let team = run(&fleet, "team grant shop --max-bundle-size 0").await.assert_exit(0);
     assert!(team.stdout.contains("quotas: none"), "{team}");
+    run(&fleet, "team assign shop --app site").await.assert_exit(0);
 
     run(&fleet, "team add blog --port 8081").await.assert_exit(0);
     let other = User::add(&fleet, "bob", "--role deployer --team blog", 0).await;

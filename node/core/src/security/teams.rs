@@ -27,7 +27,7 @@ mod tests;
 mod visibility;
 
 pub use audit::{ResolvedName, lost_traffic, new_violations, violations};
-pub use bundles::{check_bundle_size, replace_bundle_quota};
+pub use bundles::{check_bundle_growth, check_bundle_size, replace_bundle_quota};
 pub use conflicts::default_app_hosts;
 pub use denial::Denial;
 pub use domains::{

@@ -149,6 +149,8 @@ async fn check_consequences(
         let mut after = Fleet::clone(&before);
         // A rejected change alters nothing here, and is reported when it is proposed.
         drop(after.apply(before.index + 1, &command));
+        teams::check_bundle_growth(&before, &after, &team)
+            .map_err(|it| status(Code::FailedPrecondition, &it.message, it.code, &it.help))?;
         let mut warnings = teams::lost_traffic(&before, &after);
         for (object, Denial { code, message, help }) in teams::new_violations(&before, &after, &names) {
             if let Some(hint) = hint.filter(|_| after.teams.team_of(&object) == Some(&team)) {

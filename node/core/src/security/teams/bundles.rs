@@ -51,6 +51,11 @@ impl Scope {
     }
 }
 
+/// Refuses a change, such as the assignment of an app, that takes a team beyond its quota.
+pub fn check_bundle_growth(before: &Fleet, after: &Fleet, team: &str) -> Result<(), Denial> {
+    check(after, team, || (usage(before, team, &[]), usage(after, team, &[])))
+}
+
 pub(super) fn check_bundles(fleet: &Fleet, team: &str, changed: &[&AppSpec]) -> Result<(), Denial> {
     check(fleet, team, || (usage(fleet, team, &[]), usage(fleet, team, changed)))
 }

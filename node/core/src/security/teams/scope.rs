@@ -90,6 +90,20 @@ impl Scope {
     /// Checks that the caller may apply these app specs together. An app that a team owns may use only the resources
     /// granted to that team, regardless of who applies its spec.
     pub fn check_specs(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
+        self.check_with_quota(fleet, specs, check_bundles)
+    }
+
+    /// Like [`Self::check_specs`], but a restored app is exempt from quotas.
+    pub fn check_restore(&self, fleet: &Fleet, spec: &AppSpec) -> Result<(), Denial> {
+        self.check_with_quota(fleet, &[spec], |_, _, _| Ok(()))
+    }
+
+    fn check_with_quota(
+        &self,
+        fleet: &Fleet,
+        specs: &[&AppSpec],
+        check_quota: impl Fn(&Fleet, &str, &[&AppSpec]) -> Result<(), Denial>,
+    ) -> Result<(), Denial> {
         specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
         let team_of = |spec: &AppSpec| match fleet.apps.contains_key(&spec.name) {
             true => fleet.teams.team_of_app(&spec.name),
@@ -106,7 +120,7 @@ impl Scope {
             match team {
                 Some(team) => {
                     team_specs.iter().try_for_each(|spec| check_grants(fleet, team, spec))?;
-                    check_bundles(fleet, team, &team_specs)?;
+                    check_quota(fleet, team, &team_specs)?;
                 }
                 None if self.apps.is_empty() => continue,
                 None => {}

@@ -111,7 +111,7 @@ impl RestorePlanner<'_> {
                 "an app of this name now belongs to {owner}; delete it, or give it to its former owner"
             ));
         }
-        let checked = Scope::of_team(team).check_specs(fleet, &[spec]).and_then(|()| {
+        let checked = Scope::of_team(team).check_restore(fleet, spec).and_then(|()| {
             check_new_owners(fleet, spec, |object, owner| saved.team_of(object) == Some(owner.team.as_str()))
         });
         checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))
