@@ -48,6 +48,7 @@ mod health_check;
 mod known_healthy;
 mod last_known;
 mod life_cycle;
+mod lineage;
 #[doc(hidden)]
 pub mod one_shot;
 mod outlier;

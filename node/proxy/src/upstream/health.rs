@@ -2,11 +2,9 @@
 //!
 //! Pure: takes results, durations and random bits, and returns decisions. The checks themselves are in `health_check`.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
-use flotilla_spec::ReplicationRole;
-
-use super::weighted_index::scale;
+use super::{lineage::Lineage, weighted_index::scale};
 
 /// Limits the interval while an endpoint is only presumed to be up, because a rollout or reload waits for it.
 pub(super) const PRESUMED_CHECK_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -16,7 +14,8 @@ const STARTUP_CHECK_DELAY_MIN: Duration = Duration::from_millis(100);
 /// target has another working endpoint. This keeps a rolling update of the backends from marking the app as degraded.
 pub(super) const STARTUP_GRACE: Duration = Duration::from_secs(10);
 
-pub(super) type CheckResult = Result<(), CheckError>;
+/// Only a check for the role of a primary yields a lineage.
+pub(super) type CheckResult = Result<Option<Arc<Lineage>>, CheckError>;
 
 /// Why a health check has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,8 +58,8 @@ pub(super) struct Health {
     opposite_streak: u32,
     last_error: Option<CheckError>,
     is_presumed: bool,
-    /// Whether its last failed check found a working server of the other role.
-    had_other_role: bool,
+    /// From the last passed check.
+    lineage: Option<Arc<Lineage>>,
 }
 
 impl Health {
@@ -99,8 +98,8 @@ impl Health {
         self.last_error.as_ref().map(|error| error.reason.as_str())
     }
 
-    pub(super) fn had_other_role(&self) -> bool {
-        self.had_other_role
+    pub(super) fn lineage(&self) -> Option<&Lineage> {
+        self.lineage.as_deref()
     }
 
     pub(super) fn has_failed_with(&self, kind: FailureKind) -> bool {
@@ -117,16 +116,17 @@ impl Health {
 
     /// Records the result of a health check. `rise` consecutive passes mark an endpoint up, and `fall` consecutive
     /// failures mark it down (a threshold of 0 counts as 1). The first result applies immediately, so that a new
-    /// endpoint serves traffic, or is reported as down, without delay. Returns whether the user-visible status changed.
+    /// endpoint serves traffic, or is reported as down, without delay. Returns whether the status or the lineage changed.
     pub(super) fn record(&mut self, result: CheckResult, rise: u32, fall: u32) -> bool {
-        let before = (self.available, self.last_error.take(), self.is_presumed);
+        let before = (self.available, self.last_error.take(), self.is_presumed, self.lineage.clone());
         let is_harmless =
             |error: &CheckError| error.kind == FailureKind::Full && self.available == Some(true);
-        let result = result.or_else(|error| if is_harmless(&error) { Ok(()) } else { Err(error) });
+        let result =
+            result.or_else(|error| if is_harmless(&error) { Ok(self.lineage.clone()) } else { Err(error) });
         let passed = result.is_ok();
-        self.last_error = result.err();
-        if let Some(error) = &self.last_error {
-            self.had_other_role = ReplicationRole::is_mismatch(&error.reason);
+        match result {
+            Ok(lineage) => self.lineage = lineage,
+            Err(error) => self.last_error = Some(error),
         }
         self.opposite_streak = if self.available == Some(passed) { 0 } else { self.opposite_streak + 1 };
         let needed = match (self.available, passed) {
@@ -139,7 +139,10 @@ impl Health {
             (self.available, self.opposite_streak) = (Some(passed), 0);
         }
         self.is_presumed &= self.opposite_streak > 0;
-        before.0 != self.available || before.1 != self.last_error || before.2 != self.is_presumed
+        before.0 != self.available
+            || before.1 != self.last_error
+            || before.2 != self.is_presumed
+            || before.3 != self.lineage
     }
 }
 
@@ -183,7 +186,7 @@ mod tests {
         let actual: String = results
             .chars()
             .map(|result| {
-                health.record(if result == '+' { Ok(()) } else { Err("down".to_owned().into()) }, 2, 3);
+                health.record(if result == '+' { Ok(None) } else { Err("down".to_owned().into()) }, 2, 3);
                 if health.available() == Some(true) { 'U' } else { 'D' }
             })
             .collect();
@@ -197,7 +200,7 @@ mod tests {
             for has_passed in (0..6).map(|bit| results >> bit & 1 == 1) {
                 for health in [&mut old, &mut new] {
                     health.record(
-                        if has_passed { Ok(()) } else { Err("timed out after 2s".to_owned().into()) },
+                        if has_passed { Ok(None) } else { Err("timed out after 2s".to_owned().into()) },
                         2,
                         3,
                     );
@@ -252,7 +255,7 @@ mod tests {
     #[test]
     fn a_rise_or_fall_of_zero_is_one() {
         let mut health = Health::default();
-        for (result, expected) in [(Ok(()), true), (Err(String::new().into()), false), (Ok(()), true)] {
+        for (result, expected) in [(Ok(None), true), (Err(String::new().into()), false), (Ok(None), true)] {
             health.record(result, 0, 0);
             assert_eq!(health.available(), Some(expected));
         }
@@ -263,13 +266,13 @@ mod tests {
         let mut health = Health::default();
         let refused = || Err(CheckError::refused());
         for (result, changed, error) in [
-            (Ok(()), true, None),
-            (Ok(()), false, None),
+            (Ok(None), true, None),
+            (Ok(None), false, None),
             (refused(), true, Some("connection refused")),
             (refused(), false, Some("connection refused")),
             (Err("status 500".to_owned().into()), true, Some("status 500")),
             (Err("status 500".to_owned().into()), false, Some("status 500")),
-            (Ok(()), true, None),
+            (Ok(None), true, None),
         ] {
             assert_eq!(health.record(result, 2, 3), changed);
             assert_eq!(health.last_error(), error);

@@ -121,7 +121,7 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
 async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
     let Check { kind, method, path, host, expect, service, send, body, .. } = &probe.check;
     if *kind == CheckKind::None {
-        return Ok(());
+        return Ok(None);
     }
     if *kind == CheckKind::Udp {
         let address = probe
@@ -130,6 +130,7 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
             .ok_or_else(|| "UDP health checks are not supported for Unix sockets".to_owned())?;
         return check_udp(address, send.as_bytes(), body.as_bytes(), probe.timeout)
             .await
+            .map(|()| None)
             .map_err(|err| connect_error(&err));
     }
     *stage = Stage::Connecting;
@@ -160,7 +161,9 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
     }
     let result = match kind {
         CheckKind::None | CheckKind::Udp => Ok(()),
-        CheckKind::Auto | CheckKind::Tcp if probe.has_dialogue() => dialogue::run(probe, stream, stage).await,
+        CheckKind::Auto | CheckKind::Tcp if probe.has_dialogue() => {
+            return Ok(dialogue::run(probe, stream, stage).await?.map(Arc::new));
+        }
         // An endpoint whose certificate fails verification accepts connections but cannot serve traffic.
         CheckKind::Auto | CheckKind::Tcp => match tls_params(probe)? {
             None => Ok(()),
@@ -186,7 +189,7 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
             }
         }
     };
-    Ok(result?)
+    Ok(result.map(|()| None)?)
 }
 
 fn connect_error(err: &io::Error) -> CheckError {
@@ -306,7 +309,7 @@ mod tests {
     use super::*;
 
     async fn run(probe: &Probe) -> Result<(), String> {
-        super::run(probe).await.map_err(|error| error.reason)
+        super::run(probe).await.map(drop).map_err(|error| error.reason)
     }
 
     #[test]

@@ -112,8 +112,6 @@ struct EndpointState {
     health: Health,
     /// Held while the endpoint passes its checks, and in a failover pool also while it is down.
     healthy_guard: Option<HealthyGuard>,
-    /// When it changed to the role of its check, without having been down in between.
-    promoted_at: Option<Instant>,
     /// Keeps the endpoint's health check and its schedule alive; `None` before the first check. Pools with identical
     /// settings share one check.
     shared_check: Option<Arc<SharedCheck>>,
@@ -413,7 +411,6 @@ impl PoolTask {
                     EndpointState {
                         health,
                         healthy_guard: None,
-                        promoted_at: None,
                         shared_check: None,
                         subscription: None,
                         is_suspended: false,
@@ -670,7 +667,9 @@ impl PoolTask {
         if health.is_presumed() {
             next_at = next_at.min(now + health::PRESUMED_CHECK_DELAY_MAX);
         }
-        let is_steady = health.available() == Some(true) && health.last_error().is_none();
+        // A lineage may change from one pass to the next.
+        let is_steady =
+            health.available() == Some(true) && health.last_error().is_none() && health.lineage().is_none();
         match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
             Some(resumed) => {
                 *is_suspended = true;
@@ -687,7 +686,6 @@ impl PoolTask {
         let Some(EndpointState {
             health,
             healthy_guard,
-            promoted_at,
             host,
             slow_start_since,
             session_token,
@@ -718,7 +716,6 @@ impl PoolTask {
             stats.reset_failures();
         }
         if before != health.available() {
-            *promoted_at = (health.available() == Some(true) && health.had_other_role()).then(Instant::now);
             *slow_start_since = before.map(|_| Instant::now()).or(*slow_start_since);
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
             {

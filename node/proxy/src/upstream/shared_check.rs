@@ -255,7 +255,7 @@ mod tests {
         busy.permits.forget_permits(usize::MAX);
         for check in others {
             let outcome = tokio::time::timeout(probe.timeout, check.outcome(&probe, Instant::now())).await;
-            assert_eq!(outcome.unwrap().result, Ok(()));
+            assert_eq!(outcome.unwrap().result, Ok(None));
         }
     }
 

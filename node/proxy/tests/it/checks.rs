@@ -220,7 +220,7 @@ async fn redis(session: &mut tokio::net::TcpStream, command: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_redis_primary_keeps_its_clients_until_a_replica_is_promoted_although_it_is_full_or_has_a_rival() {
+async fn a_redis_primary_keeps_its_clients_although_it_is_full_or_has_a_rival() {
     let Some(_) = peers::program("redis-server") else { return };
     let (former, current, proxy, listen) = (Site::new(), Site::new(), proxy(), free_addr());
     let start = async |site: &Site| {
@@ -251,13 +251,72 @@ async fn a_redis_primary_keeps_its_clients_until_a_replica_is_promoted_although_
         "no connection left",
     );
     assert_eq!(redis(&mut session, "INCR a").await, ":3");
+}
 
-    let mut admin = connect(former.address).await;
-    assert_eq!(redis(&mut admin, &current.expand("REPLICAOF HOST PORT")).await, "+OK");
-    eventually("the first is a replica", || has_health([false, true])).await;
-    assert_eq!(redis(&mut admin, "REPLICAOF NO ONE").await, "+OK");
-    assert_eq!(read_to_end(&mut session).await.unwrap_or_default(), b"");
-    assert_eq!(redis(&mut connect(listen).await, "INCR a").await, ":1");
+#[tokio::test]
+async fn redis_traffic_follows_a_promotion_and_never_a_restart() {
+    let Some(_) = peers::program("redis-server") else { return };
+    let (sites, listen) = ([Site::new(), Site::new()], free_addr());
+    let start = async |site: &Site| {
+        fs::write(site.expand("DIR/log"), "").unwrap();
+        let options = "--save '' --repl-diskless-sync-delay 0 --replica-serve-stale-data no";
+        site.start(&format!("exec redis-server --bind HOST --port PORT {options}"), "Ready to").await
+    };
+    let order = async |index: usize, command: &str| {
+        assert_eq!(redis(&mut connect(sites[index].address).await, command).await, "+OK");
+    };
+    let follow = async |index: usize| {
+        order(index, &sites[1 - index].expand("REPLICAOF HOST PORT")).await;
+        sites[index]
+            .run("until redis-cli -h HOST -p PORT INFO | grep -q link_status:up; do sleep 0.02; done")
+            .await;
+    };
+    // After the first checks, only the requested ones run, so a restart is never seen as an outage.
+    let settings = "balance = 'failover'
+        check = { type = 'redis', role = 'primary', interval = '1h', timeout = '8s', rise = 1 }";
+    let serve = async |proxy: &Proxy, listen| {
+        let spec = tcp_spec(listen, &[sites[0].address, sites[1].address], settings);
+        serve_resolved(proxy, &spec, 1, &NodeSettings::default()).await;
+    };
+    let expect = async |proxy: &Proxy, listen, index: usize| {
+        // The second round begins after the results of the first are published.
+        for site in sites.iter().chain(&sites) {
+            let _result = proxy.check_targets("web", &[site.address.to_string()].into()).await;
+        }
+        let mut session = connect(listen).await;
+        assert_eq!(redis(&mut session, "CLIENT SETNAME proxied").await, "+OK");
+        sites[index].run("redis-cli -h HOST -p PORT CLIENT LIST | grep -q name=proxied").await;
+        assert_eq!(redis(&mut session, "CLIENT SETNAME done").await, "+OK");
+    };
+    let (mut first, _second, node) = (start(&sites[0]).await, start(&sites[1]).await, proxy());
+    follow(1).await;
+    serve(&node, listen).await;
+    expect(&node, listen, 0).await;
+
+    // The replica has lost its primary, and responds to PING with MASTERDOWN.
+    order(1, &Site::new().expand("REPLICAOF HOST PORT")).await;
+    expect(&node, listen, 0).await;
+    order(1, "REPLICAOF NO ONE").await;
+    expect(&node, listen, 1).await;
+
+    for has_file in [false, true] {
+        follow(0).await;
+        if has_file {
+            order(0, "SAVE").await;
+        } else {
+            sites[0].run("rm -f dump.rdb").await;
+        }
+        let (other, other_listen) = (proxy(), free_addr());
+        serve(&other, other_listen).await;
+        expect(&other, other_listen, 1).await;
+        first.kill().await.unwrap();
+        first = start(&sites[0]).await;
+        expect(&other, other_listen, 1).await;
+
+        let (new, new_listen) = (proxy(), free_addr());
+        serve(&new, new_listen).await;
+        expect(&new, new_listen, 1).await;
+    }
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use tokio::{
 };
 
 use super::{Probe, Stage, TlsParams, describe_io_error, protocols, tls_handshake, tls_params};
-use crate::filesystem::SecretValue;
+use crate::{filesystem::SecretValue, upstream::lineage::Lineage};
 
 /// A check fails when the server has sent more.
 const RECEIVED_BYTES_MAX: usize = 64 * 1024;
@@ -24,7 +24,11 @@ pub(super) struct Connection {
     received_bytes: usize,
 }
 
-pub(super) async fn run(probe: &Probe, stream: TcpStream, stage: &mut Stage) -> Result<(), String> {
+pub(super) async fn run(
+    probe: &Probe,
+    stream: TcpStream,
+    stage: &mut Stage,
+) -> Result<Option<Lineage>, String> {
     let check = &probe.check;
     // Steps that only send must not wait for each other's ACK. A Unix socket has no such option.
     let _unsupported = stream.set_nodelay(true);
@@ -36,16 +40,19 @@ pub(super) async fn run(probe: &Probe, stream: TcpStream, stage: &mut Stage) -> 
     if let Some(tls) = tls.take_if(|_| !is_negotiated) {
         connection.start_tls(tls).await?;
     }
+    let mut lineage = None;
     let result = match check.protocol {
         None => run_steps(&mut connection, &check.steps, stage).await,
         Some(CheckProtocol::Postgres) => protocols::postgres(&mut connection, check, tls).await,
         Some(CheckProtocol::Mysql) => protocols::mysql(&mut connection, check, tls).await,
-        Some(CheckProtocol::Redis) => protocols::redis(&mut connection, check).await,
+        Some(CheckProtocol::Redis) => {
+            protocols::redis(&mut connection, check).await.map(|found| lineage = found)
+        }
         Some(CheckProtocol::Smtp) => protocols::smtp(&mut connection).await,
         Some(other) => Err(format!("no check for {}", other.name())),
     };
     connection.close();
-    result
+    result.map(|()| lineage)
 }
 
 /// The reasons quote nothing of the response, which may repeat a secret.

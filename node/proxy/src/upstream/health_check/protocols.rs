@@ -6,6 +6,7 @@ use super::{
     TlsParams,
     dialogue::{Connection, text_or_secret},
 };
+use crate::upstream::lineage::Lineage;
 
 pub(super) const INVALID: &str = "the response is not in the protocol of the check";
 pub(super) const FULL: &str = "the server has no connection left to show its role";
@@ -135,14 +136,14 @@ async fn send_packet(connection: &mut Connection, sequence: u8, payload: &[u8]) 
     connection.send(&[&[a, b, c, sequence], payload].concat()).await
 }
 
-pub(super) async fn redis(connection: &mut Connection, check: &Check) -> Result<(), String> {
+pub(super) async fn redis(connection: &mut Connection, check: &Check) -> Result<Option<Lineage>, String> {
     match redis_session(connection, check).await {
-        Err(reason) if reason == FULL && check.role.is_none() => Ok(()),
+        Err(reason) if reason == FULL && check.role.is_none() => Ok(None),
         result => result,
     }
 }
 
-async fn redis_session(connection: &mut Connection, check: &Check) -> Result<(), String> {
+async fn redis_session(connection: &mut Connection, check: &Check) -> Result<Option<Lineage>, String> {
     if let Some(password) = &check.password {
         let password = text_or_secret(password)?;
         let user = check.user.iter().map(String::as_bytes);
@@ -155,7 +156,7 @@ async fn redis_session(connection: &mut Connection, check: &Check) -> Result<(),
     if command(connection, &[b"PING"]).await?? != b"PONG" {
         return Err(INVALID.to_owned());
     }
-    let Some(role) = check.role else { return Ok(()) };
+    let Some(role) = check.role else { return Ok(None) };
     let info = command(connection, &[b"INFO", b"replication"]).await??;
     let has = |line: &str| String::from_utf8_lossy(&info).lines().any(|other| other == line);
     match (role == ReplicationRole::Primary, has("role:master")) {
@@ -163,7 +164,11 @@ async fn redis_session(connection: &mut Connection, check: &Check) -> Result<(),
         (false, false) if !has("master_link_status:up") => {
             Err("it is not connected to its primary".to_owned())
         }
-        (true, true) | (false, false) => Ok(()),
+        (false, false) => Ok(None),
+        (true, true) => {
+            let stats = command(connection, &[b"INFO", b"stats"]).await??;
+            Ok(Lineage::parse(&String::from_utf8_lossy(&[&info[..], &stats].concat())))
+        }
     }
 }
 

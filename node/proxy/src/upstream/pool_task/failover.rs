@@ -21,6 +21,7 @@ use crate::{
     upstream::{
         Endpoint, NamedAddress, PoolServices, Resolution, Upstream,
         known_healthy::{self, HealthyGuard},
+        lineage::Lineage,
         select::Selection,
     },
 };
@@ -134,14 +135,13 @@ impl PoolTask {
         let shared = Arc::clone(self.upstream.choice.get().expect("`PoolTask::new` has set it"));
         let mut shared = lock(&shared);
         let current = self.current(&servers, &shared);
-        let states = Vec::from_iter(servers.iter().map(Server::state));
+        let states = self.states(&servers);
         // A former primary that restarts claims that role until it is demoted, and what it accepts until then is lost.
         let has_one_primary = self.config.check.role == Some(ReplicationRole::Primary);
         let failback = self.config.balance.failback && !has_one_primary;
-        let promoted = self.last_promoted(&servers).filter(|_| has_one_primary);
         // A predecessor may have stayed on a server whose name is not resolved here yet.
         let must_wait = !failback && current.is_none() && servers.iter().any(|server| server.id().is_none());
-        let chosen = promoted.or_else(|| choose(&states, current, failback).filter(|_| !must_wait));
+        let chosen = choose(&states, current, failback).filter(|_| !must_wait);
         let chosen = chosen.map(|index| &servers[index]);
         if let Some(server) = chosen {
             self.activate(server, &servers, failback, &mut shared);
@@ -169,15 +169,18 @@ impl PoolTask {
         (endpoints, selection, displaced)
     }
 
-    /// Returns the index of the server that was last seen to turn from a replica into a primary, if it is still up.
-    fn last_promoted(&self, servers: &[Server]) -> Option<usize> {
-        let promoted_at = |server: &Server| {
-            let up = server.addresses.iter().filter(|(_, state)| *state == State::Up);
-            up.filter_map(|(address, _)| self.endpoints[address].promoted_at).max()
+    /// Returns the state of each server. A primary that another one supersedes counts as down.
+    fn states(&self, servers: &[Server]) -> Vec<State> {
+        let lineage = |server: &Server| {
+            let mut up = server.addresses.iter().filter(|(_, state)| *state == State::Up);
+            up.find_map(|(address, _)| self.endpoints[address].health.lineage())
         };
-        let promotions =
-            servers.iter().enumerate().filter_map(|(index, server)| Some((promoted_at(server)?, index)));
-        promotions.max().map(|(_, index)| index)
+        let primaries = Vec::from_iter(servers.iter().filter_map(lineage));
+        let is_superseded = |one: &Lineage| primaries.iter().any(|other| other.supersedes(one));
+        let state = |server: &Server| {
+            if lineage(server).is_some_and(is_superseded) { State::Down } else { server.state() }
+        };
+        servers.iter().map(state).collect()
     }
 
     /// Returns the index of the server that had the traffic last.

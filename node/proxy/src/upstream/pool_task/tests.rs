@@ -34,7 +34,7 @@ fn with_backup(target: &str) -> PoolTask {
         Arc::new(|| ()),
     );
     let mut task = PoolTask::new(upstream, context, &config.into(), None, None);
-    task.record_health(&address(BACKUP), Ok(()), 1);
+    task.record_health(&address(BACKUP), Ok(None), 1);
     task
 }
 
@@ -53,7 +53,7 @@ fn step(task: &mut PoolTask, listed: &[(u16, u16)], passing: &[u16]) -> Vec<u16>
     });
     task.apply_weights();
     for port in passing {
-        task.record_health(&address(*port), Ok(()), 1);
+        task.record_health(&address(*port), Ok(None), 1);
     }
     task.settle_targets();
     task.publish();
@@ -100,10 +100,10 @@ async fn no_order_of_changes_and_passed_checks_moves_clients_to_a_lower_rank() {
 async fn a_passed_check_ends_an_ejection_only_after_a_restart() {
     for (error, is_ejected) in [(CheckError::refused(), false), ("status 500".to_owned().into(), true)] {
         let task = &mut with_backup("127.0.0.1:1");
-        task.record_health(&address(1), Ok(()), 1);
+        task.record_health(&address(1), Ok(None), 1);
         assert!(task.eject(&[address(1)], Instant::now()));
         task.record_health(&address(1), Err(error.clone()), 3);
-        task.record_health(&address(1), Ok(()), 1);
+        task.record_health(&address(1), Ok(None), 1);
         task.evaluate_outcomes();
         assert_eq!(task.has_ejected, is_ejected, "{error:?}");
     }
@@ -148,7 +148,7 @@ async fn a_backup_keeps_its_sticky_sessions_only_while_no_primary_is_available()
     let task = &mut with_backup("127.0.0.1:1");
     let cookie = flotilla_spec::StickyCookie::new("srv");
     task.config.sticky_cookie = Some(StickyCookieConfig { cookie, key: StickyKey::default() });
-    for primary in [Err("status 503".to_owned().into()), Ok(())] {
+    for primary in [Err("status 503".to_owned().into()), Ok(None)] {
         task.record_health(&address(1), primary.clone(), 1);
         task.publish();
         let kept = Vec::from_iter(task.upstream.set.load().endpoints.iter().map(|one| one.keeps_sessions));
@@ -161,7 +161,7 @@ async fn a_host_has_one_identity_in_the_pools_of_its_ports() {
     let identities = |pool: &str, port: u16| {
         let task = &mut with_backup(&address(port).to_string());
         task.pool = pool.to_owned();
-        task.record_health(&address(port), Ok(()), 1);
+        task.record_health(&address(port), Ok(None), 1);
         task.publish();
         Vec::from_iter(task.upstream.set.load().endpoints.iter().map(crate::upstream::Endpoint::identity))
     };
@@ -184,7 +184,7 @@ async fn every_mode_finds_the_best_server_that_is_up_after_any_failures() {
                 for port in (1..=3).cycle().take(12) {
                     task.record_health(
                         &address(port),
-                        is_up(port).then_some(()).ok_or_else(|| String::new().into()),
+                        is_up(port).then_some(None).ok_or_else(|| String::new().into()),
                         1,
                     );
                     chosen = step(task, &listed, &[]);

@@ -61,7 +61,7 @@ impl Subscribers {
     /// Records the result of a scheduled health check. A failure resumes all suspended pools.
     pub(super) fn record(&mut self, result: &CheckResult, next_at: Instant) {
         match result {
-            Ok(()) => self.pools.iter().flat_map(|(_, pool)| pool).for_each(|pool| pool.passes.increment(1)),
+            Ok(_) => self.pools.iter().flat_map(|(_, pool)| pool).for_each(|pool| pool.passes.increment(1)),
             Err(_) => self.resume(usize::MAX),
         }
         self.due_at = Some(next_at);
@@ -93,7 +93,7 @@ mod tests {
         let mut subscribers = Subscribers::default();
         let keys = [(); 3].map(|()| subscribers.add());
         let times = [1, 2, 3].map(|seconds| Instant::now() + Duration::from_secs(seconds));
-        subscribers.record(&Ok(()), times[0]);
+        subscribers.record(&Ok(None), times[0]);
         (subscribers, keys, times)
     }
 
@@ -101,7 +101,7 @@ mod tests {
     fn a_suspended_pool_counts_passes_and_resumes_with_the_first_failed_check() {
         let ((mut subscribers, [a, b, _], times), passes) = (three_pools(), Arc::<AtomicU64>::default());
         let mut resumed = subscribers.suspend(a, times[0], Counter::from_arc(passes.clone())).unwrap();
-        subscribers.record(&Ok(()), times[1]);
+        subscribers.record(&Ok(None), times[1]);
         assert!(resumed.try_recv().is_err());
         subscribers.record(&Err("refused".to_owned().into()), times[2]);
         assert_eq!((resumed.try_recv(), passes.load(Relaxed)), (Ok(times[1]), 1));
