@@ -83,6 +83,8 @@ pub(super) struct PoolTask {
     inherited: BTreeMap<NamedAddress, Option<Instant>>,
     /// The endpoints that have left since the last publication.
     removed: Vec<(NamedAddress, EndpointState)>,
+    /// The session tokens of the endpoints that were marked down since the last publication.
+    down_tokens: Vec<Arc<CancellationToken>>,
     /// The health checks of removed endpoints that still have sessions.
     session_checks: FuturesUnordered<BoxFuture<'static, ()>>,
     targets: Vec<Target>,
@@ -176,6 +178,7 @@ impl PoolTask {
             has_ejected: false,
             inherited: usable.map(|one| (one.key(), one.slow_start_since)).collect(),
             removed: Vec::new(),
+            down_tokens: Vec::new(),
             session_checks: FuturesUnordered::new(),
             targets: config
                 .targets
@@ -720,7 +723,7 @@ impl PoolTask {
             if let Some(session_token) = session_token.as_mut().filter(|_| health.available() == Some(false))
             {
                 // Sessions that still start there, in panic mode, get a new token and live until it is next marked down.
-                std::mem::take(session_token).cancel();
+                self.down_tokens.push(std::mem::take(session_token));
             }
         }
         let (app, pool) = (&self.app, &self.pool);

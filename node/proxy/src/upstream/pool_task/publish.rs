@@ -52,7 +52,7 @@ impl PoolTask {
             self.published = Some(selection);
         }
         // Only now, so that whoever is interrupted picks from the new set.
-        displaced.iter().for_each(|sessions| sessions.cancel());
+        displaced.into_iter().chain(self.down_tokens.drain(..)).for_each(|sessions| sessions.cancel());
         std::mem::take(&mut self.removed)
             .into_iter()
             .for_each(|(address, state)| self.remove(address, state));

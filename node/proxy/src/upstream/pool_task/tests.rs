@@ -110,6 +110,16 @@ async fn a_passed_check_ends_an_ejection_only_after_a_restart() {
 }
 
 #[tokio::test]
+async fn sessions_are_closed_only_once_their_endpoint_is_published_as_down() {
+    let (task, sessions) = (&mut with_backup("127.0.0.1:1"), Arc::<CancellationToken>::default());
+    task.endpoints.get_mut(&address(1)).unwrap().session_token = Some(Arc::clone(&sessions));
+    task.record_health(&address(1), Err(CheckError::refused()), 1);
+    assert!(!sessions.is_cancelled(), "queued sessions would take their place");
+    task.publish();
+    assert!(sessions.is_cancelled());
+}
+
+#[tokio::test]
 async fn a_stale_endpoint_is_checked_often_and_withdrawn_from_the_pools_that_use_the_closed_port() {
     for (target, port) in TARGETS.into_iter().flat_map(|one| [(one, None), (one, Some(7))]) {
         let task = &mut with_backup(target);
