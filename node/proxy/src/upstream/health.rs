@@ -56,6 +56,8 @@ pub(super) struct Health {
     /// Number of consecutive health check results that contradict the endpoint's current state: failures while it is
     /// up, or passes while it is down.
     opposite_streak: u32,
+    /// Number of consecutive passes, up to the last check.
+    passes: u32,
     last_error: Option<CheckError>,
     is_presumed: bool,
     /// From the last passed check.
@@ -65,7 +67,7 @@ pub(super) struct Health {
 impl Health {
     /// Returns the health state of an endpoint that has no health checks and is therefore always available.
     pub(super) fn unchecked() -> Self {
-        Self { available: Some(true), ..Self::default() }
+        Self { available: Some(true), passes: u32::MAX, ..Self::default() }
     }
 
     /// Returns the state of an endpoint that is excluded from both traffic and health checks.
@@ -76,6 +78,11 @@ impl Health {
     /// Returns the state of an endpoint that is up in the pool or process that this one replaces.
     pub(super) fn presumed() -> Self {
         Self { is_presumed: true, ..Self::unchecked() }
+    }
+
+    /// Like [`Self::presumed`], for an endpoint that [is rising](Self::is_rising) there.
+    pub(super) fn presumed_rising() -> Self {
+        Self { passes: 0, ..Self::presumed() }
     }
 
     /// Returns the state of an endpoint that is down in the pool or process that this one replaces.
@@ -91,6 +98,11 @@ impl Health {
 
     pub(super) fn available(&self) -> Option<bool> {
         self.available
+    }
+
+    /// Whether the endpoint is up with fewer than `rise` passes in a row, as a new one is after its first check.
+    pub(super) fn is_rising(&self, rise: u32) -> bool {
+        self.available == Some(true) && self.passes < rise
     }
 
     /// Returns the reason why the endpoint's last health check failed; `None` if it passed.
@@ -124,6 +136,7 @@ impl Health {
         let result =
             result.or_else(|error| if is_harmless(&error) { Ok(self.lineage.clone()) } else { Err(error) });
         let passed = result.is_ok();
+        self.passes = if passed { self.passes.saturating_add(1) } else { 0 };
         match result {
             Ok(lineage) => self.lineage = lineage,
             Err(error) => self.last_error = Some(error),

@@ -33,6 +33,11 @@ pub(super) fn down_id(id: u64) -> u64 {
     !id
 }
 
+/// Marks it as up in a failover pool, but with fewer than `rise` passes.
+pub(super) fn rising_id(id: u64) -> u64 {
+    id ^ 1
+}
+
 /// Identifies the choice of a failover pool, which is passed on in the same way.
 pub(super) fn active_id(app: &str, pool: &str, server: &Address) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(("active", app, pool, server.to_string()))

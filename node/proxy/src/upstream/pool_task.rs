@@ -398,7 +398,8 @@ impl PoolTask {
                     let known = &self.upstream.services.healthy;
                     let id =
                         is_checked.then(|| known_healthy::id(&self.app, &self.config, &target.host, address));
-                    let was_healthy = id.is_some_and(|id| known.contains(id));
+                    let was_rising = id.is_some_and(|id| known.contains(known_healthy::rising_id(id)));
+                    let was_healthy = was_rising || id.is_some_and(|id| known.contains(id));
                     let was_down = self.config.balance.is_failover
                         && id.is_some_and(|id| known.contains(known_healthy::down_id(id)));
                     let unnamed = NamedAddress { name: None, ..address.clone() };
@@ -407,6 +408,7 @@ impl PoolTask {
                     let health = match (exclusion, is_checked) {
                         (Some(reason), _) => Health::excluded(reason),
                         (None, true) if was_down => Health::presumed_down(),
+                        (None, true) if was_rising => Health::presumed_rising(),
                         (None, true) if was_healthy => Health::presumed(),
                         (None, true) => Health::default(),
                         (None, false) => Health::unchecked(),
@@ -670,9 +672,10 @@ impl PoolTask {
         if health.is_presumed() {
             next_at = next_at.min(now + health::PRESUMED_CHECK_DELAY_MAX);
         }
-        // A lineage may change from one pass to the next.
-        let is_steady =
-            health.available() == Some(true) && health.last_error().is_none() && health.lineage().is_none();
+        // A failover pool counts passes, and a lineage may change from one to the next.
+        let needs_passes = self.config.balance.is_failover
+            && (health.is_rising(self.check.rise) || health.lineage().is_some());
+        let is_steady = health.available() == Some(true) && health.last_error().is_none() && !needs_passes;
         match subscription.as_ref().filter(|_| is_steady).and_then(|check| check.suspend(next_at, counter)) {
             Some(resumed) => {
                 *is_suspended = true;
@@ -703,11 +706,14 @@ impl PoolTask {
             // The server has been restarted.
             ejection.expire(Instant::now());
         }
-        let before = health.available();
-        let has_changed = health.record(result, needed, needed);
-        if before != health.available() || healthy_guard.is_none() {
+        let is_rising =
+            |health: &Health| self.config.balance.is_failover && health.is_rising(self.check.rise);
+        let (before, was_rising) = (health.available(), is_rising(health));
+        let has_changed = health.record(result, needed, needed) || was_rising != is_rising(health);
+        if has_changed || healthy_guard.is_none() {
             let id = || known_healthy::id(&self.app, &self.config, host, address);
             let id = match health.available() {
+                Some(true) if is_rising(health) => Some(known_healthy::rising_id(id())),
                 Some(true) => Some(id()),
                 Some(false) if self.config.balance.is_failover => Some(known_healthy::down_id(id())),
                 Some(false) | None => None,

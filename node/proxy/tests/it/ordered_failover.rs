@@ -158,6 +158,24 @@ async fn a_target_that_is_down_needs_all_its_passes_after_a_reload() {
 }
 
 #[tokio::test]
+async fn a_new_target_needs_all_its_passes_to_take_the_traffic_also_after_a_change() {
+    let (all, node) = (databases().await, Node::new(1));
+    let serve = async |generation, databases, interval| {
+        let spec = node.spec(databases, "").replace("rise = 1", "rise = 20").replace("20ms", interval);
+        serve_resolved(&node.proxy, &spec, generation, &NodeSettings::default()).await;
+    };
+    serve(1, &all[1..2], "1h").await;
+    node.expect([true], b'b').await;
+    serve(2, &all[..2], "1h").await;
+    node.expect([true], b'b').await;
+    serve(3, &all[..2], "59m").await;
+    let on_b = node.expect([true], b'b').await;
+    serve(4, &all[..2], "20ms").await;
+    assert_closed(on_b).await;
+    node.expect([true], b'a').await;
+}
+
+#[tokio::test]
 async fn sessions_of_an_earlier_version_follow_the_choice_and_do_not_affect_it() {
     let (all, node) = (databases().await, Node::new(1));
     let version = |number: u64| format!("balance.failback = false\nresolve.min_ttl = '{number}s'");

@@ -107,15 +107,27 @@ struct Server {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Up,
+    /// Up with fewer than `rise` passes in a row, which is not enough to take the traffic from a working server.
+    Rising,
     Unchecked,
     Down,
 }
 
+impl State {
+    fn is_up(self) -> bool {
+        matches!(self, Self::Up | Self::Rising)
+    }
+}
+
 /// Returns the index of the server that gets the traffic. `current` had it last.
 fn choose(states: &[State], current: Option<usize>, failback: bool) -> Option<usize> {
-    let kept = current.filter(|index| !failback && states[*index] != State::Down);
-    let wanted = kept.or_else(|| states.iter().position(|state| *state != State::Down));
-    wanted.into_iter().chain(current).find(|index| states[*index] == State::Up)
+    let wanted = match current.filter(|index| states[*index] != State::Down) {
+        Some(index) => {
+            states[..index].iter().position(|state| failback && matches!(state, State::Up | State::Unchecked))
+        }
+        None => states.iter().position(|state| *state != State::Down),
+    };
+    wanted.into_iter().chain(current).find(|index| states[*index].is_up())
 }
 
 impl Server {
@@ -140,8 +152,9 @@ impl PoolTask {
         let has_one_primary = self.config.check.role == Some(ReplicationRole::Primary);
         let failback = self.config.balance.failback && !has_one_primary;
         // A predecessor may have stayed on a server whose name is not resolved here yet.
-        let must_wait = !failback && current.is_none() && servers.iter().any(|server| server.id().is_none());
-        let chosen = choose(&states, current, failback).filter(|_| !must_wait);
+        let may_have_stayed = current.is_none() && servers.iter().any(|server| server.id().is_none());
+        let chosen = choose(&states, current, failback)
+            .filter(|index| !may_have_stayed || failback && states[*index] == State::Up);
         let chosen = chosen.map(|index| &servers[index]);
         if let Some(server) = chosen {
             self.activate(server, &servers, failback, &mut shared);
@@ -158,7 +171,7 @@ impl PoolTask {
         drop(shared);
 
         let (endpoints, _) = self.select_endpoints();
-        let up = chosen.iter().flat_map(|server| &server.addresses).filter(|(_, state)| *state == State::Up);
+        let up = chosen.iter().flat_map(|server| &server.addresses).filter(|(_, state)| state.is_up());
         let mut indexes =
             up.filter_map(|(address, _)| (0..).zip(&endpoints).find(|(_, one)| one.key() == *address));
         let selection = Selection {
@@ -172,7 +185,7 @@ impl PoolTask {
     /// Returns the state of each server. A primary that another one supersedes counts as down.
     fn states(&self, servers: &[Server]) -> Vec<State> {
         let lineage = |server: &Server| {
-            let mut up = server.addresses.iter().filter(|(_, state)| *state == State::Up);
+            let mut up = server.addresses.iter().filter(|(_, state)| state.is_up());
             up.find_map(|(address, _)| self.endpoints[address].health.lineage())
         };
         let primaries = Vec::from_iter(servers.iter().filter_map(lineage));
@@ -279,8 +292,10 @@ impl PoolTask {
     }
 
     fn state(&self, one: &TargetAddress) -> State {
-        match self.endpoints[&one.address].health.available() {
+        let health = &self.endpoints[&one.address].health;
+        match health.available() {
             _ if self.weight(one) == 0 => State::Down,
+            Some(true) if health.is_rising(self.check.rise) => State::Rising,
             Some(true) => State::Up,
             Some(false) => State::Down,
             None => State::Unchecked,
@@ -294,7 +309,7 @@ mod tests {
 
     #[test]
     fn the_first_server_that_is_up_is_chosen_once_all_before_it_are_known_to_be_down() {
-        // `+` is up, `-` down and `?` unchecked. The last two columns are with and without failback.
+        // `+` is up, `~` rising, `-` down and `?` unchecked. The last two columns are with and without failback.
         for (text, current, expected) in [
             ("", None, [None, None]),
             ("++", None, [Some(0), Some(0)]),
@@ -306,9 +321,15 @@ mod tests {
             ("++", Some(1), [Some(0), Some(1)]),
             ("+?", Some(1), [Some(0), None]),
             ("+-+", Some(1), [Some(0), Some(0)]),
+            ("~+", None, [Some(0), Some(0)]),
+            ("~+", Some(0), [Some(0), Some(0)]),
+            ("~~", Some(1), [Some(1), Some(1)]),
+            ("~?", Some(1), [None, None]),
+            ("~-", Some(1), [Some(0), Some(0)]),
         ] {
             let states = Vec::from_iter(text.chars().map(|state| match state {
                 '+' => State::Up,
+                '~' => State::Rising,
                 '-' => State::Down,
                 _ => State::Unchecked,
             }));
