@@ -32,6 +32,8 @@ pub(super) enum FailureKind {
     Unreachable,
     /// The server has no connection left for the check, but works for the clients that it has.
     Full,
+    /// The check has left a MySQL handshake unfinished, which counts towards the server's `max_connect_errors`.
+    Abandoned,
     Other,
 }
 
@@ -170,6 +172,14 @@ pub(super) fn next_check_delay(interval: Duration, is_first: bool, random: u64) 
     interval * percent / 100
 }
 
+/// Returns the minimum delay after `count` abandoned handshakes in a row. MySQL blocks a host at 100 by default, until
+/// an operator flushes its host cache. With this delay, that takes 50 minutes at any interval.
+pub(super) fn abandoned_check_delay(count: u32) -> Option<Duration> {
+    const UNDELAYED_MAX: u32 = 20;
+    const DELAY_MAX: Duration = Duration::from_secs(60);
+    (count > UNDELAYED_MAX).then(|| Duration::from_secs((count - UNDELAYED_MAX).into()).min(DELAY_MAX))
+}
+
 /// Returns the delay before the next health check of an endpoint that was discovered `age` ago and has failed every
 /// check so far; `None` once the regular `interval` applies.
 ///
@@ -189,6 +199,11 @@ mod tests {
             let delay = startup_check_delay(Duration::from_secs(5), Duration::from_millis(age));
             assert_eq!(delay, expected.map(Duration::from_millis), "{age} ms");
         }
+    }
+
+    #[test]
+    fn a_hundred_abandoned_handshakes_take_fifty_minutes() {
+        assert_eq!((1..=100).filter_map(abandoned_check_delay).sum::<Duration>().as_secs() / 60, 50);
     }
 
     /// Applies a sequence of health check results (`+` = pass, `-` = failure) and asserts the endpoint's state after

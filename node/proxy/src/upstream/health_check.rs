@@ -75,6 +75,8 @@ enum Stage {
     Connecting,
     /// Counted from 1.
     Step(usize),
+    /// See [`FailureKind::Abandoned`].
+    Handshake,
     Other,
 }
 
@@ -105,7 +107,14 @@ pub(super) async fn run(probe: &Probe) -> CheckResult {
             (Ok(Err(error)), Stage::Step(step)) => {
                 return Err(format!("step {step}: {}", error.reason).into());
             }
+            (Ok(Err(error)), Stage::Handshake) => {
+                return Err(CheckError { kind: FailureKind::Abandoned, ..error });
+            }
             (Ok(result), _) => return result,
+            (Err(_), Stage::Handshake) => {
+                let reason = format!("timed out after {:?}", probe.timeout);
+                return Err(CheckError { kind: FailureKind::Abandoned, reason });
+            }
             (Err(_), Stage::Step(step)) => {
                 return Err(format!("step {step}: timed out after {:?}", probe.timeout).into());
             }

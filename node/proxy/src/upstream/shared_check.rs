@@ -22,7 +22,7 @@ use tokio::{
 
 use self::subscribers::Subscribers;
 use super::{
-    health,
+    health::{self, FailureKind},
     health_check::{self, Probe},
 };
 use crate::{
@@ -67,6 +67,8 @@ pub(super) struct CheckOutcome {
     /// The result of a health check; `Err` holds the reason why the endpoint is unhealthy.
     pub(super) result: health::CheckResult,
     started_at: Instant,
+    /// Number of consecutive checks that have failed with [`FailureKind::Abandoned`].
+    abandoned: u32,
     /// When the next health check of the endpoint is due.
     pub(super) next_at: Instant,
 }
@@ -143,11 +145,13 @@ impl SharedCheck {
     }
 
     /// Returns the outcome of a health check of the endpoint that started at or after `not_before`. Runs the check
-    /// (`probe`) if there is no such outcome yet. Cancel-safe.
+    /// (`probe`) if there is no such outcome yet. While the check backs off, returns its last failure. Cancel-safe.
     pub(super) async fn outcome(&self, probe: &Probe, not_before: Instant) -> CheckOutcome {
         let mut latest = self.latest.lock().await;
         if let Some(latest) = &*latest {
-            if latest.started_at >= not_before {
+            let is_backing_off =
+                health::abandoned_check_delay(latest.abandoned).is_some() && Instant::now() < latest.next_at;
+            if latest.started_at >= not_before || is_backing_off {
                 return latest.clone();
             }
             let start_at = latest.next_at.min(latest.started_at + UNSCHEDULED_SPACING);
@@ -171,7 +175,12 @@ impl SharedCheck {
                 next_at
             }
         };
-        latest.insert(CheckOutcome { result, started_at, next_at }).clone()
+        let is_abandoned = result.as_ref().is_err_and(|error| error.kind == FailureKind::Abandoned);
+        let abandoned =
+            if is_abandoned { latest.as_ref().map_or(0, |latest| latest.abandoned) + 1 } else { 0 };
+        let next_at = health::abandoned_check_delay(abandoned)
+            .map_or(next_at, |delay| next_at.max(Instant::now() + delay));
+        latest.insert(CheckOutcome { result, started_at, abandoned, next_at }).clone()
     }
 }
 
@@ -256,6 +265,31 @@ mod tests {
         for check in others {
             let outcome = tokio::time::timeout(probe.timeout, check.outcome(&probe, Instant::now())).await;
             assert_eq!(outcome.unwrap().result, Ok(None));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_mysql_check_backs_off_after_abandoned_handshakes() {
+        let hung = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let protocol = Some(flotilla_spec::CheckProtocol::Mysql);
+        let probe = Probe {
+            check: Check { kind: CheckKind::Tcp, protocol, ..Check::default() },
+            headers: Vec::new(),
+            address: hung.local_addr().unwrap().into(),
+            host: "".into(),
+            timeout: Duration::from_millis(20),
+            send_proxy: None,
+            transport: None,
+        };
+        let check =
+            Arc::new(Registry::new()).get_or_create(&probe, Duration::from_millis(1), &Membership::default());
+        let first = check.outcome(&probe, Instant::now()).await;
+        assert_eq!(first.abandoned, 1);
+        *check.latest.lock().await = Some(CheckOutcome { abandoned: 79, next_at: Instant::now(), ..first });
+        for _ in 0..3 {
+            let outcome = check.outcome(&probe, Instant::now()).await;
+            assert_eq!(outcome.abandoned, 80);
+            assert!(outcome.next_at >= outcome.started_at + Duration::from_secs(60));
         }
     }
 

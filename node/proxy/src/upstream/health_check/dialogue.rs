@@ -44,7 +44,7 @@ pub(super) async fn run(
     let result = match check.protocol {
         None => run_steps(&mut connection, &check.steps, stage).await,
         Some(CheckProtocol::Postgres) => protocols::postgres(&mut connection, check, tls).await,
-        Some(CheckProtocol::Mysql) => protocols::mysql(&mut connection, check, tls).await,
+        Some(CheckProtocol::Mysql) => protocols::mysql(&mut connection, check, tls, stage).await,
         Some(CheckProtocol::Redis) => {
             protocols::redis(&mut connection, check).await.map(|found| lineage = found)
         }
@@ -98,6 +98,10 @@ impl Connection {
         // What came before the handshake must not count as authenticated (CVE-2021-23222).
         self.buffer.clear();
         Ok(())
+    }
+
+    pub(super) fn has_received(&self) -> bool {
+        self.received_bytes > 0
     }
 
     pub(super) async fn send(&mut self, bytes: &[u8]) -> Result<(), String> {

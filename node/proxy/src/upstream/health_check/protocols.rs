@@ -3,7 +3,7 @@
 use flotilla_spec::{Check, ReplicationRole};
 
 use super::{
-    TlsParams,
+    Stage, TlsParams,
     dialogue::{Connection, text_or_secret},
 };
 use crate::upstream::lineage::Lineage;
@@ -57,9 +57,16 @@ pub(super) async fn mysql(
     connection: &mut Connection,
     check: &Check,
     tls: Option<TlsParams>,
+    stage: &mut Stage,
 ) -> Result<(), String> {
     const TOO_MANY_CONNECTIONS: u16 = 1040;
-    match mysql_session(connection, check, tls).await {
+    *stage = Stage::Handshake;
+    let result = mysql_session(connection, check, tls).await;
+    if matches!(result, Err(MysqlError::Server(..))) || !connection.has_received() {
+        // The server has ended it.
+        *stage = Stage::Other;
+    }
+    match result {
         Ok(()) | Err(MysqlError::Server(TOO_MANY_CONNECTIONS, _)) => Ok(()),
         Err(MysqlError::Server(_, reason) | MysqlError::Other(reason)) => Err(reason),
     }
