@@ -168,6 +168,22 @@ async fn postgres_logs_nothing_of_a_passed_check() {
 }
 
 #[tokio::test]
+async fn a_full_pgbouncer_passes() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            send(
+                &mut stream,
+                b"E\0\0\0\x42SFATAL\0C08P01\0Mno more connections allowed (max_client_conn)\0\0",
+            )
+            .await;
+            let _closed = read_to_end(&mut stream).await;
+        })
+    })
+    .await;
+    assert_eq!(Site { address: origin.address, ..Site::new() }.check("type = 'postgres'").await, Ok(()));
+}
+
+#[tokio::test]
 async fn mariadb_counts_no_error_and_logs_nothing_of_a_passed_check() {
     let (Some(mariadbd), Some(_)) = (peers::program("mariadbd"), peers::program("mariadb")) else { return };
     let (site, user) = (Site::new(), unprivileged());

@@ -22,6 +22,8 @@ pub(super) async fn postgres(
     const SSL_REQUEST: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
     const VERSION_3: &str = "\0\x03\0\0";
     const TOO_MANY_CONNECTIONS: &[u8] = b"53300";
+    /// PgBouncer has one SQLSTATE for all its errors.
+    const POOLER_FULL: &[u8] = b"no more connections allowed";
     const TERMINATE: &[u8] = b"X\0\0\0\x04";
     if let Some(tls) = tls {
         connection.send(SSL_REQUEST).await?;
@@ -44,8 +46,9 @@ pub(super) async fn postgres(
                 let field =
                     |kind| body.split(|byte| *byte == 0).find_map(|field| field.strip_prefix(&[kind]));
                 // A full server works for the clients that it has.
-                let is_full = field(b'C') == Some(TOO_MANY_CONNECTIONS);
-                return if is_full { Ok(()) } else { Err(quote(field(b'M').unwrap_or_default())) };
+                let message = field(b'M').unwrap_or_default();
+                let is_full = field(b'C') == Some(TOO_MANY_CONNECTIONS) || message.starts_with(POOLER_FULL);
+                return if is_full { Ok(()) } else { Err(quote(message)) };
             }
             _ => {}
         }
