@@ -101,6 +101,7 @@ fn protocol<'a>(
         }
         ("mysql-check", "user") => of_type("mysql").with("user", line.word(3)),
         ("pgsql-check", "user") => {
+            cx.difference(line, "with `trust`, the check also needs the user and a database of that name to exist; create them, or change `check.database`");
             of_type("postgres").with("user", line.word(3)).with("database", line.word(3))
         }
         ("pgsql-check", _) => of_type("postgres"),

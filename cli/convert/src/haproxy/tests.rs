@@ -279,6 +279,13 @@ fn tcp_rules_become_ip_lists_and_routes_by_server_name_or_close_the_app() {
 }
 
 #[test]
+fn a_postgres_check_has_a_note_on_its_database() {
+    let conversion = backend("option pgsql-check user haproxy; server a 10.0.0.1:1 check");
+    check(&conversion, &[r#"user = "haproxy", database = "haproxy""#]);
+    assert!(format!("{:?}", conversion.report()).contains("a database of that name"));
+}
+
+#[test]
 fn a_backend_keeps_its_balancing_and_its_check() {
     let server = "server a 10.0.0.1:1 check";
     for (lines, expected) in [
