@@ -13,8 +13,7 @@ use std::{
 
 use jiff::{Timestamp, tz::TimeZone};
 use tokio::{
-    io::AsyncWriteExt as _,
-    net::{TcpStream, UdpSocket, UnixDatagram, lookup_host},
+    net::{UdpSocket, UnixDatagram, lookup_host},
     sync::mpsc,
     time::{Instant, sleep, timeout},
 };
@@ -22,6 +21,8 @@ use tracing::{info, warn};
 
 use super::{Record, format};
 use crate::{config::LogTo, filesystem::disk, limit::lock, metrics, model::LogSettings};
+
+mod tcp;
 
 /// Socket of systemd's journal (systemd.io/JOURNAL_NATIVE_PROTOCOL).
 const JOURNAL_SOCKET: &str = "/run/systemd/journal/socket";
@@ -74,11 +75,14 @@ struct LossGuard<'a>(&'a LogTo, &'a Mutex<VecDeque<Lines>>);
 
 impl Drop for LossGuard<'_> {
     fn drop(&mut self) {
-        let lines: u64 = lock(self.1).iter().map(Lines::len).sum();
-        if lines > 0 {
-            metrics::log_lines("receiver", lines);
-            warn!(to = destination(self.0), lines, "dropped access log lines that could not be written");
-        }
+        report_loss(self.0, lock(self.1).iter().map(Lines::len).sum());
+    }
+}
+
+fn report_loss(to: &LogTo, lines: u64) {
+    if lines > 0 {
+        metrics::log_lines("receiver", lines);
+        warn!(to = destination(to), lines, "dropped access log lines that could not be written");
     }
 }
 
@@ -159,6 +163,9 @@ fn is_syslog_hostname(text: &str) -> bool {
 async fn run(to: LogTo, writes: Arc<Mutex<VecDeque<Lines>>>, mut woken: mpsc::Receiver<()>) {
     let (mut sink, mut peer) = (None, None);
     let (concern, _guard) = (crate::Concern::default(), LossGuard(&to, &writes));
+    if matches!(to, LogTo::SyslogTcp(_)) {
+        return tcp::run(&to, &writes, woken).await;
+    }
     while !lock(&writes).is_empty() || woken.recv().await.is_some() {
         if lock(&writes).is_empty() {
             continue;
@@ -203,14 +210,12 @@ enum OpenSink {
     File(LogFile),
     /// With the time at which its address was resolved.
     Udp(UdpSocket, Instant),
-    Tcp(TcpStream),
     Unix(UnixDatagram),
 }
 
 /// Returns `sink` if it is still usable, and otherwise opens another.
 async fn reopen(to: &LogTo, sink: Option<OpenSink>, peer: &mut Option<SocketAddr>) -> io::Result<OpenSink> {
     Ok(match sink {
-        Some(OpenSink::Tcp(stream)) if !is_open(&stream) => open(to, peer).await?,
         Some(OpenSink::Udp(socket, since)) if since.elapsed() >= RESOLVE_INTERVAL => {
             let found = timeout(RETRY_DELAY, lookup_host(destination(to))).await.ok().and_then(Result::ok);
             let has_moved = found.is_some_and(|mut found| found.all(|address| Some(address) != *peer));
@@ -254,14 +259,6 @@ async fn write(
                 }
             }
         }
-        OpenSink::Tcp(stream) => {
-            let mut text = Vec::with_capacity(lines.text.len() + 6 * lines.ends.len());
-            for line in lines.iter(1) {
-                write!(text, "{} ", line.len())?;
-                text.extend_from_slice(line);
-            }
-            stream.write_all(&text).await?;
-        }
     }
     Ok(sink)
 }
@@ -275,14 +272,7 @@ async fn open(to: &LogTo, peer: &mut Option<SocketAddr>) -> io::Result<OpenSink>
         }
         LogTo::Journal => OpenSink::Unix(connect_unix_datagram(Path::new(JOURNAL_SOCKET))?),
         LogTo::SyslogUnix(path) => OpenSink::Unix(connect_unix_datagram(path)?),
-        LogTo::SyslogTcp(address) => {
-            let addresses = lookup_host(address).await?.collect();
-            let stream = crate::net::happy_eyeballs::race(None, addresses).await?;
-            crate::net::socket::mark::Mark::Proxied.set(&stream);
-            // Writes to a server that has vanished succeed until the socket's buffer is full.
-            crate::net::stream::set_user_timeout(&stream, Some(RESOLVE_INTERVAL));
-            OpenSink::Tcp(stream)
-        }
+        LogTo::SyslogTcp(_) => unreachable!("`tcp::run` opens its own connections"),
         LogTo::SyslogUdp(address) => {
             *peer = next_address(&Vec::from_iter(lookup_host(address).await?), *peer);
             let address = peer.ok_or(io::ErrorKind::NotFound)?;
@@ -304,12 +294,6 @@ fn connect_unix_datagram(path: &Path) -> io::Result<UnixDatagram> {
     let socket = UnixDatagram::unbound()?;
     socket.connect(path)?;
     Ok(socket)
-}
-
-/// Whether the TCP connection to the syslog server is still open. The server never sends data, so any read that does
-/// not block means that the connection has ended.
-fn is_open(stream: &TcpStream) -> bool {
-    matches!(stream.try_read(&mut [0]), Err(error) if error.kind() == io::ErrorKind::WouldBlock)
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -361,14 +345,6 @@ impl LogFile {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test]
-    async fn a_tcp_server_that_acknowledges_nothing_is_given_up() {
-        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let to = LogTo::SyslogTcp(server.local_addr().unwrap().to_string());
-        let Ok(OpenSink::Tcp(stream)) = open(&to, &mut None).await else { panic!("failed to connect") };
-        assert_eq!(socket2::SockRef::from(&stream).tcp_user_timeout().unwrap(), Some(RESOLVE_INTERVAL));
-    }
 
     #[test]
     fn the_local_syslog_header_has_the_local_time_with_a_space_padded_day() {
