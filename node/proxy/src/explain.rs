@@ -322,7 +322,7 @@ impl Simulation<'_> {
                 });
                 pools.map(|(pool, weight)| (pool.as_str(), Some(*weight))).collect()
             }
-            (RouteAction::Files(site), _) => {
+            (RouteAction::Files(_, site), _) => {
                 if let Some(filters) = matched.route.and_then(|route| rules.router.route_filters(route)) {
                     phases::rewrite(rules, filters, values, head, &mut matched.original_path)?;
                 }

@@ -18,7 +18,7 @@ use crate::table::{Table, Value};
 
 /// Where Debian, Red Hat and the container images have nginx's prefix.
 const PREFIX: &str = "/usr/share/nginx";
-const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in, whatever `default_type` says. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405 with `Allow`, or skip a route with `fall_through`. The redirect to a directory's slash has no added headers. `ETag` has another format, a 206 has `Accept-Ranges`, a listing has another layout and a charset, and a 404 page has no `ETag` and is not compressed";
+const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in, whatever `default_type` says. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405 with `Allow`, or skip a route with `fall_through`. `ETag` has another format, a 206 has `Accept-Ranges`, a listing has another layout and a charset, and a 404 page has no `ETag` and is not compressed";
 
 pub(super) struct File {
     pub(super) root: String,
@@ -228,6 +228,9 @@ impl<'a> Router<'a> {
             {
                 self.notes.fails_closed(directive, &format!("nginx passes `{name}` to an application or rejects it, so it is not an index here. Write a route for the directories that have one"));
             } else {
+                if self.is_index_moved(name, scope) {
+                    self.notes.difference(directive, &format!("`{name}` is served from this location's directory, whereas nginx takes the `root` or `alias` of the location that matches its URL"));
+                }
                 names.push(name.to_owned());
             }
         }

@@ -19,22 +19,33 @@ const SAMPLES_MAX: usize = 2048;
 impl<'a> Router<'a> {
     /// Whether some directory of this location has an index URL that another location does not serve as a file.
     pub(super) fn is_index_forwarded(&self, name: &str, scope: &Scope<'a>) -> bool {
+        let is_active = |directive: &Directive| {
+            directive.name.ends_with("_pass") || catalog::reason_to_close(directive).is_some()
+        };
+        self.is_index_in(name, scope, |other| {
+            let mut children = other.block().children().iter();
+            children.any(|child| child.name != "location" && (is_active(child) || child.contains(&is_active)))
+        })
+    }
+
+    /// Whether some directory of this location has an index URL that another location looks up in another directory.
+    pub(super) fn is_index_moved(&self, name: &str, scope: &Scope<'a>) -> bool {
+        let root = |scope: &Scope<'a>| scope.all(&["root", "alias"]).pop().map(|it| (&it.name, &it.args));
+        self.is_index_in(name, scope, |other| root(other) != root(scope))
+    }
+
+    fn is_index_in(&self, name: &str, scope: &Scope<'a>, test: impl Fn(&Scope<'a>) -> bool) -> bool {
         let is_own = |entry: &Entry<'a>| ptr::eq(entry.scope.block(), scope.location());
         let is_named = matches!(Selector::of(scope.location()), Selector::Named(_));
         let own = self.entries.iter().filter(|entry| is_own(entry)).filter_map(directories).flatten();
         let own = BTreeSet::from_iter(own.take(16).chain(["/".to_owned()]));
-        let is_active = |directive: &Directive| {
-            directive.name.ends_with("_pass") || catalog::reason_to_close(directive).is_some()
-        };
-        let forwards = |entry: &&Entry<'a>| {
-            let mut children = entry.scope.block().children().iter();
+        let is_candidate = |entry: &&Entry<'a>| {
             entry.kind != EntryKind::AddSlash
                 && entry.scope.block().name == "location"
                 && !is_own(entry)
-                && children
-                    .any(|child| child.name != "location" && (is_active(child) || child.contains(&is_active)))
+                && test(&entry.scope)
         };
-        self.entries.iter().filter(forwards).any(|other| {
+        self.entries.iter().filter(is_candidate).any(|other| {
             let is_other = |entry: &Entry<'a>| ptr::eq(entry, other);
             let Some(directories) = directories(other) else { return true };
             let mut candidates =

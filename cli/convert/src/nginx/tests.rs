@@ -202,6 +202,15 @@ fn idioms_become_their_equivalents() {
 }
 
 #[test]
+fn an_index_that_nginx_takes_from_another_root_is_reported() {
+    for (root, is_reported) in [("/w", false), ("/other", true)] {
+        let conversion = convert(&format!("server {{ root /w; location ~ html$ {{ root {root}; }} }}"));
+        let report = format!("{:?}", conversion.report());
+        assert_eq!(report.contains("served from this location's directory"), is_reported, "{report}");
+    }
+}
+
+#[test]
 fn a_stream_server_becomes_a_tcp_or_udp_app() {
     check(
         "server { listen 5432; proxy_pass db:5432; proxy_protocol on; }",

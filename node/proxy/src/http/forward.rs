@@ -121,6 +121,8 @@ pub(super) struct RequestPolicyState {
     /// The `Host` of a mirrored request, if the route's own pool has replaced it.
     mirror_host: Option<String>,
     response_values: ResponseValues,
+    /// See [`TemplateInput::matched_path`](crate::rules::rewrite::TemplateInput::matched_path).
+    matched_path: Option<String>,
 }
 
 fn response_values(state: Option<&RequestPolicyState>) -> &[Option<Vec<u8>>] {
@@ -407,7 +409,7 @@ pub(crate) async fn serve_request<C: Downstream>(
         // Replace untrusted headers, normalise, and match route.
         let mut destination = match exchange.worker_config.local.generation.router.depends_on_files {
             true => box_cold(files::match_route_by_file(connection, exchange, bufs, parsed)).await?,
-            false => match_route(connection, exchange, bufs, parsed, 0)?,
+            false => match_route(connection, exchange, bufs, parsed, phases::RouteMatch::default())?,
         };
         // Access.
         // A probe tests the targets, so neither the cache nor a limit applies to it.
@@ -439,10 +441,12 @@ pub(crate) async fn serve_request<C: Downstream>(
         let routed = match destination {
             Destination::Upstream(routed) => routed,
             Destination::Local(response) => return Err(local_response(connection, exchange, bufs, response)),
-            Destination::Files => return box_cold(files::serve(connection, exchange, bufs)).await,
+            Destination::Files(route, trial) => {
+                return box_cold(files::serve(connection, exchange, bufs, route, trial)).await;
+            }
         };
         // Rewrite.
-        rewrite(connection, exchange, bufs)?;
+        rewrite(connection, exchange, bufs, exchange.route)?;
         // Layers.
         let layered = match exchange.worker_config.local.layers.is_some() {
             true => box_cold(request_layers(connection, exchange, &mut bufs.request)).await?,

@@ -56,6 +56,7 @@ pub(crate) struct Rules<'a> {
 }
 
 /// The method and the body framing of a validated request.
+#[derive(Clone)]
 pub(crate) struct ParsedRequest {
     pub(crate) method: Method,
     pub(crate) body: Framing,
@@ -68,8 +69,10 @@ pub(crate) struct ParsedRequest {
 /// The result of matching a request against the routes. It is also filled in if the request is then rejected.
 #[derive(Default)]
 pub(crate) struct RouteMatch {
-    /// The only input; see [`RouteRequest::missed_before`].
+    /// An input; see [`RouteRequest::missed_before`].
     pub(crate) missed_before: usize,
+    /// An input: a route with `files`, and the route whose settings apply in its place.
+    pub(crate) substitute: Option<(usize, usize)>,
     /// The index of the matched route, in the order of the app's configuration file.
     pub(crate) route: Option<usize>,
     /// The request path as the client sent it, if it differs from the normalised path and is safe to forward upstream.
@@ -87,7 +90,8 @@ pub(crate) enum RouteAction<'a> {
     /// The proxy responds itself, because the request matched a `respond` or `redirect` route, matched no route, or has
     /// a path that upstream servers could interpret differently.
     Respond(ProxyError),
-    Files(&'a Arc<Site>),
+    /// With the index of the route that has the files.
+    Files(usize, &'a Arc<Site>),
 }
 
 /// Removes the hosts that a trusted proxy has forwarded, unless an HTTP port of the app serves them. `claims` is in the
@@ -236,7 +240,12 @@ pub(crate) fn route<'a>(
             match route.destination {
                 RouteDestination::Pool(pool) => RouteAction::Pool(pool),
                 RouteDestination::Split(split) => RouteAction::Split(split),
-                RouteDestination::Files(site) => RouteAction::Files(site),
+                RouteDestination::Files(site) => {
+                    let own = route.index.expect("only a route has files");
+                    let substitute = matched.substitute.filter(|(replaced, _)| *replaced == own);
+                    matched.route = Some(substitute.map_or(own, |(_, other)| other));
+                    RouteAction::Files(own, site)
+                }
                 RouteDestination::DirectResponse(direct) => {
                     let original_path = matched.original_path.as_deref();
                     let input = TemplateInput { original_path, ..TemplateInput::new(client_info) };

@@ -470,12 +470,14 @@ impl Rewrite {
         Ok(())
     }
 
+    /// Returns what follows the prefix to remove, if `current` starts with it.
+    pub(crate) fn stripped<'a>(&self, current: &'a str) -> Option<&'a str> {
+        let strip = self.strip.as_deref()?;
+        path::strip_prefix(current, strip).or_else(|| path::strip_prefix(current, &path::normalize(strip)))
+    }
+
     fn rewritten(&self, current: &str) -> Result<String, BadRequest> {
-        let rest = self.strip.as_deref().and_then(|strip| {
-            path::strip_prefix(current, strip)
-                .or_else(|| path::strip_prefix(current, &path::normalize(strip)))
-        });
-        let rest = match rest {
+        let rest = match self.stripped(current) {
             Some("") => "/",
             Some(rest) if rest.starts_with('/') => rest,
             Some(_) | None => current,

@@ -30,7 +30,7 @@ use crate::{
 };
 use alternate_encodings::Spellings;
 pub(crate) use ambiguity::{PathConsumers, SafePath};
-use index_files::Guard;
+use index_files::Protection;
 pub(crate) use index_files::Substitution;
 use matcher::{Matchers, Role, compile_route_pattern};
 pub(crate) use matcher::{RouteRequest, compile_pattern};
@@ -139,7 +139,7 @@ struct Rule {
     accepts_connect: bool,
     /// The route's own index if it has `fall_through`, and otherwise `usize::MAX`; see [`RouteRequest::missed_before`].
     miss_index: usize,
-    guard: Guard,
+    protection: Protection,
     /// The route's header, query and CEL conditions. Boxed, because most routes have none.
     matchers: Option<Box<Matchers>>,
     action: RuleAction,
@@ -201,7 +201,7 @@ impl Router {
             has_per_route_rate_limit: false,
         };
         for (index, (route, role)) in routes.iter().zip(Role::of_each(routes, filters)).enumerate() {
-            let mut rule = Rule::compile(route, role, pool, form)?;
+            let mut rule = Rule::compile(route, role, filters, pool, form)?;
             if rule.site().is_some_and(|site| site.spec.fall_through) {
                 (rule.miss_index, router.depends_on_files) = (index, true);
             }
@@ -305,8 +305,12 @@ impl Router {
 
     /// Returns the direct response of a route if it has placeholders, which are complete only after authentication.
     pub(crate) fn response_with_templates(&self, route: Option<usize>) -> Option<&DirectResponse> {
-        let RuleAction::DirectResponse(response) = &self.rules.get(route?)?.action else { return None };
-        response.has_templates().then_some(&**response)
+        self.direct_response(route?).filter(|response| response.has_templates())
+    }
+
+    pub(crate) fn direct_response(&self, route: usize) -> Option<&DirectResponse> {
+        let RuleAction::DirectResponse(response) = &self.rules.get(route)?.action else { return None };
+        Some(response)
     }
 
     pub(crate) fn site(&self, route: Option<usize>) -> Option<&Arc<Site>> {
@@ -368,6 +372,7 @@ impl Rule {
     fn compile(
         route: &RouteSettings,
         role: Role,
+        app_filters: &[String],
         pool: impl Fn(&str) -> Option<usize>,
         form: PathForm,
     ) -> Result<Self, CompileError> {
@@ -422,7 +427,7 @@ impl Rule {
             methods: methods.collect::<Result<_, _>>()?,
             accepts_connect: route.spec.connect,
             miss_index: usize::MAX,
-            guard: Guard::of(route),
+            protection: Protection::of(route, app_filters),
             matchers: Matchers::compile(route, role, form)?.map(Box::new),
             action,
             route_filters: RouteFilters::compile(route, pattern, mirror.transpose()?)

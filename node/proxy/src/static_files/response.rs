@@ -9,9 +9,12 @@ use std::{
 use flotilla_http::head::Head;
 
 use super::{FileBody, Representation, Site, media_type, tree::Content};
-use crate::cache::{
-    conditional::{Conditions, holds_preconditions},
-    vary::add_vary,
+use crate::{
+    cache::{
+        conditional::{Conditions, holds_preconditions},
+        vary::add_vary,
+    },
+    rules::direct_response::LocalResponse,
 };
 
 /// Reproducible builds give every file the time 0 or 1, which tells no versions apart. A date has a year of four digits.
@@ -62,6 +65,15 @@ pub(crate) fn for_listing(page: Vec<u8>, response: &mut Head) -> FileBody {
     begin(200, page.len() as u64, response);
     response.add("Content-Type", &[media_type::HTML.as_bytes()]);
     FileBody::from_bytes(page)
+}
+
+pub(crate) fn for_local(local: &LocalResponse, response: &mut Head) -> FileBody {
+    begin(local.status, local.body.len() as u64, response);
+    let lines = String::from_utf8_lossy(&local.header_lines);
+    for (name, value) in lines.lines().filter_map(|line| line.split_once(": ")) {
+        response.add(name, &[value.as_bytes()]);
+    }
+    FileBody::from_bytes(local.body.to_vec())
 }
 
 fn begin(status: u16, length: u64, response: &mut Head) {

@@ -20,6 +20,7 @@ use crate::{
     support::*,
 };
 
+const WEBSOCKET: &str = "connection: upgrade\nupgrade: websocket";
 const MODIFIED: &str = "Sun, 09 Sep 2001 01:46:40 GMT";
 
 /// A directory with the root `www`, beside the file `secret`.
@@ -267,6 +268,9 @@ async fn an_index_file_gets_the_route_of_its_own_url() {
       { files = { root = 'ROOT', spa = '/index.html' }, response_headers.set.cache-control = 'max-age=60' }]";
     let (_proxy, listen) = tree.serve(&[], routes).await;
     expect(listen, &[("/a/", "403"), ("/a", "301"), ("/b/", "200 b/index.html"), ("/c/", "404")]).await;
+    for headers in ["upgrade: x", WEBSOCKET] {
+        assert_eq!(status(&fetch(listen, "GET /a/", headers).await.0), 403, "{headers}");
+    }
     for path in ["GET /", "GET /deep/link?a", "GET /deep/"] {
         let (head, body) = fetch(listen, path, "").await;
         assert_eq!(
@@ -285,6 +289,78 @@ async fn the_guard_of_a_page_applies_below_an_added_prefix() {
       { rewrite.add_prefix = '/site', files = { root = 'ROOT', spa = '/site/index.html' } }]";
     let (_proxy, listen) = tree.serve(&[], routes).await;
     expect(listen, &[("/", "403"), ("/deep/link", "403"), ("/a.js", "200 script")]).await;
+}
+
+#[tokio::test]
+async fn no_way_to_an_index_file_passes_its_guard() {
+    let tree = Tree::new(&[("u/index.html", "page")]);
+    let (guard, files) =
+        ("match.path_regex = 'index', access.allow = ['192.0.2.0/24']", "files.root = 'ROOT'");
+    let (guarded, login) = (format!("{{ {guard}, {files} }}"), "redirect.path = '/login'");
+    let alias = "rewrite = { strip_prefix = '/home', add_prefix = '/u' },";
+    let when = |condition: &str, action: &str| {
+        format!("{{ match = {{ path_regex = 'index', {condition} }}, {action} }}")
+    };
+    let (no_cookie, allow) = ("expr = 'request.headers.cookie == \"\"'", "access.allow = ['127.0.0.0/8']");
+    let own_rules = format!("match.path_regex = 'index', {allow}, access.inherit = false");
+    for (earlier, rewrite, path, expected) in [
+        (guarded.clone(), alias, "/home", "301"),
+        (guarded.clone(), alias, "/home/", "403"),
+        (guarded.clone(), "rewrite = { regex = '^/home$', replace = '/u/' },", "/home", "403"),
+        // The lookup before the access phase has no request id, and so finds no file.
+        (guarded.clone(), "rewrite.add_prefix = '/{request_id}',", "/", "404"),
+        (when("", "files = { root = 'ROOT/none', fall_through = true }") + "," + &guarded, "", "/u/", "403"),
+        (when(no_cookie, login), "", "/u/", "302"),
+        (when(no_cookie, "respond = { status = 303, headers.location = '/login' }"), "", "/u/", "303"),
+        (when("expr = 'source.ip != \"::1\"'", login), "", "/u/", "302"),
+        (when("query.a = '1'", login), "", "/u/?a=1", "302"),
+        (when("query.a = '1'", login), "", "/u/", "200 page"),
+        (when("scheme = 'http'", "redirect.scheme = 'https'"), "", "/u/", "302"),
+        (
+            when("expr = 'request.path != \"/\"', host = ['web']", "redirect.path = '/u/'"),
+            "",
+            "/u/",
+            "200 page",
+        ),
+        (when("expr = 'int(request.query.a) > 1'", &format!("{allow}, {files}")), "", "/u/?a=x", "400"),
+        (when("", "files = { root = 'ROOT', internal = true }"), "", "/u/", "404"),
+        (format!("{{ {own_rules}, {files} }}"), "", "/u/", "200 page"),
+        (format!("{{ {own_rules}, files.root = 'ROOT/other' }}"), "", "/u/", "404"),
+    ] {
+        let routes = format!("route = [{earlier}, {{ {rewrite} {files} }}]");
+        let (_proxy, listen) = tree.serve(&[], &routes).await;
+        let (head, body) = fetch(listen, &format!("GET {path}"), "x-request-id: u").await;
+        assert!(format!("{} {body}", status(&head)).starts_with(expected), "{routes} {path}: {head}");
+    }
+}
+
+#[tokio::test]
+async fn a_page_keeps_its_url_and_its_root_under_the_settings_of_another_route() {
+    let tree = Tree::new(&[("index.html", "page"), ("other/index.html", "other")]);
+    let routes = r"route = [
+      { match = { path = '/index.html', query.a = '1' }, redirect.path = '/login?next={uri}' },
+      { match.path_regex = '(\w+)\.html$', files.root = 'ROOT/other', response_headers.set.x-seen = '$1,{uri}' },
+      { rewrite.strip_prefix = '/app', files = { root = 'ROOT', spa = '/index.html' } }]";
+    let (_proxy, listen) = tree.serve(&[], routes).await;
+    let (head, body) = fetch(listen, "GET /app/x?b", "").await;
+    assert_eq!((&*body, header_value(&head, "x-seen")), ("page", Some("index,/app/x?b")));
+    let (head, _) = fetch(listen, "GET /x?a=1", "").await;
+    assert_eq!(header_value(&head, "location"), Some("http://web/login?next=%2Fx%3Fa%3D1"));
+}
+
+#[tokio::test]
+async fn a_response_without_a_file_gets_the_headers_of_its_route() {
+    let tree = Tree::new(&[("d/index.html", "page")]);
+    for (page, text) in [("", "not found\n"), ("error_page = [{ body = 'sorry' }]", "sorry")] {
+        let routes = "response_headers.set.x-app = '{path}'
+            route = [{ files.root = 'ROOT', response_rule = [{ status = [404], set.x-rule = '1' }] }]";
+        let (_proxy, listen) = tree.serve(&[], &format!("{page}\n{routes}")).await;
+        for (method, path, expected) in [("GET", "/a", 404), ("GET", "/d", 301), ("PUT", "/d/", 405)] {
+            let (head, body) = fetch(listen, &format!("{method} {path}"), "").await;
+            assert_eq!((status(&head), header_value(&head, "x-app")), (expected, Some(path)));
+            assert_eq!(header_value(&head, "x-rule").is_some() && body == text, expected == 404);
+        }
+    }
 }
 
 #[tokio::test]
@@ -389,9 +465,13 @@ async fn a_request_without_a_file_takes_the_next_route_unchanged_and_is_counted_
     expect(listen, &forwarded).await;
     expect(listen, &[("/a", "200 one"), ("/b", "200 two"), ("/admin", "403"), ("/x/..%2Fadmin", "400")])
         .await;
-    for (request, headers) in [("DELETE /a", ""), ("GET /d/", ""), ("GET /a", "upgrade: websocket")] {
+    for (request, headers) in [("DELETE /a", ""), ("GET /d/", ""), ("GET /a", WEBSOCKET)] {
         let (_, seen) = fetch(listen, request, headers).await;
         assert!(seen.starts_with(request), "{seen}");
+    }
+
+    for headers in ["upgrade: websocket", "connection: upgrade\nupgrade: TLS/1.2"] {
+        assert_eq!(fetch(listen, "GET /a", headers).await.1, "one", "{headers}");
     }
 
     let limited = format!("limits.rate = {{ per_second = 2, per = '1h' }}\n{routes}");

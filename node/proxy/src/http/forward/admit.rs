@@ -12,7 +12,7 @@ use flotilla_http::{
 };
 use http::Method;
 
-use super::{Exchange, RequestBuffers, RequestPolicyState, login, restrictions};
+use super::{Exchange, RequestBuffers, RequestPolicyState, files::Trial, login, restrictions};
 use crate::{
     access_log,
     generation::filters::context::RequestInfo,
@@ -48,7 +48,8 @@ pub(super) enum Destination {
     /// The proxy responds itself instead of forwarding the request, because it matched a `respond` or `redirect` route,
     /// matched no route, or has a path that upstream servers could interpret differently.
     Local(ProxyError),
-    Files,
+    /// With the index of the route that has the files, and the request as it was routed if the app's routes depend on files.
+    Files(usize, Option<Box<Trial>>),
 }
 
 /// An HTTP request that has been routed to an upstream pool.
@@ -187,15 +188,14 @@ pub(super) fn match_route<C: Downstream>(
     exchange: &mut Exchange,
     RequestBuffers { request, upload, .. }: &mut RequestBuffers,
     parsed: ParsedRequest,
-    missed_before: usize,
+    mut matched: RouteMatch,
 ) -> Result<Destination, ProxyError> {
     let local = &exchange.worker_config.local;
     let rules = exchange.worker_config.shared.rules();
     let identity = identity(connection, &exchange.worker_config);
     phases::replace_untrusted_headers(rules, &connection.client_info, identity, request);
     exchange.has_other_login = rules.has_other_login;
-    let (failures, mut matched) =
-        (&local.metrics.expression_failures, RouteMatch { missed_before, ..RouteMatch::default() });
+    let failures = &local.metrics.expression_failures;
     let action = phases::route(rules, &connection.client_info, request, &parsed, failures, &mut matched);
     let RouteMatch { route, original_path, is_preflight, .. } = matched;
     (exchange.route, exchange.original_path, exchange.is_preflight) = (route, original_path, is_preflight);
@@ -213,7 +213,7 @@ pub(super) fn match_route<C: Downstream>(
             pool
         }
         RouteAction::Respond(response) => return Ok(Destination::Local(response)),
-        RouteAction::Files(_) => return Ok(Destination::Files),
+        RouteAction::Files(route, _) => return Ok(Destination::Files(route, None)),
     };
     if let Some(timeout) = exchange.route_filters().and_then(|route_filters| route_filters.timeout) {
         connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
@@ -352,7 +352,7 @@ pub(super) async fn request_filters<C: Downstream>(
     deadline.start(&worker.clock, TimeoutKind::Upstream, exchange.policy().timeouts.response_header);
     let routed = match destination {
         Destination::Upstream(routed) => Some(routed),
-        Destination::Local(_) | Destination::Files => None,
+        Destination::Local(_) | Destination::Files(..) => None,
     };
     let info = RequestInfo {
         source: client_info.split_key().address,
@@ -413,14 +413,15 @@ pub(super) fn local_response<C: Downstream>(
     direct.response_for(request, TemplateInput { original_path: exchange.original_path.as_deref(), ..input })
 }
 
-/// Applies the matched route's header changes (`request_headers`) and path rewrite (`rewrite`) to the request.
+/// Applies a route's header changes (`request_headers`) and path rewrite (`rewrite`) to the request.
 pub(super) fn rewrite<C: Downstream>(
     connection: &Connection<C>,
     exchange: &mut Exchange,
     RequestBuffers { request, policy_state, .. }: &mut RequestBuffers,
+    route: Option<usize>,
 ) -> Result<(), ProxyError> {
     let generation = &exchange.worker_config.local.generation;
-    let Some(route_filters) = exchange.route.and_then(|route| generation.router.route_filters(route)) else {
+    let Some(route_filters) = route.and_then(|route| generation.router.route_filters(route)) else {
         return Ok(());
     };
     let request_id =
@@ -460,6 +461,7 @@ pub(in crate::http) fn template_input<'a, C: Downstream>(
         request_id: request_id.unwrap_or_default(),
         version: C::VERSION,
         original_path: None,
+        matched_path: policy_state.and_then(|state| state.matched_path.as_deref()),
     }
 }
 

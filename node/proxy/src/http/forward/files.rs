@@ -16,6 +16,7 @@ use super::{
     respond::{ResponseKind, discard_body, response_filters, response_headers},
 };
 use crate::{
+    access_log,
     cache::vary::add_vary,
     http::{
         compress,
@@ -29,10 +30,11 @@ use crate::{
     rules::{
         direct_response::LocalResponse,
         error::ProxyError,
-        error_page::is_body_header,
+        error_page::{self, is_body_header},
         headers::is_forwardable_header,
         lending::{self, Borrower},
         path, phases,
+        rewrite::TemplateInput,
         route::RouteRequest,
     },
     runtime::clock::Expiry,
@@ -42,32 +44,45 @@ use crate::{
 mod routing;
 mod send;
 
-pub(super) use routing::match_route_by_file;
+pub(super) use routing::{Trial, match_route_by_file};
 
 const NOT_FOUND: ProxyError = ProxyError::Files(404, "not found\n");
 
-/// Runs the remaining phases for a route with `files`.
+/// Runs the remaining phases for the files of `route`. All other settings are those of the exchange's route.
 pub(super) async fn serve<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &mut Exchange,
     bufs: &mut RequestBuffers,
+    route: usize,
+    trial: Option<Box<Trial>>,
 ) -> Result<ResponseKind, ProxyError> {
     let config = Rc::clone(&exchange.worker_config);
-    let site = config.local.generation.router.site(exchange.route).filter(|site| !site.spec.internal);
-    let (route, site) = exchange.route.zip(site).ok_or(NOT_FOUND)?;
-    if !matches!(bufs.request.method(), b"GET" | b"HEAD") {
-        return Err(empty_response(405, &[("Allow", b"GET, HEAD")]));
-    }
+    let site = config.local.generation.router.site(Some(route)).ok_or(NOT_FOUND)?;
     if let Some(timeout) = exchange.route_filters().and_then(|filters| filters.timeout) {
         connection.deadline.set_hard_deadline(connection.worker.clock.after(timeout));
     }
     let compression = exchange.policy().compression.as_ref();
     exchange.accept_encoding = compression.and_then(|it| compress::negotiate(&bufs.request, &it.codings));
     let url = bufs.request.path_and_query().to_owned();
-    rewrite(connection, exchange, bufs)?;
+    let adopted = exchange.route_filters().filter(|_| exchange.route != Some(route)).map(|filters| {
+        let id = access_log::request_id(&connection.worker, &bufs.request);
+        let input = template_input(connection, &config, bufs.policy_state.as_deref(), Some(&id));
+        let original_path = exchange.original_path.as_deref();
+        filters.response.expand(&bufs.request, TemplateInput { original_path, ..input })
+    });
+    rewrite(connection, exchange, bufs, Some(route))?;
+    if let Some(values) = adopted {
+        bufs.policy_state.get_or_insert_default().response_values = values;
+    }
     let layered = request_layers(connection, exchange, &mut bufs.request).await?;
     let RequestBuffers { request, response, .. } = bufs;
-    let body = respond(connection, exchange, (route, site), (request, &url), response).await?;
+    let body = if site.spec.internal {
+        without_file(exchange, request, &NOT_FOUND, response)
+    } else if !matches!(request.method(), b"GET" | b"HEAD") {
+        without_file(exchange, request, &empty_response(405, &[("Allow", b"GET, HEAD")]), response)
+    } else {
+        respond(connection, exchange, (route, site), (request, &url), trial.as_deref(), response).await?
+    };
     finish(connection, exchange, bufs, layered, body).await
 }
 
@@ -105,7 +120,7 @@ pub(super) async fn serve_redirect<C: Downstream>(
         let input = template_input(connection, &config, policy_state.as_deref(), None);
         phases::rewrite(rules, filters, input, &mut head, &mut None)?;
     }
-    let body = respond(connection, exchange, (route, site), (&mut head, &path), response).await?;
+    let body = respond(connection, exchange, (route, site), (&mut head, &path), None, response).await?;
     add_target_headers(&own, response);
     finish(connection, exchange, bufs, layered, body).await
 }
@@ -143,6 +158,7 @@ async fn respond<C: Downstream>(
     exchange: &mut Exchange,
     (route, site): (usize, &Arc<Site>),
     (request, url): (&mut Head, &str),
+    trial: Option<&Trial>,
     head: &mut Head,
 ) -> Result<FileBody, ProxyError> {
     let url = url.split_at(url.find('?').unwrap_or(url.len()));
@@ -154,18 +170,34 @@ async fn respond<C: Downstream>(
     if exchange.filter_chain.as_ref().is_some_and(|chain| chain.has_body_callback(Direction::Response)) {
         request.remove_named(b"range");
     }
-    match in_time(connection, exchange, site.find(lookup)).await?.map_err(|error| to_proxy_error(&error))? {
+    let found =
+        in_time(connection, exchange, site.find(lookup)).await?.map_err(|error| to_proxy_error(&error))?;
+    let is_admitted = trial.zip(exchange.route).is_none_or(|(trial, checked)| {
+        let file_url = routing::file_url(&found, url.0, request.path());
+        trial.admits(
+            exchange.worker_config.shared.rules(),
+            &connection.client_info,
+            (checked, route),
+            file_url,
+        )
+    });
+    // A cache in front must not give this to other clients, so the route's headers do not apply.
+    if !is_admitted || is_refused_page && matches!(found, Found::Page(_) | Found::Nothing) {
+        return Err(empty_response(404, &[("Cache-Control", b"no-store")]));
+    }
+    match found {
         Found::File(found) => Ok(response::for_file(site, found, request, head)),
-        // A cache in front must not give this to a client that navigates there.
-        Found::Page(_) | Found::Nothing if is_refused_page => {
-            Err(empty_response(404, &[("Cache-Control", b"no-store")]))
-        }
         Found::Page(found) => Ok(response::for_page(site, found, head)),
-        Found::Nothing => Err(NOT_FOUND),
+        Found::Nothing => Ok(without_file(exchange, request, &NOT_FOUND, head)),
         Found::Directory => {
             // Browsers take `/\host` for another site.
             let location = format!("/{}/{}", url.0.trim_start_matches(['/', '\\']), url.1);
-            Err(empty_response(301, &[("Location", location.as_bytes())]))
+            Ok(without_file(
+                exchange,
+                request,
+                &empty_response(301, &[("Location", location.as_bytes())]),
+                head,
+            ))
         }
         Found::Listing(directory) => {
             let page = in_time(connection, exchange, site.list(directory, url.0.to_owned())).await?;
@@ -174,6 +206,12 @@ async fn respond<C: Downstream>(
             Ok(response::for_listing(page, head))
         }
     }
+}
+
+/// Writes the head of a response that has no file, and returns its text or its error page.
+fn without_file(exchange: &Exchange, request: &Head, outcome: &ProxyError, head: &mut Head) -> FileBody {
+    let page = error_page::for_proxy_error(&exchange.policy().error_pages, outcome, request);
+    response::for_local(&page.unwrap_or_else(|| outcome.to_response()), head)
 }
 
 fn lookup<C>(
@@ -188,10 +226,12 @@ fn lookup<C>(
         offered.retain(|coding| *coding != best);
         codings.push(best);
     }
-    // `strip_prefix` turns `/docs` into `/`, whereas another rewrite to a directory is deliberate.
+    // `strip_prefix` turns `/docs` into `/` or `add_prefix` with a slash, whereas another rewrite to a directory is deliberate.
+    let filters = exchange.worker_config.local.generation.router.route_filters(route);
+    let is_bare_prefix = filters.is_some_and(|filters| filters.rewrite.stripped(client_path) == Some(""));
     let is_directory_url = site.spec.internal
         || client_path.ends_with('/')
-        || request.path().ends_with('/') && request.path() != "/";
+        || request.path().ends_with('/') && request.path() != "/" && !is_bare_prefix;
     let mut destinations = request.get_all_named(b"sec-fetch-dest");
     let may_be_page = destinations.all(|it| matches!(it, b"document" | b"iframe" | b"frame" | b"empty"));
     let path = FilePath::parse(request.path());

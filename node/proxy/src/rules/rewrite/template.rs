@@ -56,6 +56,8 @@ pub(crate) struct TemplateInput<'a> {
     /// `None` for HTTP/1, whose request line has it.
     pub(crate) version: Option<&'static str>,
     pub(crate) original_path: Option<&'a OriginalPath>,
+    /// Replaces the request's path in capture groups, if the route has matched the URL of a file that stands in for it.
+    pub(crate) matched_path: Option<&'a str>,
 }
 
 impl Template {
@@ -160,7 +162,8 @@ impl Template {
     /// Appends the expansion to `out`. A placeholder without a value expands to nothing. Returns false if that was a part
     /// of an identity, or if a value is not the segment that it must be.
     pub(crate) fn expand(&self, request: &Head, input: TemplateInput<'_>, out: &mut Vec<u8>) -> bool {
-        let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(request.path_bytes()));
+        let path = || input.matched_path.map_or(request.path_bytes(), str::as_bytes);
+        let groups = self.pattern.as_ref().and_then(|pattern| pattern.captures(path()));
         let mut is_complete = true;
         for (part, encoding) in &self.parts {
             let value = match part {
@@ -236,7 +239,17 @@ impl<'a> TemplateInput<'a> {
     /// Has no more than the client's address and scheme.
     pub(crate) fn new(client_info: &'a ClientInfo) -> Self {
         let (identity, claims, tls, host, version, original_path) = Default::default();
-        TemplateInput { client_info, identity, claims, tls, host, request_id: b"", version, original_path }
+        TemplateInput {
+            client_info,
+            identity,
+            claims,
+            tls,
+            host,
+            request_id: b"",
+            version,
+            original_path,
+            matched_path: None,
+        }
     }
 
     /// Returns the path as the client sent it, unless a filter has replaced it.

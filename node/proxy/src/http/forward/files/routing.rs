@@ -1,6 +1,9 @@
 //! Routes the requests of an app whose routes depend on which files exist: by `fall_through`, or by the URL of an index file.
+//!
+//! The route must be chosen before the access phase, so [`find_route`] predicts the file. The prediction admits nobody:
+//! [`Trial::admits`] checks the file that is about to be sent against the guard that the client has passed.
 
-use std::path::Path;
+use std::{path::Path, rc::Rc};
 
 use flotilla_http::{head::Head, percent::write_encoded};
 use http::Method;
@@ -17,11 +20,20 @@ use crate::{
     metrics::LocalCounter,
     rules::{
         error::ProxyError,
-        phases::{self, ParsedRequest, RouteAction, RouteMatch},
+        headers::{self, ClientInfo},
+        phases::{self, ParsedRequest, RouteAction, RouteMatch, Rules},
+        rewrite::TemplateInput,
         route::Substitution,
     },
     static_files::{FilePath, Found},
 };
+
+/// A request as the routes see it, before guards and filters change its headers.
+pub(in crate::http::forward) struct Trial {
+    head: Head,
+    parsed: ParsedRequest,
+    missed_before: usize,
+}
 
 /// Like [`match_route`], after a trial with a copy of the request.
 pub(in crate::http::forward) async fn match_route_by_file<C: Downstream>(
@@ -30,48 +42,98 @@ pub(in crate::http::forward) async fn match_route_by_file<C: Downstream>(
     bufs: &mut RequestBuffers,
     parsed: ParsedRequest,
 ) -> Result<Destination, ProxyError> {
-    let is_upgrade = bufs.request.get_all_named(b"upgrade").any(|protocol| protocol != b"h2c");
-    let missed_before = match parsed.method {
-        Method::GET | Method::HEAD if !is_upgrade => {
-            find_route(connection, exchange, &mut bufs.request, &parsed).await?
+    let config = Rc::clone(&exchange.worker_config);
+    let (rules, mut head) = (config.shared.rules(), bufs.request.clone());
+    phases::replace_untrusted_headers(
+        rules,
+        &connection.client_info,
+        identity(connection, &config),
+        &mut head,
+    );
+    let is_read = matches!(parsed.method, Method::GET | Method::HEAD);
+    let missed_before = if is_read && !headers::is_upgrade(&head) { 0 } else { usize::MAX };
+    let mut trial = Trial { head, parsed: parsed.clone(), missed_before };
+    let stand_in = if is_read { find_route(connection, exchange, &mut trial).await? } else { None };
+    let mut matched = RouteMatch { missed_before: trial.missed_before, ..RouteMatch::default() };
+    if let Some((route, file_url)) = stand_in {
+        let other = trial.route_of_file(rules, &connection.client_info, route, &file_url)?;
+        if other != route {
+            matched.substitute = Some((route, other));
+            bufs.policy_state.get_or_insert_default().matched_path = Some(file_url);
         }
-        _ => usize::MAX,
-    };
-    match_route(connection, exchange, bufs, parsed, missed_before)
+    }
+    let destination = match_route(connection, exchange, bufs, parsed, matched)?;
+    let Destination::Files(route, _) = destination else { return Ok(destination) };
+    let refusing = exchange.route.filter(|other| rules.router.refuses_all(*other));
+    Ok(match refusing.and_then(|other| rules.router.direct_response(other)) {
+        Some(direct) => {
+            let original_path = exchange.original_path.as_deref();
+            let input = TemplateInput { original_path, ..TemplateInput::new(&connection.client_info) };
+            Destination::Local(direct.response_for(&bufs.request, input))
+        }
+        None => Destination::Files(route, Some(Box::new(trial))),
+    })
 }
 
-/// Looks for the file of each route that the request would match, until one has it or does not fall through. Gives the request
-/// the URL of its file if that has a route of its own. Returns the value for [`RouteMatch::missed_before`].
+impl Trial {
+    /// Whether a client that has passed the route `checked` may get what `route` has found. `file_url` is the URL of a file that
+    /// stands in for the requested path.
+    pub(super) fn admits(
+        &self,
+        rules: Rules<'_>,
+        client: &ClientInfo,
+        (checked, route): (usize, usize),
+        file_url: Option<String>,
+    ) -> bool {
+        let required = file_url.map_or(Ok(route), |url| self.route_of_file(rules, client, route, &url));
+        required.is_ok_and(|required| rules.router.has_guard_of(checked, required))
+    }
+
+    /// Returns the route whose settings apply if `route` serves the file with the URL `file_url`.
+    fn route_of_file(
+        &self,
+        rules: Rules<'_>,
+        client: &ClientInfo,
+        route: usize,
+        file_url: &str,
+    ) -> Result<usize, ProxyError> {
+        let (mut head, mut missed_before) = (self.head.clone(), self.missed_before);
+        head.set_path_before_query(file_url);
+        loop {
+            let mut matched = RouteMatch { missed_before, ..RouteMatch::default() };
+            let action = phases::route(rules, client, &mut head, &self.parsed, &uncounted(), &mut matched);
+            if let Err(error @ ProxyError::BadRequest(_)) = action {
+                return Err(error);
+            }
+            let Some(other) = matched.route.filter(|other| *other < route) else { return Ok(route) };
+            let falls_through = rules.router.site(Some(other)).is_some_and(|site| site.spec.fall_through);
+            match rules.router.substitution(route, other) {
+                Substitution::Adopt => return Ok(other),
+                Substitution::Refuse => return Err(NOT_FOUND),
+                // It may lack the file, and so must not hide the guard of a later route.
+                Substitution::Keep if falls_through => missed_before = other + 1,
+                Substitution::Keep => return Ok(route),
+            }
+        }
+    }
+}
+
+/// Looks for the file of each route that the request would match, until one has it or does not fall through. If that file
+/// stands in for the requested path, returns the route and the file's URL.
 async fn find_route<C: Downstream>(
     connection: &mut Connection<C>,
     exchange: &Exchange,
-    request: &mut Head,
-    parsed: &ParsedRequest,
-) -> Result<usize, ProxyError> {
-    let (config, mut missed_before) = (&exchange.worker_config, 0);
-    // The request is routed again afterwards, which counts the failures.
-    let (rules, failures) = (config.shared.rules(), LocalCounter::new(metrics::Counter::noop()));
-    let trial = |connection: &Connection<C>, request: &Head, missed_before| {
-        let mut head = request.clone();
-        phases::replace_untrusted_headers(
-            rules,
-            &connection.client_info,
-            identity(connection, config),
-            &mut head,
-        );
-        (head, RouteMatch { missed_before, ..RouteMatch::default() })
-    };
+    Trial { head: request, parsed, missed_before }: &mut Trial,
+) -> Result<Option<(usize, String)>, ProxyError> {
+    let config = &exchange.worker_config;
+    let (rules, failures) = (config.shared.rules(), uncounted());
     loop {
-        let (mut head, mut matched) = trial(connection, request, missed_before);
+        let mut head = request.clone();
+        let mut matched = RouteMatch { missed_before: *missed_before, ..RouteMatch::default() };
         let action =
             phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched);
-        let (Ok(RouteAction::Files(site)), Some(route)) = (action, matched.route) else {
-            return Ok(missed_before);
-        };
+        let Ok(RouteAction::Files(route, site)) = action else { return Ok(None) };
         let url = head.path().to_owned();
-        if !site.spec.fall_through && site.spec.spa.is_none() && !url.ends_with('/') {
-            return Ok(missed_before);
-        }
         let rewritten = rules.router.route_filters(route).map(|filters| {
             let input = template_input(connection, config, None, None);
             phases::rewrite(rules, filters, input, &mut head, &mut matched.original_path)
@@ -79,39 +141,38 @@ async fn find_route<C: Downstream>(
         let found = match rewritten {
             Some(Err(_)) => None,
             // The other routes must not fail with the disk.
-            _ if site.spec.fall_through && site.is_hung() => None,
+            _ if site.spec.internal || site.spec.fall_through && site.is_hung() => None,
             _ => {
                 let lookup = lookup(connection, exchange, (route, site), &head, &url);
+                if !site.spec.fall_through && site.spec.spa.is_none() && !lookup.is_directory_url {
+                    return Ok(None);
+                }
                 match in_time(connection, exchange, site.find(lookup)).await {
                     Err(ProxyError::Aborted) => return Err(ProxyError::Aborted),
                     result => result.ok().and_then(Result::ok),
                 }
             }
         };
-        let file_url = match found {
-            Some(Found::File(file)) => url_of(&file.path, &url, head.path()),
-            Some(Found::Page(_) | Found::Listing(_) | Found::Directory) => None,
-            Some(Found::Nothing) | None if site.spec.fall_through => {
-                missed_before = route + 1;
-                continue;
+        match found {
+            Some(Found::Nothing) | None if site.spec.fall_through => *missed_before = route + 1,
+            found => {
+                return Ok(found
+                    .and_then(|found| file_url(&found, &url, head.path()))
+                    .map(|url| (route, url)));
             }
-            Some(Found::Nothing) | None => None,
-        };
-        let Some(file_url) = file_url else { return Ok(missed_before) };
-        let (mut head, mut matched) = trial(connection, request, missed_before);
-        head.set_path(&file_url);
-        drop(phases::route(rules, &connection.client_info, &mut head, parsed, &failures, &mut matched));
-        match matched
-            .route
-            .filter(|other| *other < route)
-            .map(|other| rules.router.substitution(route, other))
-        {
-            Some(Substitution::Redirect) => request.set_path(&file_url),
-            Some(Substitution::Refuse) => return Err(NOT_FOUND),
-            Some(Substitution::Keep) | None => {}
         }
-        return Ok(missed_before);
     }
+}
+
+/// The request is also routed outside of the trial, which counts the failures of expressions.
+fn uncounted() -> LocalCounter {
+    LocalCounter::new(metrics::Counter::noop())
+}
+
+/// Like [`url_of`], for the result of a lookup.
+pub(super) fn file_url(found: &Found, url: &str, path: &str) -> Option<String> {
+    let Found::File(file) = found else { return None };
+    url_of(&file.path, url, path)
 }
 
 /// Returns the URL of a `file` that stands in for `url`, which was rewritten to `path`; `None` if it has no other.
