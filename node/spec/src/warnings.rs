@@ -7,7 +7,7 @@ use crate::{
 
 mod identity_headers;
 mod other_proxies;
-mod unreachable_routes;
+pub(crate) mod unreachable_routes;
 
 /// Returns a one-sentence warning for each valid but risky setting in a spec.
 pub fn warnings(spec: &AppSpec) -> Vec<String> {
@@ -43,6 +43,7 @@ pub fn warnings(spec: &AppSpec) -> Vec<String> {
         .chain(unused_filters(spec))
         .chain(path_prefix_warnings(spec))
         .chain(unreachable_routes::warnings(&spec.route))
+        .chain(unreachable_routes::internal_warnings(&spec.route))
         .chain(unauthenticated_ports(spec))
         .collect()
 }

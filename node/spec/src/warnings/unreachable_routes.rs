@@ -2,16 +2,58 @@
 //!
 //! Regular expressions and CEL expressions are compared only as text, so some unreachable routes are not found.
 
-use crate::{Match, Route};
+use std::path::Path;
+
+use crate::{Access, Files, Match, Route};
 
 pub(super) fn warnings(routes: &[Route]) -> impl Iterator<Item = String> {
-    routes.iter().enumerate().filter_map(|(index, route)| {
-        let earlier = routes[..index].iter().position(|earlier| covers(earlier, route))?;
+    let falls_through = |route: &Route| route.files.as_ref().is_some_and(|files| files.fall_through);
+    routes.iter().enumerate().filter_map(move |(index, route)| {
+        let earlier = routes[..index].iter().position(|earlier| !falls_through(earlier) && covers(earlier, route))?;
         Some(format!(
             "route `{}` never matches, because route `{}` comes first and matches all of its requests: swap them",
             route.label(index),
             routes[earlier].label(earlier)
         ))
+    })
+}
+
+pub(super) fn internal_warnings(routes: &[Route]) -> impl Iterator<Item = String> {
+    (0..routes.len()).filter_map(|index| {
+        let earlier = routes_before_internal(routes, index).next()?;
+        Some(format!(
+            "route `{}` comes first and may serve clients the files of the internal route `{}`: swap them",
+            routes[earlier].label(earlier),
+            routes[index].label(index)
+        ))
+    })
+}
+
+/// Returns an earlier route that serves every client the files of the internal route at `index`.
+pub(crate) fn route_that_publishes(routes: &[Route], index: usize) -> Option<usize> {
+    let is_open = |route: &Route| route.access == Access::default() && route.filter.is_none();
+    routes_before_internal(routes, index)
+        .find(|&it| is_open(&routes[it]) && covers(&routes[it], &routes[index]))
+}
+
+/// Returns the earlier routes that may match the paths of the internal route at `index`, and may have its files. One for a
+/// longer prefix or a single path below it is a deliberate exception.
+fn routes_before_internal(routes: &[Route], index: usize) -> impl Iterator<Item = usize> {
+    let share_files =
+        |a: &Files, b: &Files| match (a.root.as_ref().map(Path::new), b.root.as_ref().map(Path::new)) {
+            (Some(a), Some(b)) => a.starts_with(b) || b.starts_with(a),
+            _ => a.upload == b.upload,
+        };
+    let internal = routes[index].files.as_ref().filter(|files| files.internal);
+    let candidates = if internal.is_some() { 0..index } else { 0..0 };
+    candidates.filter(move |&earlier| {
+        let Route { files, matches, .. } = &routes[earlier];
+        let is_unanchored = matches.path_regex.as_ref().is_some_and(|regex| !regex.starts_with("^/"));
+        files
+            .as_ref()
+            .zip(internal)
+            .is_some_and(|(own, internal)| !own.internal && share_files(own, internal))
+            && (is_unanchored || covers_path(matches, &routes[index].matches))
     })
 }
 
@@ -22,8 +64,7 @@ fn covers(earlier: &Route, later: &Route) -> bool {
         Some(suffix) => narrow.ends_with(suffix),
         None => wide == narrow,
     };
-    !earlier.files.as_ref().is_some_and(|files| files.fall_through)
-        && covers_path(wide, narrow)
+    covers_path(wide, narrow)
         && covers_list(&wide.host, &narrow.host, covers_host)
         && covers_list(&wide.methods, &narrow.methods, String::eq)
         && wide.headers.iter().all(|(name, value)| narrow.headers.get(name) == Some(value))
@@ -63,6 +104,30 @@ mod tests {
         let text = "[[app]]\nname = 'a'\nlisten = ['http:80']
             route = [{ files = { root = '/a', fall_through = true } }, { respond.status = 404 }]";
         assert_eq!(crate::warnings(&parse(text, Format::Toml).unwrap()[0]), [""; 0]);
+    }
+
+    #[test]
+    fn an_internal_route_must_precede_a_route_with_the_same_files() {
+        for (earlier, root, expected) in [
+            ("", "/srv", "error"),
+            ("match.path_prefix = '/in',", "/srv/www", "error"),
+            ("match.host = ['a.test'],", "/srv/www", "warning"),
+            ("match.path_regex = 'pdf$',", "/srv/www", "warning"),
+            ("match.path_prefix = '/in/public',", "/srv/www", ""),
+            ("", "/srv/public", ""),
+        ] {
+            let text = format!(
+                "[[app]]\nname = 'a'\nlisten = ['http:80']\ntargets = ['a:1']\nroute = [
+                  {{ {earlier} files = {{ root = '{root}', fall_through = true }} }},
+                  {{ match.path_prefix = '/in', files = {{ root = '/srv/www', internal = true }} }}]"
+            );
+            let outcome = match parse(&text, Format::Toml) {
+                Ok(specs) if crate::warnings(&specs[0]).is_empty() => "",
+                Ok(_) => "warning",
+                Err(_) => "error",
+            };
+            assert_eq!(outcome, expected, "{text}");
+        }
     }
 
     #[test]
