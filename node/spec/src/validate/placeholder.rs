@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use super::{Findings, Violation};
 use crate::{
-    Access, AppSpec, ForwardAuth, ResponseRule, Route,
+    Access, AppSpec, ErrorPage, Files, ForwardAuth, ResponseRule, Route,
     decode::similarity,
     diagnostic::UNKNOWN_NAME,
     template::{self, Part, Placeholder},
@@ -158,6 +158,14 @@ pub(crate) fn texts(spec: &AppSpec) -> Vec<Text<'_>> {
             Context::Replacement,
         );
         list.add("cache.key.template", &route.cache_rules.key.template, Context::Value);
+        if let Some(Files { root, spa, not_found, index, .. }) = &route.files {
+            for (field, path) in [("files.root", root), ("files.spa", spa), ("files.not_found", not_found)] {
+                list.add(field, path.as_deref().unwrap_or_default(), Context::Literal);
+            }
+            for (at, name) in index.iter().flatten().enumerate() {
+                list.add(&format!("files.index[{at}]"), name, Context::Literal);
+            }
+        }
     }
     list.texts
 }
@@ -240,7 +248,7 @@ fn has_open_authority(parts: &[Part]) -> bool {
     false
 }
 
-/// Warns about the response headers whose braces are sent as written, although they name a placeholder.
+/// Warns about the response headers and bodies whose braces are sent as written, although they name a placeholder.
 pub(crate) fn warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
     let is_literal = |text: &Text<'_>| {
         let parts = text.parts();
@@ -248,9 +256,31 @@ pub(crate) fn warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
             && !template::is_response_template(&parts)
             && parts.iter().any(|part| matches!(part, Part::Placeholder(_)))
     };
-    texts(spec).into_iter().filter(is_literal).map(|text| {
+    let headers = texts(spec).into_iter().filter(is_literal).map(|text| {
         format!("`{}` is sent as written: `{{query}}` and `{{port}}` are expanded only beside another placeholder", text.path)
-    })
+    });
+    headers.chain(bodies(spec).into_iter().filter_map(|(path, body)| {
+        // `${host}` is JavaScript.
+        let (_, written) = crate::find_placeholders(body)
+            .find(|(at, written)| !body[..*at].ends_with('$') && Placeholder::parse(written).is_some())?;
+        Some(format!("`{path}` is sent as written: `{written}` is not expanded in a body"))
+    }))
+}
+
+fn bodies(spec: &AppSpec) -> Vec<(String, &str)> {
+    fn of_pages<'a>(table: &str, pages: &'a [ErrorPage]) -> Vec<(String, &'a str)> {
+        let pages = pages.iter().enumerate();
+        pages.map(|(at, page)| (format!("{table}error_page[{at}].body"), page.body.as_str())).collect()
+    }
+    let mut bodies = of_pages("", &spec.error_page);
+    for (index, route) in spec.route.iter().enumerate() {
+        let table = format!("route[{index}].");
+        bodies.extend(
+            route.respond.iter().map(|respond| (format!("{table}respond.body"), respond.body.as_str())),
+        );
+        bodies.extend(of_pages(&table, route.error_page.as_deref().unwrap_or_default()));
+    }
+    bodies
 }
 
 pub(super) fn validate_log_template(path: &str, template: &str, findings: &mut Findings) {
@@ -488,6 +518,19 @@ mod tests {
         let elsewhere = "work in headers";
         check(json!({"rewrite": {"strip_prefix": "/{host}"}}), elsewhere);
         check(json!({"access": {"forward": {"targets": ["a:1"], "path": "/?rd=$request_uri"}}}), elsewhere);
+        check(json!({"files": {"root": "/srv/{host}"}}), elsewhere);
+        check(json!({"files": {"root": "/srv", "spa": "/{host}/index.html"}}), elsewhere);
+    }
+
+    #[test]
+    fn a_placeholder_in_a_body_gets_a_warning() {
+        for (body, expected) in [("{client_ip}", 3), ("${host} {id} a { color: red }", 0)] {
+            let pages = json!([{"body": body}]);
+            let route = json!({"respond": {"status": 200, "body": body}, "error_page": pages});
+            let spec = json!({"name": "web", "listen": ["http:80"], "error_page": pages, "route": [route]});
+            let spec = AppSpec::from_json(spec.to_string().as_bytes()).unwrap();
+            assert_eq!(warnings(&spec).count(), expected, "{body}");
+        }
     }
 
     #[test]
