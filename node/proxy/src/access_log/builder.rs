@@ -2,6 +2,7 @@
 
 use std::{
     cell::RefCell,
+    collections::BTreeSet,
     mem,
     net::IpAddr,
     rc::Rc,
@@ -24,6 +25,7 @@ use super::{
 use crate::{
     config::{Protocol, TlsVersion},
     model::PoolSettings,
+    query,
     worker_services::Services,
 };
 
@@ -200,6 +202,9 @@ impl RecordBuilder {
         self.push_text(TextField::Method, request.method());
         self.push_text(TextField::Host, host.as_bytes());
         self.push_text(TextField::Path, path);
+        if let Some(span) = self.span.as_mut().filter(|_| source.writes_query()) {
+            request.query().clone_into(&mut span.query);
+        }
         let has_log = source.config.is_some();
         match id.filter(|id| is_valid_request_id(id)) {
             Some(id) => self.push_text(TextField::RequestId, id),
@@ -288,10 +293,16 @@ impl RecordBuilder {
     /// Records in a request's trace span the scheme and the path with which the request is sent to a target of the
     /// upstream pool `pool`.
     pub(crate) fn capture_upstream_request(&mut self, pool: &PoolSettings, request: &Head) {
-        let (Some(span), Some(source)) = (&mut self.span, &self.source) else { return };
-        let logs_query = source.config.as_ref().is_some_and(|config| config.spec.query);
-        let path = if logs_query { request.path_and_query_bytes() } else { request.path_bytes() };
-        span.upstream_path = path[..path.len().min(VALUE_BYTES_MAX)].to_vec();
+        let Some(span) = &mut self.span else { return };
+        // A parameter that a route or a filter has added may be a credential.
+        let logged = BTreeSet::from_iter(query::pairs(&span.query));
+        let mut path = request.path_bytes().to_vec();
+        for (index, pair) in query::pairs(request.query()).filter(|pair| logged.contains(pair)).enumerate() {
+            path.push(if index == 0 { b'?' } else { b'&' });
+            path.extend_from_slice(pair.as_bytes());
+        }
+        path.truncate(VALUE_BYTES_MAX);
+        span.upstream_path = path;
         span.is_upstream_tls = pool.tls.is_some();
     }
 

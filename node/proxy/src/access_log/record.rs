@@ -239,6 +239,22 @@ impl LogSource {
         }
     }
 
+    /// Whether the lines of the access log have the query of a request.
+    pub(super) fn writes_query(&self) -> bool {
+        let Some(log) = self.config.as_ref().map(|config| &config.spec).filter(|log| log.query) else {
+            return false;
+        };
+        let has_query =
+            |part: &LogPart| matches!(part, LogPart::Request(Placeholder::Uri | Placeholder::Query));
+        match log.format {
+            _ if log.template.is_some() => self.template.iter().any(has_query),
+            LogFormat::Common | LogFormat::Combined => true,
+            LogFormat::Json | LogFormat::Logfmt => {
+                log.fields.is_empty() || log.fields.iter().any(|field| field.value() == LogValue::Path)
+            }
+        }
+    }
+
     pub(super) fn has_sink(&self) -> bool {
         self.config.as_ref().is_some_and(|config| config.to != LogTo::Nowhere)
     }

@@ -71,6 +71,8 @@ pub(crate) struct Span {
     /// The client's span id; `None` if the trace starts at this proxy.
     pub(super) parent: Option<SpanId>,
     pub(super) attempts: Vec<attempts::AttemptRecord>,
+    /// The query as the client sent it; empty unless the access log has it.
+    pub(super) query: String,
     /// The path that was sent to the targets, after any rewrite; empty if the request was not forwarded.
     pub(super) upstream_path: Vec<u8>,
     pub(super) is_upstream_tls: bool,
@@ -100,6 +102,7 @@ impl Span {
                 peer,
                 parent: incoming.map(|parent| parent.span_id),
                 attempts: Vec::new(),
+                query: String::new(),
                 upstream_path: Vec::new(),
                 is_upstream_tls: false,
                 state: incoming.map(|_| header_list(request, TRACE_STATE)).unwrap_or_default(),
@@ -110,6 +113,7 @@ impl Span {
 
     pub(super) fn size(&self) -> usize {
         size_of::<Span>()
+            + self.query.capacity()
             + self.upstream_path.capacity()
             + self.state.capacity()
             + self.user_agent.capacity()
@@ -256,8 +260,13 @@ impl<'a> Trace<'a> {
         if self.span.is_upstream_tls { "https" } else { "http" }
     }
 
-    /// Returns the traced request's path as it was sent upstream, after any rewrite. It includes the query only if the
-    /// app logs queries.
+    /// Returns the request's query without its `?`; empty unless the lines of the app's access log have it.
+    pub fn query(&self) -> &'a str {
+        &self.span.query
+    }
+
+    /// Returns the traced request's path as it was sent upstream, after any rewrite. Of its query, it includes only the
+    /// parameters that [`Trace::query`] has too.
     pub fn upstream_path(&self) -> &'a [u8] {
         &self.span.upstream_path
     }

@@ -441,6 +441,30 @@ async fn an_unlogged_route_leaves_no_record_or_span_in_whichever_phase_its_reque
 }
 
 #[tokio::test]
+async fn a_span_has_only_the_parameters_that_the_log_has() {
+    let origin = Origin::http("hello").await;
+    for (log, query, upstream_path) in [
+        ("", "a=1&b", "/x?a=1&b"),
+        ("log.template = '{uri}'", "a=1&b", "/x?a=1&b"),
+        ("log.template = '{path}'", "", "/x"),
+        ("log.fields = ['status']", "", "/x"),
+        ("log.query = false", "", "/x"),
+    ] {
+        let (proxy, (_, listen), target) = (proxy(), app(Protocol::Http, &[]), origin.address);
+        let mut traces = proxy.traces();
+        let spec = format!(
+            "[[app]]\nname = 'web'\nlisten = ['http:{listen}']\ntargets = ['{target}']\ncheck = 'none'
+            trace.sample = 1.0\nroute = [{{ rewrite.query.set.key = 'secret' }}]\nlog.output = 'none'\n{log}"
+        );
+        serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+        assert_eq!(get(&mut connect(listen).await, "/x?a=1&b").await.0, 200);
+        let batch = timeout(TIMEOUT, traces.next()).await.unwrap().unwrap();
+        let trace = batch.traces().next().unwrap();
+        assert_eq!((trace.query(), trace.upstream_path()), (query, upstream_path.as_bytes()), "{log}");
+    }
+}
+
+#[tokio::test]
 async fn a_replaced_process_keeps_its_lines_for_a_destination_that_is_unavailable() {
     let (origin, address) = (Origin::http("hello").await, free_addr());
     let log = LogConfig { to: LogTo::SyslogTcp(address.to_string()), ..LogConfig::default() };

@@ -120,8 +120,8 @@ fn server_attributes(trace: &Trace<'_>) -> Vec<KeyValue> {
     let record = &trace.record;
     let [path, authority, id, user_agent] =
         [record.path(), record.host(), record.request_id(), trace.user_agent()].map(String::from_utf8_lossy);
-    let (path, query) = path.split_once('?').unwrap_or((&path, ""));
-    let query = &redact_query(query);
+    let path = path.split('?').next().unwrap_or_default();
+    let query = &redact_query(trace.query());
     let (host, port) = split_authority(&authority);
     let protocol = match record.protocol() {
         "HTTP/2.0" => "2",
