@@ -25,6 +25,8 @@ async fn the_app_page_shows_the_configuration_and_the_changes_between_any_two_ve
     let Some(mut browser) = Browser::start("").await else { return };
     let fleet = TestFleet::start(PROGRAM, 1).await;
     let (web, search) = (origin::Http::start("web"), origin::Http::start("search"));
+    std::fs::create_dir(fleet.directory().join("www")).unwrap();
+    fleet.file("www/a.txt", "a");
     let version = |attempts: u32, path: &str| {
         let more = format!(
             r#"description = "{MARKUP}"
@@ -35,6 +37,8 @@ pool.search.targets = ["{}"]
 route = [
   {{ name = "search", match = {{ path_prefix = "{path}" }}, split = {{ search = 3, default = 1 }} }},
   {{ match = {{ path = "/robots.txt" }}, respond = {{ status = 200, body = "line \"1\"\nline 2" }} }},
+  {{ match = {{ path = "/.env" }}, respond = {{ status = 444, close = true }} }},
+  {{ files = {{ upload = "www", fall_through = true }} }},
 ]"#,
             search.address()
         );
@@ -51,6 +55,8 @@ route = [
         ("#routes", "path prefix /search"),
         ("#routes", "75 % to pool search"),
         ("#routes", "route-2"),
+        ("#routes", "Close the connection"),
+        ("#routes", "Serve files"),
         ("#routes [data-key='fallback default']", "any other request"),
         ("#pools", &search.address().to_string()),
         ("#policies [data-key=retry]", "attempts = 4"),

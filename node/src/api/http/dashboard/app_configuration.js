@@ -57,14 +57,14 @@ function listenerRow(listener, index) {
   return { key: index, cells: [`${scheme}:${port ?? 0}`, lines(hosts ?? ["any"]), settings(rest)] };
 }
 
-function routeRow({ name, match = {}, pool, split, respond, redirect, ...policies }, index) {
+function routeRow({ name, match = {}, pool, split, respond, redirect, files, ...policies }, index) {
   const conditions = sortedEntries(match).flatMap(condition);
-  return { key: index, cells: [name ?? `route-${index + 1}`, conditions.length ? lines(conditions) : "any request", action({ pool, split, respond, redirect }), settings(policies)] };
+  return { key: index, cells: [name ?? `route-${index + 1}`, conditions.length ? lines(conditions) : "any request", action({ pool, split, respond, redirect, files }), settings(policies)] };
 }
 
 /** Returns a row for each pool that gets the HTTP requests which match no route; none if a route matches all requests. */
 function fallbackRows({ listen, route, targets, pool: pools = {} }) {
-  if (route.some(({ match = {} }) => !Object.keys(match).length)) return [];
+  if (route.some(({ match = {}, files }) => !Object.keys(match).length && !files?.fall_through)) return [];
   const listeners = asList(listen).filter((listener) => /^http/.test(listener.protocol ?? listener));
   const poolOf = (listener) => listener.pool ?? "default";
   const names = [...new Set(listeners.map(poolOf))];
@@ -80,7 +80,9 @@ function condition([field, value]) {
   return [[`${{ methods: "method", expr: "expression" }[field] ?? field.replaceAll("_", " ")} `, asList(value).map((item, index) => [index > 0 && " or ", code(item)])]];
 }
 
-function action({ pool, split, respond, redirect }) {
+function action({ pool, split, respond, redirect, files }) {
+  if (files) return ["Serve files", settings(files)];
+  if (respond?.close) return "Close the connection";
   if (respond) return `Respond with ${respond.status}`;
   if (redirect) {
     const { status = 302, ...location } = redirect;
