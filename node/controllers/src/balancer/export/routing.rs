@@ -87,14 +87,14 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
         let ports = fixed.flat_map(|listen| {
             ports_of(listen, listen.port).map(move |port| (port, flotilla_spec::claims(spec, listen)))
         });
-        Some((ports.collect::<Vec<_>>(), is_restricted(fleet, spec)))
+        Some((ports.collect::<Vec<_>>(), is_restricted(fleet, spec), spec.domains.is_some()))
     };
     let changed =
         apps.iter().map(|app| [claims(before, app), claims(after, app)]).filter(|[old, new]| old != new);
     let ports: BTreeSet<PortId> =
-        changed.flatten().flatten().flat_map(|(ports, _)| ports).map(|(port, _)| port).collect();
-    let warning = |port: PortId| {
-        let ([old, new], name) = ([before, after].map(|fleet| specs_on(fleet, port)), names::of_port(port));
+        changed.flatten().flatten().flat_map(|(ports, ..)| ports).map(|(port, _)| port).collect();
+    let unroutable = |port: PortId| {
+        let (new, name) = (specs_on(after, port), names::of_port(port));
         let is_placed = |spec: &&&AppSpec| is_restricted(after, spec);
         if let Some(placed) = new.iter().find(is_placed).filter(|_| port.is_udp && new.len() > 1) {
             return Some(format!(
@@ -109,15 +109,16 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
             spec.domains.is_some()
                 && destinations.any(|to| to != Some(&spec.name) && (to.is_some() || is_placed(spec)))
         };
-        if let Some(missed) = new.iter().find(is_missed) {
-            return Some(format!(
-                "a load balancer may send the domains of `{}` to nodes without it: run all apps on `{name}` on every node",
-                missed.name
-            ));
-        }
+        let missed = &new.iter().find(is_missed)?.name;
+        Some(format!(
+            "a load balancer may send the domains of `{missed}` to nodes without it: run all apps on `{name}` on every node"
+        ))
+    };
+    let outdated = |port: PortId| {
+        let ([old, new], name) = ([before, after].map(|fleet| specs_on(fleet, port)), names::of_port(port));
         let cause = match (old.is_empty(), new.is_empty()) {
             (true, false) if has_balancer => format!("`{name}` is a new port"),
-            (false, false) if Routing::new(before, port, &old) != routing => {
+            (false, false) if Routing::new(before, port, &old) != Routing::new(after, port, &new) => {
                 format!("the apps on `{name}` need other backends, because not all of them run on every node")
             }
             _ => return None,
@@ -144,7 +145,8 @@ pub fn export_warnings(before: &Fleet, after: &Fleet, apps: &[&AppName], has_bal
         Some(format!("load balancers will no longer reach `{app}` on port {port}"))
     });
     let ambiguous = hosts::ambiguity(after, apps.iter().copied(), |_| true).into_iter();
-    ambiguous.chain(ports.into_iter().filter_map(warning)).chain(plain).chain(closed).chain(longer).collect()
+    let of_ports = ports.into_iter().flat_map(|port| [unroutable(port), outdated(port)]).flatten();
+    ambiguous.chain(of_ports).chain(plain).chain(closed).chain(longer).collect()
 }
 
 pub(super) fn specs_on(fleet: &Fleet, port: PortId) -> Vec<&AppSpec> {

@@ -278,14 +278,16 @@ fn a_port_that_the_balancers_lose_is_a_warning() {
 }
 
 #[test]
-fn domains_that_a_wildcard_could_send_elsewhere_are_a_warning() {
+fn domains_outdate_an_export_and_are_a_warning_if_a_wildcard_could_send_them_elsewhere() {
     let listen = |host: &str| format!(r#"{{"port":80,"protocol":"http","hosts":["{host}"]}}"#);
     for (host, expected) in [("web.example", false), ("*.example", true)] {
         let mut scenario = Scenario::default();
         scenario.deploy("web", &listen(host), "");
+        scenario.deploy("shop", &listen("shop.test"), r#","placement":{"replicas":3}"#);
         let before = scenario.log.fleet.clone();
         scenario.deploy("shop", &listen("shop.test"), r#","placement":{"replicas":3},"domains":{}"#);
         let warnings = export_warnings(&before, &scenario.log.fleet, &[&crate::testing::app("shop")], true);
         assert_eq!(warnings.concat().contains("the domains of `shop`"), expected, "{warnings:?}");
+        assert_has(&warnings.concat(), "other backends");
     }
 }
