@@ -43,7 +43,12 @@ async fn a_version_whose_root_is_missing_or_not_allowed_gets_no_traffic() {
     fs::remove_dir_all(allowed.join("one")).unwrap();
     eventually("the status names the root", SOON, async || {
         let output = fleet.cli(["status"]).await;
-        if output.stdout.contains("www/one") { Ok(()) } else { Err(output.to_string()) }
+        let root = format!("root {}", allowed.join("one").display());
+        if output.stdout.contains(&root) && output.stdout.contains("critical") {
+            Ok(())
+        } else {
+            Err(output.to_string())
+        }
     })
     .await;
     // The old process lacks the root too, so it is no reason to keep that process.
@@ -52,12 +57,12 @@ async fn a_version_whose_root_is_missing_or_not_allowed_gets_no_traffic() {
 }
 
 #[tokio::test]
-async fn a_node_that_alone_has_lost_a_root_leaves_the_load_balancer() {
+async fn nodes_that_have_lost_a_root_leave_the_load_balancer_if_another_has_it() {
     let mut fleet = TestFleet::empty(PROGRAM);
     let [root, moved] = ["www/site", "moved"].map(|name| fleet.directory().join(name));
     fs::create_dir_all(&root).unwrap();
-    // The nodes share a disk, but only the last one refuses a link at `root`.
-    for allowed in [&root, &root, root.parent().unwrap()] {
+    // The nodes share a disk, but only the first one accepts a link at `root`.
+    for allowed in [&root, root.parent().unwrap(), root.parent().unwrap()] {
         let extra_config = format!("[files]\nroots = [{allowed:?}]");
         let node = fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
         if node == 0 { fleet.init(0).await } else { fleet.join(node, 0).await }
@@ -80,7 +85,7 @@ async fn a_node_that_alone_has_lost_a_root_leaves_the_load_balancer() {
     };
     fs::rename(&root, &moved).unwrap();
     std::os::unix::fs::symlink(&moved, &root).unwrap();
-    wait_for_readiness([200, 200, 503]).await;
+    wait_for_readiness([200, 503, 503]).await;
     fs::remove_file(&root).unwrap();
     fs::rename(&moved, &root).unwrap();
     wait_for_readiness([200; 3]).await;

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use flotilla_proxy::{AUTH_POOL_PREFIX, FILES_POOL};
 use flotilla_raft_store::{App, Change, Command, Fleet, GenerationId, auth_services_of};
-use flotilla_spec::{AppName, AppSpec, Match, PoolSettings, Target};
+use flotilla_spec::{AppName, AppSpec, Files, Match, PoolSettings, Route, Target};
 
 use crate::cluster::observed::{
     GenerationKey, GenerationReport, Generations, ObservedState, Readiness, Resolution, TargetReport,
@@ -39,11 +39,33 @@ pub(crate) struct Targets<'a> {
 }
 
 impl<'a> Targets<'a> {
-    /// Whether a request can be forwarded, or needs no target.
+    /// Whether a request can be forwarded, or needs no target and finds its files.
     pub(crate) fn can_respond(&self) -> bool {
         let pools = pools_with_traffic(self.spec, self.spec);
         let has_target = pools.is_empty() || pools.iter().any(|pool| self.has_endpoint(pool));
-        self.reports.is_empty() || has_target && self.can_authorize()
+        self.reports.is_empty() || has_target && self.can_authorize() && !self.lacks_all_files()
+    }
+
+    /// Whether the app has only files to serve, and the node has none of them.
+    pub(crate) fn lacks_all_files(&self) -> bool {
+        self.spec.route.iter().filter_map(required_files).map(|files| self.lacks(files)).min() == Some(true)
+            && pools_with_traffic(self.spec, self.spec).is_empty()
+    }
+
+    /// Whether the node lacks the files for the traffic that no route singles out.
+    fn lacks_main_files(&self) -> bool {
+        let routes = without_root_prefixes(self.spec).route;
+        let mut main = routes.iter().filter(|route| route.matches == Match::default());
+        main.find_map(required_files).is_some_and(|files| self.lacks(files))
+    }
+
+    /// Like an endpoint, files count only after their first check.
+    fn lacks(&self, files: &Files) -> bool {
+        self.unavailable_files().any(|one| one.target == files.source())
+    }
+
+    fn unavailable_files(&self) -> impl Iterator<Item = &'a TargetReport> {
+        self.reports.iter().filter(|one| one.pool == FILES_POOL)
     }
 
     pub(crate) fn can_authorize(&self) -> bool {
@@ -65,8 +87,7 @@ impl<'a> Targets<'a> {
 
     /// Returns the roots and bundles that are unavailable.
     pub(crate) fn missing_files(&self) -> impl Iterator<Item = &'a str> {
-        let failed =
-            self.reports.iter().filter(|one| one.pool == FILES_POOL && one.resolution == Resolution::Failed);
+        let failed = self.unavailable_files().filter(|one| one.resolution == Resolution::Failed);
         failed.map(|one| one.target.as_str())
     }
 
@@ -82,9 +103,10 @@ impl<'a> Targets<'a> {
         self.of_pool(pool.name).any(|target| self.usable_endpoints(pool, target) > 0)
     }
 
-    /// Whether a pool has no endpoint only because a first lookup or check has not finished.
+    /// Whether a pool has no endpoint, or a route no files, only because a first lookup or check has not finished.
     pub(crate) fn is_pending(&self) -> bool {
         self.empty_pools().any(|pool| self.of_pool(pool).any(TargetReport::is_pending))
+            || self.unavailable_files().any(TargetReport::is_pending)
     }
 
     /// Whether a pool has an endpoint whose requests do not all fail.
@@ -127,7 +149,7 @@ impl<'a> Targets<'a> {
     fn coverage(&self) -> Coverage {
         let works = |pool: &PoolSettings<'_>| self.works(pool);
         let main = main_pools(self.spec);
-        if !self.can_authorize() {
+        let of_pools = if !self.can_authorize() || self.lacks_all_files() {
             Coverage::Nothing
         } else if main.is_empty() || main.iter().any(|pool| self.works_and_passes(pool)) {
             Coverage::Main
@@ -137,7 +159,8 @@ impl<'a> Targets<'a> {
             Coverage::SomeRoutes
         } else {
             Coverage::Nothing
-        }
+        };
+        if self.lacks_main_files() { of_pools.min(Coverage::SomeRoutes) } else { of_pools }
     }
 
     fn of_pool(&self, pool: &str) -> impl Iterator<Item = &'a TargetReport> {
@@ -273,6 +296,11 @@ fn main_pools(spec: &AppSpec) -> Vec<PoolSettings<'_>> {
     unrouted.route.retain(|route| route.matches == Match::default());
     let main = pools_with_traffic(spec, &unrouted);
     if main.is_empty() { pools_with_traffic(spec, spec) } else { main }
+}
+
+/// Returns the files without which the clients of a route get errors.
+fn required_files(route: &Route) -> Option<&Files> {
+    route.files.as_ref().filter(|files| !files.fall_through && !files.internal)
 }
 
 /// The prefix `/` singles out no request.

@@ -131,7 +131,7 @@ impl Site {
 
     /// Returns the root or the bundle, as the spec has it.
     fn name(&self) -> String {
-        self.spec.bundle().map(|id| id.to_string()).or_else(|| self.spec.root.clone()).unwrap_or_default()
+        self.spec.source()
     }
 
     /// Fails unless the files are available. Blocks.

@@ -257,7 +257,9 @@ pub fn report(
     let can_respond = usable.is_some_and(|usable| usable.can_respond());
     // Without a predecessor on this node, it takes the clients of one on other nodes.
     let is_successor = app.and_then(|app| app.serving).is_some_and(|serving| serving.0 < status.generation);
-    let needs_target = is_successor && generation.spec.rollout.min_healthy_targets > 0;
+    let needs_target = is_successor
+        && generation.spec.rollout.min_healthy_targets > 0
+        && !usable.is_some_and(|usable| usable.lacks_all_files());
     let missing = match usable.zip(replaced) {
         Some((usable, replaced)) if missing.is_empty() => describe_unhealthy_pools(usable, &wanted, replaced),
         None if missing.is_empty() && needs_target && !can_respond => {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use flotilla_proxy::FILES_POOL;
 use flotilla_raft_store::{App, Fleet, GenerationId, Member, targets_of};
-use flotilla_spec::{AppName, AppSpec, ReplicationRole};
+use flotilla_spec::{AppName, AppSpec, BundleId, ReplicationRole};
 
 use super::node::NodeStatus;
 use crate::{
@@ -100,6 +101,14 @@ impl InstanceState {
 }
 
 impl TargetFault<'_> {
+    pub(super) fn noun(&self) -> &'static str {
+        match self.report.pool.as_str() {
+            FILES_POOL if self.report.target.parse::<BundleId>().is_ok() => "bundle",
+            FILES_POOL => "root",
+            _ => "target",
+        }
+    }
+
     pub(super) fn detail(&self) -> &str {
         match self.report.detail.as_str() {
             "" if self.report.ejected > 0 => "ejected after consecutive failures",
@@ -161,11 +170,12 @@ fn judge(
 ) -> (InstanceState, Cause, String) {
     let is_serving =
         judged.iter().any(|one| one.readiness == Readiness::Serving && one.liveness_failure().is_none());
-    let has_target = targets.empty_pools.is_empty() || targets.can_respond;
+    let has_target = targets.empty_pools.is_empty() && !targets.lacks_all_files || targets.can_respond;
     let impaired = if is_serving && has_target { InstanceState::Degraded } else { InstanceState::Down };
     let fault = targets.faults.iter().filter(|fault| fault.state != TargetState::Up);
     let fault = fault.max_by_key(|fault| fault.empty_pool.is_some());
-    let describe = |fault: &TargetFault<'_>| format!("target {}: {}", fault.report.target, fault.detail());
+    let describe =
+        |fault: &TargetFault<'_>| format!("{} {}: {}", fault.noun(), fault.report.target, fault.detail());
     // Probes fail when a pool is empty, so the pool comes first.
     if let Some(&pool) = targets.empty_pools.first() {
         let empty = match pool {
@@ -215,6 +225,7 @@ struct TargetSummary<'a> {
     /// The pools that receive traffic and have no healthy target.
     empty_pools: Vec<&'a str>,
     has_pending_pool: bool,
+    lacks_all_files: bool,
 }
 
 impl<'a> TargetSummary<'a> {
@@ -249,8 +260,11 @@ impl<'a> TargetSummary<'a> {
             .filter(is_reported)
             .map(|pool| !empty.contains(&pool))
             .max();
-        self.can_respond |=
-            has_target != Some(false) && !empty.iter().any(|pool| guards_all_requests(spec, pool));
+        let lacks_all_files = Targets { app, spec, reports }.lacks_all_files();
+        self.lacks_all_files |= lacks_all_files;
+        self.can_respond |= has_target != Some(false)
+            && !lacks_all_files
+            && !empty.iter().any(|pool| guards_all_requests(spec, pool));
         // A target in several pools may pass only the check of its role, such as primary or replica.
         let mut by_address = BTreeMap::<&str, Vec<&TargetReport>>::new();
         undrained().for_each(|report| by_address.entry(&report.target).or_default().push(report));

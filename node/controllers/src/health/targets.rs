@@ -28,6 +28,8 @@ struct Impact<'a> {
     nodes: BTreeSet<&'a str>,
     /// The error of the failing target or discovery source, as reported by the first affected node.
     detail: &'a str,
+    /// A root or a bundle is reported like a target.
+    noun: &'static str,
     /// Whether at least one node has no usable endpoint of the upstream target.
     is_down: bool,
     /// Whether the failing upstream target still works on some node of an affected app.
@@ -141,7 +143,7 @@ fn service_of(target: &str) -> &str {
 impl<'a> Impact<'a> {
     fn add(&mut self, app: &'a AppAssessment<'_>, instance: &'a Instance<'_>, fault: &'a TargetFault<'_>) {
         if self.detail.is_empty() {
-            self.detail = fault.detail();
+            (self.noun, self.detail) = (fault.noun(), fault.detail());
         }
         self.nodes.insert(instance.node);
         self.add_failure_time(fault.report.failing_since_ms);
@@ -221,7 +223,8 @@ fn target_problem(target: &str, impact: &Impact<'_>) -> HealthProblem {
             list_names("app", &to_names(&impact.without_target))
         ),
     };
-    let message = format!("target {target} of {apps} {state}{location}: {}{consequence}", impact.detail);
+    let message =
+        format!("{} {target} of {apps} {state}{location}: {}{consequence}", impact.noun, impact.detail);
     let severity = if impact.is_outage { Severity::Critical } else { Severity::Warning };
     impact.problem(ProblemKind::TargetDown, severity, target, message)
 }

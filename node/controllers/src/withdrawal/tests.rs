@@ -126,3 +126,29 @@ fn a_service_that_every_request_needs_counts_like_the_only_pool() {
         }
     }
 }
+
+#[test]
+fn missing_files_count_like_a_pool_that_is_down() {
+    let mut scenario = Scenario::default();
+    scenario.apply("web", r#""http:80""#, "", &NODES);
+    let site = "{ files.root = '/gone' }";
+    let after = |first: &str| format!("{{ match.path_prefix = '/a', {first} }}, {site}");
+    for (routes, expected) in [
+        (site, (false, Coverage::Nothing)),
+        (&after("files.root = '/www'"), (true, Coverage::SomeRoutes)),
+        (&after("name = 'api'"), (true, Coverage::SomeRoutes)),
+        ("{ match.path_prefix = '/', files.root = '/gone' }", (true, Coverage::SomeRoutes)),
+        ("{ match.path_prefix = '/a', files.root = '/gone' }", (true, Coverage::Main)),
+        ("{ files = { root = '/gone', fall_through = true } }", (true, Coverage::Main)),
+        ("{ files.root = '/www' }", (true, Coverage::Main)),
+    ] {
+        let text = format!(
+            "[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['backend:80']\nroute = [{routes}]"
+        );
+        let spec = &flotilla_spec::parse(&text, flotilla_spec::Format::Toml).unwrap()[0];
+        let mut reports = targets("files::down default:up");
+        (reports[0].target, reports[0].resolution) = ("/gone".to_owned(), Resolution::Failed);
+        let of = Targets { app: &scenario.log.fleet.apps[&app("web")], spec, reports: &reports };
+        assert_eq!((of.can_respond(), of.coverage()), expected, "{routes}");
+    }
+}

@@ -56,6 +56,11 @@ impl Files {
         self.index.iter().flatten().map(String::as_str).chain(default)
     }
 
+    /// Returns the root or the name of the bundle.
+    pub fn source(&self) -> String {
+        self.bundle().map(|id| id.to_string()).or_else(|| self.root.clone()).unwrap_or_default()
+    }
+
     pub fn bundle(&self) -> Option<BundleId> {
         match self.upload.as_ref()? {
             Upload::Bundle(id) => Some(*id),

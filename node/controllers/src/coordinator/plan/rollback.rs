@@ -20,7 +20,7 @@ pub(super) fn rollback_obstacle(fleet: &Fleet, observed: &ObservedState, app: &A
     };
     let [of_stable, of_new] = stable_and_new(fleet, observed, app)?.map(best);
     let cause = match of_stable {
-        Some(_) => "the targets of the stable version are down or drained",
+        Some(_) => "the targets of the stable version are down or drained, or its files are missing",
         None => "all nodes of the stable version are down",
     };
     (Some(of_stable.unwrap_or(Coverage::Nothing)) < of_new).then(|| {
@@ -37,12 +37,20 @@ pub fn abort_obstacle(
     is_forced: bool,
 ) -> Option<String> {
     rollback_obstacle(fleet, observed, app).or_else(|| {
-        let failing = |(key, report): &(_, &GenerationReport)| targets(fleet, key, report)?.failing_pool().map(str::to_owned);
+        let failing = |(key, report): &(_, &GenerationReport)| {
+            let targets = targets(fleet, key, report)?;
+            match targets.failing_pool() {
+                Some(pool) => Some(format!("pool `{pool}` of the stable version has no usable target")),
+                None => {
+                    Some(format!("the stable version lacks the files of {}", targets.missing_files().next()?))
+                }
+            }
+        };
         let [stable, new] = stable_and_new(fleet, observed, app).filter(|_| !is_forced)?;
-        let pool = stable.iter().map(failing).min()??;
-        new.iter().any(|one| failing(one).is_none()).then(|| {
-            format!("pool `{pool}` of the stable version has no usable target; `flotilla rollout abort {app} --force` accepts that")
-        })
+        let fault = stable.iter().map(failing).min()??;
+        new.iter()
+            .any(|one| failing(one).is_none())
+            .then(|| format!("{fault}; `flotilla rollout abort {app} --force` accepts that"))
     })
 }
 
