@@ -6,7 +6,10 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt as _, FileExt as _},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
 };
 
 use arc_swap::ArcSwapOption;
@@ -30,6 +33,7 @@ pub struct Store(Arc<Shared>);
 struct Shared {
     directory: PathBuf,
     slots: Mutex<BTreeMap<BundleId, Arc<Slot>>>,
+    received_bytes: Arc<AtomicU64>,
 }
 
 /// The place of one bundle in a store, whether or not it has a copy.
@@ -42,22 +46,34 @@ pub struct Slot {
     arriving: Mutex<Option<(File, Verifier)>>,
     /// Why the last attempt to get a copy has failed.
     failure: Mutex<String>,
+    /// The length of the longest part since the last whole copy.
+    part_bytes_max: AtomicU64,
+    /// Of the whole store.
+    received_bytes: Arc<AtomicU64>,
 }
 
 impl Store {
     /// All callers in a process share the store of a directory, which is created by the first write.
     pub fn at(directory: &Path) -> Store {
         let mut stores = lock(&STORES);
-        let shared = stores
-            .get(directory)
-            .and_then(Weak::upgrade)
-            .unwrap_or_else(|| Arc::new(Shared { directory: directory.into(), slots: Mutex::default() }));
+        let shared = stores.get(directory).and_then(Weak::upgrade).unwrap_or_else(|| {
+            Arc::new(Shared {
+                directory: directory.into(),
+                slots: Mutex::default(),
+                received_bytes: Arc::default(),
+            })
+        });
         stores.insert(directory.into(), Arc::downgrade(&shared));
         Store(shared)
     }
 
     pub fn directory(&self) -> &Path {
         &self.0.directory
+    }
+
+    /// Grows while any copy makes progress. Repeating a part that was discarded is none. Never blocks.
+    pub fn received_bytes(&self) -> u64 {
+        self.0.received_bytes.load(Relaxed)
     }
 
     pub fn slot(&self, id: BundleId) -> Arc<Slot> {
@@ -68,6 +84,8 @@ impl Store {
             intact: Mutex::default(),
             arriving: Mutex::default(),
             failure: Mutex::default(),
+            part_bytes_max: AtomicU64::new(0),
+            received_bytes: Arc::clone(&self.0.received_bytes),
         };
         Arc::clone(lock(&self.0.slots).entry(id).or_insert_with(|| Arc::new(new())))
     }
@@ -182,6 +200,8 @@ impl Slot {
             file.sync_data()?;
         }
         if !is_whole {
+            let before = self.part_bytes_max.fetch_max(verifier.position(), Relaxed);
+            self.received_bytes.fetch_add(verifier.position().saturating_sub(before), Relaxed);
             return Ok(Some((file, verifier)));
         }
         let stamp = Stamp::of(&file.metadata()?);
@@ -192,6 +212,7 @@ impl Slot {
         fs::rename(&path, &self.path)?;
         directory.ancestors().take(2).try_for_each(|directory| File::open(directory)?.sync_all())?;
         self.set_failure(String::new());
+        self.received_bytes.fetch_add(self.id.size - self.part_bytes_max.swap(0, Relaxed), Relaxed);
         unless_missing(fs::remove_file(self.path.with_extension(DAMAGED))).map(|_| None)
     }
 

@@ -125,6 +125,7 @@ pub struct Agent {
     node_settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
     domains: domains::Records,
+    bundles: flotilla_bundle::Store,
     records: GenerationRecords,
     crash_journal: CrashJournal,
     /// When this node next checks whether a newly activated app configuration has served traffic for
@@ -187,6 +188,7 @@ impl Agent {
                 node_settings: translate::node_settings(config, &secrets, &proxy),
                 proxy,
                 domains: domains::Records::default(),
+                bundles: flotilla_bundle::Store::at(&crate::bundles::directory(config)),
                 secrets,
                 records: GenerationRecords::default(),
                 crash_journal,

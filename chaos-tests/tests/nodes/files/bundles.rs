@@ -103,6 +103,17 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
 }
 
 #[tokio::test]
+async fn a_node_that_joins_opens_its_port_once_it_has_the_bundle() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    build(&fleet, &[("index.html", "one")]);
+    pad(&fleet, 20 << 20);
+    fleet.apply(APP).await.assert_exit(0);
+    let node = fleet.add(NodeSettings::default()).await;
+    let first = eventually("the port opens", SOON, async || get(&fleet, node, "/").await);
+    assert_eq!(tokio::join!(first, fleet.join(node, 0)).0, "200 one");
+}
+
+#[tokio::test]
 async fn a_later_version_lends_no_file_that_an_earlier_one_has_guarded() {
     let fleet = TestFleet::start(PROGRAM, 1).await;
     build(&fleet, &[("app-12345678.js", "old"), ("private/pay-20261231.csv", "secret")]);

@@ -10,9 +10,9 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{Phase, Resolution, TargetStatus};
+use flotilla_proxy::{FILES_POOL, Phase, Resolution, TargetStatus};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, PortId};
-use flotilla_spec::{AppName, Replicas};
+use flotilla_spec::{AppName, BundleId, Replicas};
 use tokio::time::Instant;
 
 use super::{app_range, plan::target_reports};
@@ -36,7 +36,11 @@ const ASSIGNMENT_WAIT: Duration = Duration::from_secs(30);
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(crate) struct AwaitedApps(BTreeMap<AppName, AwaitedApp>);
+pub(crate) struct AwaitedApps {
+    apps: BTreeMap<AppName, AwaitedApp>,
+    /// How many bytes of bundles the node has received, and when that last changed.
+    received: Option<(u64, Instant)>,
+}
 
 struct AwaitedApp {
     ports: Vec<PortId>,
@@ -63,6 +67,8 @@ pub(crate) enum Pending {
     CatchUp,
     /// Its targets are down.
     Target,
+    /// A bundle, however large. The wait ends when no more of it arrives.
+    Bundle,
 }
 
 impl Pending {
@@ -104,7 +110,7 @@ impl AwaitedApps {
         now: Instant,
     ) {
         let generation = fleet.newest_serving_generation(me, app);
-        let (required, known) = (required_ports(fleet, me, app), self.0.get(app));
+        let (required, known) = (required_ports(fleet, me, app), self.apps.get(app));
         let is_expected = is_starting || required.is_some() || known.is_some_and(|known| known.is_expected);
         // A rollout has checked the targets of its generation before it assigns it to serve.
         let is_placed = || fleet.apps.get(app).is_some_and(|record| record.serving == generation);
@@ -115,18 +121,25 @@ impl AwaitedApps {
                 (Stage::Loading, assigned_ports(fleet, me, app, generation))
             }
             (None, Some(ports)) => (Stage::Unassigned, ports),
-            (Some(_) | None, _) => return drop(self.0.remove(app)),
+            (Some(_) | None, _) => return drop(self.apps.remove(app)),
         };
         let since = known.filter(|known| known.stage == stage).map_or(now, |known| known.since);
-        self.0.insert(app.clone(), AwaitedApp { ports, stage, since, is_expected });
+        self.apps.insert(app.clone(), AwaitedApp { ports, stage, since, is_expected });
     }
 
     pub(crate) fn contains(&self, app: &AppName) -> bool {
-        self.0.contains_key(app)
+        self.apps.contains_key(app)
     }
 
     pub(crate) fn is_warming(&self, app: &AppName) -> bool {
-        self.0.get(app).is_some_and(|awaited| awaited.stage == Stage::Warming)
+        self.apps.get(app).is_some_and(|awaited| awaited.stage == Stage::Warming)
+    }
+
+    /// Records how many bytes of bundles the node has received so far.
+    pub(super) fn observe_received(&mut self, bytes: u64, now: Instant) {
+        if self.received.is_none_or(|(known, _)| known != bytes) {
+            self.received = Some((bytes, now));
+        }
     }
 
     /// Records that the node has processed the assignments of an app, whether it accepted or rejected them. An app that
@@ -138,7 +151,7 @@ impl AwaitedApps {
         pending: Option<Pending>,
         now: Instant,
     ) {
-        let Some(awaited) = self.0.get_mut(app) else { return };
+        let Some(awaited) = self.apps.get_mut(app) else { return };
         match awaited.stage {
             Stage::Unassigned if !is_serving => return,
             Stage::Unassigned | Stage::Loading => (awaited.stage, awaited.since) = (Stage::Warming, now),
@@ -146,12 +159,16 @@ impl AwaitedApps {
         }
         let limit = match pending {
             Some(Pending::Check | Pending::CatchUp) => FIRST_CHECK_WAIT,
+            Some(Pending::Bundle) => {
+                self.received.map_or(Duration::ZERO, |(_, at)| at.saturating_duration_since(awaited.since))
+                    + FIRST_CHECK_WAIT
+            }
             // An app that is moving here may work where it comes from, and the leader then tries another node.
             Some(Pending::Target) if !awaited.is_expected => FIRST_CHECK_WAIT,
             Some(Pending::Target) | None => Duration::ZERO,
         };
         if now - awaited.since >= limit {
-            self.0.remove(app);
+            self.apps.remove(app);
         }
     }
 
@@ -192,11 +209,11 @@ impl AwaitedApps {
 
     /// Returns the apps that should serve here and that the leader has not assigned.
     pub(super) fn unassigned(&self) -> impl Iterator<Item = &AppName> {
-        self.0.iter().filter(|(_, awaited)| awaited.stage == Stage::Unassigned).map(|(app, _)| app)
+        self.apps.iter().filter(|(_, awaited)| awaited.stage == Stage::Unassigned).map(|(app, _)| app)
     }
 
     fn coming(&self, now: Instant) -> impl Iterator<Item = (&AppName, &AwaitedApp)> {
-        self.0
+        self.apps
             .iter()
             .filter(move |(_, one)| one.stage != Stage::Unassigned || now - one.since < ASSIGNMENT_WAIT)
     }
@@ -204,6 +221,10 @@ impl AwaitedApps {
 
 pub(super) fn is_unchecked(status: &[TargetStatus]) -> bool {
     status.iter().any(|one| one.resolution == Resolution::Pending || one.has_unchecked_endpoint())
+}
+
+pub(super) fn lacks_bundle(status: &[TargetStatus]) -> bool {
+    status.iter().any(|one| one.pool == FILES_POOL && one.target.parse::<BundleId>().is_ok())
 }
 
 /// Whether a generation would get the clients of a port that opens now. While none serves, one that is leaving does.

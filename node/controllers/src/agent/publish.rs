@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::{
     Agent, GenerationKey, app_range,
-    awaited::{Pending, gets_clients},
+    awaited::{Pending, gets_clients, lacks_bundle},
     plan::{self, Assignments},
     probe,
     state::RuntimeInfo,
@@ -30,6 +30,7 @@ impl Agent {
     pub(super) fn observe_awaited(&mut self, fleet: &Fleet, apps: &BTreeSet<AppName>) {
         let waits_for_targets = !self.is_taking_over();
         let lag = self.lag(fleet);
+        self.awaited.observe_received(self.bundles.received_bytes(), Instant::now());
         for app in apps {
             if !self.awaited.contains(app) || self.is_loading(app) {
                 continue;
@@ -45,7 +46,9 @@ impl Agent {
                 })
             };
             let mut routed = loaded.iter().filter(|status| gets_clients(status.phase, is_serving));
-            let pending = routed.find_map(pending).filter(|_| waits_for_targets);
+            // The pages of a version that serves only on other nodes load their assets from this one too.
+            let bundle = loaded.iter().any(|status| lacks_bundle(&status.targets)).then_some(Pending::Bundle);
+            let pending = bundle.or_else(|| routed.find_map(pending)).filter(|_| waits_for_targets);
             self.awaited.observe(app, is_serving, pending, Instant::now());
         }
     }

@@ -98,6 +98,19 @@ fn a_port_waits_for_the_first_lookups_and_checks_but_not_for_an_app_that_has_fai
 }
 
 #[test]
+fn a_port_waits_for_a_bundle_as_long_as_it_arrives() {
+    let (mut scenario, mut awaited, start) = (on_other_nodes(), AwaitedApps::default(), Instant::now());
+    place(&mut scenario, "b");
+    awaited.track(&scenario.log.fleet, ME, &app("b"), true, start);
+    for (waits, bytes, expected) in [(0, 0, vec![80]), (1, 1, vec![80]), (2, 2, vec![80]), (3, 2, vec![])] {
+        let now = start + FIRST_CHECK_WAIT * waits;
+        awaited.observe_received(bytes, now);
+        awaited.observe(&app("b"), true, Some(Pending::Bundle), now);
+        assert_eq!(ports(&awaited, &scenario, now), (expected.clone(), expected));
+    }
+}
+
+#[test]
 fn a_healthy_target_does_not_end_the_wait_for_the_first_check_of_another() {
     let scenario = on_other_nodes();
     let record = &scenario.log.fleet.apps[&app("b")];
