@@ -244,7 +244,7 @@ impl Node {
             oidc_sessions: Arc::new(OidcSessions::new(&proxy.oidc_sessions(), restrictions.clone())),
             restrictions,
             applied_purges: watch::Sender::default(),
-            bundles: Arc::new(crate::bundles::Bundles::new(&config, proxy.clone(), &secrets.directory())),
+            bundles: Arc::new(crate::bundles::Bundles::new(&config)),
             audit_queue: Arc::default(),
             checks: Arc::new(SharedChecks::new(config.balancer_delay)),
             config,

@@ -28,6 +28,7 @@ use crate::{
         local::{Lag, LocalReadiness},
         readiness::is_given_up,
     },
+    bundles::lending::Lending,
     certificates,
     cluster::observed::{GenerationKey, RunningState, app_range},
     config::Config,
@@ -126,6 +127,7 @@ pub struct Agent {
     secrets: Arc<DecryptedSecrets>,
     domains: domains::Records,
     bundles: flotilla_bundle::Store,
+    lending: Lending,
     records: GenerationRecords,
     crash_journal: CrashJournal,
     /// When this node next checks whether a newly activated app configuration has served traffic for
@@ -189,6 +191,7 @@ impl Agent {
                 proxy,
                 domains: domains::Records::default(),
                 bundles: flotilla_bundle::Store::at(&crate::bundles::directory(config)),
+                lending: Lending::new(),
                 secrets,
                 records: GenerationRecords::default(),
                 crash_journal,
@@ -250,6 +253,7 @@ impl Agent {
                 self.secrets.update(&fleet);
                 let is_first = self.running.borrow().applied == 0;
                 self.domains.publish(&fleet, &self.secrets, &self.proxy, is_first);
+                self.lending.publish(&fleet, identity.node, &self.node_settings, &self.proxy);
                 // Credentials may have been revoked while the node was down, or this process prepared to take over.
                 let trusts = fleet.trust.as_ref().zip(self.applied_fleet.trust.as_ref());
                 let has_missed = self.lag(&self.applied_fleet) != Lag::None

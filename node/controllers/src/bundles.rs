@@ -3,14 +3,13 @@
 //! The Raft log has only their names, in the specs. An upload ends on the leader, and the other nodes fetch it from any peer.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::{Path, PathBuf},
+    collections::BTreeSet,
+    path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use flotilla_bundle::Store;
-use flotilla_proxy::{Lender, Lenders, LendingVersion, NodeSettings, Proxy};
 use flotilla_raft_store::{Fleet, LastKnownGood, Timestamp};
 use flotilla_spec::BundleId;
 use tokio::{
@@ -20,12 +19,10 @@ use tokio::{
 };
 use tracing::{info, warn};
 
-use self::{
-    neighbours::Version,
-    plan::{Action, Ledger, View},
-};
-use crate::{cluster::observed::GenerationKey, config::Config, raft::replica::Replica};
+use self::plan::{Action, Ledger, View};
+use crate::{config::Config, raft::replica::Replica};
 
+pub(crate) mod lending;
 mod neighbours;
 mod plan;
 mod transfer;
@@ -39,9 +36,6 @@ const PAUSE: Duration = Duration::from_millis(50);
 pub struct Bundles {
     pub uploads: uploads::Uploads,
     store: Store,
-    proxy: Proxy,
-    settings: NodeSettings,
-    compiled: Mutex<BTreeMap<GenerationKey, Arc<LendingVersion>>>,
     ledger: Mutex<Ledger>,
     requested: Notify,
 }
@@ -61,18 +55,17 @@ pub fn live(fleet: &Fleet) -> BTreeSet<BundleId> {
     fleet.live_generations().flat_map(|(_, generation)| generation.spec.bundles()).collect()
 }
 
+/// Returns those of the versions that lend their assets.
+fn lent(fleet: &Fleet, now: Timestamp) -> BTreeSet<BundleId> {
+    let versions = fleet.apps.keys().flat_map(|app| neighbours::of(fleet, app, now));
+    versions.flat_map(|version| version.spec.bundles()).collect()
+}
+
 impl Bundles {
-    /// `secrets` is the directory of the decrypted secrets.
-    pub fn new(config: &Config, proxy: Proxy, secrets: &Path) -> Self {
-        let mut settings = NodeSettings::with_secrets(secrets);
-        settings.bundles = directory(config);
-        let store = Store::at(&settings.bundles);
+    pub fn new(config: &Config) -> Self {
         Self {
             uploads: uploads::Uploads::default(),
-            store,
-            proxy,
-            settings,
-            compiled: Mutex::default(),
+            store: Store::at(&directory(config)),
             ledger: Mutex::default(),
             requested: Notify::new(),
         }
@@ -110,8 +103,8 @@ impl Bundles {
         let applied = replica.fleet();
         let named = &referenced(&applied) | &referenced(served);
         let newest = if served.index > applied.index { served } else { &applied };
-        let lent = self.update_lenders(newest, replica.now());
-        let urgent = if named.is_empty() { lent } else { &lent | &live(newest) };
+        let urgent =
+            if named.is_empty() { BTreeSet::new() } else { &lent(newest, replica.now()) | &live(newest) };
         let view = View {
             urgent,
             named,
@@ -125,26 +118,6 @@ impl Bundles {
         };
         self.store.close_unused(&known);
         (actions, known.is_empty())
-    }
-
-    /// Returns the bundles of the versions that lend their assets.
-    fn update_lenders(&self, fleet: &Fleet, now: Timestamp) -> BTreeSet<BundleId> {
-        let mut compiled = self.compiled.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut before, mut lenders, mut lent) =
-            (std::mem::take(&mut *compiled), Lenders::new(), BTreeSet::new());
-        for app in fleet.apps.keys() {
-            for Version { generation, spec, ended_ago } in neighbours::of(fleet, app, now) {
-                let key = (app.clone(), generation);
-                let compile =
-                    || LendingVersion::new(spec.clone(), generation.0, &self.settings).map(Arc::new);
-                let Some(version) = before.remove(&key).or_else(compile) else { continue };
-                compiled.insert(key, version.clone());
-                lenders.entry(app.to_string()).or_default().push(Lender { version, ended_ago });
-                lent.extend(spec.bundles());
-            }
-        }
-        self.proxy.set_lenders(lenders);
-        lent
     }
 
     async fn execute(self: Arc<Self>, replica: Arc<Replica>, id: BundleId, action: Action) {

@@ -476,7 +476,7 @@ impl Node {
     /// Keeps the apps of a replaced process current `until` its idle connections, which may send another request, are closed.
     /// The sessions of a failover pool must follow its choice to the end.
     async fn follow_apps(&self, mut served: Option<LastKnownGood>, until: Instant) -> Infallible {
-        let updater = self.paused_app_updater();
+        let mut updater = self.paused_app_updater();
         let has_failover = |fleet: &Fleet| {
             fleet.apps.values().any(|app| app.spec.pools().any(|pool| pool.balance.is_failover))
         };

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_spec::{ANY_HOST, AppName, AppSpec, claims};
 
-use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId};
+use super::{App, Desired, Fleet, Generation, GenerationId, GenerationState, NodeId, PortId, RolloutState};
 
 impl Fleet {
     /// Returns the subset of the cluster state that `node` needs: the config generations assigned to it, everything
@@ -66,9 +66,11 @@ impl Fleet {
                     || Some(generation) == app.serving
                     || assignments.contains_key(&(name.clone(), generation))
             };
-            for (generation, record) in self.generations_of(name).filter(|(id, _)| is_kept(*id)) {
+            let lending = self.oldest_lender(name);
+            let is_needed = |id: GenerationId| is_kept(id) || lending.is_some_and(|oldest| id >= oldest);
+            for (generation, record) in self.generations_of(name).filter(|(id, _)| is_needed(*id)) {
                 let key = (name.clone(), generation);
-                let modules = self.modules_of(&record.spec);
+                let modules = self.modules_of(&record.spec).filter(|_| is_kept(generation));
                 view.modules.extend(modules.map(|(digest, module)| (digest, module.clone())));
                 if let Some(rollout) = self.rollouts.get(&key) {
                     view.rollouts.insert(key.clone(), rollout.clone());
@@ -82,6 +84,18 @@ impl Fleet {
             view.assignments.insert(node, assignments);
         }
         view
+    }
+
+    /// Returns a generation of the app before which none lends its hashed assets any more; `None` if it has no bundle.
+    fn oldest_lender(&self, app: &AppName) -> Option<GenerationId> {
+        let files = self.generations_of(app).flat_map(|(_, it)| &it.spec.route).flat_map(|it| &it.files);
+        let keep = files.filter(|files| files.bundle().is_some()).map(|files| files.keep_hashed).max()?;
+        let has_outlasted = |id: &GenerationId| {
+            self.rollouts.get(&(app.clone(), *id)).is_some_and(|rollout| {
+                rollout.state == RolloutState::Completed && self.time.since(rollout.progressed) >= keep
+            })
+        };
+        Some(self.generations_of(app).map(|(id, _)| id).filter(has_outlasted).max().unwrap_or_default())
     }
 
     /// Fills in the certificates and WebAssembly modules that are missing from `self`, a node's saved subset of the

@@ -100,6 +100,7 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
     (1..3).for_each(|node| fleet.node_mut(node).kill());
     fleet.node_mut(0).start().await;
     wait_for(&fleet, 0, "/", "200 one").await;
+    assert_eq!(get(&fleet, 0, "/a/app-00000000.js").await.unwrap(), "200 new");
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 
 use super::{GenerationKey, translate, wasm_modules::ModuleCache};
-use crate::{config::Config, security::DecryptedSecrets};
+use crate::{bundles::lending::Lending, config::Config, security::DecryptedSecrets};
 
 /// How long a process that is draining (after a stop signal or a binary upgrade) waits for the upstream targets of a
 /// paused app's new version to be resolved and health-checked. After this time, the requests queued during the pause
@@ -33,6 +33,7 @@ pub struct PausedAppUpdater {
     proxy: Proxy,
     settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
+    lending: Lending,
     /// The new configuration versions of paused apps that this process has already tried to activate. Each version is
     /// tried only once.
     attempted: Vec<GenerationKey>,
@@ -44,6 +45,7 @@ impl PausedAppUpdater {
             settings: translate::node_settings(config, &secrets, &proxy),
             proxy,
             secrets,
+            lending: Lending::new(),
             attempted: Vec::new(),
         }
     }
@@ -69,17 +71,18 @@ impl PausedAppUpdater {
         }
     }
 
-    /// Applies what has changed since `before`: secrets, drains, weights and versions.
-    pub async fn follow(&self, before: &Fleet, fleet: &Fleet, me: NodeId) {
+    /// Applies what has changed since `before`: secrets, drains, weights, lenders and versions.
+    pub async fn follow(&mut self, before: &Fleet, fleet: &Fleet, me: NodeId) {
         self.secrets.update(fleet);
-        let mut switches = Vec::new();
+        self.lending.publish(fleet, me, &self.settings, &self.proxy);
+        let (this, mut switches) = (&*self, Vec::new());
         for app in fleet.apps.keys() {
             apply_target_weights(&self.proxy, fleet, app);
             if let Some((old, new)) = before.traffic(me, app).zip(fleet.traffic(me, app))
                 && let Some(generation) = next_generation(old, new)
             {
                 switches.push(async move {
-                    match self.switch(fleet, me, app, generation).await {
+                    match this.switch(fleet, me, app, generation).await {
                         Ok(()) => info!(%app, %generation, "idle connections will use the new generation"),
                         Err(error) => error!(%app, %generation, error = format!("{error:#}"), "failed to update an app for idle connections"),
                     }

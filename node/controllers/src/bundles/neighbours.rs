@@ -55,7 +55,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        balancer::testing::{NODES, Scenario},
+        balancer::testing::{NODES, Scenario, shared},
         testing::app,
     };
 
@@ -64,11 +64,18 @@ mod tests {
     fn apply(scenario: &mut Scenario, size: u64) {
         let route =
             format!(r#","route":[{{"files":{{"upload":"{}"}}}}]"#, BundleId { digest: [0; 32], size });
-        scenario.apply("web", r#""http:80""#, &route, &NODES);
+        scenario.apply("web", &shared(80, "web.example"), &route, &NODES);
     }
 
     fn ended_ago(scenario: &Scenario) -> Vec<Option<Duration>> {
-        of(&scenario.log.fleet, &app("web"), scenario.log.now).iter().map(|it| it.ended_ago).collect()
+        let [all, stored] =
+            [&scenario.log.fleet, &scenario.log.fleet.node_view(flotilla_raft_store::NodeId(9))].map(
+                |fleet| {
+                    Vec::from_iter(of(fleet, &app("web"), scenario.log.now).iter().map(|it| it.ended_ago))
+                },
+            );
+        assert_eq!(all, stored, "the view of a node that has never run them");
+        all
     }
 
     #[test]

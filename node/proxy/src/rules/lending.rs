@@ -24,6 +24,7 @@ use crate::{
 pub type Lenders = BTreeMap<String, Vec<Lender>>;
 
 #[doc(hidden)]
+#[derive(Clone)]
 pub struct Lender {
     pub version: Arc<LendingVersion>,
     /// `None` while a node may serve it.
@@ -56,6 +57,10 @@ impl LendingVersion {
         let rules = |access: &Access| IpAccessList::new(&access.allow, &access.deny);
         let addresses = (rules(&spec.access), spec.route.iter().map(|route| rules(&route.access)).collect());
         Some(Self { generation, spec, router, addresses })
+    }
+
+    pub fn generation(&self) -> u64 {
+        self.generation
     }
 
     /// Returns the routes with files that the request would try in this version.
