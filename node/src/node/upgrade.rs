@@ -480,6 +480,8 @@ impl Node {
         let has_failover = |fleet: &Fleet| {
             fleet.apps.values().any(|app| app.spec.pools().any(|pool| pool.balance.is_failover))
         };
+        let at_reload = served.as_ref().map(|served| served.fleet.clone()).unwrap_or_default();
+        let mut domains = at_reload.domains().checksum();
         while let Some(LastKnownGood { identity, fleet }) = &mut served {
             let has_idle_connections = Instant::now() < until;
             if !has_idle_connections && !has_failover(fleet) {
@@ -488,6 +490,13 @@ impl Node {
             if let Ok(Some(newer)) = state_sync::fetch(&self.shared.config.data_dir, fleet.index).await {
                 updater.follow(fleet, &newer, identity.node).await;
                 *fleet = newer.into();
+            }
+            if has_idle_connections
+                && let Ok(Some((checksum, apps))) =
+                    state_sync::fetch_domains(&self.shared.config.data_dir, domains).await
+            {
+                updater.reroute_domains(&at_reload, apps);
+                domains = checksum;
             }
             tokio::time::sleep(if has_idle_connections { IDLE_FOLLOW_INTERVAL } else { FOLLOW_INTERVAL })
                 .await;

@@ -195,7 +195,7 @@ impl Domains {
     }
 
     /// Differs between replicas whose hosts, apps or certificates differ.
-    pub(super) fn checksum(&self) -> u64 {
+    pub fn checksum(&self) -> u64 {
         self.checksum
     }
 

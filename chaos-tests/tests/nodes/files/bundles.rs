@@ -4,12 +4,17 @@ use std::{
     fs,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use flotilla_chaos_tests::{
     client, network,
     poll::eventually,
     process::{NodeSettings, Output, SOON, TestFleet},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
 };
 
 use crate::{PROGRAM, teams::User};
@@ -112,6 +117,39 @@ async fn a_node_that_joins_opens_its_port_once_it_has_the_bundle() {
     let node = fleet.add(NodeSettings::default()).await;
     let first = eventually("the port opens", SOON, async || get(&fleet, node, "/").await);
     assert_eq!(tokio::join!(first, fleet.join(node, 0)).0, "200 one");
+}
+
+#[tokio::test]
+async fn the_old_process_of_a_reload_follows_domains_and_lends_assets() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { drain: "5m".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let app = format!("{APP}\nhosts = ['site.test']\ndomains = {{}}\ntimeouts.idle = '5m'");
+    build(&fleet, &[("app-11111111.js", "old")]);
+    fleet.apply(&app).await.assert_exit(0);
+    let is_found = async |stream: &mut TcpStream, host: &str| {
+        let request = format!("HEAD /app-11111111.js HTTP/1.1\r\nhost: {host}\r\n\r\n");
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        head.starts_with(b"HTTP/1.1 200")
+    };
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        idle.push(TcpStream::connect(fleet.node(0).port(8080)).await.unwrap());
+        assert!(is_found(idle.last_mut().unwrap(), "site.test").await);
+    }
+    let config = fleet.directory().join(fleet.node(0).name()).join("node.toml");
+    run(&fleet, &format!("node upgrade -f {}", config.display())).await.assert_exit(0);
+    build(&fleet, &[("app-22222222.js", "new")]);
+    fleet.apply(&app).await.assert_exit(0);
+    run(&fleet, "domain add shop.test --app site").await.assert_exit(0);
+    let mut interval = tokio::time::interval(Duration::from_millis(200));
+    while !is_found(&mut idle.pop().expect("an idle connection gets the asset"), "shop.test").await {
+        interval.tick().await;
+    }
 }
 
 #[tokio::test]

@@ -29,7 +29,18 @@ pub(super) struct Records {
     parsed: Arc<Mutex<Parsed>>,
 }
 
+/// The records of a replaced process. It still routes requests, but needs no new certificate.
+pub(super) struct Rerouted {
+    pub(super) apps: HashMap<String, AppName>,
+    pub(super) at_reload: Records,
+}
+
 impl Records {
+    pub(super) fn new(fleet: &Fleet, secrets: &DecryptedSecrets) -> Self {
+        let (domains, teams) = (fleet.domains().clone(), fleet.teams.clone());
+        Self { domains, teams, key: secrets.data_key(), parsed: Arc::default() }
+    }
+
     pub(super) fn publish(
         &mut self,
         fleet: &Fleet,
@@ -90,5 +101,23 @@ impl DomainRecords for Records {
 
     fn allows_file(&self, app: &AppName, name: &str) -> bool {
         allows_certificate_file(&self.teams, app, name)
+    }
+}
+
+impl DomainRecords for Rerouted {
+    fn app(&self, host: &str) -> Option<AppName> {
+        self.apps.get(host).cloned()
+    }
+
+    fn certificate(&self, host: &str) -> Option<Arc<Entry>> {
+        self.at_reload.certificate(host)
+    }
+
+    fn is_settled(&self, host: &str) -> bool {
+        self.at_reload.is_settled(host)
+    }
+
+    fn allows_file(&self, app: &AppName, name: &str) -> bool {
+        self.at_reload.allows_file(app, name)
     }
 }

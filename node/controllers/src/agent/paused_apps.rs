@@ -6,7 +6,7 @@
 //! queued requests must therefore go to the new version's targets, not to the old ones. The same holds for the next
 //! request on an idle connection.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_proxy::{NodeSettings, Proxy};
@@ -15,7 +15,12 @@ use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
 
-use super::{GenerationKey, translate, wasm_modules::ModuleCache};
+use super::{
+    GenerationKey,
+    domains::{Records, Rerouted},
+    translate,
+    wasm_modules::ModuleCache,
+};
 use crate::{bundles::lending::Lending, config::Config, security::DecryptedSecrets};
 
 /// How long a process that is draining (after a stop signal or a binary upgrade) waits for the upstream targets of a
@@ -90,6 +95,13 @@ impl PausedAppUpdater {
             }
         }
         futures_util::future::join_all(switches).await;
+    }
+
+    /// Replaces the app of each customer domain. The certificates stay those of `at_reload`.
+    pub fn reroute_domains(&self, at_reload: &Fleet, apps: HashMap<String, AppName>) {
+        self.proxy
+            .domains()
+            .set_records(Rerouted { apps, at_reload: Records::new(at_reload, &self.secrets) });
     }
 
     async fn switch(
