@@ -3,10 +3,10 @@
 use std::{collections::BTreeSet, fs, net::TcpListener, path::Path, process::Command};
 
 use flotilla_chaos_tests::{
-    client::whoami,
+    client::{get_with_host, whoami},
     origin, peers,
     poll::eventually,
-    process::{SOON, TestFleet},
+    process::{NodeSettings, SOON, TestFleet},
     spec,
     wasm::noop_filter,
 };
@@ -404,4 +404,40 @@ async fn keys_are_interchangeable_with_the_age_tool() {
     fs::write(fleet.directory().join("re-encrypted"), flotilla_api::backup::write(&head, &backup.body))
         .unwrap();
     run(&fleet, "cluster verify re-encrypted --recovery-key theirs.key").await;
+}
+
+#[tokio::test]
+async fn the_domains_of_an_app_that_is_not_restored_yet_reach_no_other_app() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let extra_config = "[labels]\ndisk = 'ssd'".to_owned();
+    fleet.add(NodeSettings { extra_config, ..NodeSettings::default() }).await;
+    fleet.join(1, 0).await;
+    fleet.wait_until_settled().await;
+    let (own, other) = (origin::Http::start("own"), origin::Http::start("other"));
+    let app = |name, target: &origin::Http, more: &str| {
+        spec::app(name, "\"http:8080\"", &[target.address()], &format!("check = 'none'\n{more}"))
+    };
+    let sites = |more: &str| app("sites", &own, &format!("hosts = ['edge.test']\ndomains = {{}}\n{more}"));
+    fleet
+        .apply(&(sites("placement.require.disk = 'ssd'") + &app("default", &other, "")))
+        .await
+        .assert_exit(0);
+    run(&fleet, "domain add a.test b.test --app sites").await;
+    run(&fleet, "cluster backup backup").await;
+    replace_cluster(&mut fleet).await;
+    fleet.cli(["cluster", "restore", "backup", "--yes"]).await.assert_exit(1).assert_contains("app sites");
+    let wait_for = async |host: &str, expected: &str| {
+        eventually(&format!("{host} responds with {expected}"), SOON, async || {
+            let seen = get_with_host(fleet.node(0).port(8080), host, "/").await?;
+            let seen = format!("{} {}", seen.0.as_str(), seen.1);
+            if seen.starts_with(expected) { Ok(()) } else { Err(seen) }
+        })
+        .await;
+    };
+    wait_for("c.test", "200 other").await;
+    wait_for("a.test", "503").await;
+    run(&fleet, "domain remove b.test --app sites").await;
+    wait_for("b.test", "200 other").await;
+    fleet.apply(&sites("")).await.assert_exit(0);
+    wait_for("a.test", "200 own").await;
 }

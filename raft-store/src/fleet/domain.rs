@@ -112,7 +112,7 @@ pub enum DomainChange {
         domains: Vec<(String, AppName)>,
         renews: bool,
     },
-    /// Adds records of a backup. An existing one only gets the certificate.
+    /// Adds records of a backup. An existing one only gets the certificate. Their app need not exist yet.
     Restore {
         domains: Vec<(String, Domain)>,
     },
@@ -310,6 +310,11 @@ impl DomainCertificate {
 }
 
 impl Fleet {
+    /// Whether a restore has reserved something for an app that it has not created yet.
+    pub(super) fn awaits_restore(&self, app: &AppName) -> bool {
+        !self.apps.contains_key(app) && self.port_reservations.get(app).is_some()
+    }
+
     /// Keeps an apply, a rollback and a restore from ending the traffic of a domain.
     pub(super) fn check_domains_against(&self, spec: &AppSpec) -> Result<(), Rejection> {
         let (domains, app) = (self.domains(), &spec.name);
@@ -377,7 +382,7 @@ impl Fleet {
             }
             DomainChange::Restore { domains: saved } => {
                 for (host, Domain { app, added_at, is_on_demand, dns, certificate, order: _ }) in saved {
-                    if self.live_app(&app)?.spec.domains.is_none() {
+                    if !self.awaits_restore(&app) && self.live_app(&app)?.spec.domains.is_none() {
                         return Err(conflict(&format!("app {app} takes no domains")));
                     }
                     if domains.get(&host).is_none() {

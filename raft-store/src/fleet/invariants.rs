@@ -38,7 +38,7 @@ impl Fleet {
         hold!(bytes <= MODULES_BYTES_MAX, "modules exceed the size limit: {bytes} bytes");
         for app in self.domains().apps() {
             hold!(
-                self.live_app(app).is_ok_and(|it| it.spec.domains.is_some()),
+                self.awaits_restore(app) || self.live_app(app).is_ok_and(|it| it.spec.domains.is_some()),
                 "app {app} does not serve its domains"
             );
         }

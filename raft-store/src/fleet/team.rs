@@ -242,6 +242,15 @@ impl Fleet {
             });
         }
         for object in objects {
+            if let Object::App(app) = &object
+                && self.awaits_restore(app)
+                && self.domains().counts(app).all > 0
+                && !matches!(change, Change::RestoreApps { .. })
+            {
+                return Err(team_rejection(format!(
+                    "{object} has domains from a backup, and must be restored"
+                )));
+            }
             match self.teams.team_of(&object) {
                 Some(owner) if owner == team => {}
                 None if !self.object_exists(&object) => {

@@ -51,12 +51,15 @@ pub(super) fn changed(
                 own.extend(of_spec(fleet, &app.spec, node, settings).into_iter().filter(&is_claimed));
             }
         }
-        // An app of a backup has its hosts before it serves again, and even before it can be created.
+        // An app of a backup has its hosts and domains before it serves again, and even before it can be created.
         if let Some(reserved) = fleet.port_reservations.get(&name)
             && fleet.apps.get(&name).is_none_or(|app| !app.deleted && app.serving.is_none())
         {
-            let hosts = reserved.keys().filter_map(|key| ListenerHost::from_key(key));
-            own.extend(hosts.map(|host| of_host(fleet, host, node, settings)));
+            let hosts = || reserved.keys().filter_map(|key| ListenerHost::from_key(key));
+            own.extend(hosts().map(|host| of_host(fleet, host, node, settings)));
+            own.extend(
+                hosts().map(|host| reserve(Claim::domains_of(name.as_str()), fleet, host, node, settings)),
+            );
         }
         claims.insert(Claimant::App(name.as_str().into()), own);
     }

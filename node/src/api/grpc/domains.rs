@@ -251,7 +251,8 @@ fn survey<'a>(caller: &CallerContext, fleet: &'a Fleet, app: &str) -> Result<Sur
     let visibility = caller.visibility();
     if !app.is_empty() {
         let app = app_name(app)?;
-        if !fleet.apps.contains_key(&app) || !visibility.shows_app(fleet, app.as_str()) {
+        let is_known = fleet.apps.contains_key(&app) || fleet.domains().counts(&app).all > 0;
+        if !is_known || !visibility.shows_app(fleet, app.as_str()) {
             return Err(rejected(&flotilla_raft_store::Rejection::NoSuchApp { app }));
         }
     }

@@ -128,7 +128,7 @@ impl<'a> Survey<'a> {
             let is_late = certificate
                 .is_some_and(|it| it.not_after.since(self.now.wall) < it.not_after.since(it.not_before) / 10);
             let (severity, what) = match (policy, problem_of(domain)) {
-                (None, _) => (Severity::Warning, "not served, because its spec has no `domains`"),
+                (None, _) => (Severity::Warning, "not served, because it is not restored yet"),
                 _ if found.is_some_and(|it| it.starts_with(OWN_FAULT)) => {
                     (Severity::Warning, "that cannot be checked")
                 }

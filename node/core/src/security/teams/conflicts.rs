@@ -215,7 +215,10 @@ impl<'a> Conflicts<'a> {
         let is_taken = match name.contains('*') {
             false => domains.get(name).is_some_and(|domain| is_foreign(&domain.app)),
             true if granted.any(|pattern| pattern != ANY_HOST && covers(pattern, host)) => false,
-            true => domains.iter().any(|(other, domain)| covers(name, other) && is_foreign(&domain.app)),
+            // The owner of an app that is not restored yet is unknown.
+            true => domains.iter().any(|(other, domain)| {
+                covers(name, other) && is_foreign(&domain.app) && self.fleet.apps.contains_key(&domain.app)
+            }),
         };
         if is_taken {
             reject("another app has it as a customer's domain", "an operator can remove that domain")

@@ -134,8 +134,10 @@ pub(super) fn plan(
     planner.restore_users();
     planner.reserve_ports();
     let wanted = planner.apps_to_restore(place);
+    planner.reserve_domains();
+    let before_apps = planner.plan.changes.len();
     planner.restore(wanted);
-    planner.restore_domains();
+    planner.restore_domains(fleet, before_apps);
     planner.expedite();
     planner.report_exports(fleet);
     planner.restore_balancers();

@@ -1,27 +1,97 @@
 //! Plans how to restore customer domains. Without their certificates, ordering them again could take weeks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension};
+use flotilla_node_controllers::hosts::ListenerHost;
+use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension, Fleet};
+use flotilla_spec::AppName;
 
-use super::RestorePlanner;
+use super::{
+    RestorePlanner, is_absent,
+    ports::{is_served, served_claims},
+};
 use crate::{certificates::domains::first_host_of_others, security::teams::DomainAdmission};
 
 /// Keeps a log entry below 1 MiB.
 const DOMAINS_PER_CHANGE: usize = 128;
 
+/// The domains of a backup. Each has its certificate only if the cluster needs that.
+struct SavedDomains {
+    by_app: BTreeMap<AppName, Vec<(String, Domain)>>,
+    /// Those that belong to another app now.
+    taken: Vec<String>,
+    undecrypted: usize,
+}
+
 impl RestorePlanner<'_> {
-    pub(super) fn restore_domains(&mut self) {
+    /// Adds the domains of the apps that do not exist yet. They are reserved on the same ports as the hosts of their app,
+    /// and likewise only if no running app serves them.
+    pub(super) fn reserve_domains(&mut self) {
+        let served = served_claims(&self.fleet);
+        for (app, mut domains) in self.saved_domains().by_app {
+            let keys = self.fleet.port_reservations.get(&app).into_iter().flat_map(BTreeMap::keys);
+            let ports =
+                BTreeSet::from_iter(keys.filter_map(|key| Some(ListenerHost::from_key(key)?.address.port())));
+            if !ports.is_empty() && !self.fleet.apps.contains_key(&app) {
+                domains.retain(|(host, _)| !ports.iter().any(|port| is_served(&served, *port, host)));
+                self.add_domains(&app, domains);
+            }
+        }
+    }
+
+    /// `before` is the state before the restore, and `before_apps` the position of the first change that restores an app.
+    pub(super) fn restore_domains(&mut self, before: &Fleet, before_apps: usize) {
+        let SavedDomains { by_app, taken, undecrypted } = self.saved_domains();
+        for (ref app, mut domains) in by_app {
+            if self.fleet.teams.team_of_app(app).is_some() {
+                // A conflict that the backup already has did not stop the domain there either.
+                let [now, saved] =
+                    [&self.fleet, self.backup].map(|fleet| DomainAdmission::new(fleet, app, |_| true));
+                let (mut denials, mut reserved) = (Vec::new(), Vec::new());
+                domains.retain(|(host, _)| {
+                    let is_kept = before.domains().get(host).is_some() && before.apps.contains_key(app);
+                    let denial = now.check(host).err().filter(|_| !is_kept && saved.check(host).is_ok());
+                    if denial.is_some() && self.fleet.domains().get(host).is_some() {
+                        reserved.push((host.clone(), app.clone()));
+                    }
+                    denial.map(|denial| denials.push(denial.message)).is_none()
+                });
+                if let Some(first) = denials.first() {
+                    self.add_missing(&format!("domains of app {app} ({})", denials.len()), first.clone());
+                }
+                for part in reserved.chunks(DOMAINS_PER_CHANGE) {
+                    // The app must not have them even for a moment.
+                    if self.attempt(DomainChange::Remove { domains: part.to_vec() }.into()).is_ok() {
+                        self.plan.changes[before_apps..].rotate_right(1);
+                    }
+                }
+            }
+            if !self.fleet.apps.contains_key(app) {
+                // The others would be reserved although a running app serves them.
+                domains.retain(|(host, _)| self.fleet.domains().get(host).is_some());
+            }
+            self.add_domains(app, domains);
+        }
+        for host in taken {
+            self.warn(&format!("domain {host}"), "it now belongs to another app, which keeps it".to_owned());
+        }
+        if undecrypted > 0 {
+            let reason = "they are encrypted for the cluster that created the backup, and are ordered again";
+            self.warn(&format!("the certificates of domains ({undecrypted})"), reason.to_owned());
+        }
+    }
+
+    fn saved_domains(&mut self) -> SavedDomains {
         let (mut by_app, mut taken, mut undecrypted) = (BTreeMap::<_, Vec<_>>::new(), Vec::new(), 0);
         let has_same_root = self.fleet.root.as_ref().map(|it| &it.certificate)
             == self.backup.root.as_ref().map(|it| &it.certificate);
         let first = self.fleet.issuer.as_ref().map(|issuer| issuer.settings.clone());
         let fallback = first.as_ref().and_then(|first| first.of_fallback());
         let directories = Vec::from_iter(first.into_iter().chain(fallback).map(|it| it.directory));
-        for (host, saved) in self.backup.domains().iter() {
+        for (host, saved) in self.backup.domains().iter().filter(|(_, it)| !is_absent(self.backup, &it.app)) {
             let current = self.fleet.domains().get(host).cloned();
             if current.as_ref().is_some_and(|current| current.app != saved.app) {
-                taken.push(host);
+                taken.push(host.to_string());
                 continue;
             }
             let mut domain = Domain { order: None, ..Domain::clone(saved) };
@@ -41,47 +111,26 @@ impl RestorePlanner<'_> {
                 certificate.key = key?;
                 Some(certificate)
             });
-            if current.is_none() || domain.certificate.is_some() {
-                by_app.entry(&saved.app).or_default().push((host.to_string(), domain));
-            }
+            by_app.entry(saved.app.clone()).or_default().push((host.to_string(), domain));
         }
-        for (app, mut domains) in by_app {
-            if self.fleet.teams.team_of_app(app).is_some() {
-                // A conflict that the backup already has did not stop the domain there either.
-                let [now, saved] =
-                    [&self.fleet, self.backup].map(|fleet| DomainAdmission::new(fleet, app, |_| true));
-                let mut denials = Vec::new();
-                domains.retain(|(host, _)| {
-                    let is_kept = self.fleet.domains().get(host).is_some();
-                    let denial = now.check(host).err().filter(|_| !is_kept && saved.check(host).is_ok());
-                    denial.map(|denial| denials.push(denial.message)).is_none()
-                });
-                if let Some(first) = denials.first() {
-                    self.add_missing(&format!("domains of app {app} ({})", denials.len()), first.clone());
-                }
-            }
-            let mut hosts = Vec::from_iter(domains.iter().map(|(host, _)| host.clone()));
-            while let Some(host) = first_host_of_others(&self.fleet, app, &hosts).cloned() {
-                self.warn(&format!("domain {host}"), "another app now has it in its `hosts`".to_owned());
-                hosts.retain(|other| *other != host);
-                domains.retain(|(other, _)| *other != host);
-            }
-            let what = format!("domains of app {app} ({})", domains.len());
-            let mut changes = domains
-                .chunks(DOMAINS_PER_CHANGE)
-                .map(|part| DomainChange::Restore { domains: part.to_vec() });
-            match changes.try_for_each(|change| self.attempt(change.into()).map(drop)) {
-                Ok(()) if domains.is_empty() => {}
-                Ok(()) => self.plan.keys.push(what),
-                Err(reason) => self.add_missing(&what, reason),
-            }
+        SavedDomains { by_app, taken, undecrypted }
+    }
+
+    fn add_domains(&mut self, app: &AppName, mut domains: Vec<(String, Domain)>) {
+        domains.retain(|(host, it)| it.certificate.is_some() || self.fleet.domains().get(host).is_none());
+        let mut hosts = Vec::from_iter(domains.iter().map(|(host, _)| host.clone()));
+        while let Some(host) = first_host_of_others(&self.fleet, app, &hosts).cloned() {
+            self.warn(&format!("domain {host}"), "another app now has it in its `hosts`".to_owned());
+            hosts.retain(|other| *other != host);
+            domains.retain(|(other, _)| *other != host);
         }
-        for host in taken {
-            self.warn(&format!("domain {host}"), "it now belongs to another app, which keeps it".to_owned());
-        }
-        if undecrypted > 0 {
-            let reason = "they are encrypted for the cluster that created the backup, and are ordered again";
-            self.warn(&format!("the certificates of domains ({undecrypted})"), reason.to_owned());
+        let what = format!("domains of app {app} ({})", domains.len());
+        let mut changes =
+            domains.chunks(DOMAINS_PER_CHANGE).map(|part| DomainChange::Restore { domains: part.to_vec() });
+        match changes.try_for_each(|change| self.attempt(change.into()).map(drop)) {
+            Ok(()) if domains.is_empty() => {}
+            Ok(()) => self.plan.keys.push(what),
+            Err(reason) => self.add_missing(&what, reason),
         }
     }
 

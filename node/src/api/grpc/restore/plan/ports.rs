@@ -13,12 +13,7 @@ impl RestorePlanner<'_> {
     /// Reserves the ports of all apps in the backup before the first app is restored, so that no app is allocated the
     /// port of another. Their hosts are reserved too, so that a wildcard does not serve them without their access rules.
     pub(super) fn reserve_ports(&mut self) {
-        let mut served = BTreeSet::new();
-        for spec in live_apps(&self.fleet).filter_map(|app| self.fleet.serving_spec(app)) {
-            for listen in &spec.listen {
-                served.extend(claims(spec, listen).into_iter().map(|host| (listen.port, host)));
-            }
-        }
+        let served = served_claims(&self.fleet);
         let (mut apps, mut size) = (BTreeMap::new(), 0);
         for app in live_apps(self.backup) {
             let mut ports = saved_ports(self.backup, app);
@@ -28,7 +23,7 @@ impl RestorePlanner<'_> {
                 // What a running app serves moves only with a rollout, which may be denied or fail.
                 let key = host.to_key();
                 if reserved.is_some_and(|all| all.contains_key(&key))
-                    || host.is_shareable && !is_served(&served, &host)
+                    || host.is_shareable && !is_served(&served, host.address.port(), &host.host)
                 {
                     ports.insert(key, Vec::new());
                 }
@@ -77,13 +72,23 @@ impl RestorePlanner<'_> {
     }
 }
 
+pub(super) fn served_claims(fleet: &Fleet) -> BTreeSet<(u16, String)> {
+    let mut served = BTreeSet::new();
+    for spec in live_apps(fleet).filter_map(|app| fleet.serving_spec(app)) {
+        for listen in &spec.listen {
+            served.extend(claims(spec, listen).into_iter().map(|host| (listen.port, host)));
+        }
+    }
+    served
+}
+
 /// Whether one of the `served` ports and claims covers a host.
-fn is_served(served: &BTreeSet<(u16, String)>, ListenerHost { host, address, .. }: &ListenerHost) -> bool {
+pub(super) fn is_served(served: &BTreeSet<(u16, String)>, port: u16, host: &str) -> bool {
     let name = split_claim(host).0;
     let wildcards = name.match_indices('.').map(|(at, _)| format!("*{}", &name[at..]));
     let prefixes = host.match_indices('/').map(|(at, _)| host[..at].to_owned());
-    let mut wider = wildcards.chain(prefixes).chain([host.clone(), ANY_HOST.to_owned()]);
-    wider.any(|claim| served.contains(&(address.port(), claim)))
+    let mut wider = wildcards.chain(prefixes).chain([host.to_owned(), ANY_HOST.to_owned()]);
+    wider.any(|claim| served.contains(&(port, claim)))
 }
 
 /// Lists the client-visible differences between an app's ports in a backup and its ports after the restore. Each entry

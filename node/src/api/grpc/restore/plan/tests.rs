@@ -487,3 +487,42 @@ fn a_restore_starts_no_aborted_app_and_changes_no_active_balancer() {
         assert_eq!((cluster.0.fleet.apps, cluster.0.fleet.balancers), (before.apps, before.balancers));
     }
 }
+
+#[test]
+fn domains_are_restored_before_any_app_and_a_team_gets_only_those_that_it_may_have() {
+    use flotilla_raft_store::{DomainChange, Grant, TeamChange};
+    let add_team = |cluster: &mut TestCluster, domains: &str| {
+        cluster.0.fleet.trust = crate::security::teams::fixture::TestFleet::without_teams().0.fleet.trust;
+        let grants =
+            [("port", "80"), ("host", "edge.test"), ("target-net", "10.0.0.0/8"), ("domain", domains)];
+        let grant = grants.map(|(kind, value)| Grant::parse(kind, value).unwrap()).into();
+        let (name, (revoke, quotas)) = ("red".to_owned(), Default::default());
+        cluster.0.apply(Change::Team(TeamChange::Update { name, grant, revoke, quotas })).unwrap();
+    };
+    let create = |cluster: &mut TestCluster| {
+        let spec =
+            spec("sites", r#"{"port":80,"protocol":"http","hosts":["edge.test"]}"#, r#","domains":{}"#);
+        let change = Change::ApplyApps { apps: vec![apply(spec)] };
+        cluster.0.apply(change.in_team(Some("red"), cluster.0.fleet.index))
+    };
+    let (mut old, mut new) = (TestCluster::new(), TestCluster::new());
+    add_team(&mut old, "*");
+    create(&mut old).unwrap();
+    old.complete("sites");
+    let (hosts, moved_from) = (vec!["a.test".to_owned(), "b.test".to_owned()], BTreeSet::new());
+    old.0
+        .apply(DomainChange::Add { app: app("sites"), hosts, moved_from, is_on_demand: false }.into())
+        .unwrap();
+
+    add_team(&mut new, "a.test");
+    let waiting =
+        plan(&new.0.fleet, None, &old.0.fleet, &Keyring::default(), new.now(), |_, _| Err(String::new()));
+    waiting.changes.into_iter().for_each(|change| drop(new.0.apply(change).unwrap()));
+    assert_eq!(new.0.fleet.domains().len(), 2);
+    assert!(create(&mut new).unwrap_err().to_string().contains("must be restored"));
+    for change in new.plan(&old.0.fleet).changes {
+        new.0.apply(change).unwrap();
+        assert!(new.0.fleet.apps.is_empty() || new.0.fleet.domains().get("b.test").is_none());
+    }
+    assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains().len()), (1, 1));
+}
