@@ -191,16 +191,18 @@ impl Fleet {
             (directory, external_account) == (&settings.directory, &settings.external_account)
         };
         let account = before.as_ref().filter(is_same_account).map(|before| before.account.clone());
+        let fallback =
+            |settings: &Acme| settings.fallback.clone().map(|it| (it.directory, it.external_account));
+        let keeps_open = account.is_some()
+            && before.is_some_and(|before| fallback(&before.settings) == fallback(settings));
         let orders: Vec<_> = self.orders.iter().map(|(host, order)| (host.clone(), order.clone())).collect();
         for (host, order) in orders {
             // Orders of another account are useless, and failed orders may be retried immediately.
-            let open = order.open.clone().filter(|_| account.is_some());
+            let open = order.open.clone().filter(|_| keeps_open);
             let order = Order { open, is_asked_for: order.is_asked_for, ..Order::default() };
             self.orders.insert(host, Arc::new(order));
         }
-        let fallback = |settings: &Acme| settings.fallback.as_ref().map(|it| it.directory.clone());
-        let has_same_fallback = before.is_some_and(|before| fallback(&before.settings) == fallback(settings));
-        self.domains_mut().restart_orders(account.is_some() && has_same_fallback);
+        self.domains_mut().restart_orders(keeps_open);
         self.record_event(at, None, None, format!("ACME directory set to {}", settings.directory));
         let issuer = Issuer { settings: settings.clone(), account: account.unwrap_or_default() };
         self.issuer = Some(Arc::new(issuer));
@@ -327,5 +329,22 @@ mod tests {
         settings.directory = "https://two.example/dir".to_owned();
         order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
         assert_eq!(state(&fleet), (false, false, Timestamp(0)));
+    }
+
+    #[test]
+    fn another_account_with_the_fallback_ends_open_orders() {
+        let mut fleet = fleet();
+        for (directory, id, is_kept) in
+            [("a", "1", false), ("a", "1", true), ("b", "1", false), ("b", "2", false)]
+        {
+            drop(order(&mut fleet, begin("one")));
+            let fallback =
+                serde_json::json!({ "directory": directory, "external_account": { "id": id, "key": "k" } });
+            let mut settings = fleet.issuer.clone().unwrap().settings.clone();
+            settings.fallback = Some(serde_json::from_value(fallback).unwrap());
+            settings.http_port += 1;
+            order(&mut fleet, OrderChange::Issuer { settings }).unwrap();
+            assert_eq!(fleet.orders["shop.example"].open.is_some(), is_kept, "{directory} {id}");
+        }
     }
 }

@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flotilla_proxy::certificate;
 use flotilla_raft_store::{Blob, Extension, Fleet, Issuer, OrderChange};
-use flotilla_spec::Acme;
+use flotilla_spec::{Acme, ExternalAccount};
 use instant_acme::{Account, AccountBuilder, Error, ExternalAccountKey, NewAccount};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -33,8 +33,20 @@ struct StoredAccount {
     /// The contact URLs of the ACME account as registered with the CA, or `None` if unknown.
     #[serde(default)]
     contact: Option<Vec<String>>,
+    /// What an account with the fallback CA is bound to. The state machine drops that of the first when it changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    external_account: Option<ExternalAccount>,
     #[serde(flatten)]
     credentials: Map<String, Value>,
+}
+
+impl StoredAccount {
+    fn belongs_to(&self, settings: &Acme, authority: Authority) -> bool {
+        // The directory may have been changed while the account was being created.
+        let directory = self.credentials.get("directory").and_then(Value::as_str);
+        directory.is_none_or(|directory| directory == settings.directory)
+            && (authority == Authority::First || self.external_account == settings.external_account)
+    }
 }
 
 impl AccountSession {
@@ -81,7 +93,9 @@ impl AcmeClient {
         if let Some(session) = cached.as_ref().filter(|session| session.issuer == issuer) {
             return Ok(Some(session.clone()));
         }
-        let Some(stored) = load_account(&self.replica.credentials, fleet, &issuer)? else { return Ok(None) };
+        let Some(stored) = load_account(&self.replica.credentials, fleet, &issuer, authority)? else {
+            return Ok(None);
+        };
         let credentials = serde_json::from_value(stored.credentials.clone().into());
         let credentials = credentials.context("failed to parse the ACME account")?;
         let builder = self.account_builder(fleet, &issuer.settings)?;
@@ -117,6 +131,7 @@ impl AcmeClient {
         let credentials = serde_json::to_value(credentials).and_then(serde_json::from_value);
         let stored = StoredAccount {
             contact: Some(contact),
+            external_account: settings.external_account.clone().filter(|_| authority == Authority::Fallback),
             credentials: credentials.context("failed to encode the account")?,
         };
         let sealed = self.store_account(authority, &stored).await?;
@@ -150,7 +165,7 @@ impl AcmeClient {
         let fleet = self.replica.fleet();
         let Some(issuer) = &issuer_of(&fleet, authority) else { return Ok(()) };
         let desired = contact_urls(&issuer.settings);
-        if load_account(&self.replica.credentials, &fleet, issuer)?
+        if load_account(&self.replica.credentials, &fleet, issuer, authority)?
             .is_none_or(|stored| stored.contact.unwrap_or_default() == desired)
         {
             return Ok(());
@@ -225,20 +240,19 @@ pub(super) fn issuer_of(fleet: &Fleet, authority: Authority) -> Option<Arc<Issue
     })
 }
 
-/// Returns the stored ACME account, if there is one and it belongs to the issuer's ACME directory URL.
+/// Returns the stored ACME account, if there is one and it belongs to the issuer's settings.
 fn load_account(
     credentials: &Credentials,
     fleet: &Fleet,
     issuer: &Issuer,
+    authority: Authority,
 ) -> anyhow::Result<Option<StoredAccount>> {
     if issuer.account.is_empty() {
         return Ok(None);
     }
     let stored: StoredAccount = serde_json::from_slice(&credentials.unseal(fleet, &issuer.account)?)
         .context("failed to parse the ACME account")?;
-    // The directory may have been changed while the account was being created.
-    let directory = stored.credentials.get("directory").and_then(Value::as_str);
-    Ok(directory.is_none_or(|directory| directory == issuer.settings.directory).then_some(stored))
+    Ok(stored.belongs_to(&issuer.settings, authority).then_some(stored))
 }
 
 async fn send_contact(session: &AccountSession) -> Result<(), Error> {
@@ -254,4 +268,20 @@ fn contact_urls(settings: &Acme) -> Vec<String> {
 /// Decodes the MAC key of an external account binding (RFC 8555 §7.3.4).
 pub(in crate::certificates) fn mac_key(encoded: &[u8]) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(String::from_utf8_lossy(encoded).trim().trim_end_matches('=')).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_account_with_the_fallback_ends_with_its_external_account() {
+        let bound_to = |id| json!({ "directory": "https://ca.test/", "external_account": { "id": id, "key": "secret:k" } });
+        let stored: StoredAccount = serde_json::from_value(bound_to("old")).unwrap();
+        let is_used =
+            |id| stored.belongs_to(&serde_json::from_value(bound_to(id)).unwrap(), Authority::Fallback);
+        assert_eq!(["old", "new"].map(is_used), [true, false]);
+    }
 }
