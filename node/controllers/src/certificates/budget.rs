@@ -158,7 +158,12 @@ impl Ledger {
         let has_other =
             self.authorities.len() > 1 && (ticket.authority == Authority::First || is_interrupted);
         let failure = match attempt {
-            Attempt::Interrupted(failure) if has_other && failure.cause == Cause::Temporary => Some(failure),
+            Attempt::Interrupted(failure)
+                if failure.retry_after.is_some()
+                    || has_other && matches!(failure.cause, Cause::Temporary | Cause::RateLimited) =>
+            {
+                Some(failure)
+            }
             Attempt::Ordered | Attempt::Interrupted(_) => return,
             Attempt::Skipped => None,
             Attempt::Refused(failure) | Attempt::NoAccount(failure) => Some(failure),
@@ -170,16 +175,19 @@ impl Ledger {
         }
         let Some(Failure { cause, message, retry_after }) = failure else { return };
         let (scope, default) = match cause {
-            Cause::RateLimited if matches!(attempt, Attempt::Refused(_)) => {
+            Cause::RateLimited if !matches!(attempt, Attempt::NoAccount(_)) => {
                 (limited_scope(message, host, ticket), PAUSE_WITHOUT_RETRY_AFTER)
             }
             Cause::Temporary if has_other => (PauseScope::Everything, OUTAGE_PAUSE_WITH_FALLBACK),
-            Cause::Temporary if has_backoff => (PauseScope::Everything, OUTAGE_PAUSE),
+            Cause::Temporary if has_backoff || retry_after.is_some() => {
+                (PauseScope::Everything, OUTAGE_PAUSE)
+            }
             _ if matches!(attempt, Attempt::NoAccount(_)) => {
                 (PauseScope::Everything, PAUSE_WITHOUT_RETRY_AFTER)
             }
             // A name that the CA does not accept is another error.
             Cause::Unauthorized if has_backoff => (PauseScope::Everything, PAUSE_WITHOUT_RETRY_AFTER),
+            _ if retry_after.is_some() => (PauseScope::Domain(host.to_owned()), PAUSE_WITHOUT_RETRY_AFTER),
             Cause::Temporary
             | Cause::RateLimited
             | Cause::Rejected

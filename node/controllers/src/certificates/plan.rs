@@ -8,6 +8,7 @@ use flotilla_spec::ChallengeKind;
 
 use super::{
     acme::{Cause, Failure},
+    budget::Authority,
     desired::{self, Demand, DesiredCertificates},
     later,
 };
@@ -23,6 +24,8 @@ const RENEWAL_DELAYS_MS: [u64; 4] = [10_000, HOUR_MS, 6 * HOUR_MS, 36 * HOUR_MS]
 const HANDOVER_MS_MAX: u64 = 7 * 24 * HOUR_MS;
 /// Retry delay after an ACME order failure that did not count against the CA's limit on failed validations.
 const SHORT_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// An open order is given to the other CA rather than wait for longer than this.
+const HANDOVER_DELAY: Duration = Duration::from_secs(60);
 /// An ACME order that has had temporary failures for this long is abandoned and replaced by a new one.
 const STUCK_ORDER_MS: u64 = HOUR_MS;
 /// Maximum `Retry-After` that is honored. Let's Encrypt's rate limits last up to a week.
@@ -297,29 +300,40 @@ pub(super) fn hash(host: &str) -> u64 {
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))
 }
 
-/// Like [`retry`], for an order that the CA has created. After two failures in a row, the other CA gets a new one.
+/// Like [`retry`], for an order that the CA has created. After two failures in a row, or a long `Retry-After`, the other
+/// CA gets a new one.
 pub(super) fn retry_open(failure: &Failure, order: &Order, has_other: bool, now: Timestamp) -> Retry {
-    match has_other && failure.cause == Cause::Temporary && !order.problem.is_empty() {
-        true if order.failures < 2 => Retry { after: Duration::ZERO, ends_order: true },
-        true => Retry { after: backoff(order.failures - 1), ends_order: true },
-        false => retry(failure, order, now),
+    let is_stalled = !order.problem.is_empty() || failure.retry_after > Some(HANDOVER_DELAY);
+    match failure.cause {
+        _ if !has_other => retry(failure, order, now),
+        // The ledger does not delay an order that is resumed.
+        Cause::Temporary | Cause::RateLimited if !is_stalled => retry(failure, order, now),
+        Cause::Temporary | Cause::RateLimited => {
+            let after = if order.failures < 2 { Duration::ZERO } else { backoff(order.failures - 1) };
+            Retry { after, ends_order: true }
+        }
+        Cause::Rejected | Cause::Unauthorized | Cause::AccountInvalid | Cause::DnsCommand => {
+            retry_at_either(failure, order, now)
+        }
     }
 }
 
-/// Like [`retry`], if the CA has not created the order. The ledger then pauses what the failure applies to.
+/// Like [`retry`], if the CA has not created the order. The ledger then pauses what the failure applies to. `one_of_two` is
+/// that CA, if there is another.
 pub(super) fn retry_refused(
     failure: &Failure,
     order: &Order,
     is_domain: bool,
-    has_fallback: bool,
+    one_of_two: Option<Authority>,
     now: Timestamp,
 ) -> Retry {
-    let usual = retry(failure, order, now);
+    let usual =
+        if one_of_two.is_some() { retry_at_either(failure, order, now) } else { retry(failure, order, now) };
+    let soon = Retry { after: if is_domain { Duration::ZERO } else { SHORT_RETRY_DELAY }, ends_order: false };
     match (failure.cause, failure.retry_after) {
         // The most urgent domain meets the failure first, and must not lose the fallback's budget to those behind it.
-        (Cause::Temporary | Cause::RateLimited, _) if has_fallback => {
-            Retry { after: if is_domain { Duration::ZERO } else { SHORT_RETRY_DELAY }, ends_order: false }
-        }
+        (Cause::Temporary, _) if one_of_two == Some(Authority::First) => soon,
+        (Cause::RateLimited, _) if one_of_two.is_some() => soon,
         // It keeps its place in the queue.
         (Cause::RateLimited, Some(after)) if is_domain => {
             Retry { after: after.clamp(Duration::from_secs(1), RETRY_AFTER_MAX), ends_order: false }
@@ -331,6 +345,11 @@ pub(super) fn retry_refused(
         }
         _ => usual,
     }
+}
+
+/// One CA's `Retry-After` must not keep a name from the other, so only the ledger has it.
+fn retry_at_either(failure: &Failure, order: &Order, now: Timestamp) -> Retry {
+    retry(&Failure { retry_after: None, ..failure.clone() }, order, now)
 }
 
 /// Decides how to retry after an ACME order has failed. `order` is the host's order state before the failure is

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use instant_acme::{Error, Problem};
-use tokio::time::Instant;
 
 use super::http::HttpError;
 
@@ -79,10 +78,7 @@ impl Failure {
                 Self { cause: Cause::Temporary, ..Self::from_problem(url, &problem) }
             }
             Error::Api(problem) => Self::from_problem(url, &problem),
-            Error::Timeout(next) => Self {
-                retry_after: next.map(|next| next.saturating_duration_since(Instant::now().into_std())),
-                ..Self::temporary(format!("the CA is still processing {url}"))
-            },
+            Error::Timeout(_) => Self::temporary(format!("the CA is still processing {url}")),
             Error::Unsupported(what) => {
                 Self::new(Cause::Rejected, format!("the CA at {url} does not support {what}"))
             }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 use rustls::{ClientConfig, pki_types::ServerName};
@@ -25,6 +25,8 @@ const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Default `Retry-After` for ACME renewal information responses (RFC 9773 §4.3.3). The `instant_acme` library discards
 /// such a response if it lacks the header.
 const RENEWAL_INFO_RETRY_AFTER: HeaderValue = HeaderValue::from_static("21600");
+/// Maximum delay between two polls of an order. Some CAs suggest a day for an order that they complete in seconds.
+const POLL_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Maximum length, in characters, of the excerpt quoted from an ACME server's error response that is not a problem
 /// document.
 const EXCERPT_CHARACTERS_MAX: usize = 120;
@@ -64,6 +66,8 @@ impl HttpClient for HttpsTransport {
             }
             if is_get {
                 response.headers_mut().entry(header::RETRY_AFTER).or_insert(RENEWAL_INFO_RETRY_AFTER);
+            } else {
+                limit_poll_delay(response.headers_mut(), now);
             }
             Ok(BytesResponse::from(response.map(|body| Full::new(with_empty_lists(body)))))
         })
@@ -100,6 +104,12 @@ impl fmt::Display for HttpError {
 }
 
 impl std::error::Error for HttpError {}
+
+fn limit_poll_delay(headers: &mut HeaderMap, now: SystemTime) {
+    if retry_after(headers, now) > Some(POLL_DELAY_MAX) {
+        headers.insert(header::RETRY_AFTER, POLL_DELAY_MAX.as_secs().into());
+    }
+}
 
 /// Replaces `null` where an order or an authorization needs a list. Vault sends that after a failed validation.
 fn with_empty_lists(body: Bytes) -> Bytes {
@@ -144,5 +154,14 @@ mod tests {
         let order = r#"{"status":"invalid","authorizations":null,"finalize":"https://ca.test/1"}"#;
         serde_json::from_slice::<instant_acme::OrderState>(&with_empty_lists(order.into())).unwrap();
         assert_eq!(with_empty_lists("-----BEGIN".into()), "-----BEGIN");
+    }
+
+    #[test]
+    fn an_order_is_polled_soon_whatever_the_ca_suggests() {
+        for (suggested, expected) in [(3, "3"), (86_400, "30")] {
+            let mut headers = HeaderMap::from_iter([(header::RETRY_AFTER, HeaderValue::from(suggested))]);
+            limit_poll_delay(&mut headers, SystemTime::UNIX_EPOCH);
+            assert_eq!(headers[header::RETRY_AFTER], expected);
+        }
     }
 }

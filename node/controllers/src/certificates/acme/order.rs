@@ -62,10 +62,9 @@ impl AcmeClient {
         }
         let (fleet, order, now) = (self.replica.fleet(), self.order_state(subject), self.replica.now());
         let has_two = issuer_of(&fleet, Authority::Fallback).is_some();
-        let has_fallback = authority == Authority::First && has_two;
         let plan::Retry { after, ends_order } = match is_created {
             true => plan::retry_open(&failure, &order, has_two, now),
-            false => plan::retry_refused(&failure, &order, is_domain, has_fallback, now),
+            false => plan::retry_refused(&failure, &order, is_domain, has_two.then_some(authority), now),
         };
         let is_abandoned = issuer_of(&fleet, authority).is_none() && order.open.is_some();
         let ends = ends_order || is_abandoned || plan::ends_resumed_order(&failure, &before);

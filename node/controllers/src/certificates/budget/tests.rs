@@ -153,3 +153,43 @@ fn a_suspended_account_pauses_its_ca() {
     refuse(&mut ledger, "a.test", Cause::Unauthorized, "account is suspended", 60);
     assert_eq!(ledger.take(first("b.test"), Timestamp(0)), Err(Wait::Queue));
 }
+
+#[test]
+fn a_retry_after_keeps_a_host_only_from_the_ca_that_sent_it() {
+    use crate::certificates::plan::{retry_open, retry_refused};
+    let (order, now) = (flotilla_raft_store::Order::default(), Timestamp(0));
+    for cause in [Cause::Temporary, Cause::RateLimited, Cause::Rejected] {
+        for (failures, is_open) in [(0, false), (0, true), (2, false), (2, true)] {
+            let mut ledger = ledger("fallback.directory = 'https://two.example/dir'");
+            let request = OrderRequest { failures, ..first("a.test") };
+            let ticket = ledger.take(request, now).unwrap();
+            let failure =
+                Failure { cause, message: String::new(), retry_after: Some(Duration::from_secs(86_400)) };
+            let (retry, attempt) = match is_open {
+                true => (retry_open(&failure, &order, true, now), Attempt::Interrupted(failure)),
+                false => (
+                    retry_refused(&failure, &order, false, Some(ticket.authority), now),
+                    Attempt::Refused(failure),
+                ),
+            };
+            ledger.settle(ticket, "a.test", &attempt, false, now);
+            let case = format!("{cause:?} {failures} {is_open}: {retry:?}");
+            assert!(retry.after.as_secs() <= 60 && (retry.ends_order || !is_open), "{case}");
+            assert_ne!(ledger.take(request, Timestamp(HOUR)).unwrap().authority, ticket.authority, "{case}");
+        }
+    }
+}
+
+#[test]
+fn an_outage_with_retry_after_pauses_the_only_ca_for_all_hosts() {
+    for attempt in [Attempt::Refused, Attempt::Interrupted] {
+        let (mut ledger, retry_after) = (ledger(""), Some(Duration::from_secs(3600)));
+        let ticket = ledger.take(first("a.test"), Timestamp(0)).unwrap();
+        let failure = Failure { cause: Cause::Temporary, message: String::new(), retry_after };
+        ledger.settle(ticket, "a.test", &attempt(failure), false, Timestamp(0));
+        assert_eq!(
+            [HOUR - 1, HOUR].map(|at| ledger.take(first("b.test"), Timestamp(at)).is_ok()),
+            [false, true]
+        );
+    }
+}
