@@ -22,6 +22,10 @@ pub(super) use renewal_info::RenewalInfo;
 /// Maximum size of a CA bundle or key file referenced by `[acme]`, in bytes.
 const FILE_BYTES_MAX: u64 = 4 << 20;
 
+/// [`flotilla_raft_store::Certificate`] is released and cannot grow, so with two CAs a last line of the chain names its
+/// issuer. Parsers ignore such text (RFC 7468 §2).
+const DIRECTORY_LINE: &str = "\n# ACME directory: ";
+
 /// The ACME client, shared by all certificate orders while this node is the Raft leader.
 pub(super) struct AcmeClient {
     pub(super) replica: Arc<Replica>,
@@ -66,6 +70,24 @@ impl<'a> Subject<'a> {
             }
         }
     }
+
+    /// The directory of the CA that has issued the present certificate.
+    pub(super) fn directory(self, fleet: &Fleet) -> Option<&str> {
+        match self {
+            Self::Host(_) => directory_of(fleet, self.certificate(fleet)?),
+            Self::Domain(host) => Some(&fleet.domains().get(host)?.certificate.as_ref()?.issuer.directory),
+        }
+    }
+}
+
+fn with_directory(chain: &str, directory: &str) -> String {
+    format!("{}{DIRECTORY_LINE}{directory}\n", chain.trim_end())
+}
+
+/// A chain that names no CA counts as one from the first.
+fn directory_of<'a>(fleet: &'a Fleet, chain: &'a str) -> Option<&'a str> {
+    let named = chain.rsplit_once(DIRECTORY_LINE).map(|(_, directory)| directory.trim_end());
+    named.or_else(|| Some(&fleet.issuer.as_ref()?.settings.directory))
 }
 
 impl AcmeClient {
@@ -109,5 +131,30 @@ pub(super) async fn propose_change(replica: &Replica, change: Change) -> anyhow:
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => anyhow::bail!("{rejection}"),
         Err(error) => anyhow::bail!("{error}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_proxy::certificate;
+    use flotilla_raft_store::{Blob, Certificate, Issuer, Origin, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn the_certificate_of_a_host_stays_usable_and_names_its_ca() {
+        let issued = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+        let (pem, settings) = (issued.cert.pem(), flotilla_spec::Acme::default());
+        let (first, second) = (settings.directory.clone(), "https://two.test/dir");
+        let issuer = Some(Arc::new(Issuer { settings, account: Blob::default() }));
+        let mut fleet = Fleet { issuer, ..Fleet::default() };
+        for (chain, expected) in [(with_directory(&pem, second), second), (pem, first.as_str())] {
+            certificate::check(chain.clone().into_bytes(), issued.signing_key.serialize_pem().into_bytes())
+                .unwrap();
+            let stored =
+                Certificate { chain, key: Blob::default(), origin: Origin::Ordered, since: Timestamp(0) };
+            fleet.certificates.insert("a.test".to_owned(), Arc::new(stored));
+            assert_eq!(Subject::Host("a.test").directory(&fleet), Some(expected));
+        }
     }
 }

@@ -321,8 +321,8 @@ impl Manager {
     }
 
     fn ticket_for(&mut self, fleet: &Fleet, host: &str, now: Timestamp) -> Option<Ticket> {
-        let (issuer, order) =
-            (fleet.issuer.as_ref().filter(|_| self.free_slots > 0)?, fleet.orders.get(host));
+        fleet.issuer.as_ref().filter(|_| self.free_slots > 0)?;
+        let order = fleet.orders.get(host);
         if let Some(open) = order.and_then(|order| order.open.as_ref()) {
             return Some(Ticket::to_resume(open));
         }
@@ -333,7 +333,7 @@ impl Manager {
             host,
             failures: order.map_or(0, |order| order.failures),
             is_renewal: name.is_some(),
-            scheduled_by: is_scheduled.then_some(&issuer.settings.directory),
+            scheduled_by: Subject::Host(host).directory(fleet).filter(|_| is_scheduled),
         };
         self.ledger.take(request, now).ok()
     }

@@ -171,7 +171,11 @@ impl AcmeClient {
             return Ok(());
         }
         let (key, since) = (open.key.clone(), Timestamp::default());
-        let certificate = Certificate { chain: checked.chain, key, origin: Origin::Ordered, since };
+        let chain = match issuer_of(&fleet, Authority::Fallback) {
+            Some(_) => super::with_directory(&checked.chain, &session.settings().directory),
+            None => checked.chain,
+        };
+        let certificate = Certificate { chain, key, origin: Origin::Ordered, since };
         propose(&self.replica, fleet.put_certificate(name.clone(), certificate)).await?;
         if name != host {
             propose(&self.replica, CertificateChange::Order(OrderChange::Forget { host: host.to_owned() }))
@@ -210,8 +214,8 @@ impl AcmeClient {
         Ok(open)
     }
 
-    /// Creates an order at the CA. A renewal identifies the certificate that it replaces (RFC 9773 §5), which exempts
-    /// it from rate limits.
+    /// Creates an order at the CA. A renewal at the same CA identifies the certificate that it replaces (RFC 9773 §5),
+    /// which exempts it from rate limits.
     async fn new_order(&self, session: &AccountSession, subject: Subject<'_>) -> Result<Order, Failure> {
         let (settings, host) = (session.settings(), subject.host());
         let identifiers = [host.parse().map_or_else(|_| Identifier::Dns(host.to_owned()), Identifier::Ip)];
@@ -220,7 +224,11 @@ impl AcmeClient {
             profile => NewOrder::new(&identifiers).profile(profile),
         };
         let failed = |error| Failure::from_acme_error(&settings.directory, error);
-        let replaced = subject.certificate(&self.replica.fleet()).and_then(renewal_info::identifier);
+        let fleet = self.replica.fleet();
+        let replaced = subject
+            .certificate(&fleet)
+            .filter(|_| subject.directory(&fleet) == Some(&settings.directory))
+            .and_then(renewal_info::identifier);
         if let Some(replaced) = replaced {
             match session.account.new_order(&request().replaces(replaced)).await.map_err(failed) {
                 // Retry without `replaces`: the certificate may belong to another CA or account or be replaced already,

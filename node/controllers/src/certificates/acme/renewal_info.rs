@@ -7,7 +7,7 @@ use instant_acme::CertificateIdentifier;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use tracing::debug;
 
-use super::{AcmeClient, Cause, Failure, account::issuer_of};
+use super::{AcmeClient, Cause, Failure, account::issuer_of, directory_of};
 use crate::certificates::{budget::Authority, later, timestamp};
 
 /// Delay before polling for ACME renewal information again if the CA has none (RFC 9773 §4.3.3). If the CA was
@@ -26,17 +26,18 @@ pub(in crate::certificates) struct RenewalInfo {
 
 impl AcmeClient {
     pub(in crate::certificates) async fn renewal_info(&self, name: &str) -> RenewalInfo {
-        let chain =
-            self.replica.fleet().certificates.get(name).map(|it| it.chain.clone()).unwrap_or_default();
-        let (window, delay) = match self.request_window(&chain, Authority::First).await {
-            Ok((window, delay)) => (Some(window), delay),
-            Err(Failure { cause, message, retry_after }) => {
-                debug!(certificate = name, error = message, "no renewal information");
-                let delay =
-                    if cause == Cause::Temporary { POLL_AFTER_TEMPORARY_ERROR } else { POLL_AFTER_ERROR };
-                (None, retry_after.unwrap_or(delay))
-            }
-        };
+        let fleet = self.replica.fleet();
+        let chain = fleet.certificates.get(name).map_or("", |it| &it.chain);
+        let (window, delay) =
+            match self.request_window(chain, directory_of(&fleet, chain).unwrap_or_default()).await {
+                Ok((window, delay)) => (Some(window), delay),
+                Err(Failure { cause, message, retry_after }) => {
+                    debug!(certificate = name, error = message, "no renewal information");
+                    let delay =
+                        if cause == Cause::Temporary { POLL_AFTER_TEMPORARY_ERROR } else { POLL_AFTER_ERROR };
+                    (None, retry_after.unwrap_or(delay))
+                }
+            };
         RenewalInfo { window, next_poll_after: delay.clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1) }
     }
 
@@ -45,12 +46,8 @@ impl AcmeClient {
         &self,
         certificate: &DomainCertificate,
     ) -> Option<RenewalWindow> {
-        let is_issuer = |authority: &Authority| {
-            issuer_of(&self.replica.fleet(), *authority)
-                .is_some_and(|it| it.settings.directory == certificate.issuer.directory)
-        };
-        let authority = Authority::ALL.into_iter().find(is_issuer)?;
-        let ((start, end), delay) = self.request_window(&certificate.leaf, authority).await.ok()?;
+        let ((start, end), delay) =
+            self.request_window(&certificate.leaf, &certificate.issuer.directory).await.ok()?;
         let poll_interval_ms =
             later(Timestamp(0), delay.clamp(POLL_INTERVAL_BOUNDS.0, POLL_INTERVAL_BOUNDS.1)).0;
         // A `Retry-After` with jitter must not change the record with every poll.
@@ -68,11 +65,17 @@ impl AcmeClient {
     async fn request_window(
         &self,
         chain: &str,
-        authority: Authority,
+        directory: &str,
     ) -> Result<((Timestamp, Timestamp), Duration), Failure> {
         let id = identifier(chain).ok_or_else(|| {
             Failure::new(Cause::Rejected, "the certificate has no authority key identifier")
         })?;
+        let is_issuer = |authority: &Authority| {
+            issuer_of(&self.replica.fleet(), *authority).is_some_and(|it| it.settings.directory == directory)
+        };
+        let authority = Authority::ALL.into_iter().find(is_issuer);
+        let authority =
+            authority.ok_or_else(|| Failure::new(Cause::Temporary, "its CA is not configured"))?;
         // Only an order creates an account. During a restore, the certificates can arrive before their account.
         let session = self.existing_account(authority).await?;
         let session =
