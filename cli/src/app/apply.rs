@@ -177,16 +177,22 @@ pub(crate) async fn submit(
 ) -> Result<Option<ApplyAppsReply>, Failure> {
     upload(globals, client, specs, &changes, sender).await?;
     if let Some(acme) = &specs.acme {
-        if changes.is_empty() {
-            cert::set_issuer(globals, client, acme).await?;
+        let note_stored = || {
             globals
                 .output
                 .note(format!("ACME settings stored; they apply to the next orders from {}", acme.directory));
+        };
+        if changes.is_empty() {
+            cert::set_issuer(globals, client, acme).await?;
+            note_stored();
             return Ok(None);
         }
         // The apps need the settings first, which must not change if the apps are rejected.
-        plan::fetch(client, changes.clone(), specs, sender).await?;
+        let plan = plan::fetch(client, changes.clone(), specs, sender).await?;
         cert::set_issuer(globals, client, acme).await?;
+        if plan.new_acme.is_some() {
+            note_stored();
+        }
     }
     send(globals, client, changes, sender).await.map(Some)
 }

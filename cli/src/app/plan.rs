@@ -36,7 +36,7 @@ pub(crate) struct Args {
 pub(crate) struct Plan {
     pub(crate) reply: PlanAppsReply,
     /// The ACME directory, if `[acme]` differs from the stored settings.
-    new_acme: Option<String>,
+    pub(super) new_acme: Option<String>,
 }
 
 impl Plan {

@@ -267,7 +267,11 @@ async fn the_budget_outlasts_an_election_and_a_fallback_takes_the_queue() {
          fallback = {{ directory = \"https://{}:14000/dir\", ca = \"secret:second\" }}",
         second.address()
     );
-    fleet.apply(&(acme_settings(&first, &fallback) + &web)).await.assert_exit(0);
+    fleet
+        .apply(&(acme_settings(&first, &fallback) + &web))
+        .await
+        .assert_exit(0)
+        .assert_contains("ACME settings stored");
     wait_for_output(&fleet, "status", "4 active").await;
     let mut served = 0;
     for host in ["a.test", "b.test", "c.test", "d.test"] {
