@@ -74,11 +74,19 @@ impl Bundle {
         if self.is_verified(entry) { Ok(()) } else { self.verify_again(entry) }
     }
 
-    /// Fills `buffer` with verified bytes of the bundle.
+    /// Fills `buffer` with verified bytes of the bundle. The files that begin in it are verified again, because only the
+    /// reader would notice newer damage, and could not have this copy replaced.
     pub fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let mut entries = self.index.overlapping(offset..offset + buffer.len() as u64);
-        entries.try_for_each(|entry| self.verify(&entry))?;
-        self.file.read_exact_at(buffer, offset)
+        entries.try_for_each(|entry| {
+            if entry.range.start < offset { self.verify(&entry) } else { self.verify_again(&entry) }
+        })?;
+        self.file.read_exact_at(buffer, offset)?;
+        let index = usize::try_from(offset).ok().and_then(|start| self.index.as_bytes().get(start..));
+        if index.unwrap_or_default().iter().zip(&*buffer).any(|(intact, read)| intact != read) {
+            return Err(set_aside(&self.path, self.stamp, damaged("its index has changed")));
+        }
+        Ok(())
     }
 
     /// Reads all files, whether or not they have been verified.

@@ -146,3 +146,21 @@ fn only_a_range_whose_pages_are_all_in_memory_is_cached() {
         .map(|it| residency.is_cached(it));
     assert_eq!(cached, [true, true, false, false, false]);
 }
+
+#[test]
+fn damage_to_a_verified_copy_is_found_when_it_is_sent() {
+    let source = tree([("a", &b"one"[..]), ("b", b"two")]);
+    let pack = Pack::of(source.path()).unwrap();
+    for offset in [0, pack.id.size - 1] {
+        let (data, mut buffer) = (tree([]), whole(&pack));
+        let slot = Store::at(data.path()).slot(pack.id);
+        slot.append(0, &buffer).unwrap();
+        let bundle = slot.open().unwrap();
+        bundle.read_at(&mut buffer, 0).unwrap();
+        let path = fs::read_dir(data.path()).unwrap().next().unwrap().unwrap().path();
+        let (file, before) = (fs::File::options().write(true).open(&path).unwrap(), path.metadata().unwrap());
+        file.write_all_at(b"!", offset).unwrap();
+        file.set_modified(before.modified().unwrap()).unwrap();
+        assert!(bundle.read_at(&mut buffer, 0).is_err() && slot.check().is_err(), "{offset}");
+    }
+}
