@@ -61,6 +61,14 @@ fn lent(fleet: &Fleet, now: Timestamp) -> BTreeSet<BundleId> {
     versions.flat_map(|version| version.spec.bundles()).collect()
 }
 
+/// Whether a node is a member, and has no store with lost changes that may still be applied again.
+fn has_no_other_versions(fleet: &Fleet, node: flotilla_raft_store::NodeId) -> bool {
+    fleet
+        .members
+        .get(&node)
+        .is_some_and(|me| fleet.recovery.alarms.values().all(|alarm| alarm.node != me.name))
+}
+
 impl Bundles {
     pub fn new(config: &Config) -> Self {
         Self {
@@ -110,7 +118,7 @@ impl Bundles {
             named,
             // A failure shows in the fetches.
             on_disk: self.store.list().unwrap_or_default(),
-            is_current: replica.leader().is_some() && applied.members.contains_key(&replica.me()),
+            is_current: replica.leader().is_some() && has_no_other_versions(&applied, replica.me()),
         };
         let (actions, known) = {
             let mut ledger = self.ledger();
@@ -145,5 +153,21 @@ impl Bundles {
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::Alarm;
+
+    use super::*;
+    use crate::balancer::testing::{NODES, Scenario};
+
+    #[test]
+    fn a_node_with_an_alarm_may_have_bundles_of_lost_versions() {
+        let mut fleet = Scenario::default().log.fleet;
+        let alarm = Alarm { node: fleet.node_name(NODES[0]), store: "lost-1".to_owned(), time: fleet.time };
+        Arc::make_mut(&mut fleet.recovery).alarms.insert(1, alarm);
+        assert_eq!([0, 1].map(|node| has_no_other_versions(&fleet, NODES[node])), [false, true]);
     }
 }

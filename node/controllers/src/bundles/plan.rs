@@ -35,7 +35,7 @@ pub(super) struct View {
     pub(super) urgent: BTreeSet<BundleId>,
     /// With whether the copy is whole.
     pub(super) on_disk: BTreeMap<BundleId, bool>,
-    /// Whether the node follows a leader. Otherwise, versions may exist that it does not know.
+    /// Whether the node follows a leader, and has no alarm. Otherwise, versions may exist that it does not know.
     pub(super) is_current: bool,
 }
 

@@ -1,8 +1,10 @@
 //! Handles operator requests for a node whose Raft store has diverged from the cluster: listing the changes that the
 //! cluster lacks, and making the node rejoin.
 
+use std::collections::BTreeMap;
+
 use flotilla_api::v1;
-use flotilla_raft_store::Store;
+use flotilla_raft_store::{Fleet, Store};
 use tonic::{Code, Status};
 
 use super::spawn_blocking;
@@ -12,6 +14,10 @@ use crate::{
     error::{ApiError, status},
     raft::{consistency::poll, replica::Replica},
 };
+
+const DOMAINS_PER_LINE: usize = 100;
+/// With the specs, they must fit into one reply.
+const DOMAIN_BYTES_MAX: usize = 2 << 20;
 
 /// Lists the changes that exist in a Raft store archived by this node but are missing from the current cluster state.
 /// An empty `store_name` selects the newest archived store.
@@ -43,10 +49,40 @@ pub(super) async fn lost_changes(
             store,
             specs: changes.specs.iter().map(|spec| spec.to_json()).collect(),
             deleted_apps: changes.deleted.iter().map(ToString::to_string).collect(),
-            events: changes.events.iter().map(|event| convert::event_to_pb(&lost, event)).collect(),
+            events: changes
+                .events
+                .iter()
+                .map(|event| convert::event_to_pb(&lost, event))
+                .chain(domain_differences(&lost, &current))
+                .collect(),
         })
     })
     .await
+}
+
+/// Returns the commands that would give the cluster the domains of `lost`. The text of an event has only the first few.
+fn domain_differences(lost: &Fleet, current: &Fleet) -> Vec<v1::Event> {
+    let (ended, mut by_command, mut bytes) = (lost.wall_time(lost.time), BTreeMap::<_, Vec<&str>>::new(), 0);
+    for (host, saved) in lost.domains().changed_since(current.domains()) {
+        let command = match (saved, current.domains().get(host)) {
+            (Some(saved), None) => (&saved.app, "add"),
+            (Some(saved), Some(now)) if saved.app != now.app => (&saved.app, "add --move"),
+            (None, Some(now)) if now.added_at <= ended => (&now.app, "remove"),
+            (Some(_) | None, _) => continue,
+        };
+        bytes += host.len() + 1;
+        if bytes <= DOMAIN_BYTES_MAX {
+            by_command.entry(command).or_default().push(host);
+        }
+    }
+    let lines = by_command.iter().flat_map(|((app, verb), hosts)| {
+        hosts.chunks(DOMAINS_PER_LINE).map(move |hosts| {
+            format!("domains differ in the old store: flotilla domain {verb} --app {app} {}", hosts.join(" "))
+        })
+    });
+    let rest = (bytes > DOMAIN_BYTES_MAX)
+        .then(|| "more domains differ; they are listed once these do not".to_owned());
+    lines.chain(rest).map(|message| v1::Event { time_ms: ended.0, message, ..v1::Event::default() }).collect()
 }
 
 fn read_error(node: &str, error: &dyn std::error::Error) -> Status {
@@ -82,4 +118,36 @@ pub(super) async fn rejoin(
         sent.map_err(|_| ApiError::Stopping("it no longer accepts requests".to_owned()))?;
     }
     Ok(reply)
+}
+
+#[cfg(test)]
+mod tests {
+    use flotilla_raft_store::{Domain, Timestamp};
+
+    use super::*;
+    use crate::testing::app;
+
+    #[test]
+    fn every_domain_that_differs_is_listed_unless_it_is_newer_than_the_old_store() {
+        let (mut lost, mut current) = (Fleet::default(), Fleet::default());
+        let domain = |name, at| Domain::new(app(name), Timestamp(at));
+        for host in ["a.test", "b.test", "moved.test", "same.test"] {
+            lost.domains_mut().insert(host, domain("web", 0));
+        }
+        for (host, name, at) in [
+            ("moved.test", "old", 0),
+            ("same.test", "web", 0),
+            ("gone.test", "web", 0),
+            ("new.test", "web", 1),
+        ] {
+            current.domains_mut().insert(host, domain(name, at));
+        }
+        let events = domain_differences(&lost, &current);
+        assert_eq!(
+            Vec::from_iter(
+                events.iter().map(|event| event.message.split_once("flotilla domain ").unwrap().1)
+            ),
+            ["add --app web a.test b.test", "add --move --app web moved.test", "remove --app web gone.test"]
+        );
+    }
 }

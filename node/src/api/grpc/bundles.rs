@@ -1,6 +1,6 @@
 //! The gRPC services of bundles: `Bundles` receives one on the leader, and `PeerBundles` copies it to the other members.
 
-use std::{collections::BTreeSet, io, pin::Pin};
+use std::{collections::BTreeSet, io, pin::Pin, time::Duration};
 
 use flotilla_api::v1::{
     self, bundles_client::BundlesClient, bundles_server::Bundles, peer_bundles_server::PeerBundles,
@@ -8,12 +8,16 @@ use flotilla_api::v1::{
 use flotilla_raft_store::{Change, Fleet};
 use flotilla_spec::BundleId;
 use futures_util::{Stream, TryStreamExt as _};
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
 use super::{caller_context::CallerContext, forward::on_leader, peers, spawn_blocking};
 use crate::{api::context::NodeContext, bundles, error::status, host::blocking::in_place, security::teams};
 
 const PART_BYTES_MAX: usize = 2 << 20;
+/// How long a change waits for nodes to fetch bundles from each other. An apply delays others meanwhile.
+const COPY_TIMEOUT: Duration = Duration::from_secs(2);
+const COPY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Service {
     pub(super) shared: NodeContext,
@@ -109,12 +113,17 @@ pub(super) async fn require_stored(
         named.iter().try_for_each(|id| scope.check_bundle(fleet, *id, |user| uploads.is_whole(user, *id)))
     };
     let fleet = in_place(|| caller.authorize("use a bundle", check))?.fleet;
+    let deadline = Instant::now() + COPY_TIMEOUT;
     for id in spawn_blocking(move || Ok(&named - &bundles::referenced(&fleet))).await? {
-        if shared.bundles.replicate(caller, id).await != Ok(id.size) {
+        while shared.bundles.replicate(caller, id).await != Ok(id.size) {
+            if Instant::now() < deadline {
+                sleep(COPY_POLL_INTERVAL).await;
+                continue;
+            }
             let message = format!("the bundle {id} is not on a majority of the nodes");
             return Err(not_stored(
                 &message,
-                "name its directory in `upload`, and apply the spec with the CLI",
+                "name its directory in `upload`, and apply the spec with the CLI; if a node has it, try again when the others have fetched it",
             ));
         }
     }
