@@ -363,3 +363,23 @@ async fn full_disks_refuse_a_bundle_and_keep_room_for_changes() {
     // tmpfs has no reads that fail rather than wait.
     assert_eq!(get(&fleet, 2, "/video.mp4").await.unwrap().len(), 4 + (1 << 20));
 }
+
+#[tokio::test]
+async fn the_node_with_the_only_copy_is_not_removed() {
+    let fleet = TestFleet::start(PROGRAM, 2).await;
+    build(&fleet, &[("index.html", "one")]);
+    fleet.apply(APP).await.assert_exit(0);
+    let directory = fleet.node(1).data_dir().join("bundles");
+    // A link to nowhere cannot be created as a directory.
+    std::os::unix::fs::symlink("none/none", directory.with_extension("link")).unwrap();
+    let (link, cwd) = (directory.with_extension("link"), rustix::fs::CWD);
+    rustix::fs::renameat_with(cwd, link, cwd, &directory, rustix::fs::RenameFlags::EXCHANGE).unwrap();
+    run(&fleet, "node remove n1 --yes --no-wait").await.assert_exit(1).assert_contains("have not fetched");
+    fs::remove_file(directory).unwrap();
+    eventually("the removal begins", SOON, async || {
+        let output = run(&fleet, "node remove n1 --yes --no-wait").await;
+        if output.code == Some(0) { Ok(()) } else { Err(output) }
+    })
+    .await;
+    assert_eq!(copies(&fleet, 1).len(), 1);
+}

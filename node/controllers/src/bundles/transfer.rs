@@ -160,6 +160,26 @@ impl Bundles {
         }
     }
 
+    /// Whether `leaving` has a bundle that a majority of the `others` lack. They then fetch it.
+    pub async fn depends_on(
+        &self,
+        replica: &Replica,
+        id: BundleId,
+        leaving: NodeId,
+        others: &[NodeId],
+    ) -> bool {
+        let is_whole = |(_, reply): (_, Option<ReplicateReply>)| reply.is_some_and(|it| it.stored == id.size);
+        let mut replies = FuturesUnordered::from_iter(others.iter().map(|node| self.ask(replica, *node, id)));
+        let mut copies = 0;
+        while let Some(reply) = replies.next().await {
+            copies += usize::from(is_whole(reply));
+            if copies > others.len() / 2 {
+                return false;
+            }
+        }
+        is_whole(self.ask(replica, leaving, id).await)
+    }
+
     /// Completes this node's copy from the other members, each continuing where the last has failed.
     pub(super) async fn fetch(&self, replica: &Arc<Replica>, id: BundleId) -> io::Result<()> {
         for (node, member) in peers(replica) {

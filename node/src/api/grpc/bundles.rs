@@ -5,18 +5,26 @@ use std::{collections::BTreeSet, io, pin::Pin, time::Duration};
 use flotilla_api::v1::{
     self, bundles_client::BundlesClient, bundles_server::Bundles, peer_bundles_server::PeerBundles,
 };
-use flotilla_raft_store::{Change, Fleet};
+use flotilla_raft_store::{Change, Fleet, NodeId};
 use flotilla_spec::BundleId;
-use futures_util::{Stream, TryStreamExt as _};
+use futures_util::{Stream, TryStreamExt as _, future::join_all};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
 
 use super::{caller_context::CallerContext, forward::on_leader, peers, spawn_blocking};
-use crate::{api::context::NodeContext, bundles, error::status, host::blocking::in_place, security::teams};
+use crate::{
+    api::context::NodeContext,
+    bundles,
+    error::status,
+    host::blocking::in_place,
+    raft::{elections, membership::VOTERS_MAX},
+    security::teams,
+};
 
 const PART_BYTES_MAX: usize = 2 << 20;
 /// How long a change waits for nodes to fetch bundles from each other. An apply delays others meanwhile.
 const COPY_TIMEOUT: Duration = Duration::from_secs(2);
+const CONCURRENT_CHECKS: usize = 32;
 const COPY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Service {
@@ -125,6 +133,41 @@ pub(super) async fn require_stored(
                 &message,
                 "name its directory in `upload`, and apply the spec with the CLI; if a node has it, try again when the others have fetched it",
             ));
+        }
+    }
+    Ok(())
+}
+
+/// Fails unless the nodes that stay have the bundles of one that is to be removed.
+pub(super) async fn require_copied(
+    shared: &NodeContext,
+    caller: &CallerContext,
+    leaving: NodeId,
+) -> Result<(), Status> {
+    let (fleet, deadline) = (caller.fleet(), Instant::now() + COPY_TIMEOUT);
+    let staying = fleet.current_members().filter(|(node, member)| {
+        *node != leaving
+            && !fleet.absences.contains_key(node)
+            && !member.drain.is_some_and(|drain| drain.leaves)
+    });
+    let mut others = Vec::from_iter(staying.map(|(node, _)| node));
+    others.sort_by_key(|node| !elections::is_voter(caller, *node));
+    others.truncate(VOTERS_MAX);
+    if fleet.absences.contains_key(&leaving) || fleet.current_members().count() < 2 {
+        return Ok(());
+    }
+    let name = fleet.node_name(leaving);
+    let named = spawn_blocking(move || Ok(Vec::from_iter(bundles::referenced(&fleet)))).await?;
+    for ids in named.chunks(CONCURRENT_CHECKS) {
+        let check = |id: &BundleId| shared.bundles.depends_on(caller, *id, leaving, &others);
+        while join_all(ids.iter().map(check)).await.contains(&true) {
+            if Instant::now() >= deadline {
+                return Err(not_stored(
+                    &format!("node {name} has bundles that the other nodes have not fetched yet"),
+                    "try again later, and see their logs if this lasts; with --force, a rollback may lack its files",
+                ));
+            }
+            sleep(COPY_POLL_INTERVAL).await;
         }
     }
     Ok(())

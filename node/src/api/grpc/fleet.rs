@@ -594,6 +594,9 @@ impl fleet_server::Fleet for Service {
         }
         let (node, change) = nodes::change(&caller.fleet(), &request)?;
         if matches!(change, Change::DrainNode { leaves: true, .. }) {
+            if !request.force {
+                super::bundles::require_copied(&self.shared, &caller, node).await?;
+            }
             admission::allow_rejoin(&caller, caller.principal.as_ref(), node).await?;
         }
         let before = describe(node).unwrap_or_default();
