@@ -9,7 +9,7 @@ use std::{
 use flotilla_http::head::{Head, tokens};
 
 use super::{AccessSettings, AppSettings, CacheScope, RouteSettings};
-use crate::{cache::directives::Directives, config::EditConfig};
+use crate::config::EditConfig;
 
 #[derive(Clone, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Summary {
@@ -50,14 +50,19 @@ impl Summary {
 impl AppSettings {
     /// Whether a response varies on a header that a login, forward auth or a claim fills, or on one of `others`.
     /// Unless it is public, a response need not name `Authorization` (RFC 9111 §3.5).
-    pub(crate) fn varies_on_identity(&self, response: &Head, others: &[String]) -> bool {
+    pub(crate) fn varies_on_identity(
+        &self,
+        response: &Head,
+        others: &[String],
+        is_public: impl Fn() -> bool,
+    ) -> bool {
         let is_identity = |name: &[u8]| {
             let of_access = self.access_configs().flat_map(headers_set_by).chain(others);
             let mut names = self.summary.identity_headers.iter().chain(of_access);
             names.any(|it| it.as_bytes().eq_ignore_ascii_case(name))
         };
         response.get_all_named(b"vary").flat_map(tokens).any(is_identity)
-            || is_identity(b"authorization") && !Directives::of(response).is_public()
+            || is_identity(b"authorization") && !is_public()
     }
 }
 

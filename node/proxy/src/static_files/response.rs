@@ -9,12 +9,9 @@ use std::{
 use flotilla_http::head::Head;
 
 use super::{FileBody, Representation, Site, media_type, tree::Content};
-use crate::{
-    cache::{
-        conditional::{Conditions, holds_preconditions},
-        vary::add_vary,
-    },
-    rules::direct_response::LocalResponse,
+use crate::cache::{
+    conditional::{Conditions, holds_preconditions},
+    vary::add_vary,
 };
 
 /// Reproducible builds give every file the time 0 or 1, which tells no versions apart. A date has a year of four digits.
@@ -67,13 +64,13 @@ pub(crate) fn for_listing(page: Vec<u8>, response: &mut Head) -> FileBody {
     FileBody::from_bytes(page)
 }
 
-pub(crate) fn for_local(local: &LocalResponse, response: &mut Head) -> FileBody {
-    begin(local.status, local.body.len() as u64, response);
-    let lines = String::from_utf8_lossy(&local.header_lines);
+pub(crate) fn for_local(status: u16, header_lines: &[u8], body: &[u8], response: &mut Head) -> FileBody {
+    begin(status, body.len() as u64, response);
+    let lines = String::from_utf8_lossy(header_lines);
     for (name, value) in lines.lines().filter_map(|line| line.split_once(": ")) {
         response.add(name, &[value.as_bytes()]);
     }
-    FileBody::from_bytes(local.body.to_vec())
+    FileBody::from_bytes(body.to_vec())
 }
 
 fn begin(status: u16, length: u64, response: &mut Head) {

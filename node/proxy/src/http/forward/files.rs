@@ -211,7 +211,8 @@ async fn respond<C: Downstream>(
 /// Writes the head of a response that has no file, and returns its text or its error page.
 fn without_file(exchange: &Exchange, request: &Head, outcome: &ProxyError, head: &mut Head) -> FileBody {
     let page = error_page::for_proxy_error(&exchange.policy().error_pages, outcome, request);
-    response::for_local(&page.unwrap_or_else(|| outcome.to_response()), head)
+    let local = page.unwrap_or_else(|| outcome.to_response());
+    response::for_local(local.status, &local.header_lines, &local.body, head)
 }
 
 fn lookup<C>(

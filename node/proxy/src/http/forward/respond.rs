@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     access_log::Reason,
-    cache::{conditional::Conditions, vary::add_vary},
+    cache::{conditional::Conditions, directives::Directives, vary::add_vary},
     config::ContentCoding,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
@@ -145,6 +145,7 @@ fn mark_sources(
             && exchange.worker_config.local.generation.config.varies_on_identity(
                 response,
                 policy_state.map_or(&[], |state| state.authz_headers.as_slice()),
+                || Directives::of(response).is_public(),
             )
     {
         add_vary(response, b"Authorization, Cookie");
