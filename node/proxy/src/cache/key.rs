@@ -112,10 +112,10 @@ pub(crate) fn lacks_identity(
     has_value: impl Fn(usize, &Placeholder) -> bool,
 ) -> bool {
     let tokens = || app.access_configs().filter_map(|access| access.spec.jwt.as_ref());
-    // An `ext_authz` service does not declare the headers that it sets.
-    let has_ext_authz = || app.access_configs().any(|access| access.ext_authz_pool.is_some());
+    // An auth service does not declare where it reads credentials, nor `ext_authz` which headers it sets.
     let is_identity = |part: &Placeholder| match part {
-        Placeholder::Header(name) => app.summary.identity_headers.contains(name) || has_ext_authz(),
+        Placeholder::Header(_) | Placeholder::Cookie(_) if app.summary.has_auth_service => true,
+        Placeholder::Header(name) => app.summary.identity_headers.contains(name),
         other => other.is_identity(),
     };
     let is_credential = |part: &Placeholder| match part {

@@ -72,5 +72,8 @@ fn header_of(source: &Placeholder) -> Option<&[u8]> {
 
 /// Whether it differs between clients, although no header of theirs has it.
 fn is_personal(source: &Placeholder) -> bool {
-    source.is_identity() || *source == Placeholder::ClientIp
+    let is_address = |name: &str| ["x-real-ip", "x-forwarded-for", "forwarded"].contains(&name);
+    source.is_identity()
+        || *source == Placeholder::ClientIp
+        || matches!(source, Placeholder::Header(name) if is_address(name))
 }

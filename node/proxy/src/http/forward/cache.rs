@@ -605,6 +605,7 @@ impl CacheExchange {
             }
             Outcome::Shared(response) => {
                 response.is_for(&self.identity[self.key_len..], &bufs.request, self.credentials)
+                    && !key::may_depend_on_dropped(&response.head, &bufs.request, &policy.rules.key)
                     && matches!(self.respond(&response, CacheResult::Collapsed, now, bufs), Next::Respond)
             }
             Outcome::ServerError => self.serve_stale(policy, |it| it.if_error, now, bufs),

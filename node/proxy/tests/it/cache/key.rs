@@ -136,6 +136,7 @@ async fn users_who_lack_the_identity_in_the_key_share_nothing() {
             true,
         ),
         ("x-other: ann", "headers = ['x-user']", false),
+        ("x-user: ann", "cookies = ['_oauth2_proxy']", false),
         ("x-user: ann", "template = '{client_cert_san}'", false),
     ] {
         let allowed =
@@ -151,6 +152,30 @@ async fn users_who_lack_the_identity_in_the_key_share_nothing() {
         client.get("/", &[]).await;
         assert_eq!(is_hit(&client, "/", &[]).await, is_stored, "{auth_header} {key}");
     }
+}
+
+#[tokio::test]
+async fn a_request_with_a_dropped_parameter_does_not_share_the_redirect_that_it_waited_for() {
+    let origin = Origin::new(|mut stream| {
+        Box::pin(async move {
+            let head = read_head(&mut stream).await.unwrap();
+            // The other request arrives meanwhile.
+            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
+            let location = head.split(' ').nth(1).unwrap();
+            let fields = "content-length: 0\r\nconnection: close";
+            send(&mut stream, format!("HTTP/1.1 301 Moved\r\nlocation: /new{location}\r\n{fields}\r\n\r\n"))
+                .await;
+        })
+    })
+    .await;
+    let site =
+        Site::with_spec(&origin, "", "cache = { default_ttl = '1h', key.drop_query = ['gclid'] }").await;
+    let (first, second) = (site.client(VERSIONS[0]).await, site.client(VERSIONS[0]).await);
+    let (_, response) = tokio::join!(first.get("/", &[]), async {
+        eventually("the first request is forwarded", || origin.accepted() > 0).await;
+        second.get("/?gclid=1", &[]).await
+    });
+    assert_eq!(response.header("location"), Some("/new/?gclid=1"));
 }
 
 #[tokio::test]
@@ -211,6 +236,7 @@ async fn caches_in_front_learn_where_the_values_of_placeholders_came_from() {
           {{ match.path = '/prefix', rewrite.add_prefix = '/{{header.x-user}}' }},
           {{ match.path = '/echo', response_headers.set.x-me = '{{header.x-user}}' }},
           {{ match.path = '/address', cache.key.template = '{{client_ip}}' }},
+          {{ match.path = '/hop', cache.key.headers = ['x-forwarded-for'] }},
           {{ match.path = '/fixed', respond = {{ status = 200, headers.x-me = '{{cookie.a}}' }} }},
           {{ match.path = '/moved', redirect.path = '/{{header.x-user}}' }},
           {{ match.path = '/bearer', request_headers.set.authorization = 'Bearer {{cookie.a}}' }},
@@ -223,7 +249,9 @@ async fn caches_in_front_learn_where_the_values_of_placeholders_came_from() {
     );
     let site = Site::with_spec(&origin, "", &settings).await;
     let client = site.client(VERSIONS[0]).await;
-    for path in ["/user", "/prefix", "/key", "/echo", "/address", "/fixed", "/moved", "/derived", "/page"] {
+    for path in
+        ["/user", "/prefix", "/key", "/echo", "/address", "/hop", "/fixed", "/moved", "/derived", "/page"]
+    {
         let response = client.get(path, &[("x-status", if path == "/page" { "500" } else { "200" })]).await;
         let mut lines = response.headers.get_all("cache-control").iter();
         assert!(lines.any(|line| line.to_str().unwrap().contains("private")), "{path}: {response:?}");
