@@ -126,7 +126,10 @@ pub fn settings_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
         return Some("their `socket` options differ");
     }
     let is_same = one.proxy_protocol == other.proxy_protocol && one.trusted_proxies == other.trusted_proxies;
-    (!is_same).then_some("they differ in `proxy_protocol` or `trusted_proxies`")
+    if !is_same {
+        return Some("they differ in `proxy_protocol` or `trusted_proxies`");
+    }
+    (one.forwarding_proxies() != other.forwarding_proxies()).then_some(Listen::PROXY_HEADER_MISMATCH)
 }
 
 /// Whether no node can satisfy the placement rules of both apps: they have no region in common, or require different
@@ -178,6 +181,18 @@ mod tests {
             &["*"],
         );
         check(&format!("listen = [443]\n{routed}match = {{ host = [\"a.test\"] }}"), &["a.test"]);
+    }
+
+    #[test]
+    fn the_apps_of_a_port_agree_on_whether_only_the_proxy_header_counts() {
+        let listen = |header: &str| {
+            let trust = "proxy_protocol = 'require', trusted_proxies = ['10.0.0.0/8']";
+            let listen =
+                format!("{{ port = 80, protocol = 'http', {trust}, client_ip_header = '{header}' }}");
+            app(&format!("listen = [{listen}]\ntargets = ['a:1']")).listen.remove(0)
+        };
+        assert_eq!(settings_mismatch(&listen("x-real-ip"), &listen("x-client")), None);
+        assert!(settings_mismatch(&listen("x-real-ip"), &listen("proxy_protocol")).is_some());
     }
 
     #[test]

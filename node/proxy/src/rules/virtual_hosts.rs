@@ -137,6 +137,7 @@ pub(crate) struct SharedSettings<'a> {
     has_tls: bool,
     proxy_protocol: ProxyProtocol,
     trusted_proxies: &'a [IpNet],
+    forwarding_proxies: &'a [IpNet],
     socket: &'a SocketOptions,
 }
 
@@ -163,6 +164,7 @@ impl SharedSettings<'_> {
             has_tls: port.tls.is_some(),
             proxy_protocol: *proxy_protocol,
             trusted_proxies,
+            forwarding_proxies: port.listen.forwarding_proxies(),
             socket,
         }
     }
@@ -187,7 +189,7 @@ impl SharedSettings<'_> {
         if self.proxy_protocol != other.proxy_protocol || self.trusted_proxies != other.trusted_proxies {
             return Some("they differ in `proxy_protocol` or `trusted_proxies`");
         }
-        None
+        (self.forwarding_proxies != other.forwarding_proxies).then_some(Listen::PROXY_HEADER_MISMATCH)
     }
 }
 

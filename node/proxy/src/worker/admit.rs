@@ -150,9 +150,7 @@ pub(crate) async fn admit_forwarded(
     client: IpAddr,
 ) -> Result<Option<SourceLimitPermit>, RejectReason> {
     let config = &worker_config.shared;
-    let Some(rules) = config.access_rules.as_ref().filter(|_| !config.trusts(client)) else {
-        return Ok(None);
-    };
+    let Some(rules) = &config.access_rules else { return Ok(None) };
     let Some((sources, max)) = &rules.sources else { return Ok(None) };
     let permit = match &rules.shared_limits {
         Some(shared) => shared

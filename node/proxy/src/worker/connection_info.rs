@@ -83,6 +83,7 @@ impl DownstreamInfo {
         let kind = match split_key.kind {
             _ if worker_config.shared.trusts(self.peer.ip()) => AddressKind::Balancer,
             _ if self.local.is_some() => AddressKind::Forwarded,
+            _ if worker_config.shared.trusts_proxy_header(self.peer.ip()) => AddressKind::Balancer,
             kind => kind,
         };
         SplitKey { kind, ..split_key }

@@ -542,3 +542,24 @@ async fn a_listener_can_take_the_client_only_from_the_proxy_header_or_the_last_h
         );
     }
 }
+
+#[tokio::test]
+async fn limits_apply_to_the_client_that_a_trusted_sender_names_and_not_to_the_sender() {
+    let origin = Origin::mirror().await;
+    let (proxy, listen) = (proxy(), free_addr());
+    let spec = format!(
+        "[[app]]\nname = 'web'\ntargets = ['{}']\ncheck = 'none'
+        limits.rate = {{ per_second = 1, per = '1h', ban_for = '1h' }}
+        [[app.listen]]\naddress = '{}'\nport = {}\nprotocol = 'http'
+        proxy_protocol = 'require'\ntrusted_proxies = ['0.0.0.0/0']\nclient_ip_header = 'proxy_protocol'",
+        origin.address,
+        listen.ip(),
+        listen.port()
+    );
+    serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+    let client = "TCP4 192.0.2.7 198.51.100.1 1234 80";
+    for (source, expected) in [("UNKNOWN", 200), ("UNKNOWN", 200), (client, 200), (client, 429)] {
+        let request = format!("PROXY {source}\r\nGET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
+        assert_eq!(status(&exchange(listen, request.as_bytes()).await.unwrap()), expected, "{source}");
+    }
+}

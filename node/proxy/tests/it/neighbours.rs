@@ -146,11 +146,12 @@ async fn the_limit_per_client_counts_the_requests_that_a_trusted_proxy_forwards(
         })
     })
     .await;
-    for version in VERSIONS {
-        let mut site = Site::new(&[origin.address], |app| app.limits.max_connections_per_source = 1).await;
-        let trusted = vec!["127.0.0.0/8".parse().unwrap()];
-        site.roll_out(|app| app.ports.iter_mut().for_each(|port| port.trusted_proxies.clone_from(&trusted)))
-            .await;
+    let listeners = [
+        "trusted_proxies = ['127.0.0.0/8']",
+        "trusted_proxies = ['0.0.0.0/0']\nclient_ip_header = 'x-forwarded-for'",
+    ];
+    for (version, listener) in VERSIONS.into_iter().flat_map(|version| listeners.map(|it| (version, it))) {
+        let site = Site::with_spec(&origin, listener, "limits.max_connections_per_ip = 1").await;
         let (first, second) = (site.client(version).await, site.client(version).await);
         let accepted = origin.accepted();
         let hanging = first.get("/hang", &[("x-forwarded-for", "203.0.113.1")]);
