@@ -32,19 +32,19 @@ const TUNING: &str = "user pid daemon master_process worker_* events load_module
     output_buffers postpone_output open_file_cache* open_log_file_cache *_hash_max_size *_hash_bucket_size *_buffers *_buffer_size
     *_buffers_size *_pool_size *_temp_path *_temp_file_size *_temp_file_write_size client_body_in_* lingering_* log_not_found
     log_subrequest rewrite_log uninitialized_variable_warn reset_timedout_connection server_tokens msie_* keepalive keepalive_time
-    keepalive_disable zone resolver resolver_timeout send_timeout send_lowat *_send_timeout *_socket_keepalive proxy_http_version
-    proxy_buffering proxy_force_ranges *_next_upstream_timeout proxy_ssl_session_reuse proxy_ssl_protocols proxy_ssl_ciphers
-    proxy_ssl_verify_depth proxy_ignore_client_abort proxy_half_close proxy_protocol_timeout preread_timeout proxy_cache_lock*
+    keepalive_disable zone resolver_timeout send_timeout send_lowat *_send_timeout *_socket_keepalive proxy_http_version
+    proxy_buffering proxy_force_ranges *_next_upstream_timeout proxy_ssl_session_reuse
+    proxy_half_close proxy_protocol_timeout preread_timeout proxy_cache_lock*
     proxy_cache_revalidate proxy_cache_min_uses proxy_cache_background_update proxy_cache_methods proxy_cache_convert_head
     chunked_transfer_encoding gzip_vary gzip_proxied gzip_disable gzip_http_version brotli_comp_level brotli_min_length
     brotli_window ssl_session_* ssl_prefer_server_ciphers ssl_dhparam ssl_early_data ssl_stapling_* ssl_trusted_certificate
-    ssl_certificate_cache ssl_conf_command ssl_engine ssl_handshake_timeout http2_* http3_* quic_* autoindex_exact_size
+    ssl_certificate_cache ssl_engine ssl_handshake_timeout http2_* http3_* quic_* autoindex_exact_size
     autoindex_localtime charset_types recursive_error_pages limit_req_log_level limit_conn_log_level limit_rate_after
     underscores_in_headers ignore_invalid_headers max_ranges sub_filter_*
     fastcgi_* uwsgi_* scgi_* memcached_* lua_* geoip* js_import js_path js_set js_var perl_set perl_modules perl_require";
 
 /// What directives that neither guard nor route requests become. With the argument `off`, they have no effect.
-const LISTED: [(NoteKind, &str, &str); 20] = [
+const LISTED: [(NoteKind, &str, &str); 24] = [
     (NoteKind::Difference, "limit_req_status limit_conn_status", "requests above a limit get 429"),
     (
         NoteKind::Difference,
@@ -52,6 +52,22 @@ const LISTED: [(NoteKind, &str, &str); 20] = [
         "text files get the charset UTF-8, and a target's `Content-Type` is not changed",
     ),
     (NoteKind::Difference, "ssl_verify_depth", "the length of a client's certificate chain is not limited"),
+    (
+        NoteKind::Difference,
+        "proxy_ssl_protocols proxy_ssl_ciphers proxy_ssl_verify_depth",
+        "targets may use TLS 1.2 or 1.3, any built-in cipher suite, and a certificate chain of any length",
+    ),
+    (
+        NoteKind::Difference,
+        "proxy_ignore_client_abort",
+        "a request to a target may be cancelled when its client disconnects",
+    ),
+    (NoteKind::Difference, "resolver", "the names of targets are resolved by each node's own DNS servers"),
+    (
+        NoteKind::Unsupported,
+        "ssl_conf_command",
+        "OpenSSL's options do not apply. See `tls.min_version`, `tls.ciphers` and `tls.groups`",
+    ),
     (NoteKind::Difference, "server_name_in_redirect", "redirects keep the host of the request"),
     (
         NoteKind::Difference,

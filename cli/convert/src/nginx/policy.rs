@@ -276,6 +276,12 @@ impl<'a> Router<'a> {
     /// Without the cache the responses stay right, so it is left out wherever its rules cannot be kept.
     pub(super) fn add_cache(&self, route: &mut Route<'a>, scope: &Scope<'a>) {
         let Some(cache) = scope.enabled("proxy_cache") else { return };
+        if let Some(buffering) = scope.get("proxy_buffering").filter(|it| it.arg(0) == "off") {
+            return self.notes.difference(
+                buffering,
+                "nginx stores no unbuffered response, so these routes have no `cache`",
+            );
+        }
         let variables = |names: &[&str]| -> Vec<String> {
             let templates = scope
                 .all(names)
@@ -334,7 +340,7 @@ impl<'a> Router<'a> {
             table.push("lifetime", Table::new().with("status", statuses).with("ttl", ttl));
         }
         route.table.set("cache", table);
-        self.notes.difference(cache, "the cache is in each node's memory, and obeys `Cache-Control` and `Set-Cookie` whatever `proxy_ignore_headers` says, but not `X-Accel-Expires`. Requests with cookies or credentials share only responses that state a lifetime (see `share_cache`). The key always has the host and the query, and its headers are added to `Vary`. Responses get `Cache-Status`, and a HEAD is forwarded as HEAD");
+        self.notes.difference(cache, "the cache is in each node's memory, and obeys `Cache-Control` and `Set-Cookie` whatever `proxy_ignore_headers` says, but not `X-Accel-Expires` or `X-Accel-Buffering`: a target that keeps a response out of the cache with those must send `Cache-Control: private`. Requests with cookies or credentials share only responses that state a lifetime (see `share_cache`). The key always has the host and the query, and its headers are added to `Vary`. Responses get `Cache-Status`, and a HEAD is forwarded as HEAD");
     }
 
     /// Precedes a cached route by one without the cache for each exception of `proxy_cache_bypass` and `proxy_no_cache`.

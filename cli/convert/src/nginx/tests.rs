@@ -580,7 +580,7 @@ fn the_exceptions_of_a_cache_get_routes_without_it() {
         [exception, exception, rest]
     );
     assert_eq!(cached("proxy_cache_bypass $http_upgrade 0;"), [rest]);
-    for rules in ["proxy_no_cache 1;", "proxy_no_cache $upstream_http_x_a;"] {
+    for rules in ["proxy_no_cache 1;", "proxy_buffering off;", "proxy_no_cache $upstream_http_x_a;"] {
         assert!(!cached(rules).contains(&rest), "{rules}");
     }
 }
@@ -685,4 +685,23 @@ fn the_default_server_does_not_get_the_requests_of_a_listener_that_is_left_out()
         "server { listen 443 ssl; return 204; } server { listen 443 ssl; server_name b; ssl_verify_client optional_no_ca; }",
     );
     assert!(specs.contains(r#"match = { host = ["b"] } respond = { status = 503 }"#), "{specs}");
+}
+
+#[test]
+fn settings_that_change_more_than_performance_are_listed() {
+    for (body, text) in [
+        ("proxy_cache c; location / { proxy_pass http://t; }", "X-Accel-Buffering"),
+        ("ssl_conf_command MinProtocol TLSv1.3;", "OpenSSL's options"),
+        ("proxy_ssl_protocols TLSv1.3;", "TLS 1.2 or 1.3"),
+        ("proxy_ignore_client_abort on;", "cancelled"),
+        ("resolver 10.0.0.2;", "DNS servers"),
+        (
+            "listen 443 ssl; ssl_verify_client on; ssl_client_certificate /a; ssl_trusted_certificate /b;",
+            "these CAs",
+        ),
+        ("listen 443 ssl default_server; ssl_reject_handshake on; } server {", "without SNI"),
+    ] {
+        let conversion = convert(&format!("server {{ {body} }}"));
+        assert!(conversion.notes.iter().any(|note| note.message.contains(text)), "{body}");
+    }
 }

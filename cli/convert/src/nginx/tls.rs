@@ -21,8 +21,11 @@ pub(super) fn is_left_out(server: &Server<'_>) -> bool {
 /// Returns the `tls` table of the server's listeners, or `None` if they must not accept connections.
 pub(super) fn table(server: &Server<'_>, setup: &Setup, notes: &Notes) -> Option<Table> {
     let scope = &server.scope;
-    if scope.enabled("ssl_reject_handshake").is_some() {
+    if let Some(reject) = scope.enabled("ssl_reject_handshake") {
         // Without an app for a name, its handshake fails.
+        if server.listeners.iter().any(|listener| listener.is_default) {
+            notes.difference(reject, "a client without SNI is not rejected: it gets the certificate of another app on the port, and its requests go to the app of their `Host`");
+        }
         return None;
     }
     let mut tls = certificates(server, setup, notes);
@@ -68,6 +71,12 @@ pub(super) fn table(server: &Server<'_>, setup: &Setup, notes: &Notes) -> Option
         return None;
     };
     tls.set("client_ca", setup.secret(ca.arg(0)));
+    if let Some(other) = scope.get("ssl_trusted_certificate").filter(|other| other.args != ca.args) {
+        notes.difference(
+            other,
+            "nginx also accepts the clients of these CAs. Add them to the secret of `tls.client_ca`",
+        );
+    }
     if verify.arg(0) == "optional" {
         tls.set("client_auth", "optional");
     }
