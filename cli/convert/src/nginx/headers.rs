@@ -46,17 +46,24 @@ impl<'a> Router<'a> {
         scope: &Scope<'a>,
         request: &Request<'a>,
     ) {
-        if scope.is_off("proxy_pass_request_headers") {
+        let passes_headers = module != "proxy" || !scope.is_off("proxy_pass_request_headers");
+        if !passes_headers {
             route.table.push("request_headers.remove", "*");
         }
         let copied: Vec<_> = request.guards.iter().flat_map(copied_headers).collect();
-        for header in scope.all(&[&format!("{module}_set_header")]) {
+        let headers = scope.all(&[&format!("{module}_set_header")]);
+        self.end_chain_with_client(route, &headers, scope, request);
+        for header in headers {
             let name = header.arg(0).to_ascii_lowercase();
             let value = self.expand(header.arg(1), scope, request);
             if name != "x-forwarded-for" && has_replaced_header(&value) {
                 self.notes.difference(header, "the proxy replaces or removes the client's header that this one is taken from. A proxy in front must pass the value under a name that is not `X-Forwarded-*`, `X-Real-IP`, `Forwarded` or `Client-Cert`");
             }
+            // `$http_x_a` reads `X-A`, and not `X_A`.
+            let is_clients_own = !name.contains('_')
+                && value == Template::variable(&format!("http_{}", name.replace('-', "_")));
             if AUTOMATIC.contains(&name.as_str())
+                || (passes_headers && is_clients_own)
                 || copied.contains(&name)
                 || self.is_sent_anyway(&name, header, &value)
             {
@@ -70,13 +77,31 @@ impl<'a> Router<'a> {
         }
     }
 
+    /// Behind a trusted proxy, nginx's `X-Forwarded-For` ends with the client, whereas a node appends that proxy.
+    fn end_chain_with_client(
+        &self,
+        route: &mut Route<'a>,
+        headers: &[&Directive],
+        scope: &Scope<'a>,
+        request: &Request<'a>,
+    ) {
+        let header = headers.iter().find(|header| header.arg(0).eq_ignore_ascii_case("x-forwarded-for"));
+        let is_chain =
+            header.is_none_or(|header| is_forwarded_chain(&self.expand(header.arg(1), scope, request)));
+        if let Some(from) =
+            scope.get("set_real_ip_from").filter(|_| is_chain && self.server.is_behind_proxy())
+        {
+            route.table.set("request_headers.set.x-forwarded-for", "{client_ip}");
+            self.notes.difference(header.unwrap_or(&from), "targets get only the client's address in `X-Forwarded-For`. Without that entry in `request_headers`, they get the whole chain, which ends with the proxy in front");
+        }
+    }
+
+    /// Whether the proxy itself sets the header to this value.
     fn is_sent_anyway(&self, name: &str, header: &Directive, value: &Template) -> bool {
         let is = |variable: &str| *value == Template::variable(variable);
         match name {
             "x-forwarded-for" => {
-                is("proxy_add_x_forwarded_for")
-                    || is("http_x_forwarded_for")
-                    || (is("remote_addr") && !self.server.is_behind_proxy())
+                is_forwarded_chain(value) || (is("remote_addr") && !self.server.is_behind_proxy())
             }
             "x-forwarded-proto" => {
                 is("scheme")
@@ -87,7 +112,7 @@ impl<'a> Router<'a> {
             }
             "x-forwarded-host" => is("http_host") || (is("host") && self.server.has_default_ports()),
             "x-forwarded-port" => is("server_port"),
-            _ => is(&format!("http_{}", name.replace('-', "_"))),
+            _ => false,
         }
     }
 
@@ -226,6 +251,10 @@ impl<'a> Router<'a> {
             route.table.push("response_rule", rule);
         }
     }
+}
+
+fn is_forwarded_chain(value: &Template) -> bool {
+    ["proxy_add_x_forwarded_for", "http_x_forwarded_for"].map(Template::variable).contains(value)
 }
 
 pub(super) fn on_success_rule() -> Table {

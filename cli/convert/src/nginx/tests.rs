@@ -705,3 +705,24 @@ fn settings_that_change_more_than_performance_are_listed() {
         assert!(conversion.notes.iter().any(|note| note.message.contains(text)), "{body}");
     }
 }
+
+#[test]
+fn a_header_is_set_unless_the_target_gets_it_anyway() {
+    let client = r#"x-forwarded-for = "{client_ip}""#;
+    for (rules, header, is_set) in [
+        ("proxy_set_header X-A $http_x_a;", "x-a", false),
+        ("proxy_set_header X-A $http_x_a; proxy_pass_request_headers off;", r#"x-a = "{header.x-a}""#, true),
+        ("proxy_set_header X_A $http_x_a;", r#"x_a = "{header.x-a}""#, true),
+        ("proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;", client, false),
+        (
+            "set_real_ip_from 10.0.0.1; proxy_set_header X-Forwarded-For $proxy_add_x_forwarded_for;",
+            client,
+            true,
+        ),
+        ("set_real_ip_from 10.0.0.1; proxy_set_header X-Forwarded-For $http_x_forwarded_for;", client, true),
+        ("set_real_ip_from 10.0.0.1;", client, true),
+    ] {
+        let specs = flat(&convert(&format!("server {{ {rules} location / {{ proxy_pass http://t; }} }}")));
+        assert_eq!(specs.contains(header), is_set, "{rules}: {specs}");
+    }
+}
