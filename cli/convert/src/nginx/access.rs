@@ -189,8 +189,16 @@ impl<'a> Router<'a> {
             .filter(|path| is_fixed && matches!(path, Value::Text(path) if !path.contains('$')))
             .ok_or_else(unconvertible)?;
         let Some(Value::List(targets)) = pool.table.get("targets") else { return Err(unconvertible()) };
+        if pool.table.get("balance").is_some() {
+            self.notes.difference(auth, "`access.forward` takes only the addresses of an upstream, without its weights and its balancing method");
+        }
         let addresses = targets.iter().filter_map(|target| {
-            if let Value::Table(target) = target { target.get("address") } else { Some(target) }
+            let Value::Table(target) = target else { return Some(target) };
+            if target.get("backup").is_some() {
+                self.notes.fails_closed(auth, "`access.forward` has no backups, so they are left out, and requests get 503 while the other servers are down. List a backup only if it may decide any request");
+                return None;
+            }
+            target.get("address")
         });
         let mut forward = Table::new()
             .with("targets", Vec::from_iter(addresses.cloned()))

@@ -14,7 +14,7 @@ use super::{
     route::{Branch, Route, first_match},
     router::Router,
     scope::Scope,
-    server::{Extent, Listener, Server, share_ports},
+    server::{Extent, Listener, Server, is_host, share_ports},
     setup::Setup,
     syntax::Directive,
     tls,
@@ -154,9 +154,12 @@ fn listeners(index: usize, servers: &[Server<'_>], setup: &Setup, notes: &Notes)
         Some(table)
     });
     let tables = tables.collect();
-    for (_, directive) in server.names.iter().filter(|(name, _)| name_pattern(name).is_some()) {
-        if server.listeners.iter().any(|listener| !listener.is_default) {
-            notes.fails_closed(directive, "`hosts` takes names and leading wildcards, so requests for other patterns are rejected. List the names");
+    let needs_names = server.listeners.iter().any(|listener| !listener.is_default);
+    for (name, directive) in server.names.iter().filter(|_| needs_names) {
+        if name_pattern(name).is_some() {
+            notes.fails_closed(directive, "`hosts` takes names and leading wildcards, so requests that may match another pattern or `$hostname` are rejected. List the names");
+        } else if name != "_" && !is_host(name.trim_start_matches('.')) {
+            notes.difference(directive, &format!("`{name}` is not a host name, so it is left out, and does not keep requests from the default server"));
         }
     }
     tables
@@ -168,6 +171,10 @@ fn shares_port(server: &Server<'_>, listener: &Listener<'_>) -> bool {
 
 /// Returns the regular expression of a name that `hosts` cannot have.
 fn name_pattern(name: &str) -> Option<String> {
+    // The name of nginx's machine is not in the input, and so may be any.
+    if name == "$hostname" {
+        return Some(".".to_owned());
+    }
     name.strip_prefix('~').map(str::to_owned).or(wildcard_regex(name).filter(|_| name.ends_with(".*")))
 }
 

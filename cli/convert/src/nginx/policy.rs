@@ -166,11 +166,13 @@ impl<'a> Router<'a> {
                 .unwrap_or(0)
                 .saturating_add(1),
         );
+        let is_replaced = has_replaced_header(&Template::parse(zone.arg(0)));
+        if is_replaced && !self.server.is_behind_proxy() {
+            return Err(zone.unconvertible("the proxy replaces or removes this header, so all clients of a load balancer would share one limit. Use `set_real_ip_from` and `$binary_remote_addr`"));
+        }
         match (
             zone.arg(0),
-            zone.arg(0)
-                .strip_prefix("$http_")
-                .filter(|name| !name.contains('$') && !name.starts_with("x_forwarded")),
+            zone.arg(0).strip_prefix("$http_").filter(|name| !name.contains('$') && !is_replaced),
         ) {
             _ if is_by_address(zone) => {}
             (_, Some(header)) => {

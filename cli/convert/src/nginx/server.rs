@@ -3,7 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use flotilla_spec::Listen;
@@ -112,9 +112,7 @@ impl<'a> Server<'a> {
             None => vec![name.clone()],
         });
         let mut seen = BTreeSet::new();
-        spelled_out
-            .filter(|name| is_host_name(name.strip_prefix("*.").unwrap_or(name)) && seen.insert(name.clone()))
-            .collect()
+        spelled_out.filter(|name| is_host(name) && seen.insert(name.clone())).collect()
     }
 
     /// Returns the scheme if all listeners have the same.
@@ -206,6 +204,13 @@ impl<'a> Listener<'a> {
         self.is_default |= other.is_default;
         self.roles = [0, 1].map(|family| self.roles[family].max(other.roles[family]));
     }
+}
+
+/// Whether `hosts` can have the name.
+pub(super) fn is_host(name: &str) -> bool {
+    let address = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+    is_host_name(name.strip_prefix("*.").unwrap_or(name))
+        || address.is_some_and(|it| it.parse::<Ipv6Addr>().is_ok())
 }
 
 /// Returns the `client_ip_header` that finds the client as nginx does, or `None` for the chain in `X-Forwarded-For`.

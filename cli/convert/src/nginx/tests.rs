@@ -726,3 +726,40 @@ fn a_header_is_set_unless_the_target_gets_it_anyway() {
         assert_eq!(specs.contains(header), is_set, "{rules}: {specs}");
     }
 }
+
+#[test]
+fn a_backup_does_not_authorize_requests() {
+    let conversion = convert(
+        "upstream auth { server a:1; server b:1 backup; } server { auth_request /a;
+        location / { proxy_pass http://t; } location = /a { internal; proxy_pass http://auth/a; } }",
+    );
+    assert!(
+        flat(&conversion).contains(r#"targets = ["a:1"]"#) && !conversion.is_complete(),
+        "{}",
+        conversion.specs
+    );
+}
+
+#[test]
+fn no_server_name_is_dropped_silently() {
+    let servers = |name: &str| {
+        format!(
+            "server {{ listen 80 default_server; return 204; }} server {{ server_name a {name}; deny all; }}"
+        )
+    };
+    check(&servers("[::1]"), &[r#"hosts = ["a", "[::1]"]"#]);
+    let machine = convert(&servers("$hostname"));
+    assert!(flat(&machine).contains("status = 503") && !machine.is_complete(), "{}", machine.specs);
+    assert!(
+        convert(&servers("b,")).notes.iter().any(|note| note.message.contains("`b,` is not a host name"))
+    );
+}
+
+#[test]
+fn a_header_that_the_proxy_replaces_is_not_a_key() {
+    let site = "limit_req_zone $http_x_real_ip zone=z:1m rate=1r/s; upstream u { hash $http_x_real_ip; server a:1; server b:1; }
+        server { limit_req zone=z; location / { proxy_pass http://u; } }";
+    assert!(!convert(site).is_complete());
+    let trusting = convert(&format!("set_real_ip_from 10.0.0.1; {site}"));
+    assert!(trusting.is_complete() && !trusting.specs.contains("header:"), "{}", trusting.specs);
+}

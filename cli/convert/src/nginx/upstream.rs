@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use super::{
-    catalog, notes::Notes, route::Pool, router::Converted, scope::Scope, setup::Setup, syntax::Directive,
+    catalog, fidelity::has_replaced_header, notes::Notes, route::Pool, router::Converted, scope::Scope,
+    setup::Setup, syntax::Directive, template::Template,
 };
 use crate::{
     app_name,
@@ -143,7 +144,7 @@ fn balance(upstream: &Directive, notes: &Notes) -> Value {
         ("least_conn" | "random", _) => return method.name.as_str().into(),
         ("ip_hash", _) | (_, "$remote_addr" | "$binary_remote_addr") => Some("client_ip".to_owned()),
         (_, "$uri" | "$request_uri") => Some("path".to_owned()),
-        (_, key) if key.matches('$').count() > 1 => None,
+        (_, key) if key.matches('$').count() > 1 || has_replaced_header(&Template::parse(key)) => None,
         (_, key) => (key.strip_prefix("$http_").map(|header| format!("header:{}", header.replace('_', "-"))))
             .or(key.strip_prefix("$cookie_").map(|cookie| format!("cookie:{cookie}"))),
     };

@@ -93,7 +93,9 @@ impl<'a> Router<'a> {
             }
             "scheme" => scheme(),
             "https" => Template::text(if self.server.scheme()? == "https" { "on" } else { "" }),
-            "server_name" => Template::text(self.server.first_name()),
+            "server_name" if self.server.first_name() != "$hostname" => {
+                Template::text(self.server.first_name())
+            }
             "http_x_forwarded_proto" if self.server.is_behind_proxy() => Template::variable("scheme"),
             "http_x_forwarded_proto" => scheme(),
             "http_x_forwarded_host" => Template::variable("http_host"),
