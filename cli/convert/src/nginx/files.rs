@@ -3,6 +3,7 @@
 use super::{
     access::denies_all,
     catalog,
+    index::Interception,
     location::{Entry, EntryKind, Selector},
     path_rewrite::{after_prefix, path_table},
     pattern::{Pattern, escape},
@@ -14,7 +15,10 @@ use super::{
     syntax::Directive,
     template::{Piece, Template},
 };
-use crate::table::{Table, Value};
+use crate::{
+    NoteKind,
+    table::{Table, Value},
+};
 
 /// Where Debian, Red Hat and the container images have nginx's prefix.
 const PREFIX: &str = "/usr/share/nginx";
@@ -131,7 +135,8 @@ impl<'a> Router<'a> {
             fall_through(&mut route);
             return Ok([vec![route], routes].concat());
         }
-        let page_file = match routes.first().map(|first| &first.action) {
+        let first = routes.first().filter(|first| first.table.get("access") == route.table.get("access"));
+        let page_file = match first.map(|first| &first.action) {
             Some(Action::Files(file)) => file.constant().and_then(|file| below_root(file, &route)),
             _ => None,
         };
@@ -152,7 +157,7 @@ impl<'a> Router<'a> {
         let mut route = self.bare_file_route(uri, scope, request)?;
         let is_single_file = uri.constant().is_some_and(|path| !path.ends_with('/'));
         let index = if directories == Directories::Indexed && !is_single_file {
-            self.index(scope, request)
+            self.index(uri, scope, request)
         } else {
             Vec::new()
         };
@@ -210,7 +215,7 @@ impl<'a> Router<'a> {
     }
 
     /// Returns the index files. nginx searches the locations again for one, so that a script is run and not sent.
-    fn index(&self, scope: &Scope<'a>, request: &Request<'a>) -> Vec<String> {
+    fn index(&self, uri: &Template, scope: &Scope<'a>, request: &Request<'a>) -> Vec<String> {
         let directives = scope.all(&["index"]);
         let listed = directives
             .iter()
@@ -227,6 +232,14 @@ impl<'a> Router<'a> {
                 || (!directives.is_empty() && self.is_handled_elsewhere(name, scope, request))
             {
                 self.notes.fails_closed(directive, &format!("nginx passes `{name}` to an application or rejects it, so it is not an index here. Write a route for the directories that have one"));
+            } else if let Some(Interception { url, is_guarded }) =
+                self.intercepted_index(name, uri, scope, request)
+            {
+                // A rewrite into a tree of files, without an `index` or a directory of its own, is not meant to reach one.
+                let is_incidental =
+                    !is_guarded && directives.is_empty() && !uri.is_path() && uri.constant().is_none();
+                let kind = if is_incidental { NoteKind::Difference } else { NoteKind::FailsClosed };
+                self.notes.add(kind, directive, &format!("nginx redirects internally to `{url}`, which has other access rules or is not served as that file, so `{name}` is not an index here. Rewrite the directory's URL to the file's, or give both the same rules"));
             } else {
                 if self.is_index_moved(name, scope) {
                     self.notes.difference(directive, &format!("`{name}` is served from this location's directory, whereas nginx takes the `root` or `alias` of the location that matches its URL"));

@@ -1,4 +1,4 @@
-//! Finds out whether nginx may pass the URL of an index file to an application. A route would send the file instead.
+//! Finds out whether nginx, which searches the locations again for an index file, may do anything but send it.
 
 use std::{collections::BTreeSet, ptr};
 
@@ -6,15 +6,27 @@ use regex_syntax::hir::{Class, Hir, HirKind};
 
 use super::{
     catalog,
-    condition::Test,
+    condition::{Condition, Subject, Test},
     location::{Entry, EntryKind, Selector},
-    router::Router,
+    notes::Notes,
+    request::{Purpose, Request, Rewrite},
+    route::{Action, Route},
+    router::{Converted, Router},
     scope::Scope,
     syntax::Directive,
+    template::{Piece, Template},
 };
+use crate::table::{Table, Value};
 
 /// A pattern with more shapes is assumed to match an index.
 const SAMPLES_MAX: usize = 2048;
+
+/// An index that nginx does not simply send.
+pub(super) struct Interception {
+    pub(super) url: String,
+    /// Whether it has other access rules or a fixed response, and does not only lead to a target or another file.
+    pub(super) is_guarded: bool,
+}
 
 impl<'a> Router<'a> {
     /// Whether some directory of this location has an index URL that another location does not serve as a file.
@@ -32,6 +44,101 @@ impl<'a> Router<'a> {
     pub(super) fn is_index_moved(&self, name: &str, scope: &Scope<'a>) -> bool {
         let root = |scope: &Scope<'a>| scope.all(&["root", "alias"]).pop().map(|it| (&it.name, &it.args));
         self.is_index_in(name, scope, |other| root(other) != root(scope))
+    }
+
+    /// Returns an index URL below `uri` that nginx guards or responds to in a way that the routes would not.
+    ///
+    /// The proxy applies the guard of an earlier route to the client's URL with the index appended. That covers neither a
+    /// rewritten path, nor a later route, nor a second guard, nor a response that guards nothing.
+    pub(super) fn intercepted_index(
+        &self,
+        name: &str,
+        uri: &Template,
+        scope: &Scope<'a>,
+        request: &Request<'a>,
+    ) -> Option<Interception> {
+        let may_guard_any = |entry: &Entry<'a>| {
+            let is_guard =
+                |it: &Directive| ["deny", "auth_basic", "auth_request", "return"].contains(&it.name.as_str());
+            entry.scope.block().contains(&is_guard) && directories(entry).is_none()
+        };
+        if !uri.is_path() && uri.constant().is_none() && self.entries.iter().any(may_guard_any) {
+            return Some(Interception { url: format!("{}…/{name}", uri.start()), is_guarded: true });
+        }
+        let notes = Notes::default();
+        let trial = self.for_trial(&notes);
+        let own = trial.guarded_path(request).ok()?;
+        let own = own.table.get("access");
+        let position = |path: &str| self.entries.iter().position(|entry| matches(entry, path));
+        let intercepted = self.index_urls(name, uri, scope, request).into_iter().filter_map(|url| {
+            let is_checked = uri.is_path() && position(&url) <= position(&url[..url.len() - name.len()]);
+            let path = Template::text(&url);
+            let redirected =
+                Request { path: path.clone(), is_internal: true, purpose: Purpose::Index, ..request.clone() };
+            let routes = trial.run_script(&self.server.scope, redirected);
+            let has_other_access = |route: &Route<'_>| route.table.get("access") != own;
+            let differing = routes_of_get(&routes).filter(|route| match &route.action {
+                Action::Files(file) => {
+                    *file != path || (has_other_access(route) && !(is_checked && own.is_none()))
+                }
+                Action::Local => !(is_checked && is_guard(route)),
+                Action::Closed(_) => !(is_checked && own.is_none()),
+                Action::Proxy(_) => true,
+            });
+            let is_guarded = differing.map(|route| !route.has_content() || has_other_access(route)).max()?;
+            Some(Interception { url, is_guarded })
+        });
+        intercepted.min_by_key(|it| !it.is_guarded)
+    }
+
+    /// Returns a route that has only the path of the requests and the checks that they have passed.
+    pub(super) fn guarded_path(&self, request: &Request<'a>) -> Converted<'a, Route<'a>> {
+        let mut route = Route::new(request.origin, Action::Files(request.path.clone()), Table::new());
+        self.add_guards(&mut route, request)?;
+        Ok(route)
+    }
+
+    /// Returns one index URL for each location that the directories of these requests can lead to.
+    fn index_urls(
+        &self,
+        name: &str,
+        uri: &Template,
+        scope: &Scope<'a>,
+        request: &Request<'a>,
+    ) -> Vec<String> {
+        match uri.pieces() {
+            [Piece::Text(directory)] => return vec![format!("{directory}{name}")],
+            [.., Piece::Text(end)] if !end.ends_with('/') => return Vec::new(),
+            _ => {}
+        }
+        let is_own = |entry: &Entry<'a>| ptr::eq(entry.scope.block(), scope.location());
+        // Otherwise the directory may belong to any location.
+        let has_selected_location =
+            *uri == request.path && request.rewrite != Rewrite::Final && self.entries.iter().any(is_own);
+        let is_requested = |directory: &str| {
+            let mut facts =
+                request.facts.iter().filter(|fact| uri.is_path() && fact.subject == Subject::Path);
+            directory.starts_with(uri.start())
+                // Hidden files are not served.
+                && !directory.replace("/.well-known/", "/").contains("/.")
+                && facts.all(|fact| fact.test.passes(directory) != fact.is_negated)
+                && (!has_selected_location || self.entry_for(directory).is_some_and(is_own))
+        };
+        let start = format!("{}/", uri.start().trim_end_matches('/'));
+        let own = self.entries.iter().filter(|entry| is_own(entry)).filter_map(directories).flatten();
+        let own = BTreeSet::from_iter(own.take(16).chain(["/".to_owned(), start]));
+        let urls = self.entries.iter().filter_map(|other| {
+            let directories = directories(other).unwrap_or_else(|| BTreeSet::from(["/".to_owned()]));
+            let mut urls = own
+                .iter()
+                .flat_map(|own| directories.iter().map(move |it| format!("{own}{}{name}", &it[1..])));
+            urls.find(|url| {
+                matches(other, url)
+                    && is_requested(&url[..url.len() - name.len()])
+                    && self.entry_for(url).is_some_and(|entry| ptr::eq(entry, other))
+            })
+        });
+        urls.collect()
     }
 
     fn is_index_in(&self, name: &str, scope: &Scope<'a>, test: impl Fn(&Scope<'a>) -> bool) -> bool {
@@ -64,6 +171,27 @@ impl<'a> Router<'a> {
     fn entry_for(&self, path: &str) -> Option<&Entry<'a>> {
         self.entries.iter().find(|entry| matches(entry, path))
     }
+}
+
+/// Returns the routes that a GET may take.
+fn routes_of_get<'r, 'a>(routes: &'r [Route<'a>]) -> impl Iterator<Item = &'r Route<'a>> {
+    let get = [Condition::new(Subject::Method, Test::equals("GET"))];
+    let last =
+        routes.iter().position(|route| route.conditions.iter().all(|it| it.decide(&get) == Some(true)));
+    routes.iter().take(last.map_or(routes.len(), |last| last + 1)).filter(move |route| {
+        // A path here is `$request_uri`, by which sites redirect only the clients that name the index themselves.
+        let is_by_path = |it: &Condition| it.subject == Subject::Path && !it.is_negated;
+        route.conditions.iter().all(|it| it.decide(&get) != Some(false))
+            && !(route.table.get("redirect").is_some() && route.conditions.iter().any(is_by_path))
+    })
+}
+
+/// Whether the proxy treats a fixed response as a guard: it is an error, or depends on the client.
+fn is_guard(route: &Route<'_>) -> bool {
+    let is_of_client =
+        |it: &Condition| matches!(it.subject, Subject::Header(_) | Subject::Parameter(_) | Subject::ClientIp);
+    matches!(route.table.get("respond.status"), Some(Value::Integer(400..)))
+        || route.conditions.iter().any(is_of_client)
 }
 
 fn matches(entry: &Entry<'_>, path: &str) -> bool {

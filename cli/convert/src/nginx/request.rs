@@ -43,6 +43,8 @@ pub(super) enum Purpose {
     ErrorPage,
     /// The subrequest of `auth_request`, which skips the access phase.
     Authorization,
+    /// The internal redirect to an index file that exists.
+    Index,
 }
 
 /// `$args`
@@ -131,6 +133,9 @@ impl<'a> Request<'a> {
     }
 
     pub(super) fn file_state(&self, file: &Template) -> Option<FileState> {
+        if self.purpose == Purpose::Index && file.strip_suffix(&self.path).is_some() {
+            return Some(FileState::Exists);
+        }
         self.files.iter().find(|(known, _)| known == file).map(|(_, state)| *state)
     }
 

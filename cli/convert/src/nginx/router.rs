@@ -48,6 +48,11 @@ impl<'a> Router<'a> {
         Self { server, notes, setup, maps, entries: location::entries(&server.scope), steps: Cell::new(0) }
     }
 
+    /// Returns a router for a trial, whose notes and steps do not count.
+    pub(super) fn for_trial(&self, notes: &'a Notes) -> Self {
+        Self { notes, maps: self.maps.clone(), entries: self.entries.clone(), steps: Cell::new(0), ..*self }
+    }
+
     pub(super) fn routes(&self) -> Routes<'a> {
         let server = self.server.scope.block();
         let routes = self.run_script(&self.server.scope, Request::new(server));
@@ -199,6 +204,7 @@ impl<'a> Router<'a> {
         }
         request.guards.push(scope.clone());
         match (scope.own("try_files").next(), scope.handler()) {
+            (_, None) if request.purpose == Purpose::Index => Ok(vec![self.guarded_path(&request)?]),
             (_, Some(handler)) if catalog::reason_to_close(handler).is_some() => {
                 Err(catalog::unconvertible(handler))
             }

@@ -763,3 +763,42 @@ fn a_header_that_the_proxy_replaces_is_not_a_key() {
     let trusting = convert(&format!("set_real_ip_from 10.0.0.1; {site}"));
     assert!(trusting.is_complete() && !trusting.specs.contains("header:"), "{}", trusting.specs);
 }
+
+#[test]
+fn an_index_is_served_only_if_the_routes_guard_it_as_nginx_does() {
+    let old = "location /old/ { rewrite ^/old/(.*)$ /admin/$1 break; }";
+    for (locations, is_closed) in [
+        (&*format!("{old} location /admin/ {{ LOGIN }}"), true),
+        (&format!("{old} location /admin/staff/ {{ deny all; }}"), true),
+        (&format!("{old} location ~ ^/admin/{}/ {{ LOGIN }}", "(a|b)".repeat(12)), true),
+        (&format!("{old} location / {{ proxy_pass http://t; }}"), false),
+        (&format!("index a.html; {old} location / {{ proxy_pass http://t; }}"), true),
+        (&format!("{old} location /other/ {{ LOGIN }}"), false),
+        (&format!("LOGIN {old} location /admin/ {{ limit_except GET {{ deny all; }} }}"), false),
+        (r"location = / { rewrite ^ /admin/ last; } location ~ \.html$ { LOGIN }", true),
+        (r"location = / { rewrite ^ /admin/index.html last; } location ~ \.html$ { LOGIN }", false),
+        ("location / { try_files $uri $uri/ /admin/; } location = /admin/index.html { LOGIN }", true),
+        ("location = / { } location / { LOGIN }", true),
+        ("location = /admin/index.html { return 302 /login; }", true),
+        ("location = /index.html { rewrite ^ /other.html last; }", true),
+        (r"location / { allow 10.0.0.1; deny all; } location ~ \.html$ { LOGIN }", true),
+        (r"location ~ \.html$ { LOGIN }", false),
+        ("location = /admin/index.html { if ($cookie_s = '') { return 302 /login; } }", false),
+        ("location = /index.html { if ($request_uri = /index.html) { return 301 /; } }", false),
+    ] {
+        let locations = locations.replace("LOGIN", "auth_basic a; auth_basic_user_file /users;");
+        let conversion = convert(&format!("server {{ root /w; {locations} }}"));
+        assert_eq!(!conversion.is_complete(), is_closed, "{locations}\n{:#?}", conversion.report());
+    }
+    check_server("root /w; location /a/ { rewrite ^/a/(.*)$ /b/$1 break; }", &[r#"files = { root = "/w" }"#]);
+    let guarded = convert(&format!("server {{ root /w; {old} location /admin/ {{ deny all; }} }}"));
+    assert!(guarded.specs.contains("index = []"), "{}", guarded.specs);
+}
+
+#[test]
+fn a_guarded_page_is_not_sent_for_a_missing_file() {
+    let conversion = convert(
+        "server { root /w; error_page 404 /a.html; location = /a.html { deny 10.0.0.1; } location /b { } }",
+    );
+    assert!(flat(&conversion).ends_with(r#"files = { root = "/w" }"#), "{}", conversion.specs);
+}
