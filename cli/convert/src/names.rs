@@ -1,6 +1,6 @@
-//! Names for converted apps.
+//! Names for converted apps, and for their certificates and secrets.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path};
 
 use flotilla_spec::AppName;
 
@@ -29,6 +29,16 @@ pub fn app_name(name: &str, taken: &BTreeSet<AppName>) -> AppName {
         .chain([label.to_owned()].into_iter().chain(numbered).filter_map(|label| AppName::parse(&label).ok()))
         .find(|name| !taken.contains(name))
         .expect("there are more suffixes than apps")
+}
+
+/// Returns the name for a certificate or secret from `file`. Storing one replaces any other of its name, also one from an
+/// earlier conversion, so the name ends with a hash of the path.
+pub(crate) fn stored_name(label: &str, file: &str, taken: &BTreeSet<AppName>) -> AppName {
+    let path = path::absolute(file).unwrap_or_else(|_| file.into());
+    // FNV-1a, because the hasher of `std` may change between releases.
+    let bytes = path.as_os_str().as_encoded_bytes().iter();
+    let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
+    app_name(&format!("{label:.48}-{:06x}", (hash >> 24) ^ (hash & 0xff_ffff)), taken)
 }
 
 #[cfg(test)]

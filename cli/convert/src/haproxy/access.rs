@@ -169,12 +169,17 @@ pub(super) fn basic_auth(
     let Test::Authenticated(name) = list else { return None };
     let users = cx.config.named("userlist", name).filter(|_| given(true) == Condition::NEVER)?;
     let realm = if let ["realm", realm] = options { realm } else { proxy.name() };
-    let file = format!("{}.htpasswd", crate::app_name(name, &Default::default()));
+    // Other configurations may have a list of this name.
+    let source = format!("{}/{name}", users.header.position.file);
+    let secret = crate::names::stored_name(name, &source, &Default::default()).to_string();
+    let file = format!("{secret}.htpasswd");
     let names: Vec<_> = cx.take_all(users, "user").iter().map(|line| line.word(1)).collect();
     let advice = format!(
         "passwords must be bcrypt hashes: create {file} with `htpasswd -B`, for {}; the 401 also names a charset",
         names.join(", ")
     );
     cx.difference(&users.header, &advice);
-    Some((Table::new().with("file", cx.secret(&file)).with("realm", format::literal(realm)?), given(false)))
+    let table = Table::new().with("file", format!("secret:{secret}"));
+    cx.commands.push(crate::Command::SecretPut { name: secret, file });
+    Some((table.with("realm", format::literal(realm)?), given(false)))
 }

@@ -8,7 +8,8 @@ use super::{
     units,
 };
 use crate::{
-    Command, Note, NoteKind, Reader, SourceFile, app_name,
+    Command, Note, NoteKind, Reader, SourceFile,
+    names::stored_name,
     output::{App, Output},
 };
 
@@ -133,8 +134,8 @@ impl<'a> Context<'a> {
         let file = path.rsplit('/').next().unwrap_or(path);
         let taken =
             self.commands.iter().filter_map(|known| flotilla_spec::AppName::parse(&name_of(known)).ok());
-        let name =
-            app_name(file.rsplit_once('.').map_or(file, |(stem, _)| stem), &taken.collect()).to_string();
+        let name = stored_name(file.rsplit_once('.').map_or(file, |(stem, _)| stem), path, &taken.collect())
+            .to_string();
         self.commands.push(command(name.clone()));
         name
     }

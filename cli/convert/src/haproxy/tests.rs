@@ -73,7 +73,7 @@ fn a_site_with_a_redirect_to_https_becomes_one_short_app() {
 [[app]]
 name     = "shop"
 listen   = ["http:80", "https:443"]
-tls      = { certificate = "shop" }
+tls      = { certificate = "shop-2af1b1" }
 targets  = ["10.0.0.1:80"]
 check    = { type = "http", path = "/healthz", interval = "2s" }
 timeouts = { connect = "5s" }
@@ -84,7 +84,10 @@ match    = { scheme = "http" }
 redirect = { status = 301, scheme = "https" }
 "#;
     assert_eq!(conversion.specs, expected);
-    assert_eq!(conversion.commands[0].to_string(), "flotilla cert import shop --cert /etc/ssl/shop.pem");
+    assert_eq!(
+        conversion.commands[0].to_string(),
+        "flotilla cert import shop-2af1b1 --cert /etc/ssl/shop.pem"
+    );
     assert_eq!(lines_with(&conversion, NoteKind::Tuning), ["daemon"]);
     assert!(conversion.is_complete());
 }
@@ -195,7 +198,7 @@ fn http_rules_become_routes_in_the_order_of_execution() {
         ),
         (
             "http-request auth realm r if { path /a } !{ http_auth(staff) }; userlist staff; user ann insecure-password pw",
-            &[r#"{ path = "/a" } access = { basic = { file = "secret:staff", realm = "r" } }"#],
+            &[r#"{ path = "/a" } access = { basic = { file = "secret:staff-"#, r#"", realm = "r" } }"#],
         ),
     ] {
         let conversion = frontend("http", lines);
@@ -319,7 +322,7 @@ fn a_backend_keeps_its_balancing_and_its_check() {
         (format!("{server} port 2 ssl verify none"), &[r#"port = 2, interval = "2s", tls = false"#]),
         (
             format!("{server} ssl ca-file /ca.pem verifyhost db"),
-            &[r#"tls = { server_name = "db", ca = "secret:ca" }"#],
+            &[r#"tls = { server_name = "db", ca = "secret:ca-7d51c0" }"#],
         ),
         (format!("{server} on-marked-down shutdown-sessions"), &["close_sessions = true"]),
     ] {
@@ -476,9 +479,9 @@ fn a_conditional_stick_rule_is_reported() {
 #[test]
 fn a_key_in_a_file_of_its_own_is_imported_with_the_certificate() {
     for (lines, expected) in [
-        ("/both.pem", "both --cert /both.pem"),
-        ("/alone.crt", "alone --cert /alone.crt --key /alone.crt.key"),
-        ("/alone.crt; global; ssl-load-extra-del-ext", "alone --cert /alone.crt --key /alone.key"),
+        ("/both.pem", "both-08aa05 --cert /both.pem"),
+        ("/alone.crt", "alone-87e438 --cert /alone.crt --key /alone.crt.key"),
+        ("/alone.crt; global; ssl-load-extra-del-ext", "alone-87e438 --cert /alone.crt --key /alone.key"),
     ] {
         let conversion = frontend("http", &format!("bind :::443 ssl crt {lines}"));
         assert_eq!(conversion.commands[0].to_string(), format!("flotilla cert import {expected}"));

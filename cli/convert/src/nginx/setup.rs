@@ -5,7 +5,7 @@ use std::{cell::RefCell, collections::BTreeSet, path::Path};
 use flotilla_spec::{AppName, SECRET_PREFIX};
 
 use super::load::resolve;
-use crate::{Command, app_name};
+use crate::{Command, names::stored_name};
 
 pub(super) struct Setup {
     /// Where relative paths start.
@@ -23,7 +23,7 @@ impl Setup {
     pub(super) fn certificate(&self, label: &str, cert: &str, key: &str) -> String {
         let (cert, key) = (resolve(&self.directory, cert), resolve(&self.directory, key));
         let key = (key != cert).then_some(key);
-        self.register(label, |name| Command::CertImport {
+        self.register(label, &cert, |name| Command::CertImport {
             name: name.to_owned(),
             cert: cert.clone(),
             key: key.clone(),
@@ -34,8 +34,8 @@ impl Setup {
     pub(super) fn secret(&self, file: &str) -> String {
         let label = Path::new(file).file_stem().unwrap_or_default().to_string_lossy();
         let file = resolve(&self.directory, file);
-        let name =
-            self.register(&label, |name| Command::SecretPut { name: name.to_owned(), file: file.clone() });
+        let name = self
+            .register(&label, &file, |name| Command::SecretPut { name: name.to_owned(), file: file.clone() });
         format!("{SECRET_PREFIX}{name}")
     }
 
@@ -44,7 +44,7 @@ impl Setup {
     }
 
     /// Returns the name under which the same files are registered already, or else registers them.
-    fn register(&self, label: &str, command: impl Fn(&str) -> Command) -> String {
+    fn register(&self, label: &str, file: &str, command: impl Fn(&str) -> Command) -> String {
         let (mut commands, mut names) = (self.commands.borrow_mut(), self.names.borrow_mut());
         for known in commands.iter() {
             let (Command::CertImport { name, .. } | Command::SecretPut { name, .. }) = known;
@@ -52,7 +52,7 @@ impl Setup {
                 return name.clone();
             }
         }
-        let name = app_name(label, &names);
+        let name = stored_name(label, file, &names);
         commands.push(command(name.as_str()));
         names.insert(name.clone());
         name.to_string()

@@ -73,7 +73,7 @@ fn the_plain_and_the_tls_server_of_a_site_become_one_app() {
 name             = "shop-example"
 listen           = ["http:80", "https:443"]
 hosts            = ["shop.example"]
-tls              = { certificate = "shop-example" }
+tls              = { certificate = "shop-example-08a8e4" }
 targets          = [{ address = "10.0.0.1:3000", weight = 200 }, "10.0.0.2:3000"]
 check            = "none"
 balance          = "round_robin"
@@ -89,7 +89,10 @@ redirect = { status = 301, scheme = "https" }
 "#;
     assert_eq!(conversion.specs, expected);
     let commands = Vec::from_iter(conversion.commands.iter().map(ToString::to_string));
-    assert_eq!(commands, ["flotilla cert import shop-example --cert /tls/shop.pem --key /tls/shop.key"]);
+    assert_eq!(
+        commands,
+        ["flotilla cert import shop-example-08a8e4 --cert /tls/shop.pem --key /tls/shop.key"]
+    );
 }
 
 #[test]
@@ -801,4 +804,20 @@ fn a_guarded_page_is_not_sent_for_a_missing_file() {
         "server { root /w; error_page 404 /a.html; location = /a.html { deny 10.0.0.1; } location /b { } }",
     );
     assert!(flat(&conversion).ends_with(r#"files = { root = "/w" }"#), "{}", conversion.specs);
+}
+
+#[test]
+fn separate_conversions_give_different_files_different_names() {
+    let names = |directory: &str| {
+        let conversion = convert(&format!(
+            "server {{ listen 443 ssl; ssl_certificate {directory}/c; ssl_certificate_key {directory}/k;
+            root /w; auth_basic a; auth_basic_user_file {directory}/.htpasswd; }}"
+        ));
+        Vec::from_iter(
+            conversion.commands.iter().map(|it| it.to_string().split(' ').nth(3).unwrap().to_owned()),
+        )
+    };
+    let (a, b) = (names("/a"), names("/b"));
+    assert!(a.len() == 2 && a.iter().all(|name| !b.contains(name)), "{a:?} {b:?}");
+    assert_eq!(a, names("/a"));
 }
