@@ -1,7 +1,7 @@
 //! Converts `redirect` and `http-request redirect`.
 
-use super::{action::Response, context::Context, format, lexer::Line};
-use crate::table::Table;
+use super::{action::Response, bind::Listener, context::Context, format, lexer::Line};
+use crate::table::{Table, Value};
 
 const UNSUPPORTED: &str = "this redirect is not supported; write a `redirect` route for it";
 
@@ -37,10 +37,6 @@ pub(super) fn parse(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Result
     };
     let location = match (kind, value.ok_or(UNSUPPORTED)?) {
         ("scheme", scheme) if uri == "{uri}" && headers.is_empty() && scheme == "https" => {
-            cx.difference(
-                line,
-                "the redirect goes to port 443, whereas HAProxy keeps a port in the `Host` header",
-            );
             return Ok(Response::Redirect(Table::new().with("status", status).with("scheme", scheme)));
         }
         ("scheme", scheme) => format!("{scheme}://{{host}}{uri}"),
@@ -56,13 +52,37 @@ pub(super) fn parse(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Result
         cx.difference(line, "a sample in the value of a parameter is percent-encoded");
     }
     if !format::is_expanded(&location) {
-        cx.difference(line, "the `Location` is an absolute URL");
         let fields = route_fields(status, &location).filter(|_| headers.is_empty());
         return fields.map(Response::Redirect).ok_or(UNSUPPORTED);
     }
     // A `redirect` route would make the URL absolute and keep the query, which HAProxy does not.
     headers.entries.insert(0, ("location".to_owned(), location.into()));
     Ok(Response::Fixed(Table::new().with("status", status).with("headers", headers)))
+}
+
+/// Returns the response for the fields of a `redirect` route. Without a `host`, that route would name a trusted proxy's
+/// `X-Forwarded-Host`, which HAProxy ignores and no rule has tested.
+pub(super) fn for_listener(
+    cx: &mut Context<'_>,
+    line: &Line,
+    fields: &Table,
+    listener: &Listener<'_>,
+) -> Response {
+    let text =
+        |field| if let Some(Value::Text(text)) = fields.get(field) { Some(text.as_str()) } else { None };
+    if listener.front.is_some() && text("host").is_none() {
+        let scheme = text("scheme").map(|scheme| format!("{scheme}:")).unwrap_or_default();
+        let mut respond = Table::new();
+        respond.set_if_some("status", fields.get("status").cloned());
+        respond.set("headers.location", format!("{scheme}//{{host}}{}", text("path").unwrap_or("{uri}")));
+        return Response::Fixed(respond);
+    }
+    let difference = match text("path") {
+        Some(_) => "the `Location` is an absolute URL",
+        None => "the redirect goes to port 443, whereas HAProxy keeps a port in the `Host` header",
+    };
+    cx.difference(line, difference);
+    Response::Redirect(fields.clone())
 }
 
 /// Returns the fields of a `redirect` route for a location with a query, which replaces that of the request.

@@ -16,6 +16,7 @@ use super::{
     lexer::Line,
     matcher,
     pattern::{Kind, Pattern, Subject},
+    redirect,
     rules::Rule,
 };
 
@@ -219,10 +220,14 @@ impl<'a> Expansion<'_, 'a> {
             | Response::NoServer
             | Response::FailsClosed => Ok(()),
         };
-        match checked {
-            Ok(()) => self.end(way, line, Outcome::Respond(response.clone())),
-            Err(reason) => self.close(way, line, reason),
-        }
+        let response = match (checked, response) {
+            (Err(reason), _) => return self.close(way, line, reason),
+            (Ok(()), Response::Redirect(fields)) => {
+                redirect::for_listener(self.cx, line, fields, self.listener)
+            }
+            (Ok(()), response) => response.clone(),
+        };
+        self.end(way, line, Outcome::Respond(response));
     }
 
     fn close(&mut self, way: Way<'a>, line: &'a Line, reason: &str) {

@@ -617,11 +617,16 @@ fn the_headers_of_a_proxy_in_front_count_unless_clients_could_then_choose_their_
     let redirect = "http-request redirect scheme https unless { hdr(X-Forwarded-Proto) https }";
     let set_src = "http-request set-src req.hdr(CF-Connecting-IP) if { src 192.0.2.0/24 }";
     let deny = "http-request deny if { src 10.0.0.1 }";
-    let scheme = r#"match = { scheme = "http" } redirect"#;
+    let scheme =
+        r#"{ scheme = "http" } respond = { status = 302, headers = { location = "https://{host}{uri}" }"#;
     let trusted = r#"trusted_proxies = ["192.0.2.0/24"], client_ip_header = "cf-connecting-ip""#;
     for (lines, expected) in [
         (redirect.to_owned(), [r#""10.0.0.0/8""#, scheme]),
         (format!("{set_src}; {redirect}; {deny}"), [trusted, scheme]),
+        (
+            format!("{set_src}; http-request redirect location /s?%[query]"),
+            [trusted, r#""//{host}/s?{query}""#],
+        ),
         (
             format!("{set_src}; http-request set-header X-Forwarded-Proto http"),
             [trusted, "x-forwarded-proto"],
