@@ -38,11 +38,8 @@ pub(super) fn convert<'a>(
     backend: &'a Section,
     server: &Server<'a>,
 ) -> Result<Table, Blocker<'a>> {
-    if server.has("addr") || server.has("agent-check") {
-        return Err((
-            server.line,
-            "`addr` and `agent-check` are not supported; check a port of the server itself",
-        ));
+    if server.has("addr") {
+        return Err((server.line, "`addr` is not supported; check a port of the server itself"));
     }
     // With a port of its own, a check inherits neither TLS nor the PROXY protocol.
     let port = server.number(cx, "port");

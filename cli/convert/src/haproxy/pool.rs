@@ -57,6 +57,14 @@ pub(super) fn convert<'a>(
         .or(servers.first())
         .cloned()
         .ok_or(NoPool::NoServer)?;
+    // An agent marks its server down with or without `check`.
+    if model.has("agent-check") {
+        return Err(close(
+            cx,
+            model.line,
+            "`agent-check` is not supported; check a port of the server itself",
+        ));
+    }
     servers.retain(|server| is_compatible(cx, server, &model));
     if servers.len() < enabled && servers.iter().all(|server| server.has("backup")) {
         return Err(close(cx, &backend.header, "only backups are left of its servers"));

@@ -339,6 +339,7 @@ fn a_server_or_a_port_is_left_out_if_what_protects_it_cannot_be_converted() {
         "server a 10.0.0.1:1; server b 10.0.0.9:1 ssl",
         "server b 10.0.0.9:1 ssl send-proxy",
         "option external-check; server b 10.0.0.9:1 check",
+        "server b 10.0.0.9:1 agent-check agent-port 2",
         "server a 10.0.0.1:1; bind 10.0.0.9:1 ssl crt-list /mtls.list",
         "server a 10.0.0.1:1; bind 10.0.0.9:1 interface eth1",
     ] {
