@@ -26,6 +26,28 @@ const SHARED_OPTIONS: [&str; 13] = [
     "verifyhost",
 ];
 const SHARED_TUNING: [&str; 6] = ["check", "fall", "inter", "maxconn", "rise", "slowstart"];
+/// Samples that are the same for all clients of a port.
+const CONSTANT_KEYS: [&str; 12] = [
+    "always_false",
+    "always_true",
+    "be_id",
+    "be_name",
+    "bool",
+    "dst",
+    "dst_port",
+    "fe_id",
+    "fe_name",
+    "int",
+    "ipv4",
+    "str",
+];
+
+/// Who stays on a server because of a `stick` rule.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stick<'a> {
+    AllClients,
+    EachClient(&'a Line),
+}
 
 /// Why a backend has no pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +101,11 @@ pub(super) fn convert<'a>(
     }
     let is_backup = |server: &Server<'_>| preferred.map_or(server.has("backup"), |name| server.name != name);
 
-    let mut balance = balance(cx, backend, &servers, &model);
+    let mut balance = balance(cx, backend, &servers, &model)?;
+    if preferred.is_some() {
+        // `use-server` overrides the `stick` rules.
+        balance.remove("failback");
+    }
     let is_failover = balance.get("policy") == Some(&"failover".into());
     let mut pool = Table::new().with("targets", targets(cx, &servers, &is_backup, is_failover));
     if !is_failover && servers.iter().any(is_backup) && !servers.iter().all(is_backup) {
@@ -245,27 +271,13 @@ fn balance<'a>(
     backend: &'a Section,
     servers: &[Server<'_>],
     model: &Server<'_>,
-) -> Table {
+) -> Result<Table, NoPool> {
     let policy = |name: &str| Table::new().with("policy", name);
     let line = cx.take(backend, "balance");
     let mut balance = line.map_or(policy("round_robin"), |line| algorithm(cx, line, servers, model));
-    for line in cx.take_all(backend, "stick") {
-        match (line.word(1), line.word(2), line.words.iter().any(|word| word == "if" || word == "unless")) {
-            ("on" | "match" | "store-request", "src", false) => {
-                cx.difference(
-                    line,
-                    "a hash of the client's address replaces the table, so clients move once",
-                );
-                balance = policy("maglev");
-            }
-            ("on", "dst" | "dst_port", false) if model.has("check") => {
-                balance = policy("failover").with("failback", false)
-            }
-            _ => cx.unsupported(
-                line,
-                "sessions do not stick by this key; use `balance.sticky_cookie` or `hash_on`",
-            ),
-        }
+    let stick = stick_rule(cx, backend, servers, model)?;
+    if stick == Some(Stick::AllClients) {
+        balance = policy("failover").with("failback", false);
     }
     let cookie = cx.take(backend, "cookie").filter(|line| {
         let has_values = servers.iter().any(|server| server.has("cookie"))
@@ -285,6 +297,15 @@ fn balance<'a>(
             cx.difference(second.line, "all backups are used at once, as with `option allbackups`");
         }
     }
+    if let Some(Stick::EachClient(line)) = stick {
+        if balance.get("policy") == Some(&"failover".into()) {
+            cx.difference(line, "when an earlier server recovers, new clients also stay on the one in use; drain it to move them");
+            balance.set("failback", false);
+        } else {
+            cx.difference(line, "a hash of the client's address replaces the table, so clients move once, return to a server that recovers, and may get another server in each pool");
+            balance = policy("maglev");
+        }
+    }
     match cookie {
         Some(line) if balance.get("policy") == Some(&"failover".into()) => {
             cx.unsupported(line, "with `failover`, clients do not stay on their server");
@@ -297,7 +318,57 @@ fn balance<'a>(
         }
         None => {}
     }
-    balance
+    Ok(balance)
+}
+
+/// Returns `None` if the `stick` rules do not change the choice of a server, or are left out.
+fn stick_rule<'a>(
+    cx: &mut Context<'a>,
+    backend: &'a Section,
+    servers: &[Server<'_>],
+    model: &Server<'_>,
+) -> Result<Option<Stick<'a>>, NoPool> {
+    let lines = cx.take_all(backend, "stick");
+    let primaries = servers.iter().filter(|server| !server.has("backup"));
+    let has_choice = primaries.count() > 1 || servers.iter().any(is_dynamic);
+    // Without a choice, a client can stick only to a server that has replaced the first.
+    let first = servers.iter().find(|server| !server.has("backup")).unwrap_or(model);
+    let candidates = Vec::from_iter(servers.iter().filter(|it| has_choice || it.line != first.line));
+    let sticky = candidates.iter().filter(|server| !server.has("non-stick")).count();
+    if sticky == 0 {
+        return Ok(None);
+    }
+    let mut stick = None;
+    for line in &lines {
+        let key = line.word(2);
+        let has = |verb| lines.iter().any(|other| other.word(1) == verb && other.word(2) == key);
+        let always_applies = (has("on") || has("match") && has("store-request"))
+            && !line.words.iter().any(|word| word == "if" || word == "unless");
+        let is_constant = CONSTANT_KEYS.contains(&acl::call(acl::split_sample(key)[0]).0);
+        if is_constant && always_applies && model.has("check") && sticky == candidates.len() {
+            stick = Some(Stick::AllClients);
+        } else if is_constant {
+            return Err(close(
+                cx,
+                line,
+                "to stay on one server, `failover` needs `check`, a `stick on` without a condition, and no `non-stick`",
+            ));
+        } else if key == "src" && always_applies {
+            stick = stick.or(Some(Stick::EachClient(line)));
+        } else if backend.is_http() {
+            cx.unsupported(
+                line,
+                "sessions do not stick by this key; use `balance.sticky_cookie` or `hash_on`",
+            );
+        } else {
+            return Err(close(
+                cx,
+                line,
+                "TCP sessions stick only by `src` or to one server, and without a condition",
+            ));
+        }
+    }
+    Ok(stick)
 }
 
 fn algorithm(cx: &mut Context<'_>, line: &Line, servers: &[Server<'_>], model: &Server<'_>) -> Table {

@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, net::SocketAddr};
 use super::{config::Section, context::Context, lexer::Line, units};
 use crate::table::Table;
 
-const FLAGS: [&str; 11] = [
+const FLAGS: [&str; 12] = [
     "agent-check",
     "backup",
     "check",
     "check-send-proxy",
     "check-ssl",
     "disabled",
+    "non-stick",
     "send-proxy",
     "send-proxy-v2",
     "send-proxy-v2-ssl",
@@ -41,7 +42,7 @@ const OPTIONS: [&str; 21] = [
     "verifyhost",
     "weight",
 ];
-const TUNING_FLAGS: [&str; 13] = [
+const TUNING_FLAGS: [&str; 11] = [
     "allow-0rtt",
     "force-tlsv12",
     "force-tlsv13",
@@ -50,9 +51,7 @@ const TUNING_FLAGS: [&str; 13] = [
     "no-tls-tickets",
     "no-tlsv10",
     "no-tlsv11",
-    "non-stick",
     "ssl-reuse",
-    "stick",
     "tfo",
     "tls-tickets",
 ];
@@ -187,7 +186,12 @@ impl<'a> Server<'a> {
         let mut words = line.words.iter().skip(skip).map(String::as_str);
         while let Some(option) = words.next() {
             let mut value = || words.next().ok_or(format!("`{option}` needs a value"));
-            match option.strip_prefix("no-").or((option == "enabled").then_some("disabled")) {
+            let cancelled = match option {
+                "enabled" => Some("disabled"),
+                "stick" => Some("non-stick"),
+                _ => option.strip_prefix("no-"),
+            };
+            match cancelled {
                 Some(flag) if FLAGS.contains(&flag) => drop(self.options.remove(flag)),
                 _ if FLAGS.contains(&option) => drop(self.options.insert(option, "")),
                 _ if OPTIONS.contains(&option) => drop(self.options.insert(option, value()?)),

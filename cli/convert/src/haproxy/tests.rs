@@ -472,9 +472,34 @@ fn use_server_reaches_its_server_or_fails_closed() {
 }
 
 #[test]
-fn a_conditional_stick_rule_is_reported() {
-    let conversion = backend("stick on src unless LOCALHOST; server a a:1; server b b:1");
-    assert_eq!(lines_with(&conversion, NoteKind::Unsupported), ["stick on src unless LOCALHOST"]);
+fn stick_rules_keep_clients_on_the_same_servers_or_fail_closed() {
+    let convert = |rules: &str, second: &str| {
+        backend(&format!("default-server check; {rules}; server a a:1; server b b:1 {second}"))
+    };
+    let (stays, returns) = (r#"{ policy = "failover", failback = false }"#, r#"balance = "failover""#);
+    for (rules, second, expected) in [
+        ("stick on int(1)", "", stays),
+        ("stick on int(1)", "backup", stays),
+        ("stick match dst; stick store-request dst", "", stays),
+        ("stick on dst", "backup non-stick", returns),
+        ("stick on dst; default-server non-stick", "backup stick", stays),
+        ("stick on src", "", "maglev"),
+        ("stick on src", "backup", stays),
+        ("stick on src", "backup non-stick", returns),
+        ("stick on src; balance first", "", stays),
+        ("stick on src; mode http; use-server a if { path /a }", "backup", returns),
+        ("stick on rdp_cookie(a)", "disabled", r#"["a:1"]"#),
+    ] {
+        let conversion = convert(rules, second);
+        check(&conversion, &[expected]);
+        assert!(conversion.is_complete(), "{rules}");
+    }
+    let conditional = "stick on src unless LOCALHOST";
+    for (rule, second) in [(conditional, ""), ("stick on rdp_cookie(a)", ""), ("stick on dst", "non-stick")] {
+        assert_eq!(lines_with(&convert(rule, second), NoteKind::FailsClosed), [rule]);
+    }
+    let conversion = convert(&format!("mode http; {conditional}"), "");
+    assert_eq!(lines_with(&conversion, NoteKind::Unsupported), [conditional]);
 }
 
 #[test]
