@@ -34,15 +34,18 @@ pub(super) struct Choice<'a> {
 
 /// Returns the `use_backend` rules, and last the default, which has no condition.
 pub(super) fn choices<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> Vec<Choice<'a>> {
+    let config = cx.config;
+    // A disabled backend exists, but takes no client.
+    let lookup = |name: &str| config.backend(name).map(|it| (!it.is_disabled()).then_some(it));
     let find = |cx: &mut Context<'a>, line: &Line, name: &str| {
-        let backend = cx.config.backend(name);
+        let backend = lookup(name);
         if backend.is_none() {
             cx.fails_closed(
                 line,
                 &format!("the backend `{name}` is missing: convert all of HAProxy's files as one"),
             );
         }
-        backend.filter(|backend| !backend.is_disabled())
+        backend.flatten()
     };
     let (default_line, default) = match cx.take(frontend, "default_backend") {
         Some(line) => (line, find(cx, line, line.word(1))),
@@ -59,7 +62,7 @@ pub(super) fn choices<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> Vec<Ch
         let mapped = map_file::backends(cx, line, line.word(1));
         for (key, name) in mapped.unwrap_or_else(|reason| vec![(Condition::unknown(reason), String::new())]) {
             // A computed name that does not exist ends the search as well.
-            let backend = cx.config.backend(&name).or(default);
+            let backend = lookup(&name).unwrap_or(default);
             choices.push(Choice { line, condition: Condition::all([condition.clone(), key]), backend });
         }
     }

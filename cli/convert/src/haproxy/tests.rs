@@ -146,6 +146,10 @@ fn http_rules_become_routes_in_the_order_of_execution() {
             &[r#"host = ["a.example", "b.example"] } pool = "api""#],
         ),
         (
+            "use_backend %[req.hdr(host),map(/hosts.map)]; backend missing; disabled; server c c:1",
+            &[r#"host = ["c.example"] } respond = { status = 503 }"#],
+        ),
+        (
             "http-request set-var(txn.h) hdr(host); use_backend api if { var(txn.h) -m str -i a.example }",
             &[r#"host = ["a.example"]"#],
         ),
