@@ -354,6 +354,18 @@ fn a_server_or_a_port_is_left_out_if_what_protects_it_cannot_be_converted() {
 }
 
 #[test]
+fn user_lists_with_similar_names_get_a_secret_each() {
+    let conversion = frontend(
+        "http",
+        "http-request auth if { path /a } !{ http_auth(Staff) }; http-request auth if { path /b } !{ http_auth(staff) }
+         userlist Staff; user ann password a; userlist staff; user bob password b",
+    );
+    assert!(conversion.is_complete(), "{:?}", conversion.report());
+    let commands = Vec::from_iter(conversion.commands.iter().map(ToString::to_string));
+    assert!(matches!(&commands[..], [one, other] if one != other), "{commands:?}");
+}
+
+#[test]
 fn a_stats_listener_is_left_out_and_its_password_is_not_repeated() {
     let conversion = frontend(
         "http",
