@@ -216,7 +216,7 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
     let mut words =
         defaults.flat_map(|line| &line.words[1..]).chain(line.words.iter().skip(2)).map(String::as_str);
     let (mut tls, mut trusted_proxies) = (Table::new(), Vec::new());
-    let (mut verify, mut ca, mut crl, mut has_directory) = ("none", None, None, false);
+    let (mut verify, mut ca, mut verify_ca, mut crl, mut has_directory) = ("none", None, None, None, false);
     while let Some(option) = words.next() {
         let mut value = || words.next().ok_or(format!("`{option}` needs a value"));
         match option {
@@ -252,7 +252,8 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
                 );
             }
             "verify" => verify = value()?,
-            "ca-file" | "ca-verify-file" => ca = Some(value()?),
+            "ca-file" => ca = Some(value()?),
+            "ca-verify-file" => verify_ca = Some(value()?),
             "crl-file" => crl = Some(value()?),
             "alpn" => tls.set(
                 "alpn",
@@ -282,7 +283,12 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
         cx.difference(line, "the port serves all imported certificates: run `flotilla cert import` for each file of the directory");
     }
     if verify != "none" {
-        let ca = cx.resolve("ca-base", ca.ok_or("`verify` needs a `ca-file`")?);
+        if ca.zip(verify_ca).is_some_and(|(one, other)| one != other) {
+            return Err(
+                "`client_ca` is one file; join `ca-file` and `ca-verify-file` in one `ca-file`".to_owned()
+            );
+        }
+        let ca = cx.resolve("ca-base", ca.or(verify_ca).ok_or("`verify` needs a `ca-file`")?);
         tls.set("client_ca", cx.secret(&ca));
         cx.difference(line, "HTTP targets get the client's certificate in `Client-Cert`");
         if let Some(crl) = crl {

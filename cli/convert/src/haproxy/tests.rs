@@ -346,6 +346,7 @@ fn a_server_or_a_port_is_left_out_if_what_protects_it_cannot_be_converted() {
         "server b 10.0.0.9:1 agent-check agent-port 2",
         "server a 10.0.0.1:1; bind 10.0.0.9:1 ssl crt-list /mtls.list",
         "server a 10.0.0.1:1; bind 10.0.0.9:1 interface eth1",
+        "server a 10.0.0.1:1; bind 10.0.0.9:1 ssl crt /both.pem verify required ca-file /a ca-verify-file /b",
     ] {
         let conversion = backend(lines);
         assert!(!conversion.specs.contains("10.0.0.9"), "{}", conversion.specs);
