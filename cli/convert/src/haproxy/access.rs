@@ -150,9 +150,10 @@ pub(super) fn set_limit<'a>(
         }
         _ => return false,
     }
+    let excess = if counter == "conn_cur" { "get a 503 or are closed" } else { "get a 429" };
     cx.difference(
         line,
-        "the limit applies to the whole app, on each node; rejected attempts do not count, and excess requests get a 429",
+        &format!("the limit applies to the whole app, on each node; rejected attempts do not count, and excess requests {excess}"),
     );
     true
 }

@@ -20,7 +20,8 @@ struct Acl<'w> {
     converters: Vec<&'w str>,
     /// The value of `-m`, or the suffix of the fetch.
     method: Option<&'w str>,
-    ignores_case: bool,
+    /// The index of the first value that ignores case. `-i` does not apply to the files before it.
+    ignores_case_from: Option<usize>,
     values: Vec<String>,
 }
 
@@ -148,7 +149,7 @@ impl<'w> Acl<'w> {
         while let Some(flag) = words.next_if(|word| word.starts_with('-')) {
             match flag {
                 "--" => break,
-                "-i" => acl.ignores_case = true,
+                "-i" => acl.ignores_case_from = acl.ignores_case_from.or(Some(acl.values.len())),
                 "-m" => acl.method = words.next(),
                 "-n" => {}
                 "-f" => {
@@ -179,7 +180,14 @@ impl<'w> Acl<'w> {
             "src" if self.values.is_empty() => return Ok(Condition::NEVER),
             "src" => {
                 let networks = self.values.iter().map(|value| units::network(value));
-                Test::Source(networks.collect::<Option<_>>().ok_or("write addresses instead of host names")?)
+                let mut networks: Vec<_> =
+                    networks.collect::<Option<_>>().ok_or("write addresses instead of host names")?;
+                for network in Vec::from_iter(networks.iter().filter_map(units::mapped_ipv4)) {
+                    if !networks.contains(&network) {
+                        networks.push(network);
+                    }
+                }
+                Test::Source(networks)
             }
             "hdr_cnt" | "req.hdr_cnt" | "req.fhdr_cnt" if !self.argument.is_empty() => {
                 let found =
@@ -212,11 +220,11 @@ impl<'w> Acl<'w> {
         if self.fetch == "env" && self.converters.is_empty() && matches!(self.method, None | Some("str")) {
             let value = cx.config.environment.get(self.argument);
             let value = value.ok_or_else(|| super::preprocessor::variable_advice(self.argument))?;
-            let is_equal = |own: &String, value: &String| {
-                own == value || self.ignores_case && own.eq_ignore_ascii_case(value)
+            let is_equal = |(index, own): (usize, &String), value: &String| {
+                own == value || self.ignores_case(index) && own.eq_ignore_ascii_case(value)
             };
             return Ok(Condition::Constant(
-                value.iter().any(|value| self.values.iter().any(|own| is_equal(own, value))),
+                value.iter().any(|value| self.values.iter().enumerate().any(|own| is_equal(own, value))),
             ));
         }
         if ["hdr", "fhdr"].contains(&self.fetch.trim_start_matches("req."))
@@ -327,12 +335,16 @@ impl<'w> Acl<'w> {
         })
     }
 
+    fn ignores_case(&self, index: usize) -> bool {
+        self.ignores_case_from.is_some_and(|first| index >= first)
+    }
+
     fn patterns(&self) -> Result<Vec<Pattern>, String> {
         let delimited = |value: &str, delimiters: &str| {
             let word = pattern::escape(value.trim_matches(|c| delimiters.contains(c)));
             Pattern::new(Kind::Regex, &format!("(^|[{delimiters}]){word}([{delimiters}]|$)"))
         };
-        let pattern = |value: &String| {
+        let pattern = |(index, value): (usize, &String)| {
             let pattern = match self.method.unwrap_or("str") {
                 "str" => Pattern::new(Kind::Exact, value),
                 "beg" => Pattern::new(Kind::Prefix, value),
@@ -348,14 +360,14 @@ impl<'w> Acl<'w> {
                 }
                 method => return Err(format!("the match method `{method}` is not supported")),
             };
-            Ok(Pattern { ignores_case: self.ignores_case, ..pattern })
+            Ok(Pattern { ignores_case: self.ignores_case(index), ..pattern })
         };
         match self.method {
             Some("found") => Ok(vec![Pattern::new(Kind::Found, "")]),
             None | Some("bool") if self.values.is_empty() && !self.fetch.is_empty() => {
                 Err("it has no value to match".to_owned())
             }
-            _ => self.values.iter().map(pattern).collect(),
+            _ => self.values.iter().enumerate().map(pattern).collect(),
         }
     }
 }

@@ -80,7 +80,8 @@ pub(super) fn is_editable(header: &str) -> bool {
 
 /// Whether the proxy removes a client's header of this name before anything reads it.
 pub(super) fn is_forwarding_header(name: &str) -> bool {
-    name.starts_with("x-forwarded-") || ["forwarded", "x-real-ip", "client-cert"].contains(&name)
+    name.starts_with("x-forwarded-")
+        || ["forwarded", "x-real-ip", "client-cert", "client-cert-chain"].contains(&name)
 }
 
 impl HeaderEdits {

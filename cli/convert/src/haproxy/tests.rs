@@ -134,6 +134,9 @@ fn http_rules_become_routes_in_the_order_of_execution() {
             "http-request allow if { path /a }; http-request deny",
             &[r#"{ path = "/a" }"#, "respond = { status = 403 }"],
         ),
+        ("http-request deny if { src ::/0 }", &[r#"deny = ["::/0", "0.0.0.0/0"]"#]),
+        ("http-request deny if { src ::ffff:10.0.0.0/104 }", &[r#""10.0.0.0/8"]"#]),
+        ("use_backend api if { path_beg -f /mixed.lst -i /x }", &["^/a|(?i:^/x)"]),
         ("http-request deny if { url_param(a) b }", &[r#"query = { a = { regex = "^b$" } }"#]),
         ("acl a path /a; acl a path_beg /a/; use_backend api if a", &[r#"path_prefix = "/a""#]),
         ("use_backend api if { path_beg -i /a /b.c }", &[r"path_regex = '(?i)^(/a|/b\.c)'"]),
@@ -236,6 +239,7 @@ fn unsupported_http_guards_close_the_requests_that_they_may_apply_to() {
         ("block if TRUE", all),
         ("option http-restrict-req-hdr-names reject", all),
         ("http-request deny if { hdr(x_real_ip) -m found }", all),
+        ("http-request deny if { hdr(client-cert-chain) -m found }", all),
         ("http-request return hdr X-A %[query]", all),
         ("http-after-response set-status 404; http-request return", all),
     ] {

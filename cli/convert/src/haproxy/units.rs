@@ -1,6 +1,10 @@
 //! Parses HAProxy's times, integer ranges, networks and addresses.
 
-use std::{net::IpAddr, ops::RangeInclusive, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    ops::RangeInclusive,
+    time::Duration,
+};
 
 use ipnet::IpNet;
 
@@ -55,6 +59,14 @@ pub(super) fn network(text: &str) -> Option<IpNet> {
         Err(_) => IpNet::with_netmask(address.parse().ok()?, mask.parse().ok()?),
     };
     network.ok().map(|network| network.trunc())
+}
+
+/// Returns the IPv4 clients that an IPv6 network matches in HAProxy, which compares them as `::ffff:a.b.c.d`.
+pub(super) fn mapped_ipv4(network: &IpNet) -> Option<IpNet> {
+    let IpNet::V6(network) = network else { return None };
+    let first = network.addr().to_ipv4_mapped().unwrap_or(Ipv4Addr::UNSPECIFIED);
+    let mapped = IpNet::new(first.into(), network.prefix_len().saturating_sub(96)).ok()?;
+    network.contains(&first.to_ipv6_mapped()).then_some(mapped)
 }
 
 /// Splits `HOST:PORT` at its last colon, and removes the brackets of an IPv6 address. The port may be empty.
