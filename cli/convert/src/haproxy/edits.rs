@@ -105,15 +105,24 @@ impl HeaderEdits {
         self.0.iter().rfind(|(pattern, _)| name_matches(pattern, name)).map(|(_, edit)| edit)
     }
 
-    /// Drops the edits whose result the proxy gives to every request anyway.
-    pub(super) fn without_defaults(&self, scheme: &str, port: u16) -> Self {
+    /// `ssl_fc` describes the connection itself, whereas `{scheme}` is what a proxy in front reports.
+    pub(super) fn fix_scheme(&mut self, scheme: &str) {
+        for (_, edit) in &mut self.0 {
+            if let HeaderEdit::Set(value) | HeaderEdit::Add(value) = edit {
+                *value = value.replace("{scheme}", scheme);
+            }
+        }
+    }
+
+    /// Drops the edits whose result the proxy gives to every request anyway. `scheme` is `None` if it varies.
+    pub(super) fn without_defaults(&self, scheme: Option<&str>, port: u16) -> Self {
         let edits = self.0.iter().filter_map(|(name, edit)| match (name.as_str(), edit) {
             (_, HeaderEdit::Remove) if is_forwarding_header(name) => None,
             (_, HeaderEdit::Set(value) | HeaderEdit::Add(value)) if is_forwarding_header(name) => {
                 let is_default = match name.as_str() {
                     "x-forwarded-for" => value == "{client_ip}",
                     "x-forwarded-host" => value == "{host}",
-                    "x-forwarded-proto" => value == scheme || value == "{scheme}",
+                    "x-forwarded-proto" => scheme == Some(value.as_str()) || value == "{scheme}",
                     "x-forwarded-port" => value == "{port}" || *value == port.to_string(),
                     _ => false,
                 };

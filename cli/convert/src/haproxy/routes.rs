@@ -241,9 +241,13 @@ impl<'a> Expansion<'_, 'a> {
             lines.push(line);
         }
         edits.unknown.clear();
+        let scheme = (!self.listener.has_proxy_in_front()).then(|| self.listener.scheme());
+        if scheme.is_none() {
+            edits.headers.fix_scheme(self.listener.scheme());
+        }
         edits.headers = match self.listener.front {
             Some(_) => edits.headers.behind_trusted_proxy(),
-            None => edits.headers.without_defaults(self.listener.scheme(), self.listener.port),
+            None => edits.headers.without_defaults(scheme, self.listener.port),
         };
         if matches!(outcome, Outcome::Respond(_)) {
             edits = Edits { headers: HeaderEdits::default(), host: None, rewrite: None, ..edits };

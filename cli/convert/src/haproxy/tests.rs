@@ -195,6 +195,10 @@ fn http_rules_become_routes_in_the_order_of_execution() {
              ssl-default-bind-options no-tls-tickets",
             &[r#"min_version = "1.3""#],
         ),
+        (
+            "bind :::81 accept-proxy; http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]",
+            &[r#"x-forwarded-proto = "http""#],
+        ),
         ("use_backend own; backend own; http-reuse never; server a a:1", &["max_idle = 0"]),
         ("errorfile 503 /503.http", &[r#"status = [502, 503], type = "text/plain", body = "Back soon\n""#]),
         ("stats enable", &[r#""/haproxy""#, r#"name.matches("^stats")"#, "respond = { status = 404 }"]),
