@@ -7,7 +7,7 @@ mod report;
 mod requests;
 mod routes;
 
-use std::{num::NonZeroU32, path::PathBuf, time::Duration};
+use std::{net::IpAddr, num::NonZeroU32, path::PathBuf, time::Duration};
 
 use hyper::header::{HeaderName, HeaderValue};
 use tokio::{
@@ -50,6 +50,9 @@ pub(crate) struct Args {
     /// Request header; may be repeated
     #[arg(short = 'H', long, value_name = "NAME: VALUE", value_parser = parse_header)]
     header: Vec<(HeaderName, HeaderValue)>,
+    /// Begin each connection with a PROXY v1 header that names this client address
+    #[arg(long, value_name = "IP")]
+    proxy_protocol: Option<IpAddr>,
     /// Specs by whose routes the differences are grouped; may be repeated [default: group by the first path segment]
     #[arg(short, long, value_name = "FILE|DIR")]
     file: Vec<String>,
@@ -75,7 +78,8 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
 
     let mut report = Report::new(input.skipped);
-    let client = Client::new(args.header.iter().cloned().collect(), globals.request_timeout());
+    let client =
+        Client::new(args.header.iter().cloned().collect(), args.proxy_protocol, globals.request_timeout());
     let route = |request: &Request| routes::name(&apps, request, &args.new);
     // The report is updated between awaits, so it is complete up to the request that an interruption cancels.
     let end = tokio::select! {
@@ -115,7 +119,7 @@ async fn compare_all(
     }
     if !has_response {
         return Err(Failure::new(Exit::Unreachable, "neither proxy has responded to any request").help(
-            "check that the ports match the scheme of the URLs, and that no client certificate is required",
+            "check that the ports match the scheme of the URLs, and that no client certificate is required; if they expect a PROXY header, add --proxy-protocol",
         ));
     }
     Ok(())

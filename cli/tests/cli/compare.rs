@@ -17,7 +17,7 @@ type Respond = fn(&str, usize) -> String;
 
 struct Server {
     address: SocketAddr,
-    /// The method, the target, the `Host` and the TLS server name of each request.
+    /// The method, the target, the `Host` and the TLS server name of each request, after its PROXY header if it has one.
     requests: mpsc::Receiver<String>,
 }
 
@@ -56,7 +56,10 @@ fn exchange(
     respond: impl Fn(&str) -> String,
 ) {
     let lines = BufReader::new(&mut stream).lines().map(Result::unwrap);
-    let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    let mut head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+    if head[0].starts_with("PROXY ") {
+        requests.send(head.remove(0)).unwrap();
+    }
     let host = head.iter().find_map(|line| line.strip_prefix("host: ")).unwrap();
     let request = head[0].strip_suffix(" HTTP/1.1").unwrap();
     requests.send(format!("{request} {host} {server_name}")).unwrap();
@@ -133,6 +136,21 @@ fn https_requests_name_their_host_in_sni_and_the_certificates_are_compared() {
     assert_eq!((code, &report["kind"], &report["different"]), (1, &json!("Comparison"), &json!(1)));
     assert_eq!(report["routes"][0]["differences"][0]["in"], "certificate");
     assert_eq!(compare(old.address, new.address, &["--ignore", "certificate"], url).0, 0);
+}
+
+#[test]
+fn both_proxies_get_a_proxy_header_with_the_given_client() {
+    let [old, new] = [(); 2].map(|()| Server::start(None, |_, _| "200 OK".to_owned()));
+    for (client, start) in
+        [("192.0.2.1", "PROXY TCP4 192.0.2.1 127.0.0.1 "), ("2001:db8::1", "PROXY TCP6 2001:db8::1 ::1 ")]
+    {
+        assert_eq!(compare(old.address, new.address, &["--host", "a", "--proxy-protocol", client], "/").0, 0);
+        for server in [&old, &new] {
+            let (lines, end) = (server.received(), format!(" {}", server.address.port()));
+            assert!(lines[0].starts_with(start) && lines[0].ends_with(&end), "{lines:?}");
+            assert_eq!(lines[1], "GET / a -");
+        }
+    }
 }
 
 #[test]

@@ -1,6 +1,11 @@
 //! Sends one request to one proxy in HTTP/1.1, on a connection of its own.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
 
 use http_body_util::{BodyExt as _, Empty};
 use hyper::{
@@ -21,7 +26,7 @@ use rustls::{
 };
 use sha2::{Digest as _, Sha256};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::TcpStream,
     task::JoinSet,
     time::{Instant, timeout_at},
@@ -41,6 +46,8 @@ const BODY_BYTES_MAX: usize = 16 << 20;
 pub(super) struct Client {
     tls: TlsConnector,
     headers: HeaderMap,
+    /// The client's address in the PROXY header; `None` sends no such header.
+    proxy_source: Option<IpAddr>,
     timeout: Duration,
 }
 
@@ -50,7 +57,7 @@ pub(super) struct Client {
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 
 impl Client {
-    pub(super) fn new(mut headers: HeaderMap, timeout: Duration) -> Self {
+    pub(super) fn new(mut headers: HeaderMap, proxy_source: Option<IpAddr>, timeout: Duration) -> Self {
         headers.entry(USER_AGENT).or_insert(HeaderValue::from_static("flotilla-compare"));
         headers.entry(ACCEPT).or_insert(HeaderValue::from_static("*/*"));
         let provider = aws_lc_rs::default_provider();
@@ -64,7 +71,7 @@ impl Client {
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         // A resumed session would report the certificate of whichever proxy began it.
         config.resumption = Resumption::disabled();
-        Self { tls: TlsConnector::from(Arc::new(config)), headers, timeout }
+        Self { tls: TlsConnector::from(Arc::new(config)), headers, proxy_source, timeout }
     }
 
     /// Fails only if the proxy is unreachable. Any later failure is behaviour that the other proxy may share.
@@ -72,10 +79,15 @@ impl Client {
         let deadline = Instant::now() + self.timeout;
         let port = proxy.port_for(request);
         let connected = timeout_at(deadline, TcpStream::connect((bare_host(&proxy.authority), port))).await;
-        let stream = connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
+        let mut stream = connected.unwrap_or_else(|elapsed| Err(elapsed.into())).map_err(|error| {
             let message = format!("failed to connect to {}:{port}: {error}", proxy.authority.host());
             Failure::new(Exit::Unreachable, message).help("check --old and --new, and that both proxies run")
         })?;
+        if let Some(source) = self.proxy_source
+            && send_proxy_header(&mut stream, source).await.is_err()
+        {
+            return Ok(Response::failed("connection closed"));
+        }
         if proxy.scheme_for(request) == Scheme::Http {
             return Ok(self.exchange(stream, Scheme::Http, request, deadline).await);
         }
@@ -128,6 +140,19 @@ impl Client {
             }
         }
     }
+}
+
+/// Needs no deadline, because the header fits into the send buffer of a new connection.
+async fn send_proxy_header(stream: &mut TcpStream, source: IpAddr) -> io::Result<()> {
+    let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
+    // Both addresses must be of one family.
+    let (family, loopback) = match source {
+        IpAddr::V4(_) => ("TCP4", IpAddr::V4(Ipv4Addr::LOCALHOST)),
+        IpAddr::V6(_) => ("TCP6", IpAddr::V6(Ipv6Addr::LOCALHOST)),
+    };
+    let destination = if peer.is_ipv4() == source.is_ipv4() { peer.ip() } else { loopback };
+    let header = format!("PROXY {family} {source} {destination} {} {}\r\n", local.port(), peer.port());
+    stream.write_all(header.as_bytes()).await
 }
 
 async fn summarize(mut body: Incoming) -> String {
