@@ -19,7 +19,7 @@ const FLAGS: [&str; 12] = [
     "send-proxy-v2-ssl-cn",
     "ssl",
 ];
-const OPTIONS: [&str; 21] = [
+const OPTIONS: [&str; 22] = [
     "addr",
     "alpn",
     "ca-file",
@@ -28,6 +28,7 @@ const OPTIONS: [&str; 21] = [
     "crt",
     "error-limit",
     "fall",
+    "id",
     "inter",
     "maxconn",
     "observe",
@@ -55,7 +56,7 @@ const TUNING_FLAGS: [&str; 11] = [
     "tfo",
     "tls-tickets",
 ];
-const TUNING_OPTIONS: [&str; 25] = [
+const TUNING_OPTIONS: [&str; 24] = [
     "agent-addr",
     "agent-inter",
     "agent-port",
@@ -66,7 +67,6 @@ const TUNING_OPTIONS: [&str; 25] = [
     "downinter",
     "fastinter",
     "guid",
-    "id",
     "init-addr",
     "max-reuse",
     "on-error",
@@ -114,7 +114,25 @@ pub(super) fn servers<'a>(cx: &mut Context<'a>, backend: &'a Section, port: Opti
             Ok(address) => servers.push(Server { address, ..server }),
         }
     }
+    if backend.all("balance").last().is_some_and(|line| line.word(1) == "first") {
+        sort_by_id(&mut servers);
+    }
     servers
+}
+
+/// Orders the servers as `balance first` tries them. One without `id` gets the next free number, and backups keep their order.
+fn sort_by_id(servers: &mut Vec<Server<'_>>) {
+    let id = |server: &Server<'_>| server.get("id")?.parse::<u32>().ok();
+    let (taken, mut next) = (Vec::from_iter(servers.iter().filter_map(id)), 0);
+    let mut numbered = Vec::from_iter(servers.drain(..).map(|server| {
+        next += 1;
+        while id(&server).is_none() && taken.contains(&next) {
+            next += 1;
+        }
+        (if server.has("backup") { u32::MAX } else { id(&server).unwrap_or(next) }, server)
+    }));
+    numbered.sort_by_key(|(id, _)| *id);
+    servers.extend(numbered.into_iter().map(|(_, server)| server));
 }
 
 impl<'a> Server<'a> {

@@ -316,6 +316,10 @@ fn a_backend_keeps_its_balancing_and_its_check() {
             format!("option allbackups; {server}; server b b:1 check backup; server c c:1 check backup"),
             &["round_robin"],
         ),
+        (
+            format!("balance first; {server}; server b b:1 check id 1"),
+            &[r#"["b:1", "10.0.0.1:1"]"#, "failover"],
+        ),
         (format!("option httpchk; {server}"), &[r#"path = "/", method = "OPTIONS""#]),
         (
             format!(r"option httpchk GET /h HTTP/1.1\r\nHost:\ a.example; {server}"),
