@@ -342,7 +342,7 @@ impl<'a> Router<'a> {
             table.push("lifetime", Table::new().with("status", statuses).with("ttl", ttl));
         }
         route.table.set("cache", table);
-        self.notes.difference(cache, "the cache is in each node's memory, and obeys `Cache-Control` and `Set-Cookie` whatever `proxy_ignore_headers` says, but not `X-Accel-Expires` or `X-Accel-Buffering`: a target that keeps a response out of the cache with those must send `Cache-Control: private`. Requests with cookies or credentials share only responses that state a lifetime (see `share_cache`). The key always has the host and the query, and its headers are added to `Vary`. Responses get `Cache-Status`, and a HEAD is forwarded as HEAD");
+        self.notes.difference(cache, "the cache is in each node's memory, and obeys `Cache-Control` and `Set-Cookie` whatever `proxy_ignore_headers` says, but not `X-Accel-Expires`: a target that keeps a response out of the cache with that must send `Cache-Control: private`. Requests with cookies or credentials share only responses that state a lifetime (see `share_cache`). The key always has the host and the query, and its headers are added to `Vary`. Responses get `Cache-Status`, and a HEAD is forwarded as HEAD");
     }
 
     /// Precedes a cached route by one without the cache for each exception of `proxy_cache_bypass` and `proxy_no_cache`.

@@ -693,7 +693,7 @@ fn the_default_server_does_not_get_the_requests_of_a_listener_that_is_left_out()
 #[test]
 fn settings_that_change_more_than_performance_are_listed() {
     for (body, text) in [
-        ("proxy_cache c; location / { proxy_pass http://t; }", "X-Accel-Buffering"),
+        ("proxy_cache c; location / { proxy_pass http://t; }", "X-Accel-Expires"),
         ("ssl_conf_command MinProtocol TLSv1.3;", "OpenSSL's options"),
         ("proxy_ssl_protocols TLSv1.3;", "TLS 1.2 or 1.3"),
         ("proxy_ignore_client_abort on;", "cancelled"),

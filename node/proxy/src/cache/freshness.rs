@@ -222,6 +222,8 @@ fn is_forbidden(directives: &Directives, response: &Head) -> bool {
         || directives.private
         // It has no body of its own, and the target decides for each request who gets the file.
         || response.get_all_named(b"x-accel-redirect").next().is_some()
+        // Targets that were written for nginx rely on this to keep a response out of its cache.
+        || directives::list(response, b"x-accel-buffering").any(|value| value.eq_ignore_ascii_case(b"no"))
         || matches!(status, ..200 | 206 | 304 | 412 | 416)
         || StatusLifetime::is_never_stored(status)
         // Long polls carry their position in the conditions, which the cache evaluates and replaces.
@@ -373,6 +375,7 @@ mod tests {
         check(
             ANONYMOUS,
             &[
+                ("200|cache-control: max-age=5|x-accel-buffering: no", None),
                 ("200|cache-control: max-age=5|set-cookie: a=b", None),
                 ("200|cache-control: max-age=5, public|set-cookie: a=b", Some(5)),
                 ("200|cache-control: max-age=5, public|set-cookie: a=b|vary: Accept, Cookie", None),
