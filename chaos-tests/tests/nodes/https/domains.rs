@@ -445,6 +445,10 @@ async fn a_default_app_keeps_the_names_of_its_certificates_and_an_admitted_domai
     red.run("domain add early.test --app web").await.assert_exit(0);
     assert_eq!(fetch(fleet.node(far).port(TLS_PORT), "early.test", &root).await.as_deref(), Ok("own"));
     run(&fleet, "check").await.assert_contains("domain early.test");
+    run(&fleet, "cluster backup backup").await.assert_exit(0);
+    red.run("domain remove early.test").await.assert_exit(0);
+    run(&fleet, "cluster restore backup --yes").await.assert_contains("certificate of another owner");
+    run(&fleet, "domain describe early.test").await.assert_exit(6);
 
     fleet.node_mut(far).kill();
     red.run("domain add b.late.test --app web").await.assert_exit(1).assert_contains("no response from");
@@ -512,6 +516,15 @@ async fn a_handshake_takes_no_name_from_another_owner() {
     assert_eq!(fetch(node, "customer.test", &export_root_ca(&fleet).await).await.as_deref(), Ok("own"));
     assert_eq!(*questions.lock().unwrap(), ["customer.plain.test", "customer.test"]);
     run(&fleet, "domain describe customer.plain.test").await.assert_exit(6);
+
+    // The default app is not on the port of this handshake.
+    let side = app("side", "internal", &own, &format!("ask = \"{url}\""));
+    fleet.apply(&side.replace(&format!("https:{TLS_PORT}"), "https:8443")).await.assert_exit(0);
+    assert_eq!(
+        fetch(fleet.node(0).port(8443), "customer-site.test", Path::new(&site)).await,
+        HANDSHAKE_FAILED
+    );
+    run(&fleet, "domain describe customer-site.test").await.assert_exit(6);
 
     let grants =
         format!("--host web.example --domain customer.test --port {TLS_PORT}-{HTTP_PORT} --max-hosts 2");

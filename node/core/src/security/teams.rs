@@ -31,7 +31,7 @@ pub use bundles::{check_bundle_growth, check_bundle_size, replace_bundle_quota};
 pub use conflicts::default_app_hosts;
 pub use denial::Denial;
 pub use domains::{
-    DomainAdmission, certificate_denial, grants_allow_domain, is_site_of, needs_unused_name, networks_of_app,
+    DomainAdmission, certificate_denial, grants_allow_domain, is_site_of, networks_of_app,
     routes_behind_domains,
 };
 pub use grants::allows_certificate_file;

@@ -52,15 +52,15 @@ impl Domains for Service {
     async fn add_domains(&self, request: Request<v1::AddDomainsRequest>) -> RpcResult<v1::DomainsChanged> {
         let (caller, request) = on_leader!(self, request, DomainsClient::new, add_domains);
         let (app, hosts) = (app_name(&request.app)?, parse_hosts(&request.hosts)?);
+        let scope = Scope::of(&caller.fleet(), caller.principal.as_ref())?;
         // Before the lock, so that a slow node delays no apply.
-        let certified = caller.control.default_apps.check(&caller, &app, &hosts).await;
+        let sites = caller.control.default_apps.sites(&caller, &scope, &app, &hosts).await;
         let _claims = caller.lock_claims().await;
         let check = |scope: &Scope, fleet: &Fleet| {
-            scope.check_domains(fleet, &app, &hosts)?;
-            certified.as_ref().ok().cloned().flatten().map_or(Ok(()), Err)
+            scope.check_domains(fleet, &app, &hosts, sites.as_ref().unwrap_or(&BTreeSet::new()))
         };
         let fleet = in_place(|| caller.authorize(&format!("add domains to {app}"), check))?.fleet;
-        certified.map_err(|error| {
+        sites.map_err(|error| {
             conflict(&error.to_string(), "try again, or have an admin grant the names with `--domain`")
         })?;
         fleet.live_app(&app).map_err(|rejection| rejected(&rejection))?;
@@ -75,7 +75,7 @@ impl Domains for Service {
         }
         let (mut moved_from, scope) = (BTreeSet::new(), Scope::of(&fleet, caller.principal.as_ref())?);
         for (host, domain) in records(&fleet, &hosts).filter(|(_, domain)| domain.app != app) {
-            if scope.check_app(&fleet, &domain.app, None).is_err() {
+            if scope.check_domains_of(&fleet, &domain.app).is_err() {
                 return Err(conflict(
                     &format!("domain {host} belongs to another app"),
                     "an operator can remove it",
@@ -234,9 +234,11 @@ fn changeable(caller: &CallerContext, hosts: &[String], app: &str) -> Result<Vec
     let survey = survey(caller, &fleet, app)?;
     let visible = records(&fleet, hosts).filter(|(host, domain)| survey.state(host, domain).is_some());
     let domains = Vec::from_iter(visible.map(|(host, domain)| (host.to_owned(), domain.app.clone())));
-    BTreeSet::from_iter(domains.iter().map(|(_, app)| app))
-        .into_iter()
-        .try_for_each(|app| caller.check_app(app))?;
+    BTreeSet::from_iter(domains.iter().map(|(_, app)| app)).into_iter().try_for_each(|app| {
+        caller
+            .authorize(&format!("change {app}"), |scope, fleet| scope.check_domains_of(fleet, app))
+            .map(drop)
+    })?;
     Ok(domains)
 }
 

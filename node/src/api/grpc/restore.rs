@@ -17,6 +17,7 @@ use super::{apply::Placer, caller_context::CallerContext, modules, targets};
 use crate::{
     api::{context::ControlPlane, convert},
     bundles::{self, Bundles},
+    certificates::domains::default_apps::SitesByTeam,
     error::{ApiError, status},
     host::clock,
     raft::replica::Replica,
@@ -172,9 +173,10 @@ pub(super) async fn restore(
         modules::restore(caller, &saved).await;
     }
     let control = caller.control.clone();
+    let sites = control.default_apps.sites_in_backup(caller.replica(), &saved).await;
     let has_overrides = !dry_run && saved.apps.values().any(|app| !app.targets.is_empty());
     let _turn = if has_overrides { Some(targets::take_turn(&caller.control).await) } else { None };
-    let mut plan = run_blocking(move || Ok(build_plan(&control, &saved, &keyring, dry_run))).await?;
+    let mut plan = run_blocking(move || Ok(build_plan(&control, &saved, &keyring, &sites, dry_run))).await?;
     let has_changes = !plan.changes.is_empty();
     if !dry_run {
         let changes = plan.changes.len();
@@ -252,7 +254,13 @@ fn open(
     Ok((head, saved, keyring))
 }
 
-fn build_plan(control: &ControlPlane, saved: &Fleet, keyring: &Keyring, dry_run: bool) -> Plan {
+fn build_plan(
+    control: &ControlPlane,
+    saved: &Fleet,
+    keyring: &Keyring,
+    sites: &SitesByTeam,
+    dry_run: bool,
+) -> Plan {
     let replica = &control.replica;
     let mut fleet = Fleet::clone(&replica.fleet());
     if dry_run {
@@ -273,6 +281,7 @@ fn build_plan(control: &ControlPlane, saved: &Fleet, keyring: &Keyring, dry_run:
         observed.as_ref(),
         saved,
         keyring,
+        sites,
         Clocks { fleet: replica.now(), wall: clock::now() },
         place,
     )

@@ -1,10 +1,10 @@
-//! Keeps a team that is granted all names from taking the sites of another owner's app without `hosts`.
+//! Finds the sites of another owner's app without `hosts`, which a new domain must not take.
 //!
 //! The names are in that app's certificates, which may be files that only its nodes have. The leader queries those nodes
 //! when it admits a domain, and so has no copy that an election or an apply could outdate. An admitted domain stays.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     time::Duration,
 };
 
@@ -22,12 +22,17 @@ use crate::{
     raft::{peer::channel::PeerChannel, replica::Replica},
     security::{
         app_certificates::origin_of,
-        teams::{Denial, certificate_denial, is_site_of, needs_unused_name},
+        teams::{Denial, Scope, certificate_denial, is_site_of},
     },
 };
 
 /// A node that takes longer counts as down.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Keeps a query below gRPC's 4 MiB.
+const HOSTS_PER_QUERY: usize = 10_000;
+
+/// By team: the domains of a backup that are sites of other owners, or why that is unknown.
+pub type SitesByTeam = BTreeMap<String, anyhow::Result<BTreeSet<String>>>;
 
 #[derive(Clone)]
 pub struct DefaultApps {
@@ -36,25 +41,69 @@ pub struct DefaultApps {
 }
 
 impl DefaultApps {
-    /// Runs on the leader. Returns the denial for the first of the new `hosts` that `app` must not take. Fails if no node
-    /// of an app without a team responds; a team's app must not be able to block other teams in that way.
-    pub async fn check(
+    /// Runs on the leader. Returns those of the new `hosts` that are sites which the caller must not give to `app`.
+    pub async fn sites(
         &self,
         replica: &Replica,
+        scope: &Scope,
         app: &AppName,
         hosts: &[String],
-    ) -> anyhow::Result<Option<Denial>> {
+    ) -> anyhow::Result<BTreeSet<String>> {
         let fleet = replica.fleet();
         let is_new = |host: &&String| fleet.domains().get(host).is_none_or(|domain| domain.app != *app);
-        let hosts = hosts.iter().filter(is_new).filter(|host| needs_unused_name(&fleet, app, host));
+        let hosts = hosts.iter().filter(is_new).filter(|host| scope.needs_unused_name(&fleet, app, host));
         let hosts = Vec::from_iter(hosts.cloned());
         if hosts.is_empty() {
-            return Ok(None);
+            return Ok(BTreeSet::new());
         }
-        let rivals = in_place(|| rivals_of(&fleet, app));
+        let rivals = in_place(|| rivals_of(&fleet, |other| scope.may_take_from(&fleet, app, other)));
+        self.query_all(replica, &fleet, &rivals, &hosts).await
+    }
+
+    /// Like [`Self::sites`], for the domains that a restore would add. Their apps and teams need not exist yet.
+    pub async fn sites_in_backup(&self, replica: &Replica, backup: &Fleet) -> SitesByTeam {
+        let (fleet, mut by_team) = (&*replica.fleet(), BTreeMap::<String, Vec<String>>::new());
+        in_place(|| {
+            for (host, saved) in backup.domains().iter() {
+                let exists = fleet.apps.contains_key(&saved.app);
+                let teams = if exists { &fleet.teams } else { &backup.teams };
+                if let Some(team) = teams.team_of_app(&saved.app)
+                    && (!exists || fleet.domains().get(host).is_none())
+                {
+                    by_team.entry(team.to_owned()).or_default().push(host.to_string());
+                }
+            }
+        });
+        let mut queries = Vec::new();
+        for (team, hosts) in by_team {
+            let rivals = in_place(|| {
+                rivals_of(fleet, |other| fleet.teams.team_of_app(&other.name) == Some(team.as_str()))
+            });
+            queries.push(async move {
+                let mut sites = BTreeSet::new();
+                for part in hosts.chunks(HOSTS_PER_QUERY) {
+                    match self.query_all(replica, fleet, &rivals, part).await {
+                        Ok(found) => sites.extend(found),
+                        Err(error) => return (team, Err(error)),
+                    }
+                }
+                (team, Ok(sites))
+            });
+        }
+        join_all(queries).await.into_iter().collect()
+    }
+
+    /// Fails if no node of an app without a team responds; a team's app must not be able to block other teams in that way.
+    async fn query_all(
+        &self,
+        replica: &Replica,
+        fleet: &Fleet,
+        rivals: &[&App],
+        hosts: &[String],
+    ) -> anyhow::Result<BTreeSet<String>> {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
-        for rival in &rivals {
-            for node in nodes_of(&fleet, &rival.spec.name)
+        for rival in rivals {
+            for node in nodes_of(fleet, &rival.spec.name)
                 .into_iter()
                 .filter(|node| !fleet.absences.contains_key(node))
             {
@@ -64,23 +113,20 @@ impl DefaultApps {
         // An apply assigns its generation at once, and that has the index of the apply as its id.
         let index = rivals.iter().map(|rival| rival.wanted.0).max().unwrap_or_default();
         let queries = by_node.iter().map(|(node, apps)| {
-            let query = timeout(QUERY_TIMEOUT, self.query(replica, *node, apps, &hosts, index));
+            let query = timeout(QUERY_TIMEOUT, self.query(replica, *node, apps, hosts, index));
             async move { Some((*node, query.await.ok()?.ok()?)) }
         });
         let replies = BTreeMap::from_iter(join_all(queries).await.into_iter().flatten());
-        if let Some(host) = replies.values().flatten().next() {
-            return Ok(Some(certificate_denial(&fleet, app, host)));
-        }
         let names = rivals.iter().map(|rival| &rival.spec.name);
         for name in names.filter(|name| fleet.teams.team_of_app(name).is_none()) {
-            let nodes = nodes_of(&fleet, name);
+            let nodes = nodes_of(fleet, name);
             ensure!(
                 nodes.is_empty() || nodes.iter().any(|node| replies.contains_key(node)),
                 "failed to compare the names with the certificates of an app without `hosts`: no response from {}",
                 Vec::from_iter(nodes.iter().map(|node| fleet.node_name(*node))).join(", ")
             );
         }
-        Ok(None)
+        Ok(replies.into_values().flatten().collect())
     }
 
     /// Returns the `hosts` that a certificate of `apps` covers on this node, once that has loaded them as of `index`.
@@ -133,9 +179,11 @@ impl DefaultApps {
 pub fn conflicts(proxy: &Proxy, fleet: &Fleet) -> Vec<(AppName, Denial)> {
     let of_teams = fleet.domains().apps().filter(|app| fleet.teams.team_of_app(app).is_some());
     let conflict = |app: &AppName| {
-        let sites = sites_of(proxy, fleet, rivals_of(fleet, app).into_iter().map(|rival| &rival.spec.name));
+        let scope = Scope::default();
+        let rivals = rivals_of(fleet, |other| scope.may_take_from(fleet, app, other));
+        let sites = sites_of(proxy, fleet, rivals.into_iter().map(|rival| &rival.spec.name));
         let (host, _) = fleet.domains().iter().take_while(|_| !sites.is_empty()).find(|(host, domain)| {
-            domain.app == *app && is_covered(&sites, host) && needs_unused_name(fleet, app, host)
+            domain.app == *app && is_covered(&sites, host) && scope.needs_unused_name(fleet, app, host)
         })?;
         Some((app.clone(), certificate_denial(fleet, app, host)))
     };
@@ -143,14 +191,14 @@ pub fn conflicts(proxy: &Proxy, fleet: &Fleet) -> Vec<(AppName, Denial)> {
 }
 
 /// Returns the apps of other owners that have no `hosts`, and certificates that the cluster does not issue.
-fn rivals_of<'a>(fleet: &'a Fleet, app: &AppName) -> Vec<&'a App> {
+fn rivals_of(fleet: &Fleet, is_own: impl Fn(&AppSpec) -> bool) -> Vec<&App> {
     let is_default = |spec: &AppSpec, listen: &Listen| {
         listen.tls.is_some() && origin_of(listen).is_none() && claims(spec, listen).contains(ANY_HOST)
     };
     let is_rival = |other: &&App| {
         !other.deleted
             && fleet.specs_in_use(other).any(|spec| spec.listen.iter().any(|it| is_default(spec, it)))
-            && fleet.teams.team_of_app(&other.spec.name) != fleet.teams.team_of_app(app)
+            && !is_own(&other.spec)
     };
     fleet.apps.values().map(|other| &**other).filter(is_rival).collect()
 }

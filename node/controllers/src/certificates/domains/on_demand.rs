@@ -39,7 +39,7 @@ use crate::{
     certificates::acme::propose_change,
     host::{blocking::in_place, http_client::Remote},
     raft::{peer::channel::PeerChannel, replica::Replica},
-    security::teams::{self, DomainAdmission},
+    security::teams::{self, DomainAdmission, Scope},
     telemetry::metrics::record_domain_question,
 };
 
@@ -221,20 +221,20 @@ impl OnDemand {
         if !self.ask(&fleet, app, host).await? {
             return Ok(false);
         }
-        let hosts = vec![host.to_owned()];
-        let denial = self.default_apps.check(&self.replica, app, &hosts).await.inspect_err(|error| {
-            lock(&self.progress.ask_faults).entry(app.clone()).or_default().error = Some(error.to_string());
-        })?;
-        if denial.is_some() {
-            return Ok(false);
-        }
-        if fleet.domains().counts(app).pending_on_demand >= PENDING_MAX {
+        let (hosts, scope) = (vec![host.to_owned()], Scope::of_app(app));
+        let sites =
+            self.default_apps.sites(&self.replica, &scope, app, &hosts).await.inspect_err(|error| {
+                lock(&self.progress.ask_faults).entry(app.clone()).or_default().error =
+                    Some(error.to_string());
+            })?;
+        let is_admitted =
+            |fleet: &Fleet| in_place(|| DomainAdmission::new(fleet, &scope, app, &sites).check(host)).is_ok();
+        if fleet.domains().counts(app).pending_on_demand >= PENDING_MAX && is_admitted(&fleet) {
             propose_change(&self.replica, make_room(&fleet, app).into()).await?;
         }
         let _claims = if fleet.teams.is_empty() { None } else { Some(self.claim_changes.lock().await) };
         let fleet = self.replica.fleet();
-        // Whoever wrote the spec may be limited to this app.
-        if in_place(|| DomainAdmission::new(&fleet, app, |spec| spec.name == *app).check(host)).is_err() {
+        if !is_admitted(&fleet) {
             return Ok(false);
         }
         let add =

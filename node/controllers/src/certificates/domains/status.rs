@@ -194,7 +194,7 @@ impl<'a> Survey<'a> {
         records: &[v1::DnsRecord],
         found: &str,
     ) -> String {
-        let Some(policy) = policy else { return format!("the spec of app {} has no `domains`", domain.app) };
+        let Some(policy) = policy else { return format!("app {} is not restored yet", domain.app) };
         let OrderQueue { orders, duration, pause } = &self.queue;
         match (state, problem_of(domain)) {
             (State::WaitingForDns, _) => {

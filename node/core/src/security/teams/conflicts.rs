@@ -207,7 +207,7 @@ impl<'a> Conflicts<'a> {
     /// the most specific host pattern that matches it. A team owns the patterns that were granted to it. A user whose
     /// access is limited to certain apps owns the wildcard hosts of those apps.
     pub(super) fn check_host(&self, host: &str) -> Result<(), ConflictError> {
-        self.check_claims(host, |_| true)?;
+        self.check_claims(host, "--host", |_| true)?;
         // Below a team's own grant, the domains of others keep their traffic, as their hosts do.
         let mut granted = self.team.into_iter().flat_map(|(_, team)| granted_hosts(team));
         let is_foreign = |app: &AppName| !self.own.apps.contains(app);
@@ -229,7 +229,7 @@ impl<'a> Conflicts<'a> {
 
     /// Another team's grant of all hosts does not stand in the way, or no domain could be added beside it.
     pub(super) fn check_domain(&self, host: &str) -> Result<(), ConflictError> {
-        self.check_claims(host, |grant| grant != ANY_HOST)?;
+        self.check_claims(host, "--domain", |grant| grant != ANY_HOST)?;
         let team = self.team.map(|(name, _)| name);
         if let Some(site) = self.sites_of_teams.overlapping(host).next()
             && !team.is_some_and(|team| is_granted_by_name(self.fleet, team, host))
@@ -239,7 +239,7 @@ impl<'a> Conflicts<'a> {
         check_rival_grants(self.fleet, team, host)
     }
 
-    fn check_claims(&self, host: &str, counts: fn(&str) -> bool) -> Result<(), ConflictError> {
+    fn check_claims(&self, host: &str, flag: &str, counts: fn(&str) -> bool) -> Result<(), ConflictError> {
         if identified_app(host).is_some() {
             return reject(
                 "it is the identity of another app",
@@ -255,7 +255,7 @@ impl<'a> Conflicts<'a> {
         let is_explicit = self.team.is_some() && claims.contains(&host);
         let help = || match self.team {
             Some((team, _)) => {
-                format!("an admin can allow it with: flotilla team grant {team} --host '{host}'")
+                format!("an admin can allow it with: flotilla team grant {team} {flag} '{host}'")
             }
             None => ADMIN_HINT.to_owned(),
         };
@@ -372,6 +372,10 @@ impl<'a> Conflicts<'a> {
 
     pub(super) fn others_use_certificate(&self, name: &str) -> bool {
         self.others.has(|usage| Resource::Certificate(name, usage))
+    }
+
+    pub(super) fn others_use_any_certificate(&self) -> bool {
+        self.others.resources.contains(&Resource::AnyCertificate)
     }
 
     pub(super) fn others_use_secret(&self, name: &str) -> bool {

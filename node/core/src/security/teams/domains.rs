@@ -15,18 +15,31 @@ use super::{
     scope::matches_any,
 };
 
-/// The one check for a domain that is added, asked for or restored.
+/// The one check for a domain that is added, moved, asked for or restored.
 pub struct DomainAdmission<'a> {
     fleet: &'a Fleet,
+    scope: &'a Scope,
     app: &'a AppName,
     conflicts: Conflicts<'a>,
     /// An app without `hosts` may serve a name with one of these, and a team's app would be given its key.
     imports: Vec<CertificateInfo>,
+    default_sites: &'a BTreeSet<String>,
 }
 
 impl Scope {
-    /// The app of a team needs grants, regardless of who adds the domains.
-    pub fn check_domains(&self, fleet: &Fleet, app: &AppName, hosts: &[String]) -> Result<(), Denial> {
+    /// The scope of an app's `ask` endpoint. Whoever wrote the spec may be limited to that app.
+    pub fn of_app(app: &AppName) -> Self {
+        Self { apps: vec![app.to_string()], ..Self::default() }
+    }
+
+    /// The app of a team needs grants, regardless of who adds the domains. See [`DomainAdmission::new`] for `default_sites`.
+    pub fn check_domains(
+        &self,
+        fleet: &Fleet,
+        app: &AppName,
+        hosts: &[String],
+        default_sites: &BTreeSet<String>,
+    ) -> Result<(), Denial> {
         self.check_app(fleet, app, None)?;
         let team = fleet.teams.team_of_app(app);
         if team.is_none() && self.apps.is_empty() {
@@ -37,42 +50,67 @@ impl Scope {
         // One error names all grants that are missing.
         let missing = missing_domains(fleet, app, new().map(String::as_str)).collect();
         Denial::if_missing(team.unwrap_or_default(), &Object::App(app.clone()), &missing)?;
-        let admission =
-            DomainAdmission::new(fleet, app, |spec| self.apps.is_empty() || matches_any(spec, &self.apps));
+        let admission = DomainAdmission::new(fleet, self, app, default_sites);
         new().try_for_each(|host| admission.check(host))
+    }
+
+    /// Checks that the caller may move, remove or retry the domains of `app`. The owner of an app that is not restored yet
+    /// is unknown.
+    pub fn check_domains_of(&self, fleet: &Fleet, app: &AppName) -> Result<(), Denial> {
+        if !fleet.apps.contains_key(app) && (self.team.is_some() || self.is_limited_to_apps()) {
+            let message = format!("app {app} is not restored yet");
+            return Err(Denial::not_owner(message, "an operator can change its domains"));
+        }
+        self.check_app(fleet, app, None)
+    }
+
+    /// Whether a domain that the caller gives to `app` may get the traffic of `other`.
+    pub fn may_take_from(&self, fleet: &Fleet, app: &AppName, other: &AppSpec) -> bool {
+        fleet.teams.team_of_app(&other.name) == fleet.teams.team_of_app(app)
+            && (self.apps.is_empty() || matches_any(other, &self.apps))
+    }
+
+    /// Whether the domain must be no site of another owner. An admin lifts that by granting the name, or by adding it to an
+    /// app without a team.
+    pub fn needs_unused_name(&self, fleet: &Fleet, app: &AppName, host: &str) -> bool {
+        let team = fleet.teams.team_of_app(app);
+        team.map_or(self.is_limited_to_apps(), |team| !is_granted_by_name(fleet, team, host))
     }
 }
 
 impl<'a> DomainAdmission<'a> {
-    /// `may_take_from` selects the apps of the same owner whose traffic the domain may get.
-    pub fn new(fleet: &'a Fleet, app: &'a AppName, may_take_from: impl Fn(&AppSpec) -> bool) -> Self {
+    /// `default_sites` are those of the names to check that another owner's app without `hosts` has a certificate for. Only
+    /// the nodes of that app know them.
+    pub fn new(
+        fleet: &'a Fleet,
+        scope: &'a Scope,
+        app: &'a AppName,
+        default_sites: &'a BTreeSet<String>,
+    ) -> Self {
         let team = fleet.teams.team_of_app(app);
-        let is_own = |spec: &AppSpec| fleet.teams.team_of_app(&spec.name) == team && may_take_from(spec);
-        let imports = fleet.certificates.iter().take_while(|_| team.is_some()).filter(|(name, it)| {
+        let conflicts = Conflicts::new(fleet, team, &[], |other| scope.may_take_from(fleet, app, other));
+        let guards_imports = team.is_some() || conflicts.others_use_any_certificate();
+        let imports = fleet.certificates.iter().take_while(|_| guards_imports).filter(|(name, it)| {
             it.origin == Origin::Imported
                 && fleet.teams.team_of(&Object::Certificate((*name).clone())).is_none()
         });
         let imports =
             imports.filter_map(|(_, certificate)| CertificateInfo::of(&certificate.chain)).collect();
-        Self { fleet, app, conflicts: Conflicts::new(fleet, team, &[], is_own), imports }
+        Self { fleet, scope, app, conflicts, imports, default_sites }
     }
 
     pub fn check(&self, host: &str) -> Result<(), Denial> {
-        let Self { fleet, app, conflicts, imports } = self;
+        let Self { fleet, scope, app, conflicts, imports, default_sites } = self;
         let team = fleet.teams.team_of_app(app).unwrap_or_default();
         let missing = missing_domains(fleet, app, [host].into_iter()).collect();
         Denial::if_missing(team, &Object::App(AppName::clone(app)), &missing)?;
         conflicts.check_domain(host).map_err(|conflict| domain_denial(app, host, conflict))?;
-        if imports.iter().any(|info| info.covers(host)) && needs_unused_name(fleet, app, host) {
+        let is_site = default_sites.contains(host) || imports.iter().any(|info| info.covers(host));
+        if is_site && scope.needs_unused_name(fleet, app, host) {
             return Err(certificate_denial(fleet, app, host));
         }
         Ok(())
     }
-}
-
-/// Whether only a grant of all names allows the domain, so that it must be no site of another owner.
-pub fn needs_unused_name(fleet: &Fleet, app: &AppName, host: &str) -> bool {
-    fleet.teams.team_of_app(app).is_some_and(|team| !is_granted_by_name(fleet, team, host))
 }
 
 pub(super) fn is_granted_by_name(fleet: &Fleet, team: &str, host: &str) -> bool {

@@ -41,7 +41,31 @@ impl TestFleet {
 
     #[track_caller]
     fn check_domain(&self, host: &str, expected: &str) {
-        check(team("shop").check_domains(&self.0.fleet, &app("sites"), &[host.to_owned()]), expected);
+        check(
+            team("shop").check_domains(&self.0.fleet, &app("sites"), &[host.to_owned()], &[].into()),
+            expected,
+        );
+    }
+}
+
+#[test]
+fn a_limited_caller_takes_no_site_of_a_default_app_and_no_domain_that_awaits_a_restore() {
+    let (mut fixture, sites) = (TestFleet::with_teams(), app("sites"));
+    fixture.deploy(None, spec("sites", http_listener(80, &["edge.example"])));
+    let add = |fixture: &TestFleet, scope: &Scope, host: &str| {
+        scope.check_domains(&fixture.0.fleet, &sites, &[host.to_owned()], &["site.example".to_owned()].into())
+    };
+    check(add(&fixture, &limited("sites"), "a.nobody.test"), "");
+    fixture.deploy(None, spec("rest", json!({ "listen": ["https:443"] })));
+    for host in ["site.example", "a.nobody.test"] {
+        check(add(&fixture, &Scope::default(), host), "");
+        check(add(&fixture, &limited("sites"), host), "a certificate of another owner");
+        check(add(&fixture, &Scope::of_app(&sites), host), "a certificate of another owner");
+    }
+    for (scope, expected) in
+        [(Scope::default(), ""), (team("shop"), "not restored"), (limited("*"), "not restored")]
+    {
+        check(scope.check_domains_of(&fixture.0.fleet, &app("absent")), expected);
     }
 }
 
@@ -691,6 +715,7 @@ fn a_narrower_grant_of_domains_wins_and_reserves() {
     fixture.check_domain("a.bank.test", "granted to team bank");
     fixture.check_domain("a.rest.test", "");
     fixture.check_domain("b.rest.test", "another app serves");
+    fixture.check_domain("a.bank.test", "--domain 'a.bank.test'");
     fixture.grant("bank", "domain=* domain=*.cust.shop.test");
     fixture.check(&team("shop"), http_listener(80, &["a.cust.shop.test"]), "granted to team bank");
     fixture.check(&team("shop"), http_listener(80, &["a.shop.test"]), "");

@@ -16,8 +16,8 @@ use flotilla_raft_store::{
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
 use crate::{
-    cluster::observed::ObservedState, coordinator::pace, security::recovery::Keyring,
-    withdrawal::emptied_pools,
+    certificates::domains::default_apps::SitesByTeam, cluster::observed::ObservedState, coordinator::pace,
+    security::recovery::Keyring, withdrawal::emptied_pools,
 };
 
 mod balancers;
@@ -103,6 +103,7 @@ pub(super) fn plan(
     observed: Option<&ObservedState>,
     backup: &Fleet,
     keyring: &Keyring,
+    sites: &SitesByTeam,
     now: Clocks,
     place: impl FnMut(&AppSpec, BTreeSet<NodeId>) -> Result<Vec<NodeId>, String>,
 ) -> Plan {
@@ -137,7 +138,7 @@ pub(super) fn plan(
     planner.reserve_domains();
     let before_apps = planner.plan.changes.len();
     planner.restore(wanted);
-    planner.restore_domains(fleet, before_apps);
+    planner.restore_domains(fleet, before_apps, sites);
     planner.expedite();
     planner.report_exports(fleet);
     planner.restore_balancers();

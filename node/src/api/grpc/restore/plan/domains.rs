@@ -7,10 +7,14 @@ use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension, Fl
 use flotilla_spec::AppName;
 
 use super::{
-    RestorePlanner, is_absent,
+    RestorePlanner,
     ports::{is_served, served_claims},
+    version_of,
 };
-use crate::{certificates::domains::first_host_of_others, security::teams::DomainAdmission};
+use crate::{
+    certificates::domains::{default_apps::SitesByTeam, first_host_of_others},
+    security::teams::{DomainAdmission, Scope},
+};
 
 /// Keeps a log entry below 1 MiB.
 const DOMAINS_PER_CHANGE: usize = 128;
@@ -40,21 +44,32 @@ impl RestorePlanner<'_> {
     }
 
     /// `before` is the state before the restore, and `before_apps` the position of the first change that restores an app.
-    pub(super) fn restore_domains(&mut self, before: &Fleet, before_apps: usize) {
+    pub(super) fn restore_domains(&mut self, before: &Fleet, before_apps: usize, sites: &SitesByTeam) {
         let SavedDomains { by_app, taken, undecrypted } = self.saved_domains();
         for (ref app, mut domains) in by_app {
-            if self.fleet.teams.team_of_app(app).is_some() {
-                // A conflict that the backup already has did not stop the domain there either.
-                let [now, saved] =
-                    [&self.fleet, self.backup].map(|fleet| DomainAdmission::new(fleet, app, |_| true));
+            // The owner of an app is known once it exists.
+            if self.fleet.apps.contains_key(app) && !self.fleet.teams.is_empty() {
+                let (scope, none) = (Scope::default(), BTreeSet::new());
+                let sites = self.fleet.teams.team_of_app(app).and_then(|team| sites.get(team));
+                let found = sites.and_then(|sites| sites.as_ref().ok()).unwrap_or(&none);
+                let now = DomainAdmission::new(&self.fleet, &scope, app, found);
+                let saved = DomainAdmission::new(self.backup, &scope, app, &none);
+                let check = |host: &str| match (now.check(host), sites) {
+                    (Err(denial), _) => Some(format!("{}; {}", denial.message, denial.help)),
+                    (Ok(()), Some(Err(error))) if scope.needs_unused_name(&self.fleet, app, host) => {
+                        Some(error.to_string())
+                    }
+                    (Ok(()), _) => None,
+                };
                 let (mut denials, mut reserved) = (Vec::new(), Vec::new());
                 domains.retain(|(host, _)| {
                     let is_kept = before.domains().get(host).is_some() && before.apps.contains_key(app);
-                    let denial = now.check(host).err().filter(|_| !is_kept && saved.check(host).is_ok());
+                    // A conflict that the backup already has did not stop the domain there either.
+                    let denial = check(host).filter(|_| !is_kept && saved.check(host).is_ok());
                     if denial.is_some() && self.fleet.domains().get(host).is_some() {
                         reserved.push((host.clone(), app.clone()));
                     }
-                    denial.map(|denial| denials.push(denial.message)).is_none()
+                    denial.map(|denial| denials.push(denial)).is_none()
                 });
                 if let Some(first) = denials.first() {
                     self.add_missing(&format!("domains of app {app} ({})", denials.len()), first.clone());
@@ -88,7 +103,11 @@ impl RestorePlanner<'_> {
         let first = self.fleet.issuer.as_ref().map(|issuer| issuer.settings.clone());
         let fallback = first.as_ref().and_then(|first| first.of_fallback());
         let directories = Vec::from_iter(first.into_iter().chain(fallback).map(|it| it.directory));
-        for (host, saved) in self.backup.domains().iter().filter(|(_, it)| !is_absent(self.backup, &it.app)) {
+        let backup = self.backup;
+        let apps = BTreeSet::from_iter(backup.domains().apps().filter(|app| {
+            backup.live_app(app).is_ok_and(|app| !self.has_other_owner(version_of(backup, app).spec))
+        }));
+        for (host, saved) in backup.domains().iter().filter(|(_, it)| apps.contains(&it.app)) {
             let current = self.fleet.domains().get(host).cloned();
             if current.as_ref().is_some_and(|current| current.app != saved.app) {
                 taken.push(host.to_string());

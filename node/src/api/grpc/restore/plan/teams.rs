@@ -98,14 +98,18 @@ impl RestorePlanner<'_> {
         fleet.teams.team_of_app(&spec.name).map(str::to_owned)
     }
 
+    /// Whether the name of a saved app now belongs to an unrelated app of another owner. An app that was only handed over
+    /// has the version in its history.
+    pub(super) fn has_other_owner(&self, spec: &AppSpec) -> bool {
+        self.team_of(spec).as_deref() != self.backup.teams.team_of_app(&spec.name)
+            && !self.fleet.apps[&spec.name].history.iter().any(|entry| *entry.spec == *spec)
+    }
+
     /// Checks that an app restored from a backup stays within its team's permissions, as `app apply` would. Also
     /// rejects the app if its own name, or that of a secret or certificate that it uses, has passed to another owner.
     pub(super) fn authorize(&self, spec: &AppSpec) -> Result<(), String> {
         let (fleet, saved, team) = (&self.fleet, &self.backup.teams, self.team_of(spec));
-        // An app that was only handed over has the version in its history.
-        if team.as_deref() != saved.team_of_app(&spec.name)
-            && !fleet.apps[&spec.name].history.iter().any(|entry| *entry.spec == *spec)
-        {
+        if self.has_other_owner(spec) {
             let owner = team.map_or_else(|| "no team".to_owned(), |team| format!("team {team}"));
             return Err(format!(
                 "an app of this name now belongs to {owner}; delete it, or give it to its former owner"

@@ -47,7 +47,9 @@ impl TestCluster {
     }
 
     fn plan(&self, backup: &Fleet) -> Plan {
-        plan(&self.0.fleet, None, backup, &Keyring::default(), self.now(), |_, _| Ok(vec![LOCAL_NODE]))
+        plan(&self.0.fleet, None, backup, &Keyring::default(), &SitesByTeam::new(), self.now(), |_, _| {
+            Ok(vec![LOCAL_NODE])
+        })
     }
 
     fn now(&self) -> Clocks {
@@ -199,7 +201,8 @@ fn objects_that_need_a_node_that_has_not_joined_are_reported() {
 
     let mut new = TestCluster::new();
     let no_node = |_: &AppSpec, _| Err("no active node matches its regions and labels".to_owned());
-    let plan = plan(&new.0.fleet, None, &old.0.fleet, &Keyring::default(), new.now(), no_node);
+    let plan =
+        plan(&new.0.fleet, None, &old.0.fleet, &Keyring::default(), &SitesByTeam::new(), new.now(), no_node);
     let missing: Vec<_> = plan.missing.iter().map(|missing| missing.item.as_str()).collect();
     assert_eq!(missing, ["app web"]);
     new.restore(&old.0.fleet);
@@ -515,8 +518,15 @@ fn domains_are_restored_before_any_app_and_a_team_gets_only_those_that_it_may_ha
         .unwrap();
 
     add_team(&mut new, "a.test");
-    let waiting =
-        plan(&new.0.fleet, None, &old.0.fleet, &Keyring::default(), new.now(), |_, _| Err(String::new()));
+    let waiting = plan(
+        &new.0.fleet,
+        None,
+        &old.0.fleet,
+        &Keyring::default(),
+        &SitesByTeam::new(),
+        new.now(),
+        |_, _| Err(String::new()),
+    );
     waiting.changes.into_iter().for_each(|change| drop(new.0.apply(change).unwrap()));
     assert_eq!(new.0.fleet.domains().len(), 2);
     assert!(create(&mut new).unwrap_err().to_string().contains("must be restored"));
@@ -525,4 +535,43 @@ fn domains_are_restored_before_any_app_and_a_team_gets_only_those_that_it_may_ha
         assert!(new.0.fleet.apps.is_empty() || new.0.fleet.domains().get("b.test").is_none());
     }
     assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains().len()), (1, 1));
+}
+
+#[test]
+fn a_restored_domain_goes_to_no_other_owner_and_takes_no_site() {
+    use flotilla_raft_store::Domain;
+
+    use crate::security::teams::fixture::{TestFleet as Teams, http_listener, merged, spec};
+    let fleet = |owner: Option<&str>| {
+        let mut teams = Teams::with_teams();
+        for team in ["shop", "bank"] {
+            teams.grant(team, "domain=*");
+        }
+        let host = format!("edge.{}.test", owner.unwrap_or("plain"));
+        teams.deploy(
+            owner,
+            spec("sites", merged(http_listener(80, &[&host]), serde_json::json!({ "domains": {} }))),
+        );
+        teams
+    };
+    let restores = |old, now: Teams, sites: anyhow::Result<BTreeSet<String>>| {
+        let (mut backup, cluster) = (fleet(old).0.fleet, TestCluster(now.0));
+        backup.domains_mut().insert("a.example", Domain::new(app("sites"), Timestamp(0)));
+        let (keyring, sites) = (Keyring::default(), [("shop".to_owned(), sites)].into());
+        let plan = plan(&cluster.0.fleet, None, &backup, &keyring, &sites, cluster.now(), |_, _| {
+            Ok(vec![LOCAL_NODE])
+        });
+        let is_restored = plan.keys.iter().any(|item| item.starts_with("domains of"));
+        assert!(is_restored || !plan.missing.is_empty(), "{plan:?}");
+        is_restored
+    };
+    let (shop, none) = (Some("shop"), || Ok(BTreeSet::new()));
+    assert!(restores(shop, fleet(shop), none()));
+    assert!(!restores(shop, fleet(Some("bank")), none()));
+    assert!(!restores(shop, fleet(shop), Ok(["a.example".to_owned()].into())));
+    assert!(!restores(shop, fleet(shop), Err(anyhow::anyhow!("no response"))));
+    assert!(restores(None, fleet(None), none()));
+    let mut granted = fleet(None);
+    granted.grant("bank", "host=*.example");
+    assert!(!restores(None, granted, none()));
 }
