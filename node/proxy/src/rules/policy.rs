@@ -223,6 +223,12 @@ impl Policies {
         self.app.rate_limits.iter().chain(own).map(Arc::as_ref)
     }
 
+    /// Returns the rate limiters of a route, without those of the app.
+    pub(crate) fn own_rate_limits(&self, route: usize) -> &[Arc<RateLimiter>] {
+        let all = &self.of(Some(route)).rate_limits;
+        &all[..all.len() - self.app.rate_limits.len()]
+    }
+
     pub(crate) fn are_all_logged(&self) -> bool {
         self.routes.iter().flatten().all(|policy| policy.is_logged)
     }

@@ -205,7 +205,7 @@ impl Router {
             if rule.site().is_some_and(|site| site.spec.fall_through) {
                 (rule.miss_index, router.depends_on_files) = (index, true);
             }
-            router.depends_on_files |= index_files::is_shadowed(route, &routes[..index]);
+            router.depends_on_files |= index_files::is_shadowed(routes, index);
             router.rules.push(rule);
             if route.spec.matches.host.is_empty() {
                 router.any_host.push(index);

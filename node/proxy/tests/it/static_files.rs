@@ -323,7 +323,15 @@ async fn no_way_to_an_index_file_passes_its_guard() {
             "200 page",
         ),
         (when("expr = 'int(request.query.a) > 1'", &format!("{allow}, {files}")), "", "/u/?a=x", "400"),
-        (when("", "files = { root = 'ROOT', internal = true }"), "", "/u/", "404"),
+        (when("", "files = { root = 'ROOT', internal = true }"), "", "/u/", "200 page"),
+        (format!("{},{}", when("headers.x-ok = '1'", files), when("", login)), "", "/u/", "302"),
+        (when("", "redirect.path = '/'"), "", "/u/", "302"),
+        (when("", "redirect = { host = 'login', path = '/u/' }"), "", "/u/", "302"),
+        (when("", "redirect.path = '/u'"), "", "/u/?a", "200 page"),
+        (format!("{{ {guard}, redirect.path = '/u/' }}"), "", "/u/", "403"),
+        (format!("{{ match.path = '/u/', {files} }}, {guarded}"), "", "/u/", "403"),
+        (format!("{{ match.path = '/u/', {files} }}"), "access.deny = ['127.0.0.0/8'],", "/u/", "403"),
+        (when("", files), "access = { inherit = false, deny = ['::1'] },", "/u/", "404"),
         (format!("{{ {own_rules}, {files} }}"), "", "/u/", "200 page"),
         (format!("{{ {own_rules}, files.root = 'ROOT/other' }}"), "", "/u/", "404"),
     ] {
@@ -331,6 +339,25 @@ async fn no_way_to_an_index_file_passes_its_guard() {
         let (_proxy, listen) = tree.serve(&[], &routes).await;
         let (head, body) = fetch(listen, &format!("GET {path}"), "x-request-id: u").await;
         assert!(format!("{} {body}", status(&head)).starts_with(expected), "{routes} {path}: {head}");
+    }
+}
+
+#[tokio::test]
+async fn a_page_for_a_missing_file_needs_the_guard_of_its_url_and_the_rate_limit_of_the_request() {
+    let tree = Tree::new(&[("page.html", "page")]);
+    for field in ["spa", "not_found"] {
+        let own = "match.path = '/page.html', files.root = 'ROOT'";
+        let files = format!("files = {{ root = 'ROOT', {field} = '/page.html' }}");
+        let routes = format!("route = [{{ {own}, access.allow = ['192.0.2.0/24'] }}, {{ {files} }}]");
+        let (_proxy, listen) = tree.serve(&[], &routes).await;
+        let hidden = if field == "spa" { "404 not found" } else { "403" };
+        expect(listen, &[("/x", "403"), ("/page.html/", "403"), ("/.env", hidden)]).await;
+
+        let limit = "limits.rate = { per_second = 1, per = '1h' }";
+        let (_proxy, listen) =
+            tree.serve(&[], &format!("route = [{{ {own} }}, {{ {files}, {limit} }}]")).await;
+        assert_eq!(fetch(listen, "GET /x", "").await.1, "page");
+        expect(listen, &[("/x", "429"), ("/page.html", "200 page")]).await;
     }
 }
 

@@ -62,6 +62,27 @@ pub(super) async fn wait_for_rate_limits<C: Downstream>(
     Ok(())
 }
 
+/// Counts a request against the rate limits of `route` alone, which it has matched before another route replaced it.
+pub(super) async fn limit_replaced_route<C: Downstream>(
+    connection: &Connection<C>,
+    exchange: &mut Exchange,
+    bufs: &mut RequestBuffers,
+    route: usize,
+) -> Result<(), ProxyError> {
+    let (substitute, now) = (exchange.route.replace(route), exchange.released_at());
+    let held = exchange.held.duration() + connection.worker.clock.stall(now);
+    for limiter in exchange.worker_config.local.generation.policies.own_rate_limits(route) {
+        let Some(key) = key(limiter, connection, exchange, &bufs.request) else { continue };
+        let decision = match limiter.check(key, held, now) {
+            Check::Decided(decision) => decision,
+            Check::Pending(check) => check.decide(now).await,
+        };
+        enforce(limiter, decision, connection, exchange, bufs)?;
+    }
+    exchange.route = substitute;
+    Ok(())
+}
+
 /// Returns the key under which a rate limit counts a request.
 ///
 /// Returns `None` if the limit is keyed by client address and the load balancer in front did not forward that address.

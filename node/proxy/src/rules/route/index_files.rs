@@ -1,13 +1,11 @@
-//! Decides whose settings apply when an index file or a single-page app's page stands in for another path: those of the
+//! Decides whose settings apply when an index file, the `spa` page or the `not_found` page stands in for another path: those of the
 //! request's route, or those of the route for the file's own URL. Performs no I/O.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
-use flotilla_spec::Scheme;
-
 use super::Router;
 use crate::{
-    config::{PathMatch, RespondConfig},
+    config::PathMatch,
     model::{Action, RouteSettings},
 };
 
@@ -28,8 +26,6 @@ enum Guard {
     Exempt,
     /// With the hash of the rules.
     Own(u64),
-    /// No request that matches the route gets a file.
-    RefusesAll,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,15 +41,12 @@ impl Protection {
     /// `app_filters` names the filters of the routes that list none.
     pub(super) fn of(route: &RouteSettings, app_filters: &[String]) -> Protection {
         let own = &route.spec;
-        let guard = match &route.action {
-            Action::Respond(RespondConfig { status: 400.., .. }) => Guard::RefusesAll,
-            Action::Respond(_) | Action::Redirect(_) if selects_clients(route) => Guard::RefusesAll,
-            Action::Files(files) if files.spec.internal => Guard::RefusesAll,
-            _ if route.access.is_some() || own.filter.is_some() => {
-                Guard::Own(hash((&route.access, &own.filter, own.access.inherit)))
-            }
-            _ if route.skips_app_access() => Guard::Exempt,
-            _ => Guard::None,
+        let guard = if route.access.is_some() || own.filter.is_some() {
+            Guard::Own(hash((&route.access, &own.filter, own.access.inherit)))
+        } else if route.skips_app_access() {
+            Guard::Exempt
+        } else {
+            Guard::None
         };
         let omits_filter =
             own.filter.as_ref().is_some_and(|own| app_filters.iter().any(|it| !own.contains(it)));
@@ -68,50 +61,29 @@ impl Protection {
 impl Router {
     /// A request has matched the route `current`, and the URL of its file matches `other`.
     pub(crate) fn substitution(&self, current: usize, other: usize) -> Substitution {
-        let has_headers = self.rules[other].site().is_some_and(|site| !site.spec.fall_through);
+        // An earlier route is the more specific one, whereas a later one is a default that `current` overrides.
+        let has_headers = other < current
+            && self.rules[other].site().is_some_and(|site| !site.spec.fall_through && !site.spec.internal);
         let (current, other) = (&self.rules[current].protection, &self.rules[other].protection);
         // A route may relax the app's rules only for its own files.
         let is_relaxed = other.omits_app_rules && other.files != current.files;
         match (current.guard, other.guard) {
-            (_, Guard::RefusesAll) => Substitution::Adopt,
             (own, same) if own == same && has_headers => Substitution::Adopt,
             (own, same) if own == same => Substitution::Keep,
             (Guard::None | Guard::Exempt, Guard::Own(_)) if is_relaxed => Substitution::Refuse,
             (Guard::None | Guard::Exempt, Guard::Own(_)) | (Guard::Exempt, Guard::None) => {
                 Substitution::Adopt
             }
+            (Guard::Own(_), Guard::None) if current.omits_app_rules => Substitution::Refuse,
             (_, Guard::None | Guard::Exempt) => Substitution::Keep,
-            (Guard::Own(_) | Guard::RefusesAll, Guard::Own(_)) => Substitution::Refuse,
+            (Guard::Own(_), Guard::Own(_)) => Substitution::Refuse,
         }
-    }
-
-    pub(crate) fn refuses_all(&self, route: usize) -> bool {
-        self.rules[route].protection.guard == Guard::RefusesAll
     }
 
     /// Whether a client that has passed the route `checked` has also passed the guard of `required`.
     pub(crate) fn has_guard_of(&self, checked: usize, required: usize) -> bool {
-        !self.refuses_all(required)
-            && self.rules[checked].protection.guard == self.rules[required].protection.guard
+        self.rules[checked].protection.guard == self.rules[required].protection.guard
     }
-}
-
-/// Whether a redirect or a fixed response is only for some of the clients that request a URL. One for all of them, as from
-/// `/index.html` to `/`, names the preferred URL, and would loop there.
-fn selects_clients(route: &RouteSettings) -> bool {
-    let reads_client = |expr: &String| {
-        let of_url = ["request.path", "request.host", "request.method"];
-        let rest = of_url.iter().fold(expr.clone(), |rest, name| rest.replace(name, ""));
-        rest.contains("request") || rest.contains("source")
-    };
-    let leads_to_https = match &route.action {
-        Action::Redirect(redirect) => redirect.scheme.as_deref() == Some("https"),
-        Action::Respond(respond) => respond.headers.iter().any(|(_, value)| value.starts_with("https://")),
-        Action::Pool(_) | Action::Split(_) | Action::Files(_) => false,
-    };
-    !(route.headers.is_empty() && route.query.is_empty())
-        || route.spec.matches.expr.as_ref().is_some_and(reads_client)
-        || route.spec.matches.scheme == Some(Scheme::Http) && leads_to_https
 }
 
 fn hash(value: impl Hash) -> u64 {
@@ -120,10 +92,15 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// Whether one of the `earlier` routes may match the URL of a file that `route` serves for another path.
-pub(super) fn is_shadowed(route: &RouteSettings, earlier: &[RouteSettings]) -> bool {
+/// Whether another route may match the URL of a file that the route at `index` serves for another path.
+pub(super) fn is_shadowed(routes: &[RouteSettings], index: usize) -> bool {
+    let (route, earlier) = (&routes[index], &routes[..index]);
     let Action::Files(files) = &route.action else { return false };
-    let names = || files.spec.indexes().chain(files.spec.spa.iter().flat_map(|spa| spa.split('/').skip(1)));
+    let pages = || files.spec.spa.iter().chain(&files.spec.not_found);
+    let names = || files.spec.indexes().chain(pages().flat_map(|page| page.split('/').skip(1)));
+    // Only the index of a directory below a prefix is sure to match the same route.
+    let may_leave = route.spec.matches.expr.is_some()
+        || route.paths.iter().any(|path| pages().next().is_some() || !matches!(path, PathMatch::Prefix(_)));
     let may_match = |path: &PathMatch| match path {
         PathMatch::Exact(text) | PathMatch::Prefix(text) => {
             text.contains('%') || names().any(|name| text.contains(name))
@@ -131,5 +108,6 @@ pub(super) fn is_shadowed(route: &RouteSettings, earlier: &[RouteSettings]) -> b
         PathMatch::Regex(_) => true,
     };
     names().next().is_some()
-        && earlier.iter().any(|it| it.spec.matches.expr.is_some() || it.paths.iter().any(may_match))
+        && (may_leave && routes.len() > 1
+            || earlier.iter().any(|it| it.spec.matches.expr.is_some() || it.paths.iter().any(may_match)))
 }

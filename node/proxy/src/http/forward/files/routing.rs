@@ -15,6 +15,7 @@ use crate::{
         forward::{
             Exchange, RequestBuffers,
             admit::{Destination, identity, match_route, template_input},
+            rate_limit::limit_replaced_route,
         },
     },
     metrics::LocalCounter,
@@ -33,6 +34,14 @@ pub(in crate::http::forward) struct Trial {
     head: Head,
     parsed: ParsedRequest,
     missed_before: usize,
+}
+
+/// The route whose settings apply to a file.
+#[derive(Clone, Copy)]
+enum FileRoute {
+    Admits(usize),
+    /// Its redirect or fixed response replaces the file.
+    Responds(usize),
 }
 
 /// Like [`match_route`], after a trial with a copy of the request.
@@ -55,8 +64,15 @@ pub(in crate::http::forward) async fn match_route_by_file<C: Downstream>(
     let mut trial = Trial { head, parsed: parsed.clone(), missed_before };
     let stand_in = if is_read { find_route(connection, exchange, &mut trial).await? } else { None };
     let mut matched = RouteMatch { missed_before: trial.missed_before, ..RouteMatch::default() };
+    let mut direct = None;
     if let Some((route, file_url)) = stand_in {
-        let other = trial.route_of_file(rules, &connection.client_info, route, &file_url)?;
+        let other = match trial.route_of_file(rules, &connection.client_info, route, &file_url)? {
+            FileRoute::Admits(other) => other,
+            FileRoute::Responds(other) => {
+                direct = rules.router.direct_response(other);
+                other
+            }
+        };
         if other != route {
             matched.substitute = Some((route, other));
             bufs.policy_state.get_or_insert_default().matched_path = Some(file_url);
@@ -64,8 +80,11 @@ pub(in crate::http::forward) async fn match_route_by_file<C: Downstream>(
     }
     let destination = match_route(connection, exchange, bufs, parsed, matched)?;
     let Destination::Files(route, _) = destination else { return Ok(destination) };
-    let refusing = exchange.route.filter(|other| rules.router.refuses_all(*other));
-    Ok(match refusing.and_then(|other| rules.router.direct_response(other)) {
+    let is_replaced = exchange.route != Some(route);
+    if is_replaced && !config.shared.is_probe_listener {
+        limit_replaced_route(connection, exchange, bufs, route).await?;
+    }
+    Ok(match direct.filter(|_| is_replaced) {
         Some(direct) => {
             let original_path = exchange.original_path.as_deref();
             let input = TemplateInput { original_path, ..TemplateInput::new(&connection.client_info) };
@@ -85,8 +104,12 @@ impl Trial {
         (checked, route): (usize, usize),
         file_url: Option<String>,
     ) -> bool {
-        let required = file_url.map_or(Ok(route), |url| self.route_of_file(rules, client, route, &url));
-        required.is_ok_and(|required| rules.router.has_guard_of(checked, required))
+        match file_url
+            .map_or(Ok(FileRoute::Admits(route)), |url| self.route_of_file(rules, client, route, &url))
+        {
+            Ok(FileRoute::Admits(required)) => rules.router.has_guard_of(checked, required),
+            Ok(FileRoute::Responds(_)) | Err(_) => false,
+        }
     }
 
     /// Returns the route whose settings apply if `route` serves the file with the URL `file_url`.
@@ -96,7 +119,7 @@ impl Trial {
         client: &ClientInfo,
         route: usize,
         file_url: &str,
-    ) -> Result<usize, ProxyError> {
+    ) -> Result<FileRoute, ProxyError> {
         let (mut head, mut missed_before) = (self.head.clone(), self.missed_before);
         head.set_path_before_query(file_url);
         loop {
@@ -105,14 +128,21 @@ impl Trial {
             if let Err(error @ ProxyError::BadRequest(_)) = action {
                 return Err(error);
             }
-            let Some(other) = matched.route.filter(|other| *other < route) else { return Ok(route) };
+            let Some(other) = matched.route.filter(|other| *other != route) else {
+                return Ok(FileRoute::Admits(route));
+            };
+            let is_alias =
+                matches!(&action, Ok(RouteAction::Respond(response)) if redirects_to_alias(response, &head));
+            if rules.router.direct_response(other).is_some() && !is_alias {
+                return Ok(FileRoute::Responds(other));
+            }
             let falls_through = rules.router.site(Some(other)).is_some_and(|site| site.spec.fall_through);
             match rules.router.substitution(route, other) {
-                Substitution::Adopt => return Ok(other),
+                Substitution::Adopt => return Ok(FileRoute::Admits(other)),
                 Substitution::Refuse => return Err(NOT_FOUND),
                 // It may lack the file, and so must not hide the guard of a later route.
                 Substitution::Keep if falls_through => missed_before = other + 1,
-                Substitution::Keep => return Ok(route),
+                Substitution::Keep => return Ok(FileRoute::Admits(route)),
             }
         }
     }
@@ -144,7 +174,8 @@ async fn find_route<C: Downstream>(
             _ if site.spec.internal || site.spec.fall_through && site.is_hung() => None,
             _ => {
                 let lookup = lookup(connection, exchange, (route, site), &head, &url);
-                if !site.spec.fall_through && site.spec.spa.is_none() && !lookup.is_directory_url {
+                let has_page = site.spec.spa.is_some() || site.spec.not_found.is_some();
+                if !site.spec.fall_through && !has_page && !lookup.is_directory_url {
                     return Ok(None);
                 }
                 match in_time(connection, exchange, site.find(lookup)).await {
@@ -164,6 +195,35 @@ async fn find_route<C: Downstream>(
     }
 }
 
+/// Whether the response to `request`, for a file's own URL, only names the preferred URL of that file. It would loop there.
+fn redirects_to_alias(response: &ProxyError, request: &Head) -> bool {
+    let response = response.to_response();
+    let lines = String::from_utf8_lossy(&response.header_lines);
+    let mut fields = lines.lines().filter_map(|line| line.split_once(':'));
+    let location = fields.find(|(name, _)| name.eq_ignore_ascii_case("location"));
+    let host = String::from_utf8_lossy(request.get_all_named(b"host").next().unwrap_or_default());
+    matches!(response.status, 300..400)
+        && location.is_some_and(|(_, location)| is_alias(location.trim(), &host, request.path_and_query()))
+}
+
+/// Whether `location` is `url` without the file's name or its extension, such as `/docs/` for `/docs/index.html`.
+fn is_alias(location: &str, host: &str, url: &str) -> bool {
+    let (path, query) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let location = location.strip_suffix(query).unwrap_or(location);
+    let location = match location.strip_prefix("http://").or(location.strip_prefix("https://")) {
+        Some(rest) => {
+            let (authority, location) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+            if !headers::without_port(authority).eq_ignore_ascii_case(headers::without_port(host)) {
+                return false;
+            }
+            location
+        }
+        None => location,
+    };
+    let location = location.strip_suffix('/').unwrap_or(location);
+    ['/', '.'].into_iter().filter_map(|end| path.rsplit_once(end)).any(|(start, _)| start == location)
+}
+
 /// The request is also routed outside of the trial, which counts the failures of expressions.
 fn uncounted() -> LocalCounter {
     LocalCounter::new(metrics::Counter::noop())
@@ -171,14 +231,18 @@ fn uncounted() -> LocalCounter {
 
 /// Like [`url_of`], for the result of a lookup.
 pub(super) fn file_url(found: &Found, url: &str, path: &str) -> Option<String> {
-    let Found::File(file) = found else { return None };
+    let (Found::File(file) | Found::Page(file)) = found else { return None };
     url_of(&file.path, url, path)
 }
 
 /// Returns the URL of a `file` that stands in for `url`, which was rewritten to `path`; `None` if it has no other.
 fn url_of(file: &Path, url: &str, path: &str) -> Option<String> {
-    let requested = FilePath::parse(path).map(|it| it.relative).filter(|requested| requested != file)?;
-    let (directory, name) = match url.strip_suffix('/').filter(|_| file.parent() == Some(&requested)) {
+    let requested = FilePath::parse(path);
+    if requested.as_ref().is_some_and(|it| it.relative == file && !it.has_trailing_slash) {
+        return None;
+    }
+    let is_index = requested.is_some_and(|it| file.parent() == Some(&it.relative));
+    let (directory, name) = match url.strip_suffix('/').filter(|_| is_index) {
         Some(directory) => (directory, Path::new(file.file_name()?)),
         None => {
             // The rewrite has replaced what comes before the segments that both end with.
@@ -208,6 +272,8 @@ mod tests {
     fn the_url_of_a_file_undoes_the_prefixes_of_the_rewrite() {
         for (url, path, file, expected) in [
             ("/a", "/a", "a", None),
+            ("/a/", "/a/", "a", Some("/a")),
+            ("/.env", "/.env", "404.html", Some("/404.html")),
             ("/a/", "/a/", "a/index.html", Some("/a/index.html")),
             ("/a/b", "/a/b", "index.html", Some("/index.html")),
             ("/app/a/b", "/a/b", "index.html", Some("/app/index.html")),
