@@ -109,14 +109,16 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
 }
 
 #[tokio::test]
-async fn a_node_that_joins_opens_its_port_once_it_has_the_bundle() {
+async fn a_node_that_joins_opens_its_port_once_it_has_the_bundles_that_serve_and_lend() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
-    build(&fleet, &[("index.html", "one")]);
-    pad(&fleet, 20 << 20);
-    fleet.apply(APP).await.assert_exit(0);
-    let node = fleet.add(NodeSettings::default()).await;
-    let first = eventually("the port opens", SOON, async || get(&fleet, node, "/").await);
-    assert_eq!(tokio::join!(first, fleet.join(node, 0)).0, "200 one");
+    for (name, content, padding) in [("app-11111111.js", "old", 20 << 20), ("index.html", "one", 0)] {
+        build(&fleet, &[(name, content)]);
+        pad(&fleet, padding);
+        fleet.apply(APP).await.assert_exit(0);
+        let node = fleet.add(NodeSettings::default()).await;
+        let first = eventually("the port opens", SOON, async || get(&fleet, node, "/app-11111111.js").await);
+        assert_eq!(tokio::join!(first, fleet.join(node, 0)).0, "200 old");
+    }
 }
 
 #[tokio::test]

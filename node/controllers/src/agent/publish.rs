@@ -46,8 +46,10 @@ impl Agent {
                 })
             };
             let mut routed = loaded.iter().filter(|status| gets_clients(status.phase, is_serving));
-            // The pages of a version that serves only on other nodes load their assets from this one too.
-            let bundle = loaded.iter().any(|status| lacks_bundle(&status.targets)).then_some(Pending::Bundle);
+            // The pages of a version that has ended, or serves only on other nodes, load their assets from this one too.
+            let is_missing = loaded.iter().any(|status| lacks_bundle(&status.targets))
+                || self.lending.lacks_bundle(app, &self.bundles);
+            let bundle = is_missing.then_some(Pending::Bundle);
             let pending = bundle.or_else(|| routed.find_map(pending)).filter(|_| waits_for_targets);
             self.awaited.observe(app, is_serving, pending, Instant::now());
         }

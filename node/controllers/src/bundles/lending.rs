@@ -5,6 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use flotilla_bundle::Store;
 use flotilla_proxy::{Lender, Lenders, LendingVersion, NodeSettings, Proxy};
 use flotilla_raft_store::{Fleet, NodeId};
 use flotilla_spec::AppName;
@@ -53,6 +54,13 @@ impl Lending {
             in_place(|| apps.iter().for_each(|app| self.update(app, settings)));
             proxy.set_lenders(self.lenders.clone());
         }
+    }
+
+    /// Whether `store` lacks the bundle of a version that lends assets to `app`.
+    pub(crate) fn lacks_bundle(&self, app: &AppName, store: &Store) -> bool {
+        let versions = neighbours::of(&self.fleet, app, self.clock.now());
+        let mut bundles = versions.iter().flat_map(|version| version.spec.bundles());
+        bundles.any(|id| in_place(|| store.slot(id).check().is_err()))
     }
 
     fn update(&mut self, app: &AppName, settings: &NodeSettings) {
