@@ -22,6 +22,7 @@ use crate::{
 
 /// Where Debian, Red Hat and the container images have nginx's prefix.
 const PREFIX: &str = "/usr/share/nginx";
+const GUARDS: [&str; 5] = ["allow", "deny", "auth_basic", "auth_request", "limit_except"];
 const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in, whatever `default_type` says. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405 with `Allow`, or skip a route with `fall_through`. `ETag` has another format, a 206 has `Accept-Ranges`, a listing has another layout and a charset, and a 404 page has no `ETag` and is not compressed";
 
 pub(super) struct File {
@@ -303,11 +304,22 @@ impl<'a> Router<'a> {
         let is_used_by_nginx = self.server.scope.directives().any(|directive| directive.contains(&is_target));
         let is_plain =
             ["try_files", "return", "rewrite", "if"].iter().all(|name| scope.own(name).next().is_none());
-        if !is_used_by_nginx {
+        // `spa` and `not_found` send the file of an internal route, but not one whose URL has a fixed response.
+        let is_page = self.server.scope.directives().any(|directive| {
+            directive.contains(&|it| is_target(it) && (it.name == "try_files" || it.has("404")))
+        });
+        // An internal route has no access rules, so those that another location may lack would not protect a page.
+        let is_guard = |directive: &Directive| GUARDS.contains(&directive.name.as_str());
+        let has_own_guard = location.children().iter().any(is_guard)
+            || (is_page || Selector::of(location).prefix().is_none())
+                && !scope.all(&GUARDS).is_empty()
+                && self.server.scope.own("location").any(|other| other.contains(&is_guard));
+        if is_page || !is_used_by_nginx {
             let mut internal = request.clone();
             let conditions = entry.map_or(&[][..], |entry| &entry.conditions);
             internal.capture_path(conditions);
             let is_convertible = is_plain
+                && !has_own_guard
                 && scope.handler().is_none()
                 && conditions.len() == 1
                 && !scope.all(&["root", "alias"]).is_empty();
@@ -316,10 +328,14 @@ impl<'a> Router<'a> {
                 self.notes.difference(location, "`X-Accel-Redirect` reaches these files with the headers and access rules of the route that has forwarded the request, not those of this location");
                 return Ok(vec![route]);
             }
-            self.notes.unsupported(
-                location,
-                "clients get 404, and `X-Accel-Redirect` is followed only to a plain `root` or `alias`",
-            );
+            if has_own_guard {
+                self.notes.fails_closed(location, "an internal route cannot have access rules, so these files get 404, also through `index`, `spa` and `not_found`. Write a route with `access`");
+            } else if !is_used_by_nginx {
+                self.notes.unsupported(
+                    location,
+                    "clients get 404, and `X-Accel-Redirect` is followed only to a plain `root` or `alias`",
+                );
+            }
         }
         self.respond_with_status(404, scope, request)
     }

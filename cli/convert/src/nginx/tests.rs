@@ -205,6 +205,20 @@ fn idioms_become_their_equivalents() {
 }
 
 #[test]
+fn an_internal_page_is_served_unless_it_has_access_rules() {
+    for fallback in ["try_files $uri /p.html;", "error_page 404 /p.html;", "index p.html;"] {
+        let server = |rules: &str| {
+            format!(
+                "server {{ root /w; location = /p.html {{ internal; {rules} }} location / {{ {fallback} }} }}"
+            )
+        };
+        check(&server(""), &["internal = true"]);
+        let guarded = convert(&server("allow ::1; deny all;"));
+        assert!(!guarded.is_complete() && !flat(&guarded).contains("internal = true"), "{}", guarded.specs);
+    }
+}
+
+#[test]
 fn an_index_that_nginx_takes_from_another_root_is_reported() {
     for (root, is_reported) in [("/w", false), ("/other", true)] {
         let conversion = convert(&format!("server {{ root /w; location ~ html$ {{ root {root}; }} }}"));
