@@ -4,11 +4,12 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use flotilla_bundle::Verifier;
 use flotilla_spec::BundleId;
+use tokio::time::Instant;
 
 /// As long as a bundle waits for an app that names it.
 const KEPT: Duration = Duration::from_secs(3600);
