@@ -158,21 +158,43 @@ async fn a_target_that_is_down_needs_all_its_passes_after_a_reload() {
 }
 
 #[tokio::test]
-async fn a_new_target_needs_all_its_passes_to_take_the_traffic_also_after_a_change() {
+async fn a_target_that_was_passed_over_needs_all_its_passes_also_with_another_check() {
     let (all, node) = (databases().await, Node::new(1));
-    let serve = async |generation, databases, interval| {
-        let spec = node.spec(databases, "").replace("rise = 1", "rise = 20").replace("20ms", interval);
+    all[0].fails.store(1, SeqCst);
+    node.serve(1, &all[..2], "").await;
+    node.expect([false, true], b'b').await;
+    // The first target passes the check of another node.
+    let serve = async |generation, interval| {
+        let spec = node.spec(&all[..2], "").replace("'01'", "'02'").replace("rise = 1", "rise = 20");
+        serve_resolved(&node.proxy, &spec.replace("20ms", interval), generation, &NodeSettings::default())
+            .await;
+        node.proxy.remove("web", generation - 1, None).unwrap();
+    };
+    serve(2, "1h").await;
+    node.expect([true; 2], b'b').await;
+    serve(3, "59m").await;
+    let on_b = node.expect([true; 2], b'b').await;
+    serve(4, "20ms").await;
+    assert_closed(on_b).await;
+    node.expect([true; 2], b'a').await;
+}
+
+#[tokio::test]
+async fn a_target_that_a_change_puts_first_takes_the_traffic_with_one_pass() {
+    let (mut all, node) = (databases().await, Node::new(1));
+    let serve = async |generation, databases: &[Database]| {
+        let spec = node.spec(databases, "").replace("rise = 1", "rise = 20").replace("20ms", "1h");
         serve_resolved(&node.proxy, &spec, generation, &NodeSettings::default()).await;
     };
-    serve(1, &all[1..2], "1h").await;
-    node.expect([true], b'b').await;
-    serve(2, &all[..2], "1h").await;
-    node.expect([true], b'b').await;
-    serve(3, &all[..2], "59m").await;
+    serve(1, &all[1..]).await;
     let on_b = node.expect([true], b'b').await;
-    serve(4, &all[..2], "20ms").await;
+    serve(2, &all).await;
     assert_closed(on_b).await;
-    node.expect([true], b'a').await;
+    let on_a = node.expect([true], b'a').await;
+    all.reverse();
+    serve(3, &all).await;
+    assert_closed(on_a).await;
+    node.expect([true], b'c').await;
 }
 
 #[tokio::test]

@@ -44,6 +44,9 @@ struct Active {
     addresses: Vec<NamedAddress>,
     /// Whether it was chosen only because a version does not list the one before, so that a rollback returns there.
     is_forced: bool,
+    /// The targets that rank no lower than the server, and have not got the traffic after a check. Only these need `rise`
+    /// passes to take it, so that a change of the targets applies as soon as it is served.
+    passed_over: Vec<Arc<str>>,
     /// Tells the process that replaces this one.
     _guard: HealthyGuard,
     /// Tells other nodes, unless the pool fails back.
@@ -59,6 +62,11 @@ pub(super) struct OwnChoice {
 }
 
 impl SharedChoice {
+    /// A pool that has not chosen yet may continue another process, which may have passed over any target.
+    fn has_passed_over(&self, target: &Arc<str>) -> bool {
+        self.active.as_ref().is_none_or(|active| active.passed_over.contains(target))
+    }
+
     fn announce(&mut self) {
         self.epoch += 1;
         self.versions
@@ -99,15 +107,17 @@ impl Upstream {
 }
 
 /// The addresses of one server, the preferred one first. There are none while its target's first lookup is pending.
-#[derive(Default)]
 struct Server {
+    /// The index of its target.
+    target: usize,
     addresses: Vec<(NamedAddress, State)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Up,
-    /// Up with fewer than `rise` passes in a row, which is not enough to take the traffic from a working server.
+    /// Up with fewer than `rise` passes in a row, which a target that was passed over needs to take the traffic from a
+    /// working server.
     Rising,
     Unchecked,
     Down,
@@ -147,7 +157,7 @@ impl PoolTask {
         let shared = Arc::clone(self.upstream.choice.get().expect("`PoolTask::new` has set it"));
         let mut shared = lock(&shared);
         let current = self.current(&servers, &shared);
-        let states = self.states(&servers);
+        let states = self.states(&servers, &shared);
         // A former primary that restarts claims that role until it is demoted, and what it accepts until then is lost.
         let has_one_primary = self.config.check.role == Some(ReplicationRole::Primary);
         let failback = self.config.balance.failback && !has_one_primary;
@@ -183,15 +193,17 @@ impl PoolTask {
     }
 
     /// Returns the state of each server. A primary that another one supersedes counts as down.
-    fn states(&self, servers: &[Server]) -> Vec<State> {
+    fn states(&self, servers: &[Server], shared: &SharedChoice) -> Vec<State> {
         let lineage = |server: &Server| {
             let mut up = server.addresses.iter().filter(|(_, state)| state.is_up());
             up.find_map(|(address, _)| self.endpoints[address].health.lineage())
         };
         let primaries = Vec::from_iter(servers.iter().filter_map(lineage));
         let is_superseded = |one: &Lineage| primaries.iter().any(|other| other.supersedes(one));
-        let state = |server: &Server| {
-            if lineage(server).is_some_and(is_superseded) { State::Down } else { server.state() }
+        let state = |server: &Server| match server.state() {
+            _ if lineage(server).is_some_and(is_superseded) => State::Down,
+            State::Rising if !shared.has_passed_over(&self.targets[server.target].label) => State::Up,
+            state => state,
         };
         servers.iter().map(state).collect()
     }
@@ -224,6 +236,13 @@ impl PoolTask {
     fn activate(&mut self, server: &Server, all: &[Server], failback: bool, shared: &mut SharedChoice) {
         self.choice.server = server.id().cloned();
         let Some(id) = server.id().filter(|_| self.decides(shared)) else { return };
+        let rank = |index: usize| (self.targets[index].is_backup, index);
+        let is_checked =
+            |index: usize| all.iter().all(|one| one.target != index || one.state() != State::Unchecked);
+        let passed_over = self.targets.iter().enumerate().filter(|(index, target)| {
+            rank(*index) <= rank(server.target)
+                && (is_checked(*index) || shared.has_passed_over(&target.label))
+        });
         let active = Active {
             server: id.clone(),
             addresses: server.addresses.iter().map(|(address, _)| address.clone()).collect(),
@@ -231,6 +250,7 @@ impl PoolTask {
                 true => before.is_forced,
                 false => all.iter().all(|other| other.id() != Some(&before.server)),
             }),
+            passed_over: passed_over.map(|(_, target)| Arc::clone(&target.label)).collect(),
             _guard: self.upstream.services.healthy.insert(self.active_id(id)),
             report: (!failback).then(|| self.upstream.services.choices.insert(self.active_id(id))),
         };
@@ -270,7 +290,10 @@ impl PoolTask {
         let mut ranked = Vec::new();
         for (index, target) in self.targets.iter().enumerate() {
             if target.resolution == Resolution::Pending && target.addresses.is_empty() && target.weight > 0 {
-                ranked.push(((false, target.is_backup, index, 0), Server::default()));
+                ranked.push((
+                    (false, target.is_backup, index, 0),
+                    Server { target: index, addresses: Vec::new() },
+                ));
             }
             let mut listed = Vec::from_iter(
                 target.addresses.iter().filter(|one| std::ptr::eq(listings[&one.address], *one)),
@@ -281,7 +304,7 @@ impl PoolTask {
                 let id = one.twin.as_ref().map_or(&one.address, |twin| twin.min(&one.address));
                 let position = *positions.entry(id).or_insert_with(|| {
                     let rank = (target.is_terminating(one), target.is_backup, index, one.priority);
-                    ranked.push((rank, Server::default()));
+                    ranked.push((rank, Server { target: index, addresses: Vec::new() }));
                     ranked.len() - 1
                 });
                 ranked[position].1.addresses.push((one.address.clone(), self.state(one)));
