@@ -251,6 +251,34 @@ async fn sessions_close_when_the_app_has_left_the_node() {
 }
 
 #[tokio::test]
+async fn an_app_that_returns_to_a_node_starts_where_the_others_are() {
+    let (all, other) = (databases().await, Node::new(2));
+    let settings = "balance.failback = false";
+    all[0].fails.store(other.bit, SeqCst);
+    other.serve(1, &all, settings).await;
+    other.expect([false, true, true], b'b').await;
+    // A superseded generation keeps its pools, and a draining one only its choice.
+    for keeps_pools in [false, true] {
+        let node = Node::new(1);
+        let spec = node.spec(&all, settings).replace("close_sessions = true", "");
+        let serve =
+            async |generation| serve_resolved(&node.proxy, &spec, generation, &NodeSettings::default()).await;
+        serve(1).await;
+        serve(2).await;
+        let _session = node.expect([true; 3], b'a').await;
+        if !keeps_pools {
+            node.proxy.drain("web", 1).unwrap();
+        }
+        node.proxy.drain("web", 2).unwrap();
+        eventually("the port is closed", || node.proxy.status()[0].ports.is_empty()).await;
+        node.proxy.set_failover_choices(other.proxy.failover_choices());
+        serve(3).await;
+        eventually("the nodes agree", || node.proxy.failover_choices() == other.proxy.failover_choices())
+            .await;
+    }
+}
+
+#[tokio::test]
 async fn a_drain_closes_the_sessions_even_if_no_other_target_is_up() {
     let (all, node) = (databases().await, Node::new(1));
     all[1].fails.store(1, SeqCst);

@@ -47,8 +47,8 @@ struct Active {
     /// The targets that rank no lower than the server, and have not got the traffic after a check. Only these need `rise`
     /// passes to take it, so that a change of the targets applies as soon as it is served.
     passed_over: Vec<Arc<str>>,
-    /// Tells the process that replaces this one.
-    _guard: HealthyGuard,
+    /// Tells the process that replaces this one. `None` once the app has left this proxy.
+    guard: Option<HealthyGuard>,
     /// Tells other nodes, unless the pool fails back.
     report: Option<HealthyGuard>,
 }
@@ -100,7 +100,7 @@ impl Upstream {
     pub(crate) fn end_serving(&self) {
         let Some(mut shared) = self.choice.get().map(|shared| lock(shared)) else { return };
         let Some(active) = &mut shared.active else { return };
-        (active.addresses, active.report) = (Vec::new(), None);
+        (active.addresses, active.guard, active.report) = (Vec::new(), None, None);
         shared.serving = Weak::new();
         shared.announce();
     }
@@ -219,10 +219,11 @@ impl PoolTask {
         let first = |was_active: &dyn Fn(u64) -> bool| {
             servers.iter().position(|server| server.id().is_some_and(|id| was_active(self.active_id(id))))
         };
-        let inherited = || {
-            first(&|id| healthy.contains(id)).or_else(|| first(&|id| lock(choices_elsewhere).contains(&id)))
-        };
-        known.into_iter().flatten().find_map(find).or_else(inherited)
+        let here =
+            || known.into_iter().flatten().find_map(find).or_else(|| first(&|id| healthy.contains(id)));
+        let elsewhere = || first(&|id| lock(choices_elsewhere).contains(&id));
+        let has_left = shared.active.as_ref().is_some_and(|active| active.guard.is_none());
+        if has_left { elsewhere().or_else(here) } else { here().or_else(elsewhere) }
     }
 
     fn active_id(&self, server: &NamedAddress) -> u64 {
@@ -251,7 +252,7 @@ impl PoolTask {
                 false => all.iter().all(|other| other.id() != Some(&before.server)),
             }),
             passed_over: passed_over.map(|(_, target)| Arc::clone(&target.label)).collect(),
-            _guard: self.upstream.services.healthy.insert(self.active_id(id)),
+            guard: Some(self.upstream.services.healthy.insert(self.active_id(id))),
             report: (!failback).then(|| self.upstream.services.choices.insert(self.active_id(id))),
         };
         match shared.active.replace(active).map(|before| before.server) {
