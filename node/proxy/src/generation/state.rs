@@ -94,6 +94,20 @@ impl Generation {
     pub(crate) fn session_pool(&self, port: &PortSettings) -> Option<usize> {
         self.pools.iter().position(|pool| *pool.name == *port.listen.pool.as_deref().unwrap_or(DEFAULT_POOL))
     }
+
+    /// Whether this generation can take the sessions of a port of `last`, and would send them to a failover pool.
+    fn fails_over_for(&self, port: &PortSettings, last: &Generation) -> bool {
+        let is_failover = |pool: &Pool| pool.config.balance.is_failover;
+        let routes_by_sni = |one: &Generation| {
+            one.config.ports.iter().all(|port| port.protocol == Protocol::Tcp) && !one.router.is_empty()
+        };
+        self.config.ports.iter().any(|own| own.protocol == port.protocol)
+            && match [self, last].map(routes_by_sni) {
+                [false, false] => self.session_pool(port).is_some_and(|at| is_failover(&self.pools[at])),
+                [true, true] => self.pools.iter().any(is_failover),
+                [true, false] | [false, true] => false,
+            }
+    }
 }
 
 /// Number of sessions, requests and tunnels that use one config generation (version of an app's configuration). Each
@@ -233,17 +247,16 @@ impl ActiveConfig {
     /// `successor`, a config generation without this listener.
     ///
     /// HTTP requests are served by `successor`. TCP and UDP sessions keep their upstream targets, but use the IP allow
-    /// and deny lists of `successor`. If `successor` requires credentials that this listener cannot check, all clients
+    /// and deny lists of `successor`. With `failover` they use its targets too, or a database could get two writers.
+    /// If `successor` requires credentials that this listener cannot check, all clients
     /// are rejected. So they are if it has changed the guards of the listener, because its own were not written for this port.
     pub(crate) fn following(&self, successor: &Arc<Generation>, key: PortKey) -> ActiveConfig {
         let (last, ports) = (self.port_generation(), &successor.config.ports);
         let takes_requests = self.protocol.is_http() && ports.iter().any(|port| port.protocol.is_http());
-        let own = last
-            .config
-            .ports
-            .iter()
-            .find(|port| PortKey::from_config(port) == key)
-            .and_then(required_client_ca);
+        let port = last.config.ports.iter().find(|port| PortKey::from_config(port) == key);
+        let takes_sessions = port.is_some_and(|port| successor.fails_over_for(port, last));
+        let generation = if takes_requests || takes_sessions { successor } else { last };
+        let own = port.and_then(required_client_ca);
         let is_as_open = |port: &PortSettings| {
             port.redirect_https().is_none() && required_client_ca(port).is_none_or(|ca| Some(ca) == own)
         };
@@ -253,7 +266,8 @@ impl ActiveConfig {
                 && (last.config.summary.guards.is_none()
                     || last.config.summary.guards == successor.config.summary.guards);
         ActiveConfig {
-            generation: Arc::clone(if takes_requests { successor } else { last }),
+            generation: Arc::clone(generation),
+            session_pool: port.and_then(|port| generation.session_pool(port)),
             access_rules: match is_enforceable {
                 true => successor.access_rules.clone(),
                 false => Some(Arc::new(AccessRules::deny_all())),

@@ -6,6 +6,7 @@ use std::{
         Arc,
         atomic::{AtomicU8, Ordering::SeqCst},
     },
+    time::Duration,
 };
 
 use flotilla_proxy::{NodeSettings, Proxy};
@@ -276,6 +277,22 @@ async fn an_app_that_returns_to_a_node_starts_where_the_others_are() {
         eventually("the nodes agree", || node.proxy.failover_choices() == other.proxy.failover_choices())
             .await;
     }
+}
+
+#[tokio::test]
+async fn a_removed_port_leads_to_the_same_target_as_the_new_one() {
+    let proxy = proxy_with(|config| config.close_horizon = Some(Duration::from_secs(3600)));
+    let (all, node) = (databases().await, Node { proxy, listen: free_addr(), bit: 1 });
+    node.serve(1, &all[..2], "").await;
+    let on_a = node.expect([true], b'a').await;
+    let spec =
+        node.spec(&all[1..2], "").replace(&format!("tcp:{}", node.listen), &format!("tcp:{}", free_addr()));
+    serve_resolved(&node.proxy, &spec, 2, &NodeSettings::default()).await;
+    assert_closed(on_a).await;
+    let on_b = node.expect([true], b'b').await;
+    node.proxy.serve("web", 1).unwrap();
+    assert_closed(on_b).await;
+    node.expect([true], b'a').await;
 }
 
 #[tokio::test]
