@@ -44,8 +44,8 @@ impl Agent {
     }
 }
 
-/// A port still accepts clients after its app has left, which the leader does not see. So their deadline counts from the
-/// close of the port, and the generation of an app that has only moved drains until the last of them has ended.
+/// A port still accepts clients after its app has left, which the leader does not see. So the deadline of every
+/// generation counts from the close of the port, and that of an app that has only moved drains until its last client has ended.
 pub(super) fn defer_removal(
     fleet: &Fleet,
     me: NodeId,
@@ -60,13 +60,8 @@ pub(super) fn defer_removal(
         }
         other => return Some(other),
     };
-    let of_app = || loaded.iter().filter(|one| *one.app == *key.0.as_str());
-    let own = of_app().find(|one| one.generation == key.1.0)?;
-    let routed = of_app().filter(|one| one.phase != Phase::Prepared).map(|one| one.generation).max();
-    // The stable generation may have taken the ports back from a newer one.
-    let is_stable = fleet.apps.get(&key.0).is_some_and(|app| app.serving == Some(key.1));
-    let ports = own.ports.iter().filter(|_| is_stable || routed == Some(own.generation));
-    let accepts_for = ports.fold(Duration::ZERO, |longest, port| match port.state {
+    let own = loaded.iter().find(|one| *one.app == *key.0.as_str() && one.generation == key.1.0)?;
+    let accepts_for = own.ports.iter().fold(Duration::ZERO, |longest, port| match port.state {
         PortState::Closing { left } => longest.max(left),
         PortState::Bound | PortState::Listening => longest,
     });
@@ -151,7 +146,10 @@ mod tests {
                 pins,
                 tally: Default::default(),
             };
-            assert_eq!(defer_removal(fleet, node, &[status], remove(30)), expected, "{node} {left} {pins}");
+            let newer =
+                GenerationStatus { generation: key.1.0 + 1, phase: Phase::Removing, ..status.clone() };
+            let action = defer_removal(fleet, node, &[status, newer], remove(30));
+            assert_eq!(action, expected, "{node} {left} {pins}");
         };
         let fleet = &scenario.log.fleet;
         check(fleet, drained, Phase::Serving, (0, 0), Some(Action::Drain { key: key.clone() }));
@@ -159,6 +157,9 @@ mod tests {
         check(fleet, moved, Phase::Draining, (64, 0), None);
         check(fleet, moved, Phase::Draining, (0, 1), None);
         check(fleet, moved, Phase::Draining, (0, 0), Some(remove(30)));
+        scenario.apply("web", "80", r#","placement":{"replicas":1},"description":"new""#, &[NodeId(1)]);
+        scenario.roll_out("web");
+        check(&scenario.log.fleet, drained, Phase::Draining, (34, 1), Some(remove(64)));
         scenario
             .log
             .apply(flotilla_raft_store::Change::DeleteApp { app: app("web"), if_version: None })
