@@ -109,7 +109,7 @@ impl Node {
         let served = old_process.last_known_good(&self.shared.config);
         served.iter().try_for_each(|served| check_succession(&self.shared.config, served))?;
         self.restore(served)?;
-        let served = old_process.prepare(&self.shared).await?;
+        let served = Box::pin(old_process.prepare(&self.shared)).await?;
         self.upgrades.is_taking_over = old_process.has_store();
         self.resume(served).await?;
         self.upgrades.is_taking_over = false;
