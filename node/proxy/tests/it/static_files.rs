@@ -343,6 +343,20 @@ async fn no_way_to_an_index_file_passes_its_guard() {
 }
 
 #[tokio::test]
+async fn neither_a_redirect_to_its_directory_nor_a_regex_hides_the_guard_of_a_page() {
+    let tree = Tree::new(&[("app/index.html", "page")]);
+    let guarded = "{ match.path_prefix = '/app', files.root = 'ROOT', access.allow = ['192.0.2.0/24'] }";
+    let spa = "files = { root = 'ROOT', spa = '/app/index.html' }";
+    for routes in [
+        format!("{{ match.path = '/app/index.html', redirect.path = '/app/' }}, {guarded}, {{ {spa} }}"),
+        format!("{guarded}, {{ rewrite = {{ regex = '^/(x)$', replace = '/$1.html' }}, {spa} }}"),
+    ] {
+        let (_proxy, listen) = tree.serve(&[], &format!("route = [{routes}]")).await;
+        expect(listen, &[("/x", "403")]).await;
+    }
+}
+
+#[tokio::test]
 async fn a_page_for_a_missing_file_needs_the_guard_of_its_url_and_the_rate_limit_of_the_request() {
     let tree = Tree::new(&[("page.html", "page")]);
     for field in ["spa", "not_found"] {

@@ -80,6 +80,10 @@ impl Router {
         }
     }
 
+    pub(crate) fn adds_guard(&self, route: usize) -> bool {
+        matches!(self.rules[route].protection.guard, Guard::Own(_))
+    }
+
     /// Whether a client that has passed the route `checked` has also passed the guard of `required`.
     pub(crate) fn has_guard_of(&self, checked: usize, required: usize) -> bool {
         self.rules[checked].protection.guard == self.rules[required].protection.guard

@@ -131,9 +131,15 @@ impl Trial {
             let Some(other) = matched.route.filter(|other| *other != route) else {
                 return Ok(FileRoute::Admits(route));
             };
-            let is_alias =
-                matches!(&action, Ok(RouteAction::Respond(response)) if redirects_to_alias(response, &head));
-            if rules.router.direct_response(other).is_some() && !is_alias {
+            if let Ok(RouteAction::Respond(response)) = &action
+                && let Some(alias) = redirected_alias(response, &head)
+            {
+                // That URL is shorter, and its route decides instead.
+                if !rules.router.adds_guard(other) {
+                    head.set_path_before_query(&alias);
+                    continue;
+                }
+            } else if rules.router.direct_response(other).is_some() {
                 return Ok(FileRoute::Responds(other));
             }
             let falls_through = rules.router.site(Some(other)).is_some_and(|site| site.spec.fall_through);
@@ -195,33 +201,35 @@ async fn find_route<C: Downstream>(
     }
 }
 
-/// Whether the response to `request`, for a file's own URL, only names the preferred URL of that file. It would loop there.
-fn redirects_to_alias(response: &ProxyError, request: &Head) -> bool {
+/// Returns the preferred path of a file, if the response to `request` for its own URL only names that. It would loop there.
+fn redirected_alias(response: &ProxyError, request: &Head) -> Option<String> {
     let response = response.to_response();
     let lines = String::from_utf8_lossy(&response.header_lines);
     let mut fields = lines.lines().filter_map(|line| line.split_once(':'));
     let location = fields.find(|(name, _)| name.eq_ignore_ascii_case("location"));
     let host = String::from_utf8_lossy(request.get_all_named(b"host").next().unwrap_or_default());
-    matches!(response.status, 300..400)
-        && location.is_some_and(|(_, location)| is_alias(location.trim(), &host, request.path_and_query()))
+    let (_, location) = location.filter(|_| matches!(response.status, 300..400))?;
+    alias_path(location.trim(), &host, request.path_and_query()).map(str::to_owned)
 }
 
-/// Whether `location` is `url` without the file's name or its extension, such as `/docs/` for `/docs/index.html`.
-fn is_alias(location: &str, host: &str, url: &str) -> bool {
+/// Returns the path of `location`, if it is `url` without the file's name or its extension, such as `/docs/` for `/docs/index.html`.
+fn alias_path<'a>(location: &'a str, host: &str, url: &str) -> Option<&'a str> {
     let (path, query) = url.split_at(url.find('?').unwrap_or(url.len()));
     let location = location.strip_suffix(query).unwrap_or(location);
     let location = match location.strip_prefix("http://").or(location.strip_prefix("https://")) {
         Some(rest) => {
             let (authority, location) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
             if !headers::without_port(authority).eq_ignore_ascii_case(headers::without_port(host)) {
-                return false;
+                return None;
             }
             location
         }
         None => location,
     };
-    let location = location.strip_suffix('/').unwrap_or(location);
-    ['/', '.'].into_iter().filter_map(|end| path.rsplit_once(end)).any(|(start, _)| start == location)
+    let (location, stem) =
+        (if location.is_empty() { "/" } else { location }, location.strip_suffix('/').unwrap_or(location));
+    let mut starts = ['/', '.'].into_iter().filter_map(|end| path.rsplit_once(end));
+    (location.len() < path.len() && starts.any(|(start, _)| start == stem)).then_some(location)
 }
 
 /// The request is also routed outside of the trial, which counts the failures of expressions.
@@ -249,10 +257,14 @@ fn url_of(file: &Path, url: &str, path: &str) -> Option<String> {
             let mut tails = url.match_indices('/').map(|(start, _)| &url[start..]);
             let kept = tails.find(|tail| path.ends_with(tail)).map_or(0, str::len);
             let name = match &path[..path.len() - kept] {
-                "" | "/" => file,
-                added => file.strip_prefix(FilePath::parse(added)?.relative).ok()?,
+                "" | "/" => Some(file),
+                added => FilePath::parse(added).and_then(|added| file.strip_prefix(added.relative).ok()),
             };
-            (&url[..url.len() - kept], name)
+            match name {
+                // A regex has replaced the last segment, which tells nothing about the URLs of other files.
+                None if kept == 0 => ("", file),
+                name => (&url[..url.len() - kept], name?),
+            }
         }
     };
     let mut own = format!("{directory}/").into_bytes();
@@ -282,6 +294,7 @@ mod tests {
             ("/app/a", "/sites/app/a", "sites/app/index.html", Some("/app/index.html")),
             ("/app", "/site", "site/index.html", Some("/app/index.html")),
             ("/a", "/site/a", "index.html", None),
+            ("/a", "/a.html", "index.html", Some("/index.html")),
         ] {
             assert_eq!(url_of(file.as_ref(), url, path).as_deref(), expected, "{url} {path}");
         }
