@@ -109,6 +109,7 @@ pub(super) fn filter_query(query: &str, key: &CacheKey, own: &[String]) -> Strin
 pub(crate) fn lacks_identity(
     parts: &[Placeholder],
     app: &AppSettings,
+    sent: Option<&Head>,
     has_value: impl Fn(usize, &Placeholder) -> bool,
 ) -> bool {
     let tokens = || app.access_configs().filter_map(|access| access.spec.jwt.as_ref());
@@ -118,14 +119,29 @@ pub(crate) fn lacks_identity(
         Placeholder::Header(name) => app.summary.identity_headers.contains(name),
         other => other.is_identity(),
     };
-    let is_credential = |part: &Placeholder| match part {
-        Placeholder::Header(name) => tokens().any(|jwt| jwt.header.eq_ignore_ascii_case(name)),
-        Placeholder::Cookie(name) => tokens().any(|jwt| jwt.cookie.as_ref() == Some(name)),
-        _ => false,
+    let is_api_key = |name: &str| {
+        let mut keys = app.access_configs().filter_map(|access| access.spec.api_key.as_ref());
+        keys.any(|key| key.header.eq_ignore_ascii_case(name))
+    };
+    let cookies = || tokens().filter_map(|jwt| jwt.cookie.as_ref());
+    // `None` if the part is no credential.
+    let has_credential = |(index, part): (usize, &Placeholder)| match part {
+        Placeholder::Header(name) if tokens().any(|jwt| jwt.header.eq_ignore_ascii_case(name)) => {
+            Some(has_value(index, part))
+        }
+        // An access check may have removed it.
+        Placeholder::Header(name) if name == "authorization" || is_api_key(name) => Some(
+            has_value(index, part)
+                || sent.is_some_and(|sent| sent.get_all_named(name.as_bytes()).next().is_some()),
+        ),
+        Placeholder::Header(name) if name == "cookie" => {
+            cookies().map(|name| has_value(usize::MAX, &Placeholder::Cookie(name.clone()))).max()
+        }
+        Placeholder::Cookie(name) if cookies().any(|cookie| cookie == name) => Some(has_value(index, part)),
+        _ => None,
     };
     let mut all = parts.iter().enumerate();
-    let credentials = all.clone().filter(|(_, part)| is_credential(part));
-    credentials.map(|(index, part)| has_value(index, part)).max() == Some(false)
+    all.clone().filter_map(has_credential).max() == Some(false)
         || all.any(|(index, part)| is_identity(part) && !has_value(index, part))
 }
 

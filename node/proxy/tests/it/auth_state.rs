@@ -295,3 +295,35 @@ async fn a_claim_in_a_cache_key_counts_for_the_token_of_the_app_and_that_of_the_
         assert_eq!((status(&head), head.contains("; hit")), (200, is_hit), "{head}");
     }
 }
+
+#[tokio::test]
+async fn a_cache_key_shares_nothing_among_users_who_have_another_credential() {
+    let origin = Origin::mirror().await;
+    let [keys, api_keys] = [KEYS, ""].map(|text| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        file
+    });
+    for key in ["headers = ['x-api-key']", "headers = ['cookie']", "cookies = ['t']"] {
+        let (proxy, listen) = (proxy(), free_addr());
+        let settings = format!(
+            "check = 'none'\naccess.api_key = {{ keys = {:?}, header = 'x-api-key' }}
+            cache = {{ default_ttl = '1h', key.{key} }}\n[[app.route]]\nshare_cache = true
+            access = {{ inherit = false, jwt = {{ jwks = {:?}, algorithms = ['hs256'], cookie = 't' }} }}",
+            api_keys.path(),
+            keys.path()
+        );
+        let spec = tcp_spec(listen, &[origin.address], &settings).replace("'tcp:", "'http:");
+        serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
+        for user in ["ann", "bob"] {
+            let (mut client, token) = (connect(listen).await, token_of(user));
+            send(
+                &mut client,
+                format!("GET / HTTP/1.1\r\nhost: a\r\ncookie: t=\"\"\r\nauthorization: {token}\r\n\r\n"),
+            )
+            .await;
+            let (head, _) = read_response(&mut client).await;
+            assert_eq!((status(&head), head.contains("; hit")), (200, false), "{key}: {head}");
+        }
+    }
+}

@@ -194,7 +194,13 @@ pub(super) fn look_up<C: Downstream>(
     };
     if !is_get
         || is_excluded
-        || is_authenticated && key::lacks_identity(&policy.key_parts, &generation.config, has_value)
+        || is_authenticated
+            && key::lacks_identity(
+                &policy.key_parts,
+                &generation.config,
+                cache.sent_request.as_ref(),
+                has_value,
+            )
         || routed.body != Framing::Length(0)
         || !cache.read_headers(request, is_from_proxy)
     {
@@ -434,7 +440,7 @@ fn identifies(input: TemplateInput<'_>, part: &Placeholder, request: &Head) -> b
     let value = input.value(part, request);
     let is_password = matches!(part, Placeholder::Header(name) if name == "authorization")
         && value.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"basic "));
-    !value.is_empty() && !is_password
+    !matches!(&*value, b"" | b"\"\"") && !is_password
 }
 
 /// The target may get the claims of the app's check beside those of the route's, so both count.
