@@ -157,6 +157,26 @@ async fn the_old_process_of_an_upgrade_follows_later_bans_and_the_resume() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
+async fn a_resume_checks_the_targets_of_the_old_process_too() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings { drain: "2m".to_owned(), ..NodeSettings::default() }).await;
+    fleet.init(0).await;
+    let (first, second) = (Http::start("first"), Http::start("second"));
+    let settings = "balance = 'failover'\ncheck = { path = '/healthz', interval = '1h' }";
+    fleet.apply(&spec::app("web", WEB, &[first.address(), second.address()], settings)).await.assert_exit(0);
+    run(&fleet, 0, "app pause web --max 10m").await.assert_exit(0);
+    let operate = async {
+        wait_for_metric(&fleet, 0, "flotilla_requests_held{app=\"web\"} 1").await;
+        upgrade(&fleet, 0).await;
+        first.fail_with(503.try_into().unwrap());
+        run(&fleet, 0, "app resume web").await.assert_exit(0);
+    };
+    let (held, ()) = tokio::join!(request_from(CLIENT, fleet.node(0).port(8080), "/"), operate);
+    assert!(held.contains("200 OK") && held.contains("second"), "{held}");
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
 async fn requests_held_by_upgraded_and_stopping_processes_go_to_the_new_target() {
     let mut fleet = TestFleet::empty(PROGRAM);
     for _ in 0..3 {

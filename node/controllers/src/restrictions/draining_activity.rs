@@ -17,14 +17,14 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{Activity, Proxy};
+use flotilla_proxy::{Activity, GenerationStatus, Phase, PortState, Proxy};
 use futures_util::future::join_all;
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::UnixStream,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tracing::{debug, warn};
 
@@ -52,6 +52,9 @@ pub struct Query {
     /// Counts only what is open at these targets; empty = at all. A process of version 0.3 always counts all.
     #[serde(default)]
     pub targets: BTreeSet<String>,
+    /// Unless 0, the pools of held clients must have passed a check within this many milliseconds.
+    #[serde(default)]
+    pub checked_within_ms: u32,
 }
 
 /// The counts of an app's in-flight requests, open sessions and held requests ([`Activity`]), as reported by an old
@@ -64,6 +67,25 @@ pub struct Reply {
     /// Of all apps. Versions before 0.5 do not send it.
     #[serde(default)]
     pub connections: u64,
+    /// See [`Query::checked_within_ms`].
+    #[serde(default)]
+    pub unavailable_pools: Vec<String>,
+}
+
+/// Checks the pools that an app's held clients would reach, and returns those that have not passed within that time.
+pub fn recheck(proxy: &Proxy, app: &str, within_ms: u32, held: u64) -> Vec<String> {
+    let since = Instant::now().checked_sub(Duration::from_millis(within_ms.into()));
+    let Some(since) = since.filter(|_| within_ms > 0) else { return Vec::new() };
+    let generations = proxy.status_of([app]);
+    let mut reached = Vec::from_iter(generations.iter().filter(|it| it.phase == Phase::Serving));
+    if reached.is_empty() && held > 0 {
+        // The port of an app that has left the node accepts clients until it closes.
+        let is_open = |it: &&GenerationStatus| {
+            it.ports.iter().any(|port| matches!(port.state, PortState::Closing { .. }))
+        };
+        reached.extend(generations.iter().filter(is_open).max_by_key(|it| it.generation));
+    }
+    reached.into_iter().flat_map(|it| proxy.recheck_pools(app, it.generation, since)).collect()
 }
 
 /// Keeps `count` at the number of connections in the old processes.
@@ -114,7 +136,7 @@ async fn query_one(data_dir: &Path, slot: usize, query: &Query) -> io::Result<Re
 
 async fn respond(mut stream: UnixStream, proxy: &Proxy) -> io::Result<()> {
     check_peer_uid(&stream, geteuid().as_raw())?;
-    let Query { app, abort, targets } = receive(&mut stream).await?;
+    let Query { app, abort, targets, checked_within_ms } = receive(&mut stream).await?;
     if abort {
         proxy.abort_in_flight(&app);
     }
@@ -125,7 +147,8 @@ async fn respond(mut stream: UnixStream, proxy: &Proxy) -> io::Result<()> {
             Activity { requests: proxy.target_usage(&app, &targets).await.in_flight, sessions: 0, held: 0 }
         }
     };
-    let reply = Reply { requests, sessions, held, connections: proxy.connections() };
+    let unavailable_pools = recheck(proxy, &app, if held > 0 { checked_within_ms } else { 0 }, held);
+    let reply = Reply { requests, sessions, held, connections: proxy.connections(), unavailable_pools };
     stream.write_all(&serde_json::to_vec(&reply)?).await
 }
 

@@ -313,6 +313,11 @@ async fn redis_traffic_follows_a_promotion_and_never_a_restart() {
     order(1, &Site::new().expand("REPLICAOF HOST PORT")).await;
     expect(&node, listen, 0).await;
     order(1, "REPLICAOF NO ONE").await;
+    // The former primary still passes, but must not get the clients of a paused app.
+    let since = tokio::time::Instant::now();
+    eventually("a pause could end", || node.recheck_pools("web", 1, since).is_empty()).await;
+    assert_eq!(redis(&mut connect(listen).await, "SET held 1").await, "+OK");
+    sites[1].run("redis-cli -h HOST -p PORT GET held | grep -q 1").await;
     expect(&node, listen, 1).await;
 
     for has_file in [false, true] {

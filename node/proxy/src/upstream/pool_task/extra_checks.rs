@@ -4,6 +4,7 @@
 
 use std::{collections::HashSet, net::SocketAddr, sync::Mutex, time::Duration};
 
+use flotilla_spec::ReplicationRole;
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::{
     sync::{Notify, oneshot},
@@ -180,17 +181,30 @@ impl PoolTask {
         // Held clients need an endpoint as soon as refused ones do.
         self.record_client_failures(&[]);
         let now = Instant::now();
-        let usable = self.endpoints.iter().filter(|(_, state)| state.is_usable()).map(|(one, _)| one.clone());
-        let checks = Vec::from_iter(usable.map(|one| self.recheck(&one).map(|result| (one, result))));
+        // A replica may have been promoted during the pause.
+        let has_primary = self.config.check.role == Some(ReplicationRole::Primary);
+        let usable =
+            self.endpoints.iter().filter(|(_, state)| state.is_usable() || has_primary && state.is_down());
+        let checks = Vec::from_iter(
+            usable.map(|(one, _)| one.clone()).map(|one| self.recheck(&one).map(|result| (one, result))),
+        );
         join_all(checks).map(move |results| (now, results))
     }
 
-    /// Returns whether any has passed.
+    /// Returns whether any has passed, and none that has is still down.
     pub(super) fn record_rechecks(&mut self, results: CheckResults) -> bool {
-        let has_passed = results.iter().any(|(_, result)| result.is_ok());
+        let passed = results.iter().filter(|(_, result)| result.is_ok());
+        let is_up = |(address, _): &(NamedAddress, _)| {
+            !self.endpoints.get(address).is_some_and(EndpointState::is_down)
+        };
+        let has_passed = passed.map(is_up).min() == Some(true);
         for (address, result) in results {
-            if let Err(error) = result {
-                self.mark_down(&address, error);
+            match result {
+                Err(error) => _ = self.mark_down(&address, error),
+                Ok(_) if self.endpoints.get(&address).is_some_and(EndpointState::is_down) => {
+                    self.record_extra_check(&address, result);
+                }
+                Ok(_) => {}
             }
         }
         has_passed

@@ -12,7 +12,7 @@ use flotilla_api::v1::{
 use flotilla_proxy::{GenerationStatus, Phase};
 use flotilla_raft_store::NodeId;
 use futures_util::future::join_all;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use super::Call;
@@ -51,30 +51,31 @@ pub(super) async fn abort(call: &Call, app: String) -> Result<Activity, Status> 
 /// the requests and sessions that are in flight.
 pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -> NodeActivity {
     let was_paused = shared.restrictions.is_paused(&request.app);
-    let checked_since = Instant::now()
-        .checked_sub(Duration::from_millis(request.checked_within_ms.into()))
-        .filter(|_| was_paused && request.checked_within_ms > 0);
+    let checked_within_ms = if was_paused { request.checked_within_ms } else { 0 };
     let abort = was_paused && request.abort;
     if abort {
         shared.proxy.abort_in_flight(&request.app);
     }
     let flotilla_proxy::Activity { mut requests, mut sessions, mut held } =
         shared.proxy.activity(&request.app).await;
-    let query = draining_activity::Query { app: request.app.clone(), abort, targets: BTreeSet::new() };
+    // A target that was stopped moments ago still counts as available, until it has failed several checks.
+    let mut unchecked = draining_activity::recheck(&shared.proxy, &request.app, checked_within_ms, held);
+    let query = draining_activity::Query {
+        app: request.app.clone(),
+        abort,
+        targets: BTreeSet::new(),
+        checked_within_ms,
+    };
     for draining in draining_activity::query_all(&shared.config.data_dir, &query).await {
         requests += draining.requests;
         sessions += draining.sessions;
         held += draining.held;
+        unchecked.extend(draining.unavailable_pools);
     }
     let paused = was_paused && shared.restrictions.is_paused(&request.app);
     let generations = shared.proxy.status_of([request.app.as_str()]);
     let mut unavailable_pools = unavailable_pools(&generations);
-    if let Some(since) = checked_since {
-        // A target that was stopped moments ago still counts as available, until it has failed several checks.
-        for serving in generations.iter().filter(|generation| generation.phase == Phase::Serving) {
-            unavailable_pools.extend(shared.proxy.recheck_pools(&request.app, serving.generation, since));
-        }
-    }
+    unavailable_pools.append(&mut unchecked);
     unavailable_pools.sort_unstable();
     unavailable_pools.dedup();
     // A pause must not be confirmed for a failover that only the other nodes can apply.
