@@ -9,7 +9,7 @@ extern crate flotilla_panics as tokio;
 
 #[cfg(any(test, fuzzing, feature = "simulation"))]
 use flotilla_node_core::testing;
-use flotilla_node_core::{cluster, config, error, host, raft, security, telemetry};
+use flotilla_node_core::{cluster, config, error, host, hosts, raft, security, telemetry};
 
 pub mod agent;
 pub mod balancer;
@@ -18,11 +18,6 @@ pub mod cache_purges;
 pub mod certificates;
 pub mod coordinator;
 pub mod discovery;
-#[cfg_attr(
-    not(feature = "simulation"),
-    allow(unreachable_pub, reason = "the simulation exports these types")
-)]
-pub mod hosts;
 pub mod limits;
 pub mod oidc_sessions;
 pub mod restrictions;

@@ -14,6 +14,7 @@ pub mod config;
 pub mod telemetry;
 
 pub mod error;
+pub mod hosts;
 pub mod security;
 
 pub mod raft;

@@ -84,7 +84,8 @@ impl PortReservations {
         super::diff::changed_keys(&before.by_app, &self.by_app)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&AppName, &PortsByNode)> {
+    #[doc(hidden)]
+    pub fn iter(&self) -> impl Iterator<Item = (&AppName, &PortsByNode)> {
         self.by_app.iter().map(|(app, ports)| (app, ports.as_ref()))
     }
 

@@ -116,7 +116,7 @@ fn of_host(fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSetti
 
 /// Reserves a claim on the port on which `host` is reserved, if it is.
 fn reserve(claim: Claim, fleet: &Fleet, host: ListenerHost, node: NodeId, settings: &NodeSettings) -> Claim {
-    let ListenerHost { host, mut address, is_shareable, regions } = host;
+    let ListenerHost { host, mut address, is_shareable, regions, team: _ } = host;
     address.set_ip(settings.listen_address(address.ip()));
     // Another region has its own load balancer, and may serve the same hosts with other apps.
     let member = fleet.members.get(&node);

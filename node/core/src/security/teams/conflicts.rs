@@ -18,8 +18,9 @@ use super::{
     domains::{check_rival_grants, grant_hint, is_granted_by_name, is_site_of},
     granted_hosts, has_certificate_for, has_port, held_patterns,
     pattern::{covers, identified_app, is_narrower, normalize_path},
+    scope::owns_reserved,
 };
-use crate::security::app_certificates;
+use crate::{hosts::ListenerHost, security::app_certificates};
 
 const ADMIN_HINT: &str = "use one of your own, or have an admin apply the app once";
 
@@ -99,6 +100,21 @@ impl<'a> Conflicts<'a> {
 
     pub(super) fn of_team(fleet: &'a Fleet, team: &'a str) -> Self {
         Self::new(fleet, Some(team), &[], |spec| fleet.teams.team_of_app(&spec.name) == Some(team))
+    }
+
+    /// Counts the hosts and domains of other owners' apps that are not restored yet as in use. `apps` are the patterns that
+    /// the caller is limited to.
+    pub(super) fn with_reserved(mut self, apps: &[String]) -> Self {
+        let (fleet, team) = (self.fleet, self.team.map(|(name, _)| name));
+        for (app, _) in fleet.port_reservations.iter() {
+            for host in ListenerHost::awaiting_restore(fleet, app)
+                .filter(|host| !owns_reserved(team, apps, app, host))
+            {
+                self.others.apps.insert(app);
+                self.others.insert_host(host.host);
+            }
+        }
+        self
     }
 
     /// Makes this conflict check treat every resource in a spec, such as a host name or port, as newly requested.
@@ -215,9 +231,10 @@ impl<'a> Conflicts<'a> {
         let is_taken = match name.contains('*') {
             false => domains.get(name).is_some_and(|domain| is_foreign(&domain.app)),
             true if granted.any(|pattern| pattern != ANY_HOST && covers(pattern, host)) => false,
-            // The owner of an app that is not restored yet is unknown.
             true => domains.iter().any(|(other, domain)| {
-                covers(name, other) && is_foreign(&domain.app) && self.fleet.apps.contains_key(&domain.app)
+                covers(name, other)
+                    && is_foreign(&domain.app)
+                    && (self.fleet.apps.contains_key(&domain.app) || self.others.apps.contains(&domain.app))
             }),
         };
         if is_taken {
@@ -449,6 +466,10 @@ impl<'a> UsedResources<'a> {
 
     fn add_host(&mut self, spec: &AppSpec, host: String) {
         self.terminates_tls_for_hosts |= spec.listen.iter().any(|listen| listen.tls.is_some());
+        self.insert_host(host);
+    }
+
+    fn insert_host(&mut self, host: String) {
         if host.contains(['*', '/']) {
             self.wildcards.insert(host.clone());
         }

@@ -54,8 +54,7 @@ impl Scope {
         new().try_for_each(|host| admission.check(host))
     }
 
-    /// Checks that the caller may move, remove or retry the domains of `app`. The owner of an app that is not restored yet
-    /// is unknown.
+    /// Checks that the caller may move, remove or retry the domains of `app`.
     pub fn check_domains_of(&self, fleet: &Fleet, app: &AppName) -> Result<(), Denial> {
         if !fleet.apps.contains_key(app) && (self.team.is_some() || self.is_limited_to_apps()) {
             let message = format!("app {app} is not restored yet");
@@ -88,7 +87,8 @@ impl<'a> DomainAdmission<'a> {
         default_sites: &'a BTreeSet<String>,
     ) -> Self {
         let team = fleet.teams.team_of_app(app);
-        let conflicts = Conflicts::new(fleet, team, &[], |other| scope.may_take_from(fleet, app, other));
+        let conflicts = Conflicts::new(fleet, team, &[], |other| scope.may_take_from(fleet, app, other))
+            .with_reserved(&scope.apps);
         let guards_imports = team.is_some() || conflicts.others_use_any_certificate();
         let imports = fleet.certificates.iter().take_while(|_| guards_imports).filter(|(name, it)| {
             it.origin == Origin::Imported

@@ -116,7 +116,7 @@ impl Scope {
         let object = Object::Certificate(name.to_owned());
         self.check_readers(fleet, &object, GrantKind::Certificate, written)?;
         let Some(team) = self.team_for_keys()? else { return Ok(()) };
-        let conflicts = Conflicts::of_team(fleet, team);
+        let conflicts = Conflicts::of_team(fleet, team).with_reserved(&[]);
         let existing = fleet.certificates.get(name).filter(|known| known.origin == Origin::Imported);
         let is_own = fleet.teams.team_of(&object) == Some(team);
         if !is_own && (existing.is_some() || conflicts.others_use_certificate(name)) {

@@ -7,7 +7,10 @@ use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
 use flotilla_spec::{AppName, AppSpec, Certificate, Resource, certificate_names};
 
 use super::{Denial, bundles::check_bundles, check_grants, conflicts::Conflicts, pattern::matches};
-use crate::security::{Caller, Principal, oidc_users::is_oidc_user};
+use crate::{
+    hosts::ListenerHost,
+    security::{Caller, Principal, oidc_users::is_oidc_user},
+};
 
 /// Which apps an API caller may change, and the team whose permissions limit those changes. The default is
 /// unrestricted.
@@ -58,6 +61,16 @@ impl Scope {
     pub fn check_app(&self, fleet: &Fleet, app: &AppName, spec: Option<&AppSpec>) -> Result<(), Denial> {
         let Self { user, team, apps } = self;
         let before = fleet.apps.get(app).map(|stored| stored.spec.as_ref());
+        // A new app of that name would get the domains, hosts and ports that a restore has reserved.
+        if before.is_none()
+            && (team.is_some() || !apps.is_empty())
+            && (fleet.domains().counts(app).all > 0
+                || ListenerHost::awaiting_restore(fleet, app)
+                    .any(|host| !owns_reserved(self.team(), apps, app, &host)))
+        {
+            let help = "an admin can repeat the restore, or release the name";
+            return Err(Denial::not_owner(format!("app {app} is not restored yet"), help));
+        }
         let owner = fleet.teams.team_of_app(app);
         match (team, owner) {
             (Some(team), _) if before.is_some() && owner != Some(team) => {
@@ -90,21 +103,22 @@ impl Scope {
     /// Checks that the caller may apply these app specs together. An app that a team owns may use only the resources
     /// granted to that team, regardless of who applies its spec.
     pub fn check_specs(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
-        self.check_with_quota(fleet, specs, check_bundles)
+        specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
+        self.check_resources(fleet, specs, check_bundles, |conflicts| conflicts.with_reserved(&self.apps))
     }
 
-    /// Like [`Self::check_specs`], but a restored app is exempt from quotas.
+    /// Like [`Self::check_specs`], for the app's own team. A restored app is exempt from quotas and reservations.
     pub fn check_restore(&self, fleet: &Fleet, spec: &AppSpec) -> Result<(), Denial> {
-        self.check_with_quota(fleet, &[spec], |_, _, _| Ok(()))
+        self.check_resources(fleet, &[spec], |_, _, _| Ok(()), |conflicts| conflicts)
     }
 
-    fn check_with_quota(
+    fn check_resources(
         &self,
         fleet: &Fleet,
         specs: &[&AppSpec],
         check_quota: impl Fn(&Fleet, &str, &[&AppSpec]) -> Result<(), Denial>,
+        add_reserved: impl Fn(Conflicts<'_>) -> Conflicts<'_>,
     ) -> Result<(), Denial> {
-        specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
         let team_of = |spec: &AppSpec| match fleet.apps.contains_key(&spec.name) {
             true => fleet.teams.team_of_app(&spec.name),
             false => self.team(),
@@ -125,7 +139,7 @@ impl Scope {
                 None if self.apps.is_empty() => continue,
                 None => {}
             }
-            let conflicts = Conflicts::new(fleet, team, specs, is_own);
+            let conflicts = add_reserved(Conflicts::new(fleet, team, specs, is_own));
             if let Some((_, denial)) = team_specs.iter().flat_map(|spec| conflicts.of_spec(spec)).next() {
                 return Err(denial);
             }
@@ -216,6 +230,12 @@ fn keys_of(spec: &AppSpec) -> impl Iterator<Item = Object> {
         Resource::Certificate(name, _) => Some(Object::Certificate(name.to_owned())),
         _ => None,
     })
+}
+
+/// Whether a reserved host of `app` belongs to a caller with this team and these app patterns. The app's labels are unknown.
+pub(super) fn owns_reserved(team: Option<&str>, apps: &[String], app: &AppName, host: &ListenerHost) -> bool {
+    host.team.as_deref() == team
+        && (apps.is_empty() || apps.iter().any(|pattern| matches(pattern, app.as_str())))
 }
 
 pub(super) fn matches_any(spec: &AppSpec, apps: &[String]) -> bool {

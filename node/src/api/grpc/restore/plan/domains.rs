@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_node_controllers::hosts::ListenerHost;
+use flotilla_node_core::hosts::ListenerHost;
 use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension, Fleet};
 use flotilla_spec::AppName;
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use flotilla_node_controllers::hosts::ListenerHost;
+use flotilla_node_core::hosts::ListenerHost;
 use flotilla_raft_store::{App, Change, Fleet, PortsByNode, RestoreChange};
 use flotilla_spec::{ANY_HOST, AppName, Replicas, claims, split_claim};
 
@@ -20,6 +20,8 @@ impl RestorePlanner<'_> {
             let reserved = self.fleet.port_reservations.get(&app.spec.name);
             for host in self.backup.serving_spec(app).into_iter().flat_map(|spec| ListenerHost::all_of(spec))
             {
+                let team = self.backup.teams.team_of_app(&app.spec.name).map(str::to_owned);
+                let host = ListenerHost { team, ..host };
                 // What a running app serves moves only with a rollout, which may be denied or fail.
                 let key = host.to_key();
                 if reserved.is_some_and(|all| all.contains_key(&key))

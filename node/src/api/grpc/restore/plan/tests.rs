@@ -538,6 +538,68 @@ fn domains_are_restored_before_any_app_and_a_team_gets_only_those_that_it_may_ha
 }
 
 #[test]
+fn a_limited_caller_gets_nothing_of_another_owners_app_that_is_not_restored_yet() {
+    use flotilla_raft_store::Domain;
+
+    use crate::security::teams::{
+        Scope,
+        fixture::{TestFleet as Teams, http_listener, limited, merged, spec, team},
+    };
+    let site = |name: &str, host: &str| {
+        spec(name, merged(http_listener(80, &[host]), serde_json::json!({ "domains": {} })))
+    };
+    let cluster = || {
+        let mut teams = Teams::with_teams();
+        teams.grant("shop", "domain=*");
+        let mut cluster = TestCluster(teams.0);
+        cluster.0.take_control(LOCAL_NODE);
+        cluster
+    };
+    let (mut old, mut new) = (cluster(), cluster());
+    for (owner, name, host) in [
+        (Some("shop"), "sites", "edge.shop.test"),
+        (Some("shop"), "cart", "cart.shop.test"),
+        (None, "admin", "admin.plain.test"),
+    ] {
+        let change = Change::ApplyApps { apps: vec![apply(site(name, host))] };
+        old.0.apply(change.in_team(owner, old.0.fleet.index)).unwrap();
+        old.complete(name);
+    }
+    old.0.fleet.domains_mut().insert("a.customer.test", Domain::new(app("sites"), Timestamp(0)));
+    let (keyring, sites) = (Keyring::default(), SitesByTeam::new());
+    let waiting =
+        plan(&new.0.fleet, None, &old.0.fleet, &keyring, &sites, new.now(), |_, _| Err(String::new()));
+    waiting.changes.into_iter().for_each(|change| drop(new.0.apply(change).unwrap()));
+
+    for (scope, name, host, expected) in [
+        (limited("si*"), "sites", "ci.test", "not restored yet"),
+        (limited("cart"), "cart", "ci.test", "not restored yet"),
+        (team("bank"), "cart", "a.bank.test", "not restored yet"),
+        (team("shop"), "admin", "a.shop.test", "not restored yet"),
+        (limited("ci"), "ci", "admin.plain.test", "another app serves"),
+        (limited("ci"), "ci", "*.plain.test", "another app serves"),
+        (limited("ci"), "ci", "*.customer.test", "customer's domain"),
+        (limited("ci"), "ci", "ci.test", ""),
+        (limited("admin"), "admin", "admin.plain.test", ""),
+        (team("shop"), "cart", "cart.shop.test", ""),
+        (Scope::default(), "sites", "admin.plain.test", ""),
+    ] {
+        let denial = scope.check_apply(&new.0.fleet, &[&site(name, host)]).err();
+        let message = denial.map(|denial| denial.message).unwrap_or_default();
+        assert!(
+            message.contains(expected) && message.is_empty() == expected.is_empty(),
+            "{name} {host}: {message}"
+        );
+    }
+    let change = Change::ApplyApps { apps: vec![apply(site("ci", "ci.test"))] };
+    new.0.apply(change).unwrap();
+    let hosts = ["admin.plain.test".to_owned()];
+    assert!(limited("ci").check_domains(&new.0.fleet, &app("ci"), &hosts, &BTreeSet::new()).is_err());
+    assert_eq!(new.restore(&old.0.fleet).missing, []);
+    assert_eq!((new.0.fleet.apps.len(), new.0.fleet.domains().len()), (4, 1));
+}
+
+#[test]
 fn a_restored_domain_goes_to_no_other_owner_and_takes_no_site() {
     use flotilla_raft_store::Domain;
 

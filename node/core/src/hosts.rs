@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use flotilla_spec::{ANY_HOST, AppSpec, Protocol};
+use flotilla_raft_store::Fleet;
+use flotilla_spec::{ANY_HOST, AppName, AppSpec, Protocol};
 use serde::{Deserialize, Serialize};
 
 /// One host of one listener. A restore stores it in the app's port reservation, as a key without ports.
@@ -11,7 +12,9 @@ pub struct ListenerHost {
     pub host: String,
     pub address: SocketAddr,
     pub is_shareable: bool,
-    pub(crate) regions: Vec<String>,
+    pub regions: Vec<String>,
+    /// In a reservation, the team that owned the app in the backup.
+    pub team: Option<String>,
 }
 
 impl ListenerHost {
@@ -23,8 +26,15 @@ impl ListenerHost {
                 address: SocketAddr::new(listen.address, listen.port),
                 is_shareable: listen.port != 0 && listen.protocol == Protocol::Http,
                 regions: spec.placement.regions.clone(),
+                team: None,
             })
         })
+    }
+
+    /// Returns the hosts that a restore has reserved for an app that it has not created yet.
+    pub(crate) fn awaiting_restore(fleet: &Fleet, app: &AppName) -> impl Iterator<Item = Self> {
+        let reserved = fleet.port_reservations.get(app).filter(|_| !fleet.apps.contains_key(app));
+        reserved.into_iter().flat_map(|all| all.keys()).filter_map(|key| Self::from_key(key))
     }
 
     pub fn to_key(&self) -> String {
