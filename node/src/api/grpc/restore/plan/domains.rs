@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_node_core::hosts::ListenerHost;
 use flotilla_raft_store::{Domain, DomainCertificate, DomainChange, Extension, Fleet};
-use flotilla_spec::AppName;
+use flotilla_spec::{AppName, claims};
 
 use super::{
     RestorePlanner,
@@ -46,6 +46,7 @@ impl RestorePlanner<'_> {
     /// `before` is the state before the restore, and `before_apps` the position of the first change that restores an app.
     pub(super) fn restore_domains(&mut self, before: &Fleet, before_apps: usize, sites: &SitesByTeam) {
         let SavedDomains { by_app, taken, undecrypted } = self.saved_domains();
+        let served = served_claims(before);
         for (ref app, mut domains) in by_app {
             // The owner of an app is known once it exists.
             if self.fleet.apps.contains_key(app) && !self.fleet.teams.is_empty() {
@@ -86,6 +87,7 @@ impl RestorePlanner<'_> {
                 domains.retain(|(host, _)| self.fleet.domains().get(host).is_some());
             }
             self.add_domains(app, domains);
+            self.report_moved_traffic(before, &served, app);
         }
         for host in taken {
             self.warn(&format!("domain {host}"), "it now belongs to another app, which keeps it".to_owned());
@@ -94,6 +96,31 @@ impl RestorePlanner<'_> {
             let reason = "they are encrypted for the cluster that created the backup, and are ordered again";
             self.warn(&format!("the certificates of domains ({undecrypted})"), reason.to_owned());
         }
+    }
+
+    /// Warns if restored domains of `app` take names from another app's wildcard. `served` are the claims in `before`.
+    fn report_moved_traffic(&mut self, before: &Fleet, served: &BTreeSet<(u16, String)>, app: &AppName) {
+        let Ok(restored) = self.fleet.live_app(app) else { return };
+        let spec = &restored.spec;
+        let mut others = BTreeSet::new();
+        for listen in &spec.listen {
+            let own = claims(spec, listen);
+            let is_rival = |(port, claim): &&(u16, String)| {
+                *port == listen.port && claim.starts_with("*.") && !own.contains(claim)
+            };
+            others.extend(served.iter().filter(is_rival).cloned());
+        }
+        let all = self.fleet.domains().iter().take_while(|_| !others.is_empty());
+        let mut moved = all.filter(|(host, domain)| {
+            domain.app == *app
+                && before.domains().get(host).is_none()
+                && spec.listen.iter().any(|listen| is_served(&others, listen.port, host))
+        });
+        let Some((first, _)) = moved.next() else { return };
+        let what = format!("domains of app {app} ({})", moved.count() + 1);
+        let reason =
+            format!("they take requests from the wildcard of another app, such as those for {first}");
+        self.warn(&what, reason);
     }
 
     fn saved_domains(&mut self) -> SavedDomains {

@@ -600,6 +600,24 @@ fn a_limited_caller_gets_nothing_of_another_owners_app_that_is_not_restored_yet(
 }
 
 #[test]
+fn a_restore_warns_if_a_domain_takes_requests_from_a_wildcard() {
+    use flotilla_raft_store::Domain;
+    let listen = |host: &str| format!(r#"{{"port":80,"protocol":"http","hosts":["{host}"]}}"#);
+    let mut old = TestCluster::new();
+    let sites = spec("sites", &listen("edge.test"), r#","domains":{}"#);
+    old.0.apply(Change::ApplyApps { apps: vec![apply(sites)] }).unwrap();
+    old.complete("sites");
+    old.0.fleet.domains_mut().insert("a.shop.test", Domain::new(app("sites"), Timestamp(0)));
+    for (running, warns) in [("*.bank.test", false), ("*.shop.test", true)] {
+        let mut new = TestCluster::new();
+        new.deploy("web", &listen(running), "");
+        let warnings = new.restore(&old.0.fleet).warnings;
+        assert_eq!(warnings.iter().any(|it| it.reason.contains("a.shop.test")), warns, "{warnings:?}");
+        assert_eq!(new.plan(&old.0.fleet).warnings, []);
+    }
+}
+
+#[test]
 fn a_restored_domain_goes_to_no_other_owner_and_takes_no_site() {
     use flotilla_raft_store::Domain;
 
