@@ -84,13 +84,13 @@ stop_clients
 [ "$(each main_pid)" = "$mains" ]
 
 echo "== A play that is interrupted after its drain leaves the node in service."
-on 2 sh -c 'cat >/usr/local/sbin/systemctl && chmod +x /usr/local/sbin/systemctl' <<'END'
+on 2 sh -c 'cat >/usr/sbin/systemctl && chmod +x /usr/sbin/systemctl' <<'END'
 #!/bin/sh
 [ "$1" != restart ] || exec kill -HUP $PPID
 exec /usr/bin/systemctl "$@"
 END
 refute play 1 --limit n2 -e '{"flotilla_extra_config": "[limits]\nworkers = 3"}'
-on 2 rm /usr/local/sbin/systemctl
+on 2 rm /usr/sbin/systemctl
 on 2 flotilla --addr 10.0.0.12 cluster status -o json | jq --exit-status 'all(.nodes[]; .health.state | startswith("drain") | not)'
 
 echo "== A setting that needs a restart gets one, also together with a new package."
