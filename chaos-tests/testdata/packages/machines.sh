@@ -142,7 +142,8 @@ cat >"$dir/on" <<'END'
 #!/bin/sh
 init=$(pgrep --parent "$(cat "${0%/*}/n$1.pid")" --exact systemd) || exit 1
 shift
-exec nsenter --target "$init" --all env --ignore-environment HOME=/root LANG=C.UTF-8 PATH=/usr/sbin:/usr/bin:/sbin:/bin "$@"
+# Under nohup, SIGHUP would stay ignored.
+exec nsenter --target "$init" --all env --default-signal --ignore-environment HOME=/root LANG=C.UTF-8 PATH=/usr/sbin:/usr/bin:/sbin:/bin "$@"
 END
 chmod +x "$dir/on"
 mount -t tmpfs tmpfs /run
