@@ -103,10 +103,12 @@ impl DefaultApps {
     ) -> anyhow::Result<BTreeSet<String>> {
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
         for rival in rivals {
-            for node in nodes_of(fleet, &rival.spec.name)
-                .into_iter()
-                .filter(|node| !fleet.absences.contains_key(node))
-            {
+            let nodes = nodes_of(fleet, &rival.spec.name);
+            let is_present = |node: &NodeId| !fleet.absences.contains_key(node);
+            // A node that has returned counts as absent for a while, and may be the only one that can respond.
+            let tries_absent =
+                !nodes.iter().any(is_present) && fleet.teams.team_of_app(&rival.spec.name).is_none();
+            for node in nodes.into_iter().filter(|node| tries_absent || is_present(node)) {
                 by_node.entry(node).or_default().push(rival.spec.name.clone());
             }
         }
