@@ -203,6 +203,22 @@ async fn no_path_encoding_bypasses_a_route_or_escapes_a_prefix() {
 }
 
 #[tokio::test]
+async fn a_target_gets_no_path_that_leaves_the_root() {
+    let origin = echo_head().await;
+    let (_proxy, listen) = serve_http_app(&origin, |_| {}).await;
+    let cases = [
+        ("/../../b", "/b"),
+        ("/%2e%2e/%2e%2e/b", "/b"),
+        ("/..%2f..%2fb", "400"),
+        ("/a/..%5c..%5cb", "400"),
+        ("/..;/b", "400"),
+        ("/a/../b", "/a/../b"),
+        ("/a/..%2fb", "/a/..%2fb"),
+    ];
+    check(listen, &cases).await;
+}
+
+#[tokio::test]
 async fn a_path_with_trailing_parameters_gets_the_response_headers_of_the_bare_path() {
     let origin = echo_head().await;
     let setting = |pattern: &str, names: &[&str]| RouteConfig {

@@ -199,8 +199,9 @@ async fn nothing_outside_the_root_or_hidden_is_served() {
         &[("/admin%2Fc", "400"), ("/@staff/c", "403"), ("/%40staff/c", "400"), ("/a%20b", "200 b")],
     )
     .await;
-    let missing = "/relative /absolute /up/secret /up/www/a/b /loop /pipe /../secret /%2e%2e/secret /..%2fsecret /a/b/ \
-        /a/..%5c..%5csecret /.env /%2eenv /a/b%00 /a/";
+    expect(listen, &[("/..%2fsecret", "400"), ("/a/..%5c..%5csecret", "400")]).await;
+    let missing = "/relative /absolute /up/secret /up/www/a/b /loop /pipe /../secret /%2e%2e/secret /a/b/ \
+        /.env /%2eenv /a/b%00 /a/";
     let long = format!("/{}", "a".repeat(300));
     expect(listen, &Vec::from_iter(missing.split_whitespace().chain([&*long]).map(|path| (path, "404"))))
         .await;

@@ -81,9 +81,14 @@ impl Router {
         route: Option<usize>,
         consumers: PathConsumers,
     ) -> bool {
-        if consumers == PathConsumers::External
-            && (path::count_dot_segments(path) > 0 || path::has_empty_first_segment(path))
-        {
+        let is_unsafe = match consumers {
+            // No client means such a path, and a careless target would read outside its directory.
+            PathConsumers::Routes => path::escapes_root(path),
+            PathConsumers::External => {
+                path::count_dot_segments(path) > 0 || path::has_empty_first_segment(path)
+            }
+        };
+        if is_unsafe {
             return false;
         }
         let matches_route = |interpretation: String| {
