@@ -232,23 +232,22 @@ async fn write(
     peer: &mut Option<SocketAddr>,
     lines: Lines,
 ) -> io::Result<OpenSink> {
-    match &mut sink {
+    match sink {
         // Disks, pipes and terminals may block.
         OpenSink::Stdout => {
             run_file_operation("/dev/stdout".into(), move |_| super::stdout::write(&lines.text)).await?;
         }
-        OpenSink::File(_) => {
-            let OpenSink::File(file) = sink else { unreachable!("the sink was matched as a file") };
+        OpenSink::File(file) => {
             return run_file_operation(file.path.clone(), move |_| file.write(&lines.text))
                 .await
                 .map(OpenSink::File);
         }
-        OpenSink::Udp(socket, _) => {
+        OpenSink::Udp(ref socket, _) => {
             for line in lines.iter(1) {
                 socket.send(&line[..line.len().min(DATAGRAM_BYTES_MAX)]).await?;
             }
         }
-        OpenSink::Unix(socket) => {
+        OpenSink::Unix(ref mut socket) => {
             // In the journal protocol every field ends with a newline, including the last one.
             for line in lines.iter(if *to == LogTo::Journal { 0 } else { 1 }) {
                 if let Err(error) = socket.send(line).await {
