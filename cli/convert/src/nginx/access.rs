@@ -215,7 +215,7 @@ impl<'a> Router<'a> {
         ] {
             forward.entries.extend(value.map(|value| (key.to_owned(), value.clone())));
         }
-        self.notes.difference(auth, "the service's cookies, and its whole response unless that is 2xx, go to the client. nginx passes on only the status 401 or 403");
+        self.notes.difference(auth, "the service's cookies, and its whole response unless that is 2xx, go to the client. nginx passes on only the status 401 or 403. The service also gets `X-Forwarded-Method` and `-Uri`, but no `Range`");
         Ok(forward)
     }
 }

@@ -93,6 +93,13 @@ impl<'a> Router<'a> {
                 || matches!(route.table.get("respond.status"), Some(Value::Integer(400..)))
         };
         let guarded = routes.iter().rposition(is_guard).map_or(&[][..], |last| &routes[..=last]);
+        let tests_cookie = |it: &Condition| it.subject == Subject::Header("cookie".to_owned());
+        for route in routes.iter().filter(|route| route.conditions.iter().any(tests_cookie)) {
+            self.notes.difference(
+                route.origin,
+                "a test of `$cookie_NAME` sees every cookie of that name, not only the first",
+            );
+        }
         let mut branches = BTreeMap::new();
         for (route, condition) in
             guarded.iter().flat_map(|route| route.conditions.iter().map(move |it| (route, it)))

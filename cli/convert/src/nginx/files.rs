@@ -23,7 +23,7 @@ use crate::{
 /// Where Debian, Red Hat and the container images have nginx's prefix.
 const PREFIX: &str = "/usr/share/nginx";
 const GUARDS: [&str; 5] = ["allow", "deny", "auth_basic", "auth_request", "limit_except"];
-const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in, whatever `default_type` says. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405 with `Allow`, or skip a route with `fall_through`. `ETag` has another format, a 206 has `Accept-Ranges`, a listing has another layout and a charset, and a 404 page has no `ETag` and is not compressed";
+const ALWAYS_DIFFERENT: &str = "every node needs the directory. Media types are built in, whatever `default_type` says. Hidden files, links out of the root and directories without an index count as missing. Other methods than GET and HEAD get 405 with `Allow`, or skip a route with `fall_through`. `ETag` has another format, a 206 has `Accept-Ranges`, a listing has another layout and a charset, and a 404 page has no `ETag`, is not compressed, and is not sent for an `internal` location";
 
 pub(super) struct File {
     pub(super) root: String,

@@ -4,7 +4,7 @@ use super::{
     access::copied_headers,
     fidelity::has_replaced_header,
     pattern::Pattern,
-    request::Request,
+    request::{Purpose, Request},
     route::{Action, Route},
     router::Router,
     scope::Scope,
@@ -65,7 +65,7 @@ impl<'a> Router<'a> {
             if AUTOMATIC.contains(&name.as_str())
                 || (passes_headers && is_clients_own)
                 || copied.contains(&name)
-                || self.is_sent_anyway(&name, header, &value)
+                || self.is_sent_anyway(&name, header, &value, request)
             {
                 continue;
             }
@@ -97,7 +97,13 @@ impl<'a> Router<'a> {
     }
 
     /// Whether the proxy itself sets the header to this value.
-    fn is_sent_anyway(&self, name: &str, header: &Directive, value: &Template) -> bool {
+    fn is_sent_anyway(
+        &self,
+        name: &str,
+        header: &Directive,
+        value: &Template,
+        request: &Request<'a>,
+    ) -> bool {
         let is = |variable: &str| *value == Template::variable(variable);
         match name {
             "x-forwarded-for" => {
@@ -111,7 +117,7 @@ impl<'a> Router<'a> {
                         && !self.server.is_behind_proxy())
             }
             "x-forwarded-host" => is("http_host") || (is("host") && self.server.has_default_ports()),
-            "x-forwarded-port" => is("server_port"),
+            "x-forwarded-port" => is("server_port") && request.purpose != Purpose::Authorization,
             _ => false,
         }
     }

@@ -17,6 +17,18 @@ const REPLACEABLE: [&str; 7] = [
     "timeouts.request_body",
     "compression",
 ];
+/// The request headers that the file server reads. The app's changes to them would apply to files too.
+const AFFECTS_FILES: [&str; 9] = [
+    "*",
+    "accept-encoding",
+    "if-match",
+    "if-modified-since",
+    "if-none-match",
+    "if-range",
+    "if-unmodified-since",
+    "range",
+    "sec-fetch-dest",
+];
 
 pub(super) fn hoist(app: &mut Table, routes: &mut [Route<'_>], notes: &Notes) {
     // A limit on each redirect would be exact, but is not worth its line.
@@ -50,14 +62,7 @@ pub(super) fn hoist(app: &mut Table, routes: &mut [Route<'_>], notes: &Notes) {
     let is_open = |route: &Route<'_>| !matches!(route.action, Action::Closed(_));
     hoist_field(app, routes, "access", is_open);
     hoist_field(app, routes, "retry", is_proxy);
-    hoist_field(app, routes, "request_headers.remove", is_proxy);
-    // A route's `remove` would undo the app's `set`.
-    let removes_all = |route: &Route<'_>| matches!(route.table.get("request_headers.remove"), Some(Value::List(names)) if names.contains(&"*".into()));
-    if !routes.iter().any(removes_all) {
-        hoist_headers(app, routes, "request_headers.set", |route| {
-            is_proxy(route).then_some("request_headers.set")
-        });
-    }
+    hoist_request_headers(app, routes);
     hoist_server_header(app, routes);
     hoist_headers(app, routes, "response_headers.add", |route| match route.action {
         _ if route.has_content() => Some("response_headers.add"),
@@ -72,6 +77,24 @@ pub(super) fn hoist(app: &mut Table, routes: &mut [Route<'_>], notes: &Notes) {
     // A route's headers are changed after the app's rules.
     if routes.iter().all(|route| route.table.get("response_headers").is_none()) {
         hoist_field(app, routes, "response_rule", Route::has_content);
+    }
+}
+
+fn hoist_request_headers(app: &mut Table, routes: &mut [Route<'_>]) {
+    let changes = |route: &Route<'_>, name: &str| {
+        route.table.get(&format!("request_headers.set.{name}")).is_some()
+            || matches!(route.table.get("request_headers.remove"), Some(Value::List(names)) if names.contains(&name.into()))
+    };
+    let has_files = routes.iter().any(|route| matches!(route.action, Action::Files(_)));
+    if has_files && routes.iter().any(|route| AFFECTS_FILES.iter().any(|name| changes(route, name))) {
+        return;
+    }
+    hoist_field(app, routes, "request_headers.remove", |route| route.pool().is_some());
+    // A route's `remove` would undo the app's `set`.
+    if !routes.iter().any(|route| changes(route, "*")) {
+        hoist_headers(app, routes, "request_headers.set", |route| {
+            route.pool().map(|_| "request_headers.set")
+        });
     }
 }
 

@@ -26,7 +26,7 @@ use crate::{
     table::Table,
 };
 
-const ALWAYS_DIFFERENT: &str = "TRACE is handled like other methods; for nginx's 405, add a first route that matches it. An ambiguous path is normalised or rejected, and one with `%00` or an invalid escape may be forwarded. The proxy's own errors and redirects have other bodies, and an empty response has no `Content-Type`. A `Location` may be relative, lack a default port or have a `/` added";
+const ALWAYS_DIFFERENT: &str = "TRACE is handled like other methods; for nginx's 405, add a first route that matches it. An ambiguous path is normalised or rejected, and one with `%00` or an invalid escape may be forwarded. The proxy's own errors and redirects have other bodies, and an empty response has no `Content-Type`. A `Location` may be relative, has a port only if `Host` has, and may have a `/` added";
 
 /// A server with the tables of its listeners.
 struct Site<'a> {

@@ -86,7 +86,7 @@ impl<'a> Router<'a> {
         for directive in scope.get("expires").into_iter().chain(scope.all(&["add_header"])) {
             let is_expires = directive.name == "expires";
             let Some(map) = self.media_type_map(directive.arg(usize::from(!is_expires))) else { continue };
-            let message = "the map is evaluated for common media types without their charset, and applies only to targets and files. Its header replaces a target's";
+            let message = "the map is evaluated for common media types without their charset, and applies only to targets and files. Its header replaces a target's, and the redirect to a directory gets the map's default";
             self.notes.difference(directive, message);
             let name =
                 if is_expires { "cache-control".to_owned() } else { directive.arg(0).to_ascii_lowercase() };

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::table::Table;
 
-const ALWAYS_DIFFERENT: &str = "bodies are streamed, not buffered, and by default a request's may pause for 30 s. Targets get HTTP/1.1, WebSocket upgrades, headers with underscores, and `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`, which replace a client's own unless it is in `trusted_proxies`. A client's other `X-Forwarded-*` headers, `X-Real-IP`, `Forwarded`, `Client-Cert` and `Proxy-Authorization` are removed. Targets may also get `CDN-Loop` and, with an access log, `X-Request-Id`. `Host` keeps its case and port, and a path its escapes, such as `%2F`. A target's `X-Accel-*` headers reach the client";
+const ALWAYS_DIFFERENT: &str = "bodies are streamed, not buffered, and by default a request's may pause for 30 s. Targets get HTTP/1.1, WebSocket upgrades, headers with underscores, and `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`, which replace a client's own unless it is in `trusted_proxies`. A client's other `X-Forwarded-*` headers, `X-Real-IP`, `Forwarded`, `Client-Cert` and `Proxy-Authorization` are removed. Targets may also get `CDN-Loop` and, with an access log, `X-Request-Id`. `Host` keeps its case, final dot and port, and a path its escapes, dot segments and repeated slashes. The default `proxy_redirect` covers every path of the target's address. A target's `X-Accel-*` headers reach the client";
 
 /// The argument of `proxy_pass`.
 struct Url {

@@ -835,3 +835,33 @@ fn separate_conversions_give_different_files_different_names() {
     assert!(a.len() == 2 && a.iter().all(|name| !b.contains(name)), "{a:?} {b:?}");
     assert_eq!(a, names("/a"));
 }
+
+#[test]
+fn the_request_headers_of_a_target_do_not_change_how_files_are_served() {
+    for (header, is_on_route) in [("Range ''", true), ("Accept-Encoding identity", true), ("X-A 1", false)] {
+        let specs = flat(&convert(&format!(
+            "server {{ location /s/ {{ root /w; }} location / {{ proxy_set_header {header}; proxy_pass http://t; }} }}"
+        )));
+        let (app, routes) = specs.split_once("[[app.route]]").unwrap();
+        assert_eq!(
+            [app, routes].map(|it| it.contains("request_headers")),
+            [!is_on_route, is_on_route],
+            "{specs}"
+        );
+    }
+}
+
+#[test]
+fn an_auth_service_gets_the_port_that_its_location_sets() {
+    check_server(
+        "listen 81; location / { auth_request /a; proxy_pass http://t; }
+        location = /a { internal; proxy_pass http://u; proxy_set_header X-Forwarded-Port $server_port; }",
+        &["forward", "x-forwarded-port"],
+    );
+}
+
+#[test]
+fn a_test_of_a_cookie_has_a_note_on_repeated_ones() {
+    let report = convert("server { root /w; if ($cookie_s != ok) { return 403; } }").report();
+    assert!(report.iter().any(|line| line.contains("every cookie of that name")), "{report:#?}");
+}
