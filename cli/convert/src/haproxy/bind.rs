@@ -255,10 +255,11 @@ fn options<'a>(cx: &mut Context<'a>, line: &'a Line) -> Result<(Option<Table>, V
             "ca-file" => ca = Some(value()?),
             "ca-verify-file" => verify_ca = Some(value()?),
             "crl-file" => crl = Some(value()?),
-            "alpn" => tls.set(
-                "alpn",
-                value()?.split(',').filter(|name| *name != "http/1.0" && *name != "h3").collect::<Vec<_>>(),
-            ),
+            "alpn" => {
+                let names = value()?.split(',').filter(|name| *name != "http/1.0" && *name != "h3");
+                tls.set("alpn", Vec::from_iter(names));
+                cx.difference(line, "a client that offers only other protocols in ALPN is rejected");
+            }
             "force-tlsv13" | "no-tlsv12" => tls.set("min_version", "1.3"),
             "ssl-min-ver" => match value()? {
                 "TLSv1.3" => tls.set("min_version", "1.3"),

@@ -59,9 +59,13 @@ pub(super) fn convert<'a>(
         .unwrap_or(Duration::from_secs(2))
         .clamp(Duration::from_millis(10), TIME_MAX);
     check.set("interval", interval);
+    cx.difference(server.line, "an app starts to serve only when a target passes its check. If none may, set `rollout.min_healthy_targets = 0`");
     // `timeout check` limits only the wait for a response, and a plain TCP check expects none.
     let expects_response = check.get("type").or(check.get("steps")).is_some();
     let timeout = cx.timeout(backend, "check").filter(|_| expects_response).unwrap_or(interval).min(TIME_MAX);
+    if let Some(line) = backend.all("timeout check").pop().filter(|_| timeout > interval) {
+        cx.difference(line, "a check also waits this long to connect, so a host that has vanished is noticed later. Lower `check.timeout` to what a response needs");
+    }
     if timeout != Duration::from_secs(2) {
         check.set("timeout", timeout);
     }

@@ -146,6 +146,9 @@ fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule
         "targets do not get a client's `X-Real-IP`, other `X-Forwarded-*` headers such as `-User` and `-Ssl`, or `Proxy-Authorization`; a request without `Host` gets the target's address as one, and a 400 in place of a redirect that needs it",
     );
     note(
+        "targets get an absolute URL as a path, and no `..` above the root; with compression, all responses that could be compressed get `Vary: Accept-Encoding`",
+    );
+    note(
         "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a failed connection to a target is a 502 instead of a 503, with the `errorfile` for 502 if there is one, and a timeout that is not set has Flotilla's default",
     );
     if rules::with_test(rules, &|test| matches!(test, Test::Text(Subject::Path | Subject::Base, _))).is_some()

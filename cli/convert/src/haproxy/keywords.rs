@@ -12,6 +12,9 @@ const ROUTING: &str = "balance, bind, default-server, default_backend, disabled,
     option ssl-hello-chk, option tcp-check, redirect, server, server-template, tcp-check, tcp-request connection, \
     tcp-request content, tcp-request session, use-server, use_backend";
 
+pub(super) const TARGET_TLS: &str =
+    "connections to targets use TLS 1.2 or 1.3, with Flotilla's cipher suites";
+
 /// Other keywords that are converted where they have an effect.
 const SETTINGS: &str = "compression, cookie, description, errorfile, errorfiles, log, maxconn, option allbackups, \
     option forwardfor, retry-on, stats, stick, timeout, unique-id-header";
@@ -26,10 +29,15 @@ const TUNING: &str = "acl, backlog, bind-process, capture, clitcpka-cnt, clitcpk
     option idle-close-on-response, option independent-streams, option log-health-checks, option log-separate-errors, \
     option logasap, option nolinger, option prefer-last-server, option redispatch, option socket-stats, \
     option splice-auto, option splice-request, option splice-response, option srvtcpka, option tcp-smart-accept, \
-    option tcp-smart-connect, option tcpka, option tcplog, retries, server-state-file-name, srvtcpka-cnt, \
+    option tcp-smart-connect, option tcpka, option tcplog, server-state-file-name, srvtcpka-cnt, \
     srvtcpka-idle, srvtcpka-intvl, stick-table, tcp-request inspect-delay, unique-id-format";
 
-const PROXY_NOTES: [(&str, NoteKind, &str); 12] = [
+const PROXY_NOTES: [(&str, NoteKind, &str); 13] = [
+    (
+        "retries",
+        Difference,
+        "a failed connection is repeated at the other targets; with a single one, a client waits about a second for it, and not a second for each retry",
+    ),
     ("option httpclose, option forceclose", Difference, "connections are kept alive"),
     (
         "option forwarded, option originalto",
@@ -86,7 +94,7 @@ const GLOBAL_NOTES: [(&str, NoteKind, &str); 7] = [
     (
         "ssl-default-server-ciphers, ssl-default-server-ciphersuites, ssl-default-server-options",
         Difference,
-        "connections to targets use TLS 1.2 or 1.3, with Flotilla's cipher suites",
+        TARGET_TLS,
     ),
     (
         "ssl-default-bind-ciphers, ssl-default-bind-ciphersuites, ssl-default-bind-curves",

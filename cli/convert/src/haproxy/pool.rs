@@ -315,6 +315,9 @@ fn balance<'a>(
             let is_own = line.words.iter().any(|word| word == "insert");
             balance.set("sticky_cookie", if is_own { line.word(1) } else { "srv" });
             cx.difference(line, "the sticky cookie has Flotilla's values and attributes, so sessions move once; targets get it too, and the application's own cookies are not changed");
+            if line.words.iter().any(|word| word == "nocache" || word == "postonly") {
+                cx.difference(line, "a response that sets the cookie keeps its `Cache-Control`, so a cache in front must not store one with `Set-Cookie`");
+            }
         }
         None => {}
     }

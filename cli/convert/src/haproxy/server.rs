@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-use super::{config::Section, context::Context, lexer::Line, units};
+use super::{config::Section, context::Context, keywords::TARGET_TLS, lexer::Line, units};
 use crate::table::Table;
 
 const FLAGS: [&str; 12] = [
@@ -43,10 +43,8 @@ const OPTIONS: [&str; 22] = [
     "verifyhost",
     "weight",
 ];
-const TUNING_FLAGS: [&str; 11] = [
+const TUNING_FLAGS: [&str; 9] = [
     "allow-0rtt",
-    "force-tlsv12",
-    "force-tlsv13",
     "no-ssl-reuse",
     "no-sslv3",
     "no-tls-tickets",
@@ -56,20 +54,14 @@ const TUNING_FLAGS: [&str; 11] = [
     "tfo",
     "tls-tickets",
 ];
-const TUNING_OPTIONS: [&str; 24] = [
+const TUNING_OPTIONS: [&str; 16] = [
     "agent-addr",
     "agent-inter",
     "agent-port",
     "agent-send",
-    "check-alpn",
-    "ciphers",
-    "ciphersuites",
-    "downinter",
-    "fastinter",
     "guid",
     "init-addr",
     "max-reuse",
-    "on-error",
     "pool-low-conn",
     "pool-max-conn",
     "pool-purge-delay",
@@ -77,12 +69,11 @@ const TUNING_OPTIONS: [&str; 24] = [
     "resolve-opts",
     "resolve-prefer",
     "resolvers",
-    "ssl-max-ver",
-    "ssl-min-ver",
     "tcp-ut",
     "ws",
 ];
-const LEFT_OUT_OPTIONS: [&str; 5] = ["maxqueue", "minconn", "proxy-v2-options", "source", "usesrc"];
+const LEFT_OUT_OPTIONS: [&str; 6] =
+    ["check-alpn", "maxqueue", "minconn", "proxy-v2-options", "source", "usesrc"];
 
 #[derive(Clone, Debug)]
 pub(super) struct Server<'a> {
@@ -213,6 +204,15 @@ impl<'a> Server<'a> {
                 Some(flag) if FLAGS.contains(&flag) => drop(self.options.remove(flag)),
                 _ if FLAGS.contains(&option) => drop(self.options.insert(option, "")),
                 _ if OPTIONS.contains(&option) => drop(self.options.insert(option, value()?)),
+                _ if ["fastinter", "downinter", "on-error"].contains(&option) => {
+                    value()?;
+                    cx.difference(line, "checks keep the pace of `inter`, so a failure or a recovery is noticed later. Lower `check.interval`");
+                }
+                _ if ["force-tlsv12", "force-tlsv13"].contains(&option) => cx.difference(line, TARGET_TLS),
+                _ if ["ciphers", "ciphersuites", "ssl-max-ver", "ssl-min-ver"].contains(&option) => {
+                    value()?;
+                    cx.difference(line, TARGET_TLS);
+                }
                 _ if TUNING_FLAGS.contains(&option) => {}
                 _ if TUNING_OPTIONS.contains(&option) => drop(value()?),
                 _ if LEFT_OUT_OPTIONS.contains(&option) => {

@@ -715,3 +715,19 @@ fn a_port_on_several_addresses_keeps_the_first_specific_one() {
         assert_eq!(lines_with(&conversion, NoteKind::FailsClosed), left_out);
     }
 }
+
+#[test]
+fn settings_that_change_checks_retries_or_caching_have_a_note() {
+    for (lines, expected) in [
+        ("option httpchk; timeout check 15s; server a 10.0.0.1:80 check", "waits this long to connect"),
+        ("default-server fastinter 1s; server a 10.0.0.1:80 check", "the pace of `inter`"),
+        ("server a 10.0.0.1:80 check downinter 1s", "the pace of `inter`"),
+        ("server a 10.0.0.1:80 check", "min_healthy_targets = 0"),
+        ("server a 10.0.0.1:80 ssl verify none ssl-min-ver TLSv1.3", "TLS 1.2 or 1.3"),
+        ("retries 3; server a 10.0.0.1:80", "for each retry"),
+        ("mode http; cookie S insert nocache; server a 10.0.0.1:80 cookie a", "a cache in front"),
+    ] {
+        let report = backend(lines).report();
+        assert!(report.iter().any(|line| line.contains(expected)), "{lines}: {report:#?}");
+    }
+}
