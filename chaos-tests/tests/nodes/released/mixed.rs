@@ -23,7 +23,7 @@ use flotilla_chaos_tests::{
     spec,
 };
 use serde_json::Value;
-use tokio::task::JoinSet;
+use tokio::{net::TcpStream, task::JoinSet};
 
 use crate::PROGRAM;
 
@@ -54,6 +54,12 @@ async fn restart(fleet: &mut TestFleet, node: usize, program: Option<&Path>) {
     fleet.node_mut(node).settings_mut().program = program.map(Path::to_owned);
     fleet.node_mut(node).start().await;
     fleet.wait_until_settled().await;
+}
+
+/// A node that starts knows the leader before it has caught up, and only then opens its ports.
+async fn wait_for_port(fleet: &TestFleet, node: usize) {
+    eventually("the port is open", SOON, async || TcpStream::connect(fleet.node(node).port(8080)).await)
+        .await;
 }
 
 fn start_load(fleet: &TestFleet, node: usize) -> [RunningLoad; 2] {
@@ -200,6 +206,7 @@ async fn manual_a_released_fleet_is_upgraded_node_by_node_while_it_serves_and_ch
         let others: Vec<_> =
             (0..3).filter(|&other| other != node).map(|other| start_load(&fleet, other)).collect();
         restart(&mut fleet, node, None).await;
+        wait_for_port(&fleet, node).await;
         let upgraded_load = start_load(&fleet, node);
         check_cli_of_other_version(&fleet, &old, &target, node).await;
         stop_load(upgraded_load, &format!("n{} after its upgrade", node + 1)).await;
@@ -246,6 +253,9 @@ async fn manual_a_node_that_is_not_upgraded_receives_no_unsupported_changes() {
     restart(&mut fleet, 1, None).await;
     while fleet.leader().await == 2 {
         restart(&mut fleet, 2, Some(&old)).await;
+    }
+    for node in 0..3 {
+        wait_for_port(&fleet, node).await;
     }
     let loads = [0, 1, 2].map(|node| start_load(&fleet, node));
     for (name, content) in [
