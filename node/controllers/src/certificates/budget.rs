@@ -144,6 +144,26 @@ impl Ledger {
         Err(of_name.min().map_or(Wait::Queue, |until| Wait::Name { until: until.min(soon.unwrap_or(until)) }))
     }
 
+    /// Like [`Self::take`], for `cert renew`: the user may know that an outage, or a delay for this name, has ended. If it has
+    /// not, the order's failure pauses the CA again.
+    pub(super) fn take_requested(
+        &mut self,
+        request: OrderRequest<'_>,
+        now: Timestamp,
+    ) -> Result<Ticket, Wait> {
+        self.take(request, now).or_else(|_| {
+            let before = self.budgets.clone();
+            for budget in self.budgets.values_mut() {
+                budget.pauses.retain(|pause| match &pause.scope {
+                    PauseScope::Everything => false,
+                    PauseScope::Domain(name) => name != request.host,
+                    PauseScope::CountedOrders => true,
+                });
+            }
+            self.take(request, now).inspect_err(|_| self.budgets = before)
+        })
+    }
+
     /// `has_backoff` says that the name is tried ever less often. Otherwise an error for it alone could pause a CA forever.
     pub(super) fn settle(
         &mut self,

@@ -335,7 +335,11 @@ impl Manager {
             is_renewal: name.is_some(),
             scheduled_by: Subject::Host(host).directory(fleet).filter(|_| is_scheduled),
         };
-        self.ledger.take(request, now).ok()
+        // A renewal request clears `problem`.
+        match order.is_some_and(|order| order.is_asked_for && order.problem.is_empty()) {
+            true => self.ledger.take_requested(request, now).ok(),
+            false => self.ledger.take(request, now).ok(),
+        }
     }
 
     fn maintain_account(&mut self, fleet: &Fleet) {

@@ -193,3 +193,19 @@ fn an_outage_with_retry_after_pauses_the_only_ca_for_all_hosts() {
         );
     }
 }
+
+#[test]
+fn a_requested_renewal_ends_an_outage_and_its_own_delay_but_no_shared_limit() {
+    for (cause, detail, is_sent) in [
+        (Cause::Temporary, "maintenance", true),
+        (Cause::Rejected, "not now", true),
+        (Cause::RateLimited, "too many new orders from this account", false),
+        (Cause::RateLimited, "too many for shop.test", false),
+    ] {
+        let (mut ledger, now) = (ledger(""), Timestamp(1_000));
+        refuse(&mut ledger, "a.shop.test", cause, detail, 86_400);
+        assert!(ledger.take(first("a.shop.test"), now).is_err(), "{detail}");
+        assert_eq!(ledger.take_requested(first("a.shop.test"), now).is_ok(), is_sent, "{detail}");
+        assert_eq!(ledger.take(first("b.shop.test"), now).is_ok(), is_sent, "{detail}");
+    }
+}
