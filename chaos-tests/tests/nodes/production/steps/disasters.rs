@@ -52,6 +52,8 @@ pub(super) async fn restore(deployment: &mut Deployment) {
     as_deployer("app plan -f apps/api.toml").await;
     assert_eq!(flotilla("team list -o json").await.json(), teams_before);
     check_teams().await;
+    // The operators' script still rotates a secret that they have handed to a team.
+    flotilla("secret put users -f secrets/users").await;
     // A backup contains the serving version, not the apply that failed after it.
     deployment.expected.is_rolled_back = false;
     // The new cluster has its own data key, from which the key of session cookies is derived.
