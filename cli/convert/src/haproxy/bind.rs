@@ -82,7 +82,7 @@ pub(super) fn listeners<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> Vec<
             0 => cx.unsupported(line, "HTTP/3 is served only on the port of an HTTPS listener"),
             _ => cx.difference(
                 line,
-                "HTTP/3 uses the TLS settings of the TCP port, and is announced in `Alt-Svc`",
+                "HTTP/3 uses the TLS settings of the TCP port, and is announced in `Alt-Svc`, so a rule that adds that header sends a second one",
             ),
         }
     }

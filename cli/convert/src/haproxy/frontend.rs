@@ -149,7 +149,7 @@ fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule
         "targets get an absolute URL as a path, and no `..` above the root; with compression, all responses that could be compressed get `Vary: Accept-Encoding`",
     );
     note(
-        "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a failed connection to a target is a 502 instead of a 503, with the `errorfile` for 502 if there is one, and a timeout that is not set has Flotilla's default",
+        "the proxy's own errors and redirects have other bodies and headers than HAProxy's, a redirect drops a final dot of the host, a failed connection to a target is a 502 instead of a 503, with the `errorfile` for 502 if there is one, and a timeout that is not set has Flotilla's default",
     );
     if rules::with_test(rules, &|test| matches!(test, Test::Text(Subject::Path | Subject::Base, _))).is_some()
     {

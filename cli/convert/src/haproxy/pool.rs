@@ -173,6 +173,12 @@ pub(super) fn convert<'a>(
         if model.has("send-proxy-v2-ssl") || model.has("send-proxy-v2-ssl-cn") {
             cx.difference(model.line, "the PROXY header may lack the TLS details");
         }
+        if version == "v2" {
+            cx.difference(
+                model.line,
+                "the PROXY header always has a unique id, and the client's ALPN and server name after TLS",
+            );
+        }
         pool.set("upstream.send_proxy", version);
     }
     if model.has("ssl") {

@@ -731,3 +731,15 @@ fn settings_that_change_checks_retries_or_caching_have_a_note() {
         assert!(report.iter().any(|line| line.contains(expected)), "{lines}: {report:#?}");
     }
 }
+
+#[test]
+fn what_flotilla_adds_to_a_header_or_drops_from_it_has_a_note() {
+    for (conversion, expected) in [
+        (backend("server a 10.0.0.1:80 send-proxy-v2"), "always has a unique id"),
+        (frontend("http", "http-request redirect scheme https"), "a final dot"),
+        (frontend("http", "bind :443 ssl crt /a.pem; bind quic4@:443 ssl crt /a.pem"), "a second one"),
+    ] {
+        let report = conversion.report();
+        assert!(report.iter().any(|line| line.contains(expected)), "{expected}: {report:#?}");
+    }
+}

@@ -26,6 +26,10 @@ pub(super) fn table(
         table.set("tls", tls.clone());
         if listener.has_quic {
             table.set("tls.http3", true);
+            notes.difference(
+                listener.origin,
+                "HTTP/3 is announced in `Alt-Svc`, so an `add_header` of that name sends a second one",
+            );
         }
     }
     let mut header =

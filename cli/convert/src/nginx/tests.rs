@@ -865,3 +865,10 @@ fn a_test_of_a_cookie_has_a_note_on_repeated_ones() {
     let report = convert("server { root /w; if ($cookie_s != ok) { return 403; } }").report();
     assert!(report.iter().any(|line| line.contains("every cookie of that name")), "{report:#?}");
 }
+
+#[test]
+fn the_announcement_of_http3_has_a_note() {
+    let tls = "listen 443 ssl; listen 443 quic; ssl_certificate /a.pem; ssl_certificate_key /a.key;";
+    let report = convert(&format!("server {{ {tls} return 204; }}")).report();
+    assert!(report.iter().any(|line| line.contains("`Alt-Svc`")), "{report:#?}");
+}
