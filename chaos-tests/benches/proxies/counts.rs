@@ -1,5 +1,5 @@
 //! Counts Flotilla's user-space instructions, system calls and cache misses per request with callgrind. Unlike CPU
-//! time, these counts hardly vary between runs, so a check can fail on a small regression. Under valgrind, reading the
+//! time, most counts hardly vary between runs, so a check can fail on a small regression. Under valgrind, reading the
 //! clock is a system call too.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
@@ -13,6 +13,9 @@ use crate::{
 
 /// The benchmark cases for which instructions and system calls are counted.
 const ROWS: [&str; 7] = ["h1-64", "h1-close", "h2c", "browser", "site-h1", "site-browser", "l4-ping"];
+/// The cases in which two runs of one binary differ by more than [`TOLERANCE`], so their counts are means.
+const NOISY_ROWS: [&str; 2] = ["browser", "site-browser"];
+const NOISY_RUNS: usize = 8;
 /// The case for which cache misses are counted as well.
 const LIGHT_ROW: &str = "h1-light";
 /// The name of each count, and the callgrind events that add up to it.
@@ -47,18 +50,25 @@ pub(crate) fn measure(rows: &[&Row], capabilities: Capabilities) -> Counts {
         };
         for proxy in proxies {
             let proxy = proxy.with(row.configuration);
-            let running = RunningProxy::start(&proxy, &mut harness, &targets, capabilities, 1, Some("0"));
-            row.send_requests(&mut harness, &running, WARM_UP_REQUESTS);
-            control(&running, "--zero");
-            let result = row.send_requests(&mut harness, &running, REQUESTS);
-            control(&running, "--dump");
-            assert_eq!(result.failed, 0, "{}: {:?}", row.name, result.first_error);
-            let profile =
-                fs::read_to_string(running.directory().join(format!("{}.1", callgrind::PROFILE))).unwrap();
+            let runs = if NOISY_ROWS.contains(&row.name) { NOISY_RUNS } else { 1 };
+            let (mut profiles, mut requests) = (Vec::new(), 0.0);
+            for _ in 0..runs {
+                let running = RunningProxy::start(&proxy, &mut harness, &targets, capabilities, 1, Some("0"));
+                row.send_requests(&mut harness, &running, WARM_UP_REQUESTS);
+                control(&running, "--zero");
+                let result = row.send_requests(&mut harness, &running, REQUESTS);
+                control(&running, "--dump");
+                assert_eq!(result.failed, 0, "{}: {:?}", row.name, result.first_error);
+                let profile = running.directory().join(format!("{}.1", callgrind::PROFILE));
+                profiles.push(fs::read_to_string(profile).unwrap());
+                requests += operations(&result);
+            }
             let name = format!("{} {}", row.name, proxy.name);
             let cells = METRICS.map(|(metric, events)| {
-                let sum = events.iter().map(|event| total(&profile, event)).sum::<Option<f64>>();
-                let Some(count) = sum.map(|sum| sum / operations(&result)) else { return String::new() };
+                let totals =
+                    profiles.iter().flat_map(|profile| events.iter().map(|event| total(profile, event)));
+                let Some(sum) = totals.sum::<Option<f64>>() else { return String::new() };
+                let count = sum / requests;
                 counts.insert(format!("{name}, {metric}"), count);
                 format!("{count:.2}")
             });
