@@ -85,7 +85,8 @@ pub(crate) fn interpretations(path: &str) -> Option<impl Iterator<Item = String>
 /// Whether any upstream server may interpret the request path as having a `..` that climbs above the root, and thus out
 /// of any prefix that the proxy prepends.
 pub(crate) fn escapes_root(path: &str) -> bool {
-    count_dot_segments(path) > 0
+    !(path.starts_with('/') && is_plain(path))
+        && finest_segments(&normalize_escapes(path)).any(|segment| segment == "..")
         && resolve_all(path).is_none_or(|mut all| all.any(|resolved| resolved.escapes_root))
 }
 

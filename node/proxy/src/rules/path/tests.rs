@@ -103,6 +103,9 @@ fn dot_segments_that_escape_the_root_are_found_in_every_encoding() {
         ("/%252e%252e/a", 0, false),
         ("/a/../b", 1, false),
         ("/a/..%2Fb", 1, false),
+        // These two have too many interpretations to check.
+        ("/x/https%3A%2F%2Fh%2F.%2Fa;s=1", 1, false),
+        ("/x/https%3A%2F%2Fh%2F..%2Fa;s=1", 1, true),
         ("/..", 1, true),
         ("/%2e%2e%2fa", 1, true),
         ("/..%5ca", 1, true),
