@@ -60,6 +60,7 @@ pub(super) fn convert<'a>(
         .clamp(Duration::from_millis(10), TIME_MAX);
     check.set("interval", interval);
     cx.difference(server.line, "an app starts to serve only when a target passes its check. If none may, set `rollout.min_healthy_targets = 0`");
+    cx.difference(server.line, "while all targets are down, requests cause extra checks, so `rise` gives the first to return no time to warm up. Let its check fail until it is ready");
     // `timeout check` limits only the wait for a response, and a plain TCP check expects none.
     let expects_response = check.get("type").or(check.get("steps")).is_some();
     let timeout = cx.timeout(backend, "check").filter(|_| expects_response).unwrap_or(interval).min(TIME_MAX);

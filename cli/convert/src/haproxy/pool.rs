@@ -111,6 +111,15 @@ pub(super) fn convert<'a>(
     if !is_failover && servers.iter().any(is_backup) && !servers.iter().all(is_backup) {
         cx.difference(&backend.header, "a connection that fails at all primary targets goes to a backup at once, whereas HAProxy waits for their checks to fail");
     }
+    if (servers.len() > 1 || is_dynamic(&model))
+        && !is_failover
+        && cx.take(backend, "option redispatch").is_none()
+    {
+        cx.difference(
+            &backend.header,
+            "a connection that fails goes to another target, as with `option redispatch`",
+        );
+    }
     if let Some(period) = model.duration(cx, "slowstart").filter(|_| !is_failover) {
         balance.set("slow_start", period);
     }
@@ -321,6 +330,12 @@ fn balance<'a>(
             let is_own = line.words.iter().any(|word| word == "insert");
             balance.set("sticky_cookie", if is_own { line.word(1) } else { "srv" });
             cx.difference(line, "the sticky cookie has Flotilla's values and attributes, so sessions move once; targets get it too, and the application's own cookies are not changed");
+            if let Some(backup) = backups.first().filter(|_| backups.len() < servers.len()) {
+                cx.difference(
+                    backup.line,
+                    "a session that began on a backup moves when a primary target returns",
+                );
+            }
             if line.words.iter().any(|word| word == "nocache" || word == "postonly") {
                 cx.difference(line, "a response that sets the cookie keeps its `Cache-Control`, so a cache in front must not store one with `Set-Cookie`");
             }

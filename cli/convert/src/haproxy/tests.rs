@@ -724,7 +724,13 @@ fn settings_that_change_checks_retries_or_caching_have_a_note() {
         ("server a 10.0.0.1:80 check downinter 1s", "the pace of `inter`"),
         ("server a 10.0.0.1:80 check", "min_healthy_targets = 0"),
         ("server a 10.0.0.1:80 ssl verify none ssl-min-ver TLSv1.3", "TLS 1.2 or 1.3"),
+        ("server a 10.0.0.1:80 check rise 6", "no time to warm up"),
         ("retries 3; server a 10.0.0.1:80", "for each retry"),
+        ("server a 10.0.0.1:80; server b 10.0.0.2:80", "as with `option redispatch`"),
+        (
+            "mode http; cookie S insert; server a 10.0.0.1:80 check cookie a; server b 10.0.0.2:80 check cookie b backup",
+            "began on a backup",
+        ),
         ("mode http; cookie S insert nocache; server a 10.0.0.1:80 cookie a", "a cache in front"),
     ] {
         let report = backend(lines).report();
