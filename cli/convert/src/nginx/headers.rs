@@ -28,6 +28,8 @@ const AUTOMATIC: [&str; 9] = [
     "te",
     "expect",
 ];
+const MARKS_SOURCES: &str =
+    "the response also gets `Vary` for the request header, or `Cache-Control: private`";
 
 /// The headers of `add_header` and `expires`. Repeated ones are joined.
 #[derive(Default)]
@@ -69,7 +71,11 @@ impl<'a> Router<'a> {
             {
                 continue;
             }
-            match self.header_value(header, &value, &mut route.captures) {
+            let value = self.header_value(header, &value, &mut route.captures);
+            if name == "authorization" && value.as_ref().is_some_and(|value| value.contains('{')) {
+                self.notes.difference(header, MARKS_SOURCES);
+            }
+            match value {
                 Some(value) => route.table.table("request_headers.set").insert(&name, value),
                 // The target must not get the client's header in place of one that nginx would have set.
                 None => route.table.push("request_headers.remove", name),
@@ -172,10 +178,7 @@ impl<'a> Router<'a> {
             }
             let Some(value) = value.filter(|_| !AUTOMATIC.contains(&name.as_str())) else { continue };
             if value.contains("{header.") || value.contains("{cookie.") {
-                self.notes.difference(
-                    header,
-                    "the response also gets `Vary` for the request header, or `Cache-Control: private`",
-                );
+                self.notes.difference(header, MARKS_SOURCES);
             }
             let is_always = header.arg(2) == "always";
             if is_always {

@@ -17,10 +17,11 @@ const REPLACEABLE: [&str; 7] = [
     "timeouts.request_body",
     "compression",
 ];
-/// The request headers that the file server reads. The app's changes to them would apply to files too.
-const AFFECTS_FILES: [&str; 9] = [
+/// The request headers on which the response for a file depends. The app's changes to them would apply to files too.
+const AFFECTS_FILES: [&str; 10] = [
     "*",
     "accept-encoding",
+    "authorization",
     "if-match",
     "if-modified-since",
     "if-none-match",

@@ -838,7 +838,12 @@ fn separate_conversions_give_different_files_different_names() {
 
 #[test]
 fn the_request_headers_of_a_target_do_not_change_how_files_are_served() {
-    for (header, is_on_route) in [("Range ''", true), ("Accept-Encoding identity", true), ("X-A 1", false)] {
+    for (header, is_on_route) in [
+        ("Range ''", true),
+        ("Accept-Encoding identity", true),
+        ("Authorization $cookie_t", true),
+        ("X-A 1", false),
+    ] {
         let specs = flat(&convert(&format!(
             "server {{ location /s/ {{ root /w; }} location / {{ proxy_set_header {header}; proxy_pass http://t; }} }}"
         )));
@@ -871,4 +876,13 @@ fn the_announcement_of_http3_has_a_note() {
     let tls = "listen 443 ssl; listen 443 quic; ssl_certificate /a.pem; ssl_certificate_key /a.key;";
     let report = convert(&format!("server {{ {tls} return 204; }}")).report();
     assert!(report.iter().any(|line| line.contains("`Alt-Svc`")), "{report:#?}");
+}
+
+#[test]
+fn an_authorization_from_a_variable_has_a_note_on_caching() {
+    for (value, has_note) in [("$cookie_t", true), ("fixed", false)] {
+        let location = format!("proxy_set_header Authorization {value}; proxy_pass http://t;");
+        let report = convert(&format!("server {{ location / {{ {location} }} }}")).report();
+        assert_eq!(report.iter().any(|line| line.contains("also gets `Vary`")), has_note, "{report:#?}");
+    }
 }
