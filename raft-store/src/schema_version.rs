@@ -32,21 +32,23 @@ pub enum FormatLevel {
     V0_2 = 2,
     V0_3 = 3,
     V0_5 = 4,
+    V0_6 = 5,
 }
 
 impl FormatLevel {
     /// The newest schema version of the Raft log and cluster state that this binary supports.
-    pub const NEWEST: Self = Self::V0_5;
+    pub const NEWEST: Self = Self::V0_6;
 
     /// The release before this one, to which a fleet can return until it uses a newer schema version than that has.
-    pub const PREVIOUS_RELEASE: &str = "0.4";
+    pub const PREVIOUS_RELEASE: &str = "0.5";
 
     fn from_number(level: u32) -> Self {
         match level {
             0 | 1 => Self::V0_1,
             2 => Self::V0_2,
             3 => Self::V0_3,
-            4.. => Self::V0_5,
+            4 => Self::V0_5,
+            5.. => Self::V0_6,
         }
     }
 
@@ -58,7 +60,8 @@ impl FormatLevel {
             (0, 0 | 1) => Self::V0_1,
             (0, 2) => Self::V0_2,
             (0, 3 | 4) => Self::V0_3,
-            _ => Self::V0_5,
+            (0, 5) => Self::V0_5,
+            _ => Self::V0_6,
         }
     }
 }
