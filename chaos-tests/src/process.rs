@@ -9,17 +9,22 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, fleet_client::FleetClient};
+use flotilla_api::v1::{
+    ClusterStatusReply, ClusterStatusRequest, SignInRequest, dashboard_client::DashboardClient,
+    fleet_client::FleetClient,
+};
 
 use crate::poll::eventually;
 
 mod address_block;
+mod channel;
 mod clock;
 mod command;
 mod node;
 pub mod preload;
 
 pub use address_block::AddressBlock;
+pub use channel::admin_channel;
 pub use clock::SkewedClock;
 pub use command::{Cli, Output};
 pub use node::{Node, NodeSettings};
@@ -212,10 +217,12 @@ impl Node {
 
     /// Connects to the node's gRPC API, for calls that the CLI does not make.
     pub async fn client(&self) -> Result<FleetClient<tonic::transport::Channel>, tonic::Status> {
-        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", self.cluster_address()));
-        let endpoint =
-            endpoint.unwrap().connect_timeout(Duration::from_secs(2)).timeout(Duration::from_secs(5));
-        let channel = endpoint.connect().await.map_err(|err| tonic::Status::unavailable(err.to_string()))?;
-        Ok(FleetClient::new(channel))
+        Ok(FleetClient::new(admin_channel(self.cluster_address()).await?))
+    }
+
+    /// Returns an admin's token for this node's HTTP API.
+    pub async fn api_token(&self) -> String {
+        let mut client = DashboardClient::new(admin_channel(self.cluster_address()).await.unwrap());
+        client.sign_in(SignInRequest {}).await.unwrap().into_inner().token
     }
 }

@@ -120,6 +120,7 @@ pub(crate) enum CliCommand {
     )]
     Lb(lb::LbCommand),
     Status(status::Args),
+    Dashboard(crate::dashboard::Args),
     Top(top::Args),
     Tap(tap::Args),
     Check(check::Args),

@@ -14,7 +14,7 @@ use std::{
 };
 
 use flotilla_api::{
-    CHANGED_KEY, Token,
+    CHANGED_KEY, CLUSTER_KEY, Token,
     v1::{
         ClusterStatusReply, ClusterStatusRequest, ListNodesRequest, RequestId,
         certificates_client::CertificatesClient, cluster_client::ClusterClient, fleet_client::FleetClient,
@@ -23,7 +23,6 @@ use flotilla_api::{
 };
 use futures_util::future::select_ok;
 use tokio::{
-    net::TcpStream,
     sync::OnceCell,
     time::{Instant, sleep, timeout},
 };
@@ -35,7 +34,10 @@ use tonic::{
 use tracing::debug;
 
 use self::store::Contexts;
-use crate::exit::{self, Exit, Failure};
+use crate::{
+    exit::{self, Exit, Failure},
+    output::Output,
+};
 
 mod diagnose;
 pub(crate) mod dial;
@@ -44,7 +46,7 @@ pub(crate) mod key;
 pub(crate) mod store;
 
 use diagnose::WrongService;
-use dial::{Dialer, SLOW_HANDSHAKE};
+use dial::{Dialer, SLOW_HANDSHAKE, Scope};
 
 /// Address of the local node, used when neither `--addr` nor a CLI context (saved cluster connection) is set.
 pub(crate) const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
@@ -95,6 +97,8 @@ pub(crate) struct Client {
     has_changed: AtomicBool,
     /// How long a read-only API request waits for a slow TLS handshake with a node.
     timeout: Duration,
+    /// Where a write names its cluster.
+    output: Option<Output>,
 }
 
 /// An open gRPC response stream, and the index of the node that serves it in the CLI's list of nodes.
@@ -133,9 +137,13 @@ impl Client {
         Self::with_context(addresses, None)
     }
 
-    /// Creates a client that presents the certificate of the named CLI context, if the nodes at `addresses` accept it.
+    /// Creates a client that reaches only the cluster of `context`. Without one, it presents the saved certificate for
+    /// whichever cluster is at `addresses`.
     pub(crate) fn with_context(addresses: &[String], context: Option<&str>) -> Self {
-        Self::with_dialer(addresses, Dialer::new(Contexts::load_preferring(context)))
+        Self::with_dialer(
+            addresses,
+            Dialer::load(context.map_or(Scope::Any, |name| Scope::Context(name.to_owned()))),
+        )
     }
 
     /// Creates a client that presents the certificate in `context`, and never falls back to another one or to none.
@@ -145,7 +153,7 @@ impl Client {
 
     /// Creates a client for a node that is about to create or join a cluster, and may or may not be a member yet.
     pub(crate) fn for_joining_node(addresses: &[String]) -> Self {
-        Self::with_dialer(addresses, Dialer::for_joining_node(Contexts::load()))
+        Self::with_dialer(addresses, Dialer::load(Scope::Joining))
     }
 
     /// Creates a client for a user who has a token but no certificate. It connects only to nodes of the token's cluster.
@@ -163,6 +171,7 @@ impl Client {
             sequence: AtomicU64::new(0),
             has_changed: AtomicBool::new(false),
             timeout: ATTEMPT_TIMEOUT,
+            output: None,
         }
     }
 
@@ -170,6 +179,15 @@ impl Client {
     /// timeout.
     pub(crate) fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
+    }
+
+    pub(crate) fn with_output(self, output: Output) -> Self {
+        Self { output: Some(output), ..self }
+    }
+
+    /// Address of the node that has responded last.
+    pub(crate) fn last_address(&self) -> &str {
+        self.nodes.get(self.preferred.load(Ordering::Relaxed)).map_or("", |node| node.address.as_str())
     }
 
     /// Address of the first node in the CLI's list, which [`Client::call_first_node`] calls; empty if the list is
@@ -267,6 +285,10 @@ impl Client {
     fn record_change(&self, response: &MetadataMap) {
         self.has_changed
             .fetch_or(response.get(CHANGED_KEY).is_none_or(|value| value != "false"), Ordering::Relaxed);
+        let cluster = response.get_bin(CLUSTER_KEY).and_then(|name| name.to_bytes().ok());
+        if let (Some(output), Some(name)) = (&self.output, cluster) {
+            output.name_cluster(&String::from_utf8_lossy(&name));
+        }
     }
 
     /// Whether any write of this client has changed something.
@@ -383,17 +405,6 @@ impl Client {
                 self.nodes.push(Node::new(&node.cluster_address, &self.dialer));
             }
         }
-    }
-
-    /// Whether a cluster member may be running at the CLI's first configured node address. False only if that address
-    /// refuses connections, or if the node there belongs to no cluster.
-    pub(crate) async fn may_have_cluster(&self) -> bool {
-        if let Ok(Err(_refused)) = timeout(FAILOVER_AFTER, TcpStream::connect(self.first_address())).await {
-            return false;
-        }
-        let call = async |channel| fleet(channel).list_nodes(ListNodesRequest {}).await;
-        let result = self.call_first_node(FAILOVER_AFTER, call).await;
-        !result.is_err_and(|failure| failure.code.as_deref() == Some(NO_CLUSTER))
     }
 
     /// Timeout for the first TLS handshake with a node: short if there is another node to fail over to.
@@ -513,6 +524,13 @@ impl Node {
         else {
             return Ok(result);
         };
+        // A stale certificate must not lock root out of its node.
+        if let Some(dialer) = self.dialer.without_stale_certificate()
+            && let Ok(channel) = self.connect(&dialer, handshake).await
+        {
+            *self.authenticated_channel() = Some(channel.clone());
+            return Ok(attempt(limit, call, channel).await);
+        }
         // Boxed because the future is recursive: enrolment itself sends a request to a node.
         let other: Pin<Box<dyn Future<Output = _>>> = Box::pin(self.other_credentials());
         let dialer = match other.await {
@@ -641,7 +659,11 @@ async fn unavailable_failure(errors: &[(String, Unavailable)]) -> Failure {
         return status.into();
     }
     let addresses: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
-    let timed_out = errors.iter().any(|(_, error)| matches!(error, Unavailable::Transient(status) if status.code() == Code::DeadlineExceeded));
+    let timed_out = errors.iter().any(|(_, error)| match error {
+        Unavailable::Transient(status) => status.code() == Code::DeadlineExceeded,
+        Unavailable::ConnectFailed(reason) => reason == SLOW_HANDSHAKE,
+        Unavailable::NoCluster(_) | Unavailable::WrongService(_) => false,
+    });
     let problem = if timed_out { "no response from" } else { "failed to connect to" };
     let mut message = format!("{problem} {}", addresses.join(", "));
     let mut admin = None;

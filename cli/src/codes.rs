@@ -398,14 +398,14 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "a client certificate is required",
         "The cluster is secured (mTLS), and the request had no client certificate. A cluster admin grants access with \
          `flotilla cluster user add`, and `flotilla context add` saves the certificate in ~/.config/flotilla, as \
-         `cluster init` does. On a node's own machine, root and the node's user need no certificate. Version 0.1 of \
-         `flotilla` does not support certificates: use a newer version, or run it on a node.",
+         `cluster init` does. On a node's own machine, root and the node's user need no certificate, if they run \
+         `flotilla` 0.6 or later with the node's own address, and not that of a proxy or tunnel.",
     ),
     explanation(
         "E0602",
         "the certificate is not recognized",
         "The cluster identifies users and nodes by their public keys, and does not recognize this key: it belongs to \
-         another cluster, or was revoked. `flotilla context list` shows your certificates. A cluster admin can issue \
+         another cluster, was revoked, or has ended with its token. `flotilla context list` shows your certificates. A cluster admin can issue \
          you a new one.",
     ),
     explanation(
@@ -492,13 +492,6 @@ pub(crate) const CODES: &[CodeExplanation] = &[
          (mTLS). Run the command again.",
     ),
     explanation(
-        "E0615",
-        "the connection is proxied",
-        "An app on the node's own machine has the cluster port as its target. Such a connection never gets the \
-         privileges of a local program: it needs a client certificate, so the cluster must be secured (mTLS). Connect \
-         to the node directly instead.",
-    ),
-    explanation(
         "E0620",
         "the team lacks a grant",
         "A team's app may use only the hosts, ports, target networks, secrets, certificates and node resources that \
@@ -559,14 +552,14 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "a token is required",
         "The HTTP API authenticates users and programs with a user token, which \
          `flotilla cluster user add NAME --role viewer` prints. Send it as `Authorization: Bearer TOKEN`. It is valid \
-         until it expires or has issued all of its certificates. On a node's own machine, root and the node's user \
-         need no token if they connect by IP address or `localhost` and not through a proxy.",
+         until it expires or has issued all of its certificates. `flotilla dashboard --token` prints one with \
+         your own permissions, for ten minutes.",
     ),
     explanation(
         "E0705",
-        "the HTTP API accepts only local requests",
-        "An insecure cluster has no users, so the HTTP API cannot authenticate requests from other machines. Once the \
-         cluster is secured (mTLS) with `flotilla cluster secure`, tokens grant access. With `public = true` in \
+        "a token is required in an insecure cluster",
+        "An insecure cluster has no users, so its HTTP API accepts only the tokens of `flotilla dashboard`. Once the \
+         cluster is secured (mTLS) with `flotilla cluster secure`, users' tokens grant access. With `public = true` in \
          `[admin]` of node.toml, everyone gets read-only access.",
     ),
     explanation(

@@ -73,7 +73,7 @@ pub(crate) fn run(command: ContextCommand, globals: &GlobalArgs) -> Result<Exit,
             if let Some(name) = &name {
                 find(name)?;
             }
-            let is_changed = !store::is_default_chosen() && name.is_none() || store::current() != name;
+            let is_changed = store::current() != name;
             store::set_current(name.as_deref())?;
             globals.output.json("ContextChosen", || with_changed(json!({ "name": name }), is_changed))?;
         }
@@ -93,7 +93,7 @@ pub(crate) fn run(command: ContextCommand, globals: &GlobalArgs) -> Result<Exit,
             find(&name)?;
             std::fs::remove_file(path(&directory().ok_or_else(no_home_error)?, &name))?;
             if store::current().as_ref() == Some(&name) {
-                store::clear_current()?;
+                store::set_current(None)?;
             }
             globals.output.note(format!(
                 "removed context {name} from this machine; copies of its certificate remain valid"
@@ -135,7 +135,7 @@ fn add(name: &str, file: &str, globals: &GlobalArgs) -> Result<(), Failure> {
     let context = contents.and_then(|contents| parse(&contents)).map_err(|reason| {
         Failure::usage(format!("invalid context: {reason}")).help("`flotilla context export NAME` prints one")
     })?;
-    let name = Contexts::load().save(name, &context)?;
+    let name = store::save(name, &context)?;
     globals
         .output
         .note(format!("saved as {name}: `flotilla --addr {} cluster status`", context.addresses.join(",")));
@@ -153,12 +153,12 @@ async fn enrol(name: String, token: Token, globals: &GlobalArgs) -> Result<Exit,
         // An earlier command may have used up the token, for example because it was in the environment.
         Err(failure) => {
             let (context, cluster_name) = token::saved_credentials(&token, globals).await.ok_or(failure)?;
-            let saved_name = Contexts::load().save(&name, &context)?;
+            let saved_name = store::save(&name, &context)?;
             enrol::record_use(&token, &saved_name, &context.user);
             (saved_name, context.user, cluster_name)
         }
     };
-    let is_new = before != find(&name).ok().map(|context| to_toml(&context));
+    let is_new = saved_name != name || before != find(&name).ok().map(|context| to_toml(&context));
     globals.output.emit_change(
         is_new,
         "ContextAdded",
@@ -174,8 +174,7 @@ async fn enrol(name: String, token: Token, globals: &GlobalArgs) -> Result<Exit,
 }
 
 fn find(name: &str) -> Result<store::Context, Failure> {
-    let found = Contexts::load().all.into_iter().find(|(known, _)| known == name);
-    found.map(|(_, context)| context).ok_or_else(|| not_found(name))
+    store::read(name).ok_or_else(|| not_found(name))
 }
 
 pub(crate) fn not_found(name: &str) -> Failure {

@@ -8,7 +8,6 @@ mod bootstrap;
 mod child;
 mod demo;
 mod layout;
-mod open;
 mod parent_death;
 mod port_owner;
 
@@ -162,6 +161,7 @@ async fn serve(
     let banner = Banner {
         layout,
         status: &status,
+        token: bootstrap::issue_token(&client).await?,
         pids: children.pids(),
         bootstrap_time,
         demo,
@@ -170,11 +170,10 @@ async fn serve(
     globals.output.emit("Dev", || banner.json(), |style| banner.render(style))?;
     globals.output.note_debug_build();
 
-    let dashboard = layout.dashboard_url();
     if args.open
-        && let Err(error) = open::open(&dashboard).await
+        && let Err(error) = crate::dashboard::open(&Client::new(&layout.addresses())).await
     {
-        globals.output.note(format!("failed to open the dashboard at {dashboard}: {error}"));
+        globals.output.note(format!("failed to open the dashboard: {error}"));
     }
 
     // The fleet keeps running even if the user's app fails to roll out.

@@ -1,6 +1,6 @@
 //! The CLI's global flags, both as given on the command line and in the resolved form that every subcommand receives.
 
-use std::{path::PathBuf, pin::Pin, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, pin::Pin, time::Duration};
 
 use clap::Args;
 
@@ -19,7 +19,7 @@ pub(crate) struct RawGlobalArgs {
     /// Node addresses, comma-separated, tried in order [default: those of the context, else 127.0.0.1:7400]
     #[arg(long, global = true, env = "FLOTILLA_ADDR", value_name = "HOST:PORT", value_delimiter = ',')]
     addr: Option<Vec<String>>,
-    /// Context to use, as shown by `flotilla context list` [default: the one set by `context use`, else the only one];
+    /// Context to use, as shown by `flotilla context list` [default: the one set by `context use`];
     /// `app apply`, `plan`, `rollback` and `list`, `node list`, `status`, `cluster status` and `top` also accept a
     /// comma-separated list or `all`
     #[arg(long, global = true, env = "FLOTILLA_CONTEXT", value_name = "NAME")]
@@ -49,14 +49,13 @@ pub(crate) struct RawGlobalArgs {
 pub(crate) struct GlobalArgs {
     pub(crate) output: Output,
     addresses: Vec<String>,
-    /// Whether the CLI connects to the local node by default, because the user has chosen neither node addresses nor a
-    /// saved cluster connection (context).
-    is_default_address: bool,
     /// The CLI context name and node addresses of each cluster that the command runs against, if `--context` names
     /// several clusters.
     regions: Vec<(String, Vec<String>)>,
     /// The CLI context that `--context` names, whose client certificate is used; `None` = the default context.
     context: Option<String>,
+    /// The default context, if it has supplied the addresses.
+    default_context: Option<String>,
     /// The CLI's credentials if it obtained them with a token from the environment. They are then used instead of the
     /// user's saved CLI contexts.
     token_context: Option<store::Context>,
@@ -77,18 +76,17 @@ impl RawGlobalArgs {
         let multiple = requested.as_deref().filter(|name| *name == "all" || name.contains(','));
         let is_multiple = multiple.is_some();
         let (regions, missing) =
-            multiple.map(|names| resolve_regions(names, Contexts::load())).unwrap_or_default();
-        let is_default_address = self.addr.is_none() && requested.is_none() && !store::is_default_chosen();
+            multiple.map(|names| resolve_regions(names, &Contexts::load())).unwrap_or_default();
+        let default_context = store::current().filter(|_| self.addr.is_none() && requested.is_none());
         let context = requested.clone().filter(|_| !is_multiple);
-        let (addresses, unknown_context) = match (&self.addr, requested.or_else(store::current)) {
+        let chosen = context.as_ref().or(default_context.as_ref()).map(|name| (name, store::read(name)));
+        let (addresses, unknown_context) = match (&self.addr, chosen) {
             // Each region has its own addresses.
             _ if is_multiple => (Vec::new(), missing),
+            (addresses, Some((name, None))) => (addresses.clone().unwrap_or_default(), Some(name.clone())),
             (Some(addresses), _) => (addresses.clone(), None),
+            (None, Some((_, Some(context)))) => (context.addresses, None),
             (None, None) => (vec![DEFAULT_ADDRESS.to_owned()], None),
-            (None, Some(name)) => match Contexts::load().all.into_iter().find(|(known, _)| *known == name) {
-                Some((_, context)) => (context.addresses, None),
-                None => (Vec::new(), Some(name)),
-            },
         };
         let (output_arg, output_file) = match &self.output {
             OutputTarget::Format(output_arg) => (*output_arg, None),
@@ -98,7 +96,7 @@ impl RawGlobalArgs {
             context,
             token_context: None,
             unknown_context,
-            is_default_address,
+            default_context,
             output: Output::new(output_arg.format(), self.quiet, !self.no_headers, self.color),
             addresses: normalize_addresses(&addresses),
             regions,
@@ -111,13 +109,15 @@ impl RawGlobalArgs {
 }
 
 /// Resolves a comma-separated list of context names, or `all`, to clusters. Also returns the first unknown name. Performs no I/O.
-fn resolve_regions(names: &str, contexts: Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
-    let known =
-        contexts.all.into_iter().map(|(name, context)| (name, normalize_addresses(&context.addresses)));
-    let known: Vec<_> = known.collect();
+fn resolve_regions(names: &str, contexts: &Contexts) -> (Vec<(String, Vec<String>)>, Option<String>) {
+    let region =
+        |(name, context): &(String, store::Context)| (name.clone(), normalize_addresses(&context.addresses));
+    let known: Vec<_> = contexts.all.iter().map(region).collect();
     if names == "all" {
-        let missing = known.is_empty().then(|| names.to_owned());
-        return (known, missing);
+        // Several contexts may be for one cluster, which must not be changed twice.
+        let mut clusters = BTreeSet::new();
+        let distinct = contexts.all.iter().filter(|(_, context)| clusters.insert(&context.cluster));
+        return (distinct.map(region).collect(), known.is_empty().then(|| names.to_owned()));
     }
     let mut regions: Vec<(String, Vec<String>)> = Vec::new();
     for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
@@ -140,22 +140,6 @@ fn normalize_addresses(addresses: &[String]) -> Vec<String> {
 }
 
 impl GlobalArgs {
-    /// Selects the user's saved CLI context (cluster addresses and credentials) by default, if there is exactly one and
-    /// the user has not chosen a cluster.
-    ///
-    /// The context is not selected if a cluster member runs on this machine. Otherwise a command meant for a local
-    /// `flotilla dev` cluster could change another cluster.
-    pub(crate) fn or_only_context(&self) -> Result<Self, Failure> {
-        let contexts = if self.is_default_address { Contexts::load().all } else { Vec::new() };
-        let [(_, only)] = &contexts[..] else { return Ok(self.clone()) };
-        let addresses = normalize_addresses(&only.addresses);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        match addresses == self.addresses || runtime.block_on(self.client().may_have_cluster()) {
-            true => Ok(self.clone()),
-            false => Ok(Self { addresses, ..self.clone() }),
-        }
-    }
-
     /// Returns a client for a read that may feed a later write, and warns if its data may be stale.
     pub(crate) async fn current_client(&self) -> Result<Client, Failure> {
         let client = self.client();
@@ -180,11 +164,11 @@ impl GlobalArgs {
     }
 
     pub(crate) fn client(&self) -> Client {
-        let client = match &self.token_context {
-            Some(context) => Client::with_only(&self.addresses, context.clone()),
-            None => Client::with_context(&self.addresses, self.context()),
+        let client = match (&self.token_context, self.context().or(self.default_context.as_deref())) {
+            (Some(context), _) => Client::with_only(&self.addresses, context.clone()),
+            (None, name) => Client::with_context(&self.addresses, name),
         };
-        client.with_timeout(self.request_timeout())
+        client.with_timeout(self.request_timeout()).with_output(self.output)
     }
 
     pub(crate) fn with_token_context(self, context: store::Context) -> Self {
@@ -248,7 +232,7 @@ impl GlobalArgs {
         Self {
             output,
             addresses: Vec::new(),
-            is_default_address: false,
+            default_context: None,
             regions: Vec::new(),
             output_file: None,
             context: None,
@@ -370,13 +354,13 @@ mod tests {
         };
         let named = |names: &str| {
             let contexts = Contexts { all: ["ams", "fra", "sin"].map(context).into() };
-            let (regions, missing) = resolve_regions(names, contexts);
+            let (regions, missing) = resolve_regions(names, &contexts);
             (regions.into_iter().map(|(name, _)| name).collect::<Vec<_>>().join(" "), missing)
         };
         assert_eq!(named("all"), ("ams fra sin".to_owned(), None));
         assert_eq!(named("sin, ams,sin"), ("sin ams".to_owned(), None));
         assert_eq!(named("fra,syd"), (String::new(), Some("syd".to_owned())));
-        assert_eq!(resolve_regions("all", Contexts::default()).1.as_deref(), Some("all"));
+        assert_eq!(resolve_regions("all", &Contexts::default()).1.as_deref(), Some("all"));
     }
 
     #[test]

@@ -35,6 +35,7 @@ mod cluster;
 mod completion;
 mod context;
 mod convert;
+mod dashboard;
 mod debug;
 mod dev;
 mod domain;
@@ -159,11 +160,13 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     }
     if let Some(name) = &globals.unknown_context
         && !matches!(command, CliCommand::Context(_))
+        // With `--addr`, `cluster init` may be about to create it.
+        && (uses_token(&command) || globals.addresses().is_empty())
     {
         return Err(context::not_found(name));
     }
-    let globals = &match uses_only_context(&command) {
-        true => context::token::apply(globals.or_only_context()?)?,
+    let globals = &match uses_token(&command) {
+        true => context::token::apply(globals.clone())?,
         false => globals.clone(),
     };
     match command {
@@ -186,6 +189,7 @@ fn run(command: CliCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
         CliCommand::Audit(args) => globals.block_on(audit::run(args, globals)),
         CliCommand::Context(command) => context::run(command, globals),
         CliCommand::Whoami(_) => globals.block_on(whoami::run(globals)),
+        CliCommand::Dashboard(args) => globals.block_on(dashboard::run(args, globals)),
         CliCommand::Status(args) => globals.block_on(status::run(args, globals)),
         CliCommand::Top(args) => globals.block_on(top::run(args, globals)),
         CliCommand::Tap(args) => globals.block_on(tap::run(args, globals)),
@@ -224,9 +228,9 @@ fn supports_multiple_regions(command: &CliCommand) -> bool {
     )
 }
 
-/// Whether a CLI subcommand defaults to the saved context (cluster connection) when exactly one is saved. False for
-/// subcommands that contact no cluster, and for those that act on one specific node and default to the local one.
-fn uses_only_context(command: &CliCommand) -> bool {
+/// Whether a subcommand authenticates with the token in the environment. False for subcommands that contact no cluster,
+/// and for those that act on one specific node.
+fn uses_token(command: &CliCommand) -> bool {
     use self::{app::AppCommand as App, cluster::ClusterCommand as Cluster, node::NodeCommand as Node};
     match command {
         CliCommand::Check(args) => !args.pre && !args.local,

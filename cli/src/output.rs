@@ -9,6 +9,7 @@ use std::{
     ffi::OsStr,
     io::{self, IsTerminal, Write},
     path::PathBuf,
+    sync::{Mutex, PoisonError},
 };
 
 use clap::{
@@ -23,6 +24,9 @@ pub(crate) mod sanitize;
 
 /// The `apiVersion` of every JSON document that the CLI prints. Within one version, fields are only ever added.
 const API_VERSION: &str = "flotilla/v1";
+
+/// The name of the cluster that the command has written to last.
+static CLUSTER: Mutex<Option<String>> = Mutex::new(None);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Format {
@@ -191,6 +195,14 @@ impl Output {
         }
     }
 
+    /// Names the cluster that the command is changing: once on stderr, and in the JSON documents that follow.
+    pub(crate) fn name_cluster(&self, name: &str) {
+        let previous = CLUSTER.lock().unwrap_or_else(PoisonError::into_inner).replace(name.to_owned());
+        if previous.as_deref() != Some(name) && self.format != Format::Json {
+            self.note(format!("Cluster: {}", name.escape_debug()));
+        }
+    }
+
     /// Notes that this binary is not optimised, if so, before a user draws conclusions about its speed.
     pub(crate) fn note_debug_build(&self) {
         if cfg!(debug_assertions) {
@@ -253,6 +265,9 @@ pub(crate) fn with_changed(mut document: Value, is_changed: bool) -> Value {
 
 fn envelope(kind: &str, body: Value) -> Value {
     let mut object = json!({ "apiVersion": API_VERSION, "kind": kind });
+    if let Some(name) = &*CLUSTER.lock().unwrap_or_else(PoisonError::into_inner) {
+        object["cluster"] = json!(name);
+    }
     match body {
         Value::Object(fields) => object.as_object_mut().expect("the envelope is an object").extend(fields),
         items => object["items"] = items,

@@ -6,7 +6,7 @@ use prost::Message as _;
 use tonic_prost_build::FileDescriptorSet;
 
 /// The services that version 0.4 lacks. A new method needs one of these, because the released server traits cannot grow.
-const SINCE_0_5: [&str; 4] = ["Bundles", "PeerBundles", "Domains", "PeerDomains"];
+const SINCE_0_5: [&str; 5] = ["Dashboard", "Bundles", "PeerBundles", "Domains", "PeerDomains"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::new();

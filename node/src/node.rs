@@ -146,7 +146,7 @@ fn run_node(config: Config, old_process: Option<OldProcess>) -> anyhow::Result<(
     proxy.caches().set_synced(None);
     let control = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(CONTROL_THREADS)
-        .thread_name(security::CONTROL_THREAD)
+        .thread_name("flotilla-control")
         .enable_all()
         .build()
         .context("failed to start the control plane runtime")?;
@@ -246,6 +246,7 @@ impl Node {
             applied_purges: watch::Sender::default(),
             bundles: Arc::new(crate::bundles::Bundles::new(&config)),
             audit_queue: Arc::default(),
+            dashboard_tokens: Arc::default(),
             checks: Arc::new(SharedChecks::new(config.balancer_delay)),
             config,
             ticket_keys: Arc::new(SharedTicketKeys::new(proxy.clone())),

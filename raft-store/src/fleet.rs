@@ -34,6 +34,7 @@ mod invariants;
 mod issuance;
 mod liveness;
 mod member;
+mod migration;
 mod module;
 mod node_view;
 mod port;
@@ -48,6 +49,7 @@ mod target;
 mod team;
 #[doc(hidden)]
 pub mod testing;
+mod token;
 
 pub use acme::{Challenge, Issuer, OpenOrder, Order, OrderChange};
 pub use app::{App, Cause, Generation, GenerationState, HistoryEntry, spec_digest};
@@ -70,6 +72,7 @@ pub use id::{ClusterId, GenerationId, NodeId, Timestamp, WallClockOffset};
 pub use issuance::{Budget, Budgets, Issuance, Pause, PauseScope};
 pub use liveness::{Absence, Presence};
 pub use member::{Availability, Member, VoterPreference};
+pub use migration::describe_new_key;
 pub use module::{MODULE_KEPT_FOR, MODULES_BYTES_MAX, Module, ModuleChange, ModulePart};
 pub use port::{PortId, PortOwners};
 pub use purge::{CachePurge, CachePurges};
@@ -99,8 +102,8 @@ pub const EVENT_BYTES_MAX: usize = 1 << 10;
 pub const CLIENTS_MAX: usize = 1_024;
 /// Maximum number of apps per region. This is a chosen product limit; the data structures could hold more.
 pub const APPS_MAX: usize = 10_000;
-/// Schema version of a new cluster. Later changes may raise it ([`crate::FormatLevel`]), and a node rejects state whose
-/// schema version is higher than it supports.
+/// Schema version of a cluster that a release before 0.6 has created. Later changes may raise it
+/// ([`crate::FormatLevel`]), and a node rejects state whose schema version is higher than it supports.
 pub const SCHEMA_VERSION: u32 = 1;
 
 /// The cluster's entire replicated state.
@@ -251,10 +254,11 @@ impl Fleet {
         let all_have_clocks = supported >= FormatLevel::V0_2;
         let time = if all_have_clocks { self.time } else { command.time };
         let at = LogPosition { index, time, wall_time: self.wall_time(time) };
-        let result =
-            self.apply_change(at, &command.change).map_err(|rejection| self.rejection_for_members(rejection));
+        let result = self
+            .at_required_level(&command.change, |fleet| fleet.apply_change(at, &command.change))
+            .map_err(|rejection| self.rejection_for_members(rejection));
         if result.is_ok() {
-            self.raise_schema_version(&command.change);
+            self.record_writer(&command.change);
         }
         if !all_have_clocks && self.supported_level() >= FormatLevel::V0_2 {
             // Until now, members' clocks could differ: one that started from a version 0.1 snapshot has not seen all

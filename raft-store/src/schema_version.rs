@@ -19,7 +19,7 @@ use flotilla_spec::AppSpec;
 use serde_json::Value;
 
 use crate::{
-    Change, Fleet,
+    ApplyResult, Change, Fleet,
     command::properties::Properties,
     compat::{schema_version::FIELDS, spec_values},
 };
@@ -150,16 +150,31 @@ impl Fleet {
         if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: feature }) }
     }
 
-    /// Raises the cluster state's schema version to the minimum that the Raft command `change` requires. From then on,
-    /// only nodes whose binary supports that version can load the state.
-    pub(crate) fn raise_schema_version(&mut self, change: &Change) {
-        if let Some(required) = required_by_change(change) {
-            self.enter_level(required.since);
+    /// Runs `apply` for `change`, and if it succeeds, raises the schema version to the minimum that the change requires.
+    /// From then on, only nodes whose binary supports that version can load the state.
+    pub(crate) fn at_required_level(
+        &mut self,
+        change: &Change,
+        apply: impl FnOnce(&mut Self) -> ApplyResult,
+    ) -> ApplyResult {
+        let required = required_by_change(change).map(|required| required.since);
+        let Some(level) = required.filter(|level| self.cluster.schema_version < u32::from(*level)) else {
+            return apply(self);
+        };
+        if level < FormatLevel::V0_6 {
+            return apply(self).inspect(|_| self.enter_level(level));
         }
+        // The change acts on the migrated state.
+        let before = (self.trust.clone(), self.teams.clone(), self.cluster.schema_version);
+        self.enter_level(level);
+        apply(self).inspect_err(|_| (self.trust, self.teams, self.cluster.schema_version) = before)
     }
 
     /// Records that a release below `level` would not replay the log to this state.
     pub(crate) fn enter_level(&mut self, level: FormatLevel) {
+        if level >= FormatLevel::V0_6 && self.cluster.schema_version < FormatLevel::V0_6.into() {
+            self.store_origins();
+        }
         self.cluster.schema_version = self.cluster.schema_version.max(level.into());
     }
 }

@@ -3,6 +3,8 @@ set -o pipefail
 repository=${BASH_SOURCE[0]%/chaos-tests/*}
 # The editor of `app edit`.
 export EDITOR="sed -i s/change/edited/"
+# Each command has a shell of its own.
+[ ! -e api.token ] || TOKEN=$(<api.token)
 
 # `on NUMBER COMMAND` becomes a command on that machine.
 on() {

@@ -219,7 +219,7 @@ const FILES_THAT_BLOCK: [(&str, &str); 6] = [
     ),
     (
         "they read only /proc",
-        "core/src/security/peer_cred core/src/security/processes proxy/src/net/socket/owner proxy/src/worker/overload
+        "proxy/src/net/socket/owner proxy/src/worker/overload
          proxy/src/worker/overload/claims",
     ),
 ];

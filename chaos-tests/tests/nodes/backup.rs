@@ -222,6 +222,14 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     enrol(&fleet, "bob", "--role operator").await;
     enrol(&fleet, "eve", "--role admin").await;
     let ci = token(&fleet, "ci", "--role viewer --uses 5").await;
+    assert_output(as_user(&fleet, "runner", &format!("context add fra --token-file {ci}")), 0, "ci");
+    // Only the team has written one of its secrets.
+    run(&fleet, "team add shop").await;
+    enrol(&fleet, "sam", "--role deployer --team shop").await;
+    for name in ["own", "rotated"] {
+        assert_output(as_user(&fleet, "sam", &format!("secret put {name} -f {ci}")), 0, name);
+    }
+    run(&fleet, &format!("secret put shop/rotated -f {ci}")).await;
     let laptop = fleet.file("admin.toml", &run(&fleet, "context export fra").await);
     assert_output(as_user(&fleet, "laptop", &format!("context add fra -f {laptop}")), 0, "saved");
     run(&fleet, "cluster token create").await;
@@ -280,7 +288,14 @@ async fn users_keep_their_credentials_and_lost_nodes_gain_no_access() {
     for rejected in ["eve", "lost"] {
         assert_output(as_user(&fleet, rejected, &format!("--addr {} app list", address(1))), 1, "E0602");
     }
-    assert!(!run(&fleet, "cluster token list").await.contains("nodes with the token"));
+    let tokens = run(&fleet, "cluster token list").await;
+    assert!(!tokens.contains("nodes with the token"));
+    assert_output(as_user(&fleet, "runner", "app list"), 0, "shop-web");
+    let (id, _) = tokens.lines().find(|line| line.contains("user ci")).unwrap().split_once(' ').unwrap();
+    run(&fleet, &format!("cluster token revoke {id}")).await;
+    assert_output(as_user(&fleet, "runner", "app list"), 1, "E0602");
+    run(&fleet, &format!("secret put rotated -f {ci}")).await;
+    fleet.cli(["secret", "put", "own", "-f", &ci]).await.assert_exit(1).assert_contains("shop/own");
 
     // Bob first connects after another rotation. Repeating the restore does not undo a removal.
     run(&fleet, "cluster ca rotate").await;

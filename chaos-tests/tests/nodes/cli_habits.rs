@@ -26,17 +26,29 @@ fn run(fleet: &TestFleet, environment: &[(&str, &str)], arguments: &str) -> (Opt
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn the_only_context_is_the_default_unless_the_user_chooses_the_local_node() {
+async fn a_command_goes_only_to_the_chosen_cluster_and_names_it() {
     if !setup_machines() {
         return;
     }
-    let fleet = start_nodes(1).await;
-    fleet.cli_at(0, ["cluster", "init", "--name", "fra"]).await.assert_exit(0);
-    assert_output(run(&fleet, &[], "whoami"), 0, "cluster  fra");
-    // This command acts on one node, so it does not go to the cluster of the context.
-    assert_output(run(&fleet, &[], "cluster init"), 3, "failed to connect to 127.0.0.1:7400");
-    assert_output(run(&fleet, &[], "context use"), 0, "");
+    let mut fleet = start_nodes(1).await;
+    let init = ["cluster", "init", "--name", "fra"];
+    fleet.cli_at(0, init).await.assert_exit(0);
     assert_output(run(&fleet, &[], "app ls"), 3, "flotilla context use NAME");
+    assert_output(run(&fleet, &[], "context use fra"), 0, "");
+    assert_output(run(&fleet, &[], "team add shop"), 0, "Cluster: fra\n");
+    assert_output(run(&fleet, &[], "team add bank -o json"), 0, "\"cluster\": \"fra\"");
+
+    // Another cluster gets the same name and address.
+    let first = run(&fleet, &[], "context export fra");
+    fleet.node_mut(0).kill();
+    fleet.node_mut(0).wipe();
+    fleet.node_mut(0).start().await;
+    fleet.cli_at(0, init).await.assert_exit(0).assert_contains("saved as context fra-2");
+    assert_eq!(run(&fleet, &[], "context export fra"), first);
+    assert_output(run(&fleet, &[], "team add shop"), 3, "failed to verify the node as a member");
+    fleet.cli(["--context", "fra", "team", "add", "shop"]).await.assert_exit(3);
+    assert_output(run(&fleet, &[], "--context fra-2 team add shop"), 0, "");
+    fleet.cli(["team", "add", "bank"]).await.assert_exit(0);
 }
 
 #[tokio::test]
@@ -73,7 +85,7 @@ async fn a_token_may_be_a_variable_or_utf_16_and_is_not_spent_without_a_writable
         assert_output(as_user_with_env(&fleet, "ci", [other_variable], "whoami"), 0, "user     other");
     }
     assert_output(as_user(&fleet, "ci", "whoami"), 0, "user     ci");
-    let chosen = as_user_with_env(&fleet, "ci", [other_variable], "--context fra whoami");
+    let chosen = as_user_with_env(&fleet, "ci", [other_variable], "--context test whoami");
     assert_output(chosen, 0, "the token in the environment is not used, because a context was chosen");
     // Neither an invalid token nor that of a removed user gets the rights of the first job.
     let invalid = as_user_with_env(&fleet, "ci", [("FLOTILLA_TOKEN", Path::new("garbage"))], "whoami");
@@ -96,7 +108,7 @@ async fn a_token_may_be_a_variable_or_utf_16_and_is_not_spent_without_a_writable
     assert_output(shell(&with_token), 0, "user     piped");
     assert_output(shell(&script), 0, "user     root");
     fleet.cli(["cluster", "user", "remove", "piped"]).await.assert_exit(0);
-    assert_output(shell(&with_token), 1, "the certificate of user piped is no longer valid");
+    assert_output(shell(&with_token), 1, "E0602");
     assert_output(shell(&format!("FLOTILLA_TOKEN={} {script}", other.trim())), 1, "failed to use the token");
 
     // A token that a command has used up still creates a context, whether it was the first in its home or not.

@@ -187,11 +187,14 @@ async fn leadership_is_transferred_while_changes_are_in_progress() {
 #[ignore = "long scenario"]
 async fn nodes_with_join_addresses_join_automatically() {
     let mut fleet = TestFleet::empty(PROGRAM);
-    let first = fleet.add(zone(1)).await;
+    let first = fleet.prepare(zone(1));
     let seed = fleet.node(first).cluster_address();
     for number in 2..=3 {
-        fleet.add(NodeSettings { join: vec![seed], ..zone(number) }).await;
+        let other = fleet.add(NodeSettings { join: vec![seed], ..zone(number) }).await;
+        let address = fleet.node(other).cluster_address();
+        fleet.node_mut(first).settings_mut().join.push(address);
     }
+    fleet.node_mut(first).start().await;
     // The other nodes wait for the cluster to exist, and do not create their own.
     fleet.init(first).await;
     fleet.wait_until_settled().await;
@@ -206,14 +209,11 @@ async fn a_member_rejects_init_and_joining_another_cluster() {
     fleet.init(other_cluster).await;
     let member = fleet.node(0).cluster_address().to_string();
     fleet.cli_at(other_cluster, ["cluster", "join", &member]).await.assert_exit(1).assert_contains("E0501");
-    // A node that has joined through its join addresses also rejects `init`.
     let seeds = vec![fleet.node(0).cluster_address()];
     let third = fleet.add(NodeSettings { join: seeds, ..zone(1) }).await;
-    eventually("the third node joins by itself", SOON, async || {
-        let status = fleet.node(third).status().await.map_err(|err| err.message().to_owned())?;
-        (status.nodes.len() == 2).then_some(()).ok_or(format!("{} nodes", status.nodes.len()))
-    })
-    .await;
+    // Sharing the machine and the user of a member is no invitation.
+    fleet.node(third).wait_for_log("has no invitation").await;
+    fleet.join(third, 0).await;
     fleet.cli_at(third, ["cluster", "init"]).await.assert_exit(1).assert_contains("E0501");
     // Joining the cluster that it already belongs to succeeds.
     fleet.cli_at(third, ["cluster", "join", &member]).await.assert_exit(0).assert_contains("joined cluster");

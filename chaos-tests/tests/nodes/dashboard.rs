@@ -7,7 +7,8 @@ use std::{env, fmt::Write as _, path::PathBuf};
 use flotilla_chaos_tests::{
     load::Load,
     origin,
-    process::{NodeSettings, TestFleet},
+    poll::eventually,
+    process::{NodeSettings, SOON, TestFleet},
     spec,
 };
 use serde_json::{Value, json};
@@ -28,6 +29,17 @@ async fn save_screenshot(browser: &mut Browser, name: &str) {
 
 fn dashboard_url(fleet: &TestFleet, node: usize) -> String {
     format!("http://{}/", fleet.node(node).admin_address())
+}
+
+/// Opens a page of the dashboard as the admin, with the link that `flotilla dashboard` prints.
+async fn open_signed_in(browser: &mut Browser, fleet: &TestFleet, node: usize, page: &str) -> String {
+    let printed = fleet.cli_at(node, ["dashboard", "-o", "json"]).await.assert_exit(0).json();
+    let link = printed["url"].as_str().unwrap();
+    browser.open(link).await;
+    browser.wait_for_text("#user", "admin").await;
+    assert_eq!(browser.evaluate("location.href").await, dashboard_url(fleet, node));
+    go_to(browser, page).await;
+    link.to_owned()
 }
 
 /// Navigates the already loaded dashboard to another page, as a click on a link does.
@@ -60,7 +72,7 @@ async fn a_node_that_is_down_is_reported_once_and_a_lost_connection_is_shown_as_
     let load = Load::http(fleet.port(8080), "/").per_second(50).clients(4).start();
     let leader = fleet.leader().await;
     browser.set_viewport(1280, 1100, "light").await;
-    browser.open(&dashboard_url(&fleet, leader)).await;
+    open_signed_in(&mut browser, &fleet, leader, "").await;
     browser.wait_for_text("#headline", "Healthy").await;
     browser.wait_for_text("#apps [data-key=web]", "/s").await;
     save_screenshot(&mut browser, "healthy").await;
@@ -113,7 +125,7 @@ async fn an_app_whose_only_target_refuses_connections_is_critical() {
     let address = target.address();
     fleet.apply(&spec::app("web", "\"http:8080\"", &[address], "")).await.assert_exit(0);
     browser.set_viewport(1280, 1100, "light").await;
-    browser.open(&format!("{}#/nodes", dashboard_url(&fleet, 0))).await;
+    open_signed_in(&mut browser, &fleet, 0, "nodes").await;
     browser.wait_for_text("#target-health", "No node reports a failing target").await;
     browser.click("#target-health [data-key=all]").await;
     browser.wait_for_count("#target-health .cell[data-tone=good]", 3).await;
@@ -157,7 +169,7 @@ async fn each_action_needs_one_confirmation() {
     let file = fleet.file("slow.toml", &slow(2));
     fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
     browser.set_viewport(1280, 1100, "dark").await;
-    browser.open(&dashboard_url(&fleet, 0)).await;
+    open_signed_in(&mut browser, &fleet, 0, "").await;
     let rollout_is =
         |state: &str| format!("document.querySelector('[data-rollout=web]')?.innerText.includes({state:?})");
     browser.wait_until("the rollout is in progress", &rollout_is("progressing")).await;
@@ -253,7 +265,7 @@ async fn a_thousand_apps_can_be_searched_with_the_keyboard() {
     let file = fleet.file("many.toml", &file);
     fleet.cli(["app", "apply", "--no-wait", "-f", &file]).await.assert_exit(0);
     browser.set_viewport(390, 844, "light").await;
-    browser.open(&dashboard_url(&fleet, 0)).await;
+    open_signed_in(&mut browser, &fleet, 0, "").await;
     browser.wait_for_text("#apps", "All 1000 apps").await;
     browser.press("/").await;
     browser.wait_until("the search box has the focus", "document.activeElement.id === 'search'").await;
@@ -315,7 +327,20 @@ async fn a_deep_link_survives_signing_in_and_cross_origin_requests_are_refused()
     browser.wait_until("the form is shown again", "document.querySelector('#sign-in').offsetParent").await;
     assert_eq!(browser.text("#page").await, "");
 
-    // Cross-origin requests that need no CORS preflight, sent from a machine that has admin access.
+    // A session outlasts a restart of its node, and its link works only once.
+    let link = open_signed_in(&mut browser, &fleet, 0, "").await;
+    fleet.node_mut(0).stop().await;
+    fleet.node_mut(0).start().await;
+    eventually("the session is valid", SOON, async || {
+        let me = fetch(&mut browser, "/v1/me").await;
+        if me["role"] == "admin" { Ok(()) } else { Err(me) }
+    })
+    .await;
+    browser.open("about:blank").await;
+    browser.open(&link).await;
+    browser.wait_for_text("#sign-in-reason", "was already used").await;
+
+    // Cross-origin requests that need no CORS preflight.
     let other_origin = origin::Http::start("elsewhere");
     browser.open(&format!("http://{}/", other_origin.address())).await;
     for kind in ["text/plain", "application/x-www-form-urlencoded"] {
@@ -360,7 +385,7 @@ async fn regions_are_listed_whether_they_are_healthy_unresponsive_or_not_a_fleet
         format!("document.querySelector('[data-region={region}]')?.innerText.includes({text:?})")
     };
     browser.set_viewport(1280, 800, "light").await;
-    browser.open(&dashboard_url(&fleet, 0)).await;
+    open_signed_in(&mut browser, &fleet, 0, "").await;
     for (region, text) in
         [("test", "healthy"), ("ams", "1 app"), ("sin", "no response"), ("syd", "not a Flotilla dashboard")]
     {

@@ -179,7 +179,7 @@ async fn dev_with_the_open_flag_opens_the_dashboard_in_a_browser() {
         if url.is_empty() { Err("no URL yet".to_owned()) } else { Ok(url) }
     })
     .await;
-    let address = url.strip_prefix("http://").and_then(|rest| rest.trim_end_matches('/').parse().ok());
+    let address = url.strip_prefix("http://").and_then(|rest| rest.split_once("/#code=")?.0.parse().ok());
     let (status, page) = client::get(address.expect(&url), "/").await.unwrap();
     assert!(status == 200 && page.contains("<title>"), "{status}: {page}");
 }

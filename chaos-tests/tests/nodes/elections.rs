@@ -28,8 +28,7 @@ struct Writer {
 
 impl Writer {
     fn start(fleet: &TestFleet) -> Self {
-        let addresses: Vec<String> =
-            fleet.nodes().iter().map(|node| format!("http://{}", node.cluster_address())).collect();
+        let addresses: Vec<_> = fleet.nodes().iter().map(|node| node.cluster_address()).collect();
         let (stop, longest_gap) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Duration::ZERO)));
         let written = Arc::new(AtomicU64::new(0));
         let (stopped, max_gap, count) = (stop.clone(), longest_gap.clone(), written.clone());
@@ -42,7 +41,7 @@ impl Writer {
                 }
                 let action =
                     if count.load(Ordering::Relaxed) % 2 == 0 { Action::Cordon } else { Action::Uncordon };
-                if write(address, action).await {
+                if write(*address, action).await {
                     count.fetch_add(1, Ordering::Relaxed);
                     let mut longest_gap = max_gap.lock().unwrap();
                     *longest_gap = last.elapsed().max(*longest_gap);
@@ -73,10 +72,9 @@ impl Writer {
     }
 }
 
-async fn write(address: &str, action: Action) -> bool {
+async fn write(address: std::net::SocketAddr, action: Action) -> bool {
     let attempt = async {
-        let endpoint = tonic::transport::Endpoint::from_shared(address.to_owned()).ok()?;
-        let mut client = FleetClient::new(endpoint.connect().await.ok()?);
+        let mut client = FleetClient::new(flotilla_chaos_tests::process::admin_channel(address).await.ok()?);
         let request =
             SetNodeRequest { node: "n1".to_owned(), action: action.into(), ..SetNodeRequest::default() };
         client.set_node(request).await.ok()

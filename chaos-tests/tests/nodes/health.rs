@@ -33,8 +33,12 @@ async fn wait_for_status(fleet: &TestFleet, node: usize, state: &str, kinds: &[&
 
 async fn http_get(fleet: &TestFleet, node: usize, path: &str) -> String {
     let url = format!("http://{}{path}", fleet.node(node).admin_address());
-    let output =
-        tokio::process::Command::new("curl").args(["--silent", "--fail", &url]).output().await.unwrap();
+    let token = fleet.node(node).api_token().await;
+    let output = tokio::process::Command::new("curl")
+        .args(["--silent", "--fail", "--oauth2-bearer", &token, &url])
+        .output()
+        .await
+        .unwrap();
     assert!(output.status.success(), "{url}: {output:?}");
     String::from_utf8(output.stdout).unwrap()
 }

@@ -8,7 +8,7 @@ use std::{
 use flotilla_chaos_tests::{
     origin, peers,
     poll::eventually,
-    process::{SOON, TestFleet},
+    process::{SOON, TestFleet, admin_channel},
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -16,7 +16,7 @@ use tokio::{
     process::{Child, ChildStdout},
     time::timeout,
 };
-use tonic::{Request, transport::Endpoint};
+use tonic::Request;
 use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tonic_reflection::pb::{v1, v1alpha};
 
@@ -24,9 +24,27 @@ use crate::PROGRAM;
 
 const JSON: &str = "content-type: application/json";
 
+/// Keeps [`curl`] from sending a token.
+const NO_TOKEN: &str = "authorization:";
+
+/// Returns the token that root gets for the node whose admin port is `at`.
+fn token(at: SocketAddr) -> String {
+    let mut command = Command::new(PROGRAM);
+    command
+        .args(["--addr", &at.ip().to_string(), "dashboard", "--token"])
+        .env("XDG_CONFIG_HOME", "/dev/null");
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
+}
+
+/// The request is an admin's, unless `headers` has `authorization`.
 fn curl(at: SocketAddr, method: &str, path: &str, headers: &[&str], body: Option<&Value>) -> Command {
     let mut curl = Command::new("curl");
     curl.args(["--silent", "--show-error", "--max-time", "20", "--request", method]);
+    if !headers.iter().any(|header| header.starts_with("authorization:")) {
+        curl.args(["--oauth2-bearer", &token(at)]);
+    }
     curl.args(headers.iter().flat_map(|header| ["--header", header]));
     curl.args(body.iter().flat_map(|body| ["--data".to_owned(), body.to_string()]));
     curl.arg(format!("http://{at}{path}"));
@@ -271,11 +289,11 @@ async fn cross_site_requests_cannot_use_the_permissions_of_the_browsers_user() {
     let at = fleet.node(0).admin_address();
     let cordon = json!({ "action": "cordon" });
     for (headers, status, code) in [
-        (&[JSON, "origin: https://evil.example"][..], 403, "E0703"),
-        (&[JSON, "sec-fetch-site: cross-site"], 403, "E0703"),
+        (&[JSON, NO_TOKEN, "origin: https://evil.example"][..], 403, "E0703"),
+        (&[JSON, NO_TOKEN, "sec-fetch-site: cross-site"], 403, "E0703"),
         // DNS rebinding: the site's host name resolves to the node's address.
-        (&[JSON, "host: evil.example", "origin: http://evil.example"], 401, "E0704"),
-        (&[JSON, "x-forwarded-for: 192.0.2.1"], 401, "E0704"),
+        (&[JSON, NO_TOKEN, "host: evil.example", "origin: http://evil.example"], 401, "E0704"),
+        (&[JSON, NO_TOKEN], 401, "E0704"),
         // A content type that an HTML form can send.
         (&["content-type: text/plain"], 415, "E0702"),
         (&[JSON, "authorization: Bearer flotilla-guess"], 403, "E0610"),
@@ -315,8 +333,7 @@ async fn grpc_reflection_and_health_checks_work() {
         .apply(&flotilla_chaos_tests::spec::app("web", "\"http:8080\"", &[web.address()], ""))
         .await
         .assert_exit(0);
-    let address = format!("http://{}", fleet.node(0).cluster_address());
-    let channel = Endpoint::from_shared(address).unwrap().connect().await.unwrap();
+    let channel = admin_channel(fleet.node(0).cluster_address()).await.unwrap();
 
     let mut health = HealthClient::new(channel.clone());
     for service in ["", "flotilla.v1.Fleet", "web"] {

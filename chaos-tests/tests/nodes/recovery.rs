@@ -322,8 +322,8 @@ async fn a_backup_can_be_piped_and_an_invalid_one_changes_nothing() {
 async fn a_leader_that_has_lost_its_quorum_gives_a_backup_only_with_allow_stale() {
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let leader = fleet.leader().await;
-    let endpoint = format!("http://{}", fleet.node(leader).cluster_address());
-    let channel = tonic::transport::Endpoint::from_shared(endpoint).unwrap().connect().await.unwrap();
+    let channel =
+        flotilla_chaos_tests::process::admin_channel(fleet.node(leader).cluster_address()).await.unwrap();
     fleet.node_mut((leader + 1) % 3).kill();
     fleet.node_mut((leader + 2) % 3).kill();
     // As an older CLI does, which would write the file without checking it.

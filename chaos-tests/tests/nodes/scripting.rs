@@ -324,5 +324,5 @@ async fn a_repeated_command_succeeds_and_says_that_it_changed_nothing() {
         assert_eq!(is_changed(command).await, Some(false), "{command}");
     }
     run(&fleet, 0, "cluster init --name test --insecure").await.assert_exit(1).assert_contains("E0501");
-    run(&fleet, 0, "cluster status").await.assert_contains("a downgrade to 0.5 is possible");
+    run(&fleet, 0, "cluster status").await.assert_contains("format level 5");
 }

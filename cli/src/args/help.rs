@@ -7,7 +7,7 @@ use clap::{Command, builder::StyledStr};
 /// The groups in which `--help` lists the subcommands, each with its heading and its subcommand names.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Apps and traffic", &["app", "rollout", "sync", "target", "domain", "ban", "cache", "balancer"]),
-    ("Monitoring", &["status", "top", "logs", "tap", "events", "check", "bench", "debug"]),
+    ("Monitoring", &["status", "dashboard", "top", "logs", "tap", "events", "check", "bench", "debug"]),
     ("Clusters", &["cluster", "node"]),
     ("Security and access", &["cert", "secret", "team", "audit", "context", "whoami"]),
     ("One machine", &["dev", "proxy"]),

@@ -1,16 +1,21 @@
-//! Connects to nodes: over mTLS with the user's certificate for their cluster, or in plaintext if there is none.
+//! Connects to nodes: over mTLS with the user's certificate for their cluster; without one, through the local socket of a
+//! node on this machine; and otherwise in plaintext.
 //!
-//! A node's certificate identifies its cluster, so the user does not have to select one. For a remote node that is
-//! known to belong to a secured (mTLS) cluster, there is no fallback to plaintext: an on-path attacker could force that
-//! downgrade.
+//! A node's certificate identifies its cluster, so an address is enough to select the user's certificate. For an address
+//! that is known to belong to a secured (mTLS) cluster, there is no fallback to plaintext: whoever is on the path, or has
+//! taken the port of a stopped node, could force that downgrade.
 
 use std::{
-    io,
+    fs, io,
+    os::unix::fs::MetadataExt as _,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
-use flotilla_api::{NODE_NAME, Token};
+use flotilla_api::{
+    NODE_NAME, Token,
+    local::{self, SocketId},
+};
 use hyper::Uri;
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use rustls::{
@@ -22,7 +27,7 @@ use rustls::{
     version::TLS13,
 };
 use tokio::{
-    net::TcpStream,
+    net::{TcpStream, UnixStream},
     time::{Instant, timeout, timeout_at},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -30,57 +35,82 @@ use tokio_util::either::Either;
 use tower::{Service as _, ServiceExt as _};
 use tracing::debug;
 
-use super::store::{Context, Contexts};
+use super::store::{self, Context, Contexts};
 
 /// Timeout for DNS resolution and the TCP handshake when connecting to a node. It can be short, because the node's
 /// kernel completes the handshake even if the node is busy.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Error message for a node that accepts the TCP connection but does not complete the TLS handshake in time.
-pub(super) const SLOW_HANDSHAKE: &str = "the TLS handshake timed out";
+/// Error message for a node that accepts the TCP connection but does not complete a handshake in time.
+pub(super) const SLOW_HANDSHAKE: &str = "the handshake timed out";
+/// How often the local socket is looked up, because a reload replaces it.
+const SOCKET_ATTEMPTS: usize = 3;
+/// The packages create this for the user that they run the node as.
+const PACKAGED_DATA_DIR: &str = "/var/lib/flotilla";
 
-pub(super) type Stream = TokioIo<Either<TcpStream, Box<TlsStream<TcpStream>>>>;
+pub(super) type Stream = TokioIo<Either<Either<TcpStream, UnixStream>, Box<TlsStream<TcpStream>>>>;
+
+/// Which clusters a command may reach, and with which credentials.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// Whichever cluster is at the address.
+    Any,
+    /// The same, or a node that has not joined yet, and so has no certificate although a context lists its address.
+    Joining,
+    /// Only the cluster of this context, as its user.
+    Context(String),
+    /// Only the cluster that has issued a token, with no certificate but the token's.
+    Token,
+    /// Only a node on this machine, through its local socket.
+    LocalSocket,
+}
 
 /// Connects to nodes using the user's client certificates.
 #[derive(Clone)]
 pub(super) struct Dialer {
+    scope: Scope,
     contexts: Arc<Contexts>,
     /// TLS connector with the user's client certificates; `None` if there are none.
     tls: Option<TlsConnector>,
-    /// Whether the CLI's connections to nodes must use TLS and never fall back to plaintext.
-    require_tls: bool,
-    /// Whether the CLI may connect in plaintext to an address that is saved as part of an mTLS cluster. This is needed
-    /// when the node at that address may not have joined the cluster yet, and so has no certificate.
-    allow_plaintext: bool,
+    /// The name of the context whose certificate was presented last.
+    presented: Presented,
 }
 
+type Presented = Arc<Mutex<Option<String>>>;
+
 impl Dialer {
-    pub(super) fn new(contexts: Contexts) -> Self {
-        let tls = client_config(&contexts).map(|config| TlsConnector::from(Arc::new(config)));
-        Self { contexts: Arc::new(contexts), tls, require_tls: false, allow_plaintext: false }
+    /// Creates a dialer with the saved certificates that `scope` allows.
+    pub(super) fn load(scope: Scope) -> Self {
+        let contexts = match &scope {
+            Scope::Any | Scope::Joining => Contexts::load_default_first(),
+            Scope::Context(name) => {
+                Contexts { all: Vec::from_iter(store::read(name).map(|it| (name.clone(), it))) }
+            }
+            Scope::Token | Scope::LocalSocket => Contexts::default(),
+        };
+        Self::new(scope, contexts)
     }
 
-    /// Creates the CLI's connector for a node that is about to create or join a cluster. It allows plaintext, because
-    /// the node may not have a certificate yet.
-    pub(super) fn for_joining_node(contexts: Contexts) -> Self {
-        Self { allow_plaintext: true, ..Self::new(contexts) }
+    fn new(scope: Scope, contexts: Contexts) -> Self {
+        let presented = Presented::default();
+        let tls =
+            client_config(&contexts, presented.clone()).map(|config| TlsConnector::from(Arc::new(config)));
+        Self { scope, contexts: Arc::new(contexts), tls, presented }
     }
 
     pub(super) fn with_token(token: &Token) -> Result<Self, String> {
         let config = token.client_config().map_err(|err| err.to_string())?;
-        let tls = Some(TlsConnector::from(Arc::new(config)));
-        Ok(Self { contexts: Arc::default(), tls, require_tls: true, allow_plaintext: false })
+        Ok(Self { tls: Some(TlsConnector::from(Arc::new(config))), ..Self::load(Scope::Token) })
     }
 
-    /// Creates a connector to cluster nodes for a CLI that authenticates with an access token. It requires TLS, and
-    /// uses only the credentials in `context`, which were issued in exchange for the token.
+    /// Creates a dialer that uses only the credentials in `context`, which were issued in exchange for a token.
     pub(super) fn with_only(context: Context) -> Self {
-        Self { require_tls: true, ..Self::new(Contexts { all: vec![("token".to_owned(), context)] }) }
+        Self::new(Scope::Token, Contexts { all: vec![("token".to_owned(), context)] })
     }
 
     /// Whether the CLI authenticates with a token, or a certificate obtained with one, rather than with the user's
     /// saved credentials.
     pub(super) fn is_for_token(&self) -> bool {
-        self.require_tls
+        self.scope == Scope::Token
     }
 
     /// Returns the token in the environment, if the certificate that this presents was obtained with it.
@@ -88,87 +118,167 @@ impl Dialer {
         let (token, (name, _)) = (super::enrol::from_environment().ok()??, self.contexts.all.first()?);
         let is_recorded =
             || super::enrol::recorded_context(&token).is_some_and(|(recorded, _)| recorded == *name);
-        (self.require_tls || is_recorded()).then_some(token)
+        (self.is_for_token() || is_recorded()).then_some(token)
     }
 
     /// Returns a new connector to the nodes, with the CLI user's client certificates reloaded from disk. Returns `None`
     /// if none of them is for the cluster at `address`, or if the current connector authenticates with a token.
     pub(super) fn with_certificate_for(&self, address: &str) -> Option<Self> {
-        let reloaded = Contexts::load_preferring(self.contexts.all.first().map(|(name, _)| name.as_str()));
-        (!self.require_tls && reloaded.contains_address(address)).then(|| Self::new(reloaded))
+        Some(Self::load(self.scope.clone())).filter(|reloaded| reloaded.contexts.contains_address(address))
     }
 
-    /// Connects to a node. `limit` is the TLS handshake timeout.
+    /// Returns a dialer for the local socket, to replace a certificate that a node has rejected. There is none if the user
+    /// has chosen that certificate, or if it came from a token: the end of that access must show.
+    pub(super) fn without_stale_certificate(&self) -> Option<Self> {
+        let is_chosen = !matches!(self.scope, Scope::Any | Scope::Joining);
+        (!is_chosen && !store::is_from_token(&self.presented()?)).then(|| Self::load(Scope::LocalSocket))
+    }
+
+    /// Connects to a node. `limit` is the timeout of the handshakes.
     pub(super) async fn connect(self, uri: Uri, limit: Duration) -> io::Result<Stream> {
-        let Some(tls) = &self.tls else { return Ok(plaintext(connect_tcp(&uri).await?)) };
-        let deadline = Instant::now() + limit;
-        let name = ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name");
-        let (is_local, handshake) = loop {
-            let stream = connect_tcp(&uri).await?;
-            let (is_local, started) = (is_local_peer(&stream), Instant::now());
-            match timeout_at(deadline, tls.connect(name.clone(), stream)).await {
-                Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, SLOW_HANDSHAKE)),
-                // Retry: a busy node drops a handshake that takes too long, whereas a node without TLS closes immediately.
-                Ok(Err(err)) if is_connection_closed(&err) && started.elapsed() > CONNECT_TIMEOUT => {}
-                Ok(handshake) => break (is_local, handshake),
-            }
-        };
-        match handshake {
-            Ok(stream) => {
-                self.check_for_renewal(stream.get_ref().1.peer_certificates().unwrap_or_default(), &uri);
-                Ok(TokioIo::new(Either::Right(Box::new(stream))))
-            }
-            Err(err) => {
-                let address = uri.authority().map_or("", |authority| authority.as_str());
-                debug!(address, error = %err, "TLS handshake failed: the node has no TLS or its CA is unknown");
-                if self.require_tls {
-                    return Err(io::Error::other(
-                        "the node does not belong to the cluster that issued the token",
-                    ));
+        let (deadline, address) = (Instant::now() + limit, uri.authority().map_or("", |it| it.as_str()));
+        let mut tls_error = None;
+        if let Some(tls) = &self.tls {
+            match handshake(tls, &uri, deadline).await? {
+                Ok(stream) => {
+                    self.check_for_renewal(
+                        stream.get_ref().1.peer_certificates().unwrap_or_default(),
+                        address,
+                    );
+                    return Ok(TokioIo::new(Either::Right(Box::new(stream))));
                 }
-                match self.contexts.secured_context_for(address).filter(|_| !self.allow_plaintext) {
-                    Some(name) if !is_local && is_outside_validity_period(&err) => {
-                        Err(io::Error::other(format!(
-                            "the node belongs to the secured (mTLS) cluster {name}, but its certificate is expired or not \
-                         yet valid: its clock or this machine's is off by days"
-                        )))
-                    }
-                    Some(name) if !is_local => Err(io::Error::other(format!(
-                        "failed to verify the node as a member of the secured (mTLS) cluster {name}; if the cluster \
-                         was recreated or its certificate authority was rotated twice, run `flotilla context remove \
-                         {name}` and get a new token from an admin"
-                    ))),
-                    Some(_) | None => Ok(plaintext(connect_tcp(&uri).await?)),
+                Err(err) => {
+                    debug!(address, error = %err, "TLS handshake failed: the node has no TLS or its CA is unknown");
+                    tls_error = Some(err);
                 }
             }
         }
+        let unverified = |name| Err(unverified_error(name, tls_error.as_ref()));
+        let expected = match &self.scope {
+            Scope::Token => {
+                return Err(io::Error::other(
+                    "the node does not belong to the cluster that issued the token",
+                ));
+            }
+            Scope::Context(_) if self.contexts.all.iter().any(|(_, context)| context.is_open) => None,
+            Scope::Context(name) => return unverified(name),
+            Scope::Any => self.contexts.secured_context_for(address),
+            Scope::Joining | Scope::LocalSocket => None,
+        };
+        let stream = match (connect_without_tls(&uri, deadline).await?, expected) {
+            (Either::Left(_), _) if self.scope == Scope::LocalSocket => {
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+            (Either::Left(stream), None) => Either::Left(stream),
+            (Either::Right(local), _) if expected.is_none() || is_trusted_user(local.uid) => {
+                Either::Right(local.stream)
+            }
+            (_, name) => return unverified(name.unwrap_or_default()),
+        };
+        Ok(TokioIo::new(Either::Left(stream)))
     }
-}
 
-impl Dialer {
-    /// Schedules a renewal of the user's certificate if the cluster has a new CA or the certificate is old. The renewal
+    /// Schedules a renewal of the presented certificate if the cluster has a new CA or the certificate is old. The renewal
     /// runs after the command has finished.
-    fn check_for_renewal(&self, chain: &[CertificateDer<'_>], uri: &Uri) {
+    fn check_for_renewal(&self, chain: &[CertificateDer<'_>], address: &str) {
+        let presented = self.presented().filter(|_| !self.is_for_token());
+        let Some((name, context)) =
+            self.contexts.all.iter().find(|(name, _)| Some(name) == presented.as_ref())
+        else {
+            return;
+        };
         // Chain order: the node's certificate; after a rotation, the new CA cross-signed by the old one; the newest CA;
         // other CAs.
         let newest = chain.get(if chain.len() > 2 { 2 } else { 1 });
-        let is_known = |newest: &CertificateDer<'_>| {
-            let ca_of = |context: &Context| CertificateDer::from_pem_slice(context.authority.as_bytes()).ok();
-            self.contexts.all.iter().any(|(_, context)| ca_of(context).is_some_and(|known| known == *newest))
-        };
-        let address = uri.authority().map(ToString::to_string);
-        let is_old = address.as_ref().is_some_and(|address| self.contexts.needs_renewal(address));
-        if !self.require_tls && (is_old || newest.is_some_and(|newest| !is_known(newest))) {
-            *RENEWAL_ADDRESS.lock().unwrap_or_else(PoisonError::into_inner) = address;
+        let has_new_ca = newest != CertificateDer::from_pem_slice(context.authority.as_bytes()).ok().as_ref();
+        // A node at another address may belong to a trial restore.
+        if context.addresses.iter().any(|known| known == address)
+            && (has_new_ca || store::needs_renewal(name))
+        {
+            *RENEWAL.lock().unwrap_or_else(PoisonError::into_inner) =
+                Some((name.clone(), address.to_owned()));
+        }
+    }
+
+    fn presented(&self) -> Option<String> {
+        self.presented.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// The context whose certificate is due for renewal, and the address of the node at which to renew it.
+static RENEWAL: Mutex<Option<(String, String)>> = Mutex::new(None);
+
+pub(crate) fn take_renewal() -> Option<(String, String)> {
+    RENEWAL.lock().unwrap_or_else(PoisonError::into_inner).take()
+}
+
+/// Whether the node at `address` runs on this machine.
+pub(crate) async fn is_local(address: &str) -> bool {
+    let Ok(uri) = format!("http://{address}").parse() else { return false };
+    connect_tcp(&uri).await.is_ok_and(|stream| local::is_local(&stream))
+}
+
+/// The outer error means that the node is unreachable, and the inner one that it has no trusted certificate.
+async fn handshake(
+    tls: &TlsConnector,
+    uri: &Uri,
+    deadline: Instant,
+) -> io::Result<io::Result<TlsStream<TcpStream>>> {
+    let name = ServerName::try_from(NODE_NAME).expect("NODE_NAME is a valid DNS name");
+    loop {
+        let (stream, started) = (connect_tcp(uri).await?, Instant::now());
+        match timeout_at(deadline, tls.connect(name.clone(), stream)).await.map_err(|_| slow_handshake())? {
+            // Retry: a busy node drops a handshake that takes too long, whereas a node without TLS closes immediately.
+            Err(err) if is_connection_closed(&err) && started.elapsed() > CONNECT_TIMEOUT => {}
+            handshake => return Ok(handshake),
         }
     }
 }
 
-/// Address of the node at which to renew the user's certificate, if a renewal is due.
-static RENEWAL_ADDRESS: Mutex<Option<String>> = Mutex::new(None);
+/// Connects through the node's local socket if it is on this machine and allows this user, and otherwise over TCP.
+async fn connect_without_tls(
+    uri: &Uri,
+    deadline: Instant,
+) -> io::Result<Either<TcpStream, local::Connection>> {
+    for _ in 0..SOCKET_ATTEMPTS {
+        let stream = connect_tcp(uri).await?;
+        if !local::is_local(&stream) {
+            return Ok(Either::Left(stream));
+        }
+        let connect = async { Some(SocketId::query(stream).await?.connect().await) };
+        match timeout_at(deadline, connect).await.map_err(|_| slow_handshake())? {
+            Some(Ok(Some(connection))) => return Ok(Either::Right(connection)),
+            Some(Ok(None)) => break,
+            Some(Err(err)) => debug!(error = %err, "failed to connect to the local socket"),
+            // A process that is being replaced closes the connection without a response.
+            None => debug!("the address has no local socket"),
+        }
+    }
+    connect_tcp(uri).await.map(Either::Left)
+}
 
-pub(crate) fn take_renewal_address() -> Option<String> {
-    RENEWAL_ADDRESS.lock().unwrap_or_else(PoisonError::into_inner).take()
+/// Whether a process of `uid` may stand in for a node that a context expects.
+fn is_trusted_user(uid: u32) -> bool {
+    let is_packaged_user = || fs::metadata(PACKAGED_DATA_DIR).is_ok_and(|directory| directory.uid() == uid);
+    uid == 0 || uid == rustix::process::geteuid().as_raw() || is_packaged_user()
+}
+
+fn unverified_error(context: &str, tls_error: Option<&io::Error>) -> io::Error {
+    io::Error::other(match tls_error.is_some_and(is_outside_validity_period) {
+        true => format!(
+            "the node belongs to the secured (mTLS) cluster {context}, but its certificate is expired or not yet valid: \
+             its clock or this machine's is off by days"
+        ),
+        false => format!(
+            "failed to verify the node as a member of the secured (mTLS) cluster {context}; if the cluster was recreated \
+             or its certificate authority was rotated twice, run `flotilla context remove {context}`, and use another \
+             context or get a new token from an admin"
+        ),
+    })
+}
+
+fn slow_handshake() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, SLOW_HANDSHAKE)
 }
 
 fn is_outside_validity_period(err: &io::Error) -> bool {
@@ -187,10 +297,6 @@ fn is_connection_closed(err: &io::Error) -> bool {
     matches!(err.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
-fn plaintext(stream: TcpStream) -> Stream {
-    TokioIo::new(Either::Left(stream))
-}
-
 async fn connect_tcp(uri: &Uri) -> io::Result<TcpStream> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
@@ -203,23 +309,15 @@ async fn connect_tcp(uri: &Uri) -> io::Result<TcpStream> {
     }
 }
 
-/// Whether the peer is on this machine, which rules out an on-path attacker.
-fn is_local_peer(stream: &TcpStream) -> bool {
-    match (stream.local_addr(), stream.peer_addr()) {
-        (Ok(local), Ok(peer)) => local.ip() == peer.ip() || peer.ip().is_loopback(),
-        (_, _) => false,
-    }
-}
-
-fn client_config(contexts: &Contexts) -> Option<ClientConfig> {
+fn client_config(contexts: &Contexts, presented: Presented) -> Option<ClientConfig> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
     let mut certificates = Vec::new();
     for (name, context) in &contexts.all {
         match load_credentials(context, &provider) {
-            Ok((ca, client_cert)) => {
+            Ok((ca, (issuer, key))) => {
                 roots.add(ca).ok()?;
-                certificates.push(client_cert);
+                certificates.push((name.clone(), issuer, key));
             }
             Err(reason) => {
                 tracing::warn!(context = name, error = reason, "failed to load the context's certificate")
@@ -233,7 +331,7 @@ fn client_config(contexts: &Contexts) -> Option<ClientConfig> {
         .with_protocol_versions(&[&TLS13])
         .ok()?
         .with_root_certificates(roots)
-        .with_client_cert_resolver(Arc::new(ClientCertResolver(certificates)));
+        .with_client_cert_resolver(Arc::new(ClientCertResolver { certificates, presented }));
     config.alpn_protocols = vec![b"h2".to_vec()];
     Some(config)
 }
@@ -253,16 +351,21 @@ fn load_credentials(context: &Context, provider: &CryptoProvider) -> Result<Cont
     Ok((ca, (subject.as_ref().to_vec(), Arc::new(client_cert))))
 }
 
-/// The user's client certificates, each with the subject name of its issuing CA. During the handshake the node lists
+/// The user's client certificates, each with its context and the subject name of its CA. During the handshake the node lists
 /// the CAs that it accepts, and the certificate issued by one of them is presented.
 #[derive(Debug)]
-struct ClientCertResolver(Vec<(Vec<u8>, Arc<CertifiedKey>)>);
+struct ClientCertResolver {
+    certificates: Vec<(String, Vec<u8>, Arc<CertifiedKey>)>,
+    presented: Presented,
+}
 
 impl ResolvesClientCert for ClientCertResolver {
     fn resolve(&self, ca_names: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         // Follow the node's order: it lists its own CA before those of the clusters that it was restored from.
-        let issued_by = |name: &&[u8]| self.0.iter().find(|(issuer, _)| issuer == name);
-        ca_names.iter().find_map(issued_by).map(|(_, client_cert)| client_cert.clone())
+        let issued_by = |name: &&[u8]| self.certificates.iter().find(|(_, issuer, _)| issuer == name);
+        let (context, _, key) = ca_names.iter().find_map(issued_by)?;
+        *self.presented.lock().unwrap_or_else(PoisonError::into_inner) = Some(context.clone());
+        Some(key.clone())
     }
 
     fn has_certs(&self) -> bool {

@@ -1,6 +1,6 @@
 //! Reads the user's access token from a file or an environment variable, and exchanges it for a client certificate.
 
-use std::{env, fs, path::PathBuf, sync::OnceLock, time::Duration};
+use std::{env, fs, sync::OnceLock, time::Duration};
 
 use flotilla_api::{
     Token,
@@ -60,7 +60,7 @@ pub(crate) async fn redeem_token(
     timeout: Duration,
 ) -> Result<(String, EnrolReply), Failure> {
     let (context, reply) = request_certificate(token, addresses, timeout).await?;
-    let saved_name = Contexts::load().save(name.unwrap_or(&reply.cluster_name), &context)?;
+    let saved_name = store::save(name.unwrap_or(&reply.cluster_name), &context)?;
     record_use(token, &saved_name, &reply.user);
     Ok((saved_name, reply))
 }
@@ -110,7 +110,7 @@ pub(crate) async fn request_certificate(
 /// token, by saving the token's fingerprint. Later commands with the same token then reuse the certificate. If the
 /// record cannot be written, they request a new certificate.
 pub(crate) fn record_use(token: &Token, context: &str, user: &str) {
-    if let Some(path) = record_path(context) {
+    if let Some(path) = store::token_record(context) {
         let _ignored = fs::write(path, format!("{} {user}", token.fingerprint()));
     }
 }
@@ -119,11 +119,7 @@ pub(crate) fn record_use(token: &Token, context: &str, user: &str) {
 /// the context's name and the context.
 pub(crate) fn recorded_context(token: &Token) -> Option<(String, Context)> {
     Contexts::load().all.into_iter().find(|(name, context)| {
-        let recorded = record_path(name).and_then(|path| fs::read_to_string(path).ok());
+        let recorded = store::token_record(name).and_then(|path| fs::read_to_string(path).ok());
         recorded == Some(format!("{} {}", token.fingerprint(), context.user))
     })
-}
-
-fn record_path(context: &str) -> Option<PathBuf> {
-    Some(store::directory()?.join(format!(".{context}.token-fingerprint")))
 }

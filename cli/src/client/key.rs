@@ -6,7 +6,7 @@ use rcgen::{KeyPair, PublicKeyData as _};
 use tokio::time::{Duration, timeout};
 use tracing::debug;
 
-use super::store::{Context, Contexts};
+use super::store::{self, Context};
 use crate::{
     client::{Client, cluster, dial},
     exit::Failure,
@@ -51,7 +51,7 @@ impl UserKey {
     /// Saves the user's private key and the credentials issued for it as a CLI context (the connection settings for one
     /// cluster). Returns the context's name.
     pub(crate) fn save_context(&self, credentials: &IssuedCredentials<'_>) -> Result<String, Failure> {
-        Contexts::load().save(credentials.name, &self.to_context(credentials))
+        store::save(credentials.name, &self.to_context(credentials))
     }
 
     pub(super) fn to_context(&self, credentials: &IssuedCredentials<'_>) -> Context {
@@ -77,28 +77,25 @@ fn certificate_pem(der: &[u8]) -> String {
 /// Renews the client certificate for the same key, if a connection to a node found that renewal is due. This runs after
 /// the user's command has finished, so errors are only logged and the next command retries.
 pub(crate) async fn renew() {
-    let Some(address) = dial::take_renewal_address() else { return };
+    let Some((name, address)) = dial::take_renewal() else { return };
+    let Some((key, old)) = store::read(&name).and_then(|old| Some((UserKey::from_context(&old)?, old)))
+    else {
+        return;
+    };
     let renewal = async {
-        let contexts = Contexts::load();
-        for (name, context) in contexts.all.iter().filter(|(_, context)| context.addresses.contains(&address))
-        {
-            let Some(key) = UserKey::from_context(context) else { continue };
-            // The new certificate is for the user whose certificate is presented.
-            let client = Client::with_context(std::slice::from_ref(&address), Some(name));
-            let request = EnrolRequest { secret: Vec::new(), public_key: key.public_key_der() };
-            let reply = client.read(async |channel| cluster(channel).enrol(request.clone()).await).await?;
-            let addresses = context.addresses.clone();
-            key.save_context(&IssuedCredentials {
-                cluster: &reply.cluster_id,
-                name,
-                user: &reply.user,
-                is_insecure: context.is_open,
-                addresses,
-                ca_certificate: &reply.authority,
-                certificate: &reply.certificate,
-            })?;
-        }
-        Ok::<_, Failure>(())
+        let client = Client::with_context(std::slice::from_ref(&address), Some(&name));
+        let request = EnrolRequest { secret: Vec::new(), public_key: key.public_key_der() };
+        let reply = client.read(async |channel| cluster(channel).enrol(request.clone()).await).await?;
+        let new = key.to_context(&IssuedCredentials {
+            cluster: &reply.cluster_id,
+            name: &name,
+            user: &reply.user,
+            is_insecure: old.is_open,
+            addresses: old.addresses.clone(),
+            ca_certificate: &reply.authority,
+            certificate: &reply.certificate,
+        });
+        store::replace(&name, &old, &new)
     };
     match timeout(RENEW_TIMEOUT, renewal).await {
         Ok(Ok(())) => debug!(address, "certificate renewed"),

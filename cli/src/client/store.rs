@@ -4,13 +4,14 @@
 use std::{
     fs,
     io::{self, Write as _},
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use flotilla_api::Token;
 use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
 
 use crate::exit::{Exit, Failure};
 
@@ -44,6 +45,8 @@ const CURRENT_FILE: &str = "current";
 /// Name of the directory in which the CLI stores the credentials that it obtained with a token from an environment
 /// variable.
 const TOKENS_DIRECTORY: &str = "tokens";
+/// Name of the directory that keeps a context when its name passes to another user, or to a restored cluster.
+const REPLACED_DIRECTORY: &str = "replaced";
 
 /// Returns the directory of the CLI's context files (saved cluster connections), or `None` if the user has no home
 /// directory, as is common for system services.
@@ -59,20 +62,9 @@ pub(crate) fn current() -> Option<String> {
     Some(name.trim().to_owned()).filter(|name| !name.is_empty())
 }
 
-/// Whether the user has run `context use` to choose what the CLI connects to by default: a saved cluster connection
-/// (context), or the local node.
-pub(crate) fn is_default_chosen() -> bool {
-    directory().is_some_and(|directory| directory.join(CURRENT_FILE).exists())
-}
-
 /// Sets the default CLI context (saved cluster connection). With `None`, commands connect to the local node.
 pub(crate) fn set_current(name: Option<&str>) -> Result<(), Failure> {
     Ok(fs::write(writable_directory()?.join(CURRENT_FILE), name.unwrap_or_default())?)
-}
-
-/// Discards the user's choice of a default CLI context (the saved connection settings for a cluster).
-pub(crate) fn clear_current() -> Result<(), Failure> {
-    Ok(fs::remove_file(directory().ok_or_else(no_home_error)?.join(CURRENT_FILE))?)
 }
 
 /// Creates the directory for the CLI's saved contexts (cluster addresses and credentials) if necessary, and checks that
@@ -91,6 +83,67 @@ pub(crate) fn writable_directory() -> Result<PathBuf, Failure> {
         Failure::new(Exit::Failed, message)
     })?;
     Ok(directory)
+}
+
+/// Returns the context called `name`, if there is a valid one.
+pub(crate) fn read(name: &str) -> Option<Context> {
+    parse(&fs::read_to_string(path(&directory()?, name)).ok()?).ok()
+}
+
+/// Saves a context under `preferred_name`, with a numeric suffix if another cluster has that name. Returns the name.
+///
+/// Names and addresses do not identify a cluster, so the contexts of other clusters stay as they are.
+pub(crate) fn save(preferred_name: &str, context: &Context) -> Result<String, Failure> {
+    let directory = directory().ok_or_else(no_home_error)?;
+    let preferred_name = if is_valid_name(preferred_name) { preferred_name } else { "cluster" };
+    let name = save_in(&directory, preferred_name, context)?;
+    // It is about the certificate that had this name before.
+    drop(token_record(&name).map(fs::remove_file));
+    Ok(name)
+}
+
+fn save_in(directory: &Path, preferred_name: &str, context: &Context) -> io::Result<String> {
+    let numbered = (2..).map(|number| format!("{preferred_name}-{number}"));
+    for name in std::iter::once(preferred_name.to_owned()).chain(numbered) {
+        let file = path(directory, &name);
+        let existing = fs::read_to_string(&file).ok().and_then(|text| parse(&text).ok());
+        if let Some(old) = existing.filter(|old| old.cluster == context.cluster) {
+            return replace_in(directory, &name, &old, context).map(|()| name);
+        }
+        match temporary_file(directory, context)?.persist_noclobber(file) {
+            Err(err) if err.error.kind() == io::ErrorKind::AlreadyExists => {}
+            result => return result.map(|_| name).map_err(|err| err.error),
+        }
+    }
+    unreachable!("the range is unbounded")
+}
+
+/// Replaces the context `old`, which is called `name`.
+pub(super) fn replace(name: &str, old: &Context, new: &Context) -> Result<(), Failure> {
+    Ok(replace_in(&directory().ok_or_else(no_home_error)?, name, old, new)?)
+}
+
+fn replace_in(directory: &Path, name: &str, old: &Context, new: &Context) -> io::Result<()> {
+    if (&old.cluster, &old.user) != (&new.cluster, &new.user) {
+        let kept = directory.join(REPLACED_DIRECTORY);
+        let mut file = tempfile::Builder::new();
+        write_to(file.prefix(&format!("{name}-")).suffix(".toml"), &kept, old)?.keep()?;
+    }
+    write(directory, name, new)
+}
+
+/// Whether the client certificate of the context `name` is due for renewal.
+pub(super) fn needs_renewal(name: &str) -> bool {
+    directory().is_some_and(|directory| is_due_for_renewal(&path(&directory, name)))
+}
+
+/// Returns the file that records with which token the certificate of the context `name` was obtained.
+pub(super) fn token_record(name: &str) -> Option<PathBuf> {
+    Some(directory()?.join(format!(".{name}.token-fingerprint")))
+}
+
+pub(super) fn is_from_token(name: &str) -> bool {
+    token_record(name).is_some_and(|record| record.exists())
 }
 
 impl Contexts {
@@ -114,21 +167,11 @@ impl Contexts {
         Self { all }
     }
 
-    /// Loads all CLI contexts (saved cluster connections). The context `name` is put first, or the default context if
-    /// `name` is `None`. If several contexts are for the same cluster, the first of them supplies the client
-    /// certificate.
-    pub(crate) fn load_preferring(name: Option<&str>) -> Self {
-        let (mut contexts, name) = (Self::load(), name.map(str::to_owned).or_else(current));
+    /// Loads all contexts, the default one first. Of several contexts for one cluster, the first supplies the certificate.
+    pub(crate) fn load_default_first() -> Self {
+        let (mut contexts, name) = (Self::load(), current());
         contexts.all.sort_by_key(|(other, _)| Some(other) != name.as_ref());
         contexts
-    }
-
-    /// Whether the client certificate that the CLI uses for the cluster at `address` is due for renewal.
-    pub(crate) fn needs_renewal(&self, address: &str) -> bool {
-        let (Some(name), Some(directory)) = (self.secured_context_for(address), directory()) else {
-            return false;
-        };
-        is_due_for_renewal(&path(&directory, name))
     }
 
     /// Whether any saved CLI context lists the node address `address`, regardless of whether its cluster uses mTLS.
@@ -153,37 +196,6 @@ impl Contexts {
             fs::remove_file(path(&directory, name))?;
         }
         Ok(())
-    }
-
-    /// Saves a CLI context (the addresses and credentials of a cluster) under `preferred_name`, with a numeric suffix
-    /// if another cluster uses that name. Returns the name.
-    ///
-    /// An address belongs to only one cluster, so the new context's addresses are removed from all other contexts. A
-    /// context that is left without addresses is deleted, on the assumption that the new cluster has replaced its
-    /// cluster.
-    pub(crate) fn save(mut self, preferred_name: &str, context: &Context) -> Result<String, Failure> {
-        let directory = directory().ok_or_else(no_home_error)?;
-        for (name, existing) in &mut self.all {
-            let before = existing.addresses.len();
-            existing.addresses.retain(|address| !context.addresses.contains(address));
-            if existing.cluster != context.cluster && existing.addresses.len() < before {
-                match existing.addresses.is_empty() {
-                    true => fs::remove_file(path(&directory, name))?,
-                    false => write(&directory, name, existing)?,
-                }
-            }
-        }
-        self.all
-            .retain(|(_, existing)| !existing.addresses.is_empty() && existing.cluster != context.cluster);
-        let preferred_name = if is_valid_name(preferred_name) { preferred_name } else { "cluster" };
-        let is_free = |name: &String| self.all.iter().all(|(taken, _)| taken != name);
-        let numbered = (2..).map(|number| format!("{preferred_name}-{number}"));
-        let name = std::iter::once(preferred_name.to_owned())
-            .chain(numbered)
-            .find(is_free)
-            .expect("the range is unbounded");
-        write(&directory, &name, context)?;
-        Ok(name)
     }
 }
 
@@ -231,10 +243,56 @@ pub(crate) fn no_home_error() -> Failure {
 
 /// Writes a CLI context (a cluster's addresses and credentials) to its file atomically, with mode 0600.
 fn write(directory: &Path, name: &str, context: &Context) -> io::Result<()> {
+    temporary_file(directory, context)?.persist(path(directory, name))?;
+    Ok(())
+}
+
+fn temporary_file(directory: &Path, context: &Context) -> io::Result<NamedTempFile> {
+    write_to(&tempfile::Builder::new(), directory, context)
+}
+
+fn write_to(
+    file: &tempfile::Builder<'_, '_>,
+    directory: &Path,
+    context: &Context,
+) -> io::Result<NamedTempFile> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    let new = directory.join(format!(".{name}.{}", std::process::id()));
-    let mut file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    let mut file = file.tempfile_in(directory)?;
     file.write_all(to_toml(context).as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&new, path(directory, name))
+    file.as_file().sync_all()?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saving_a_context_loses_no_key_of_another_cluster_or_user() {
+        let directory = tempfile::tempdir().unwrap();
+        let directory = directory.path();
+        fs::write(path(directory, "fra-2"), "key of a newer format").unwrap();
+        for (cluster, user, key, expected) in [
+            ("one", "admin", "key 1", "fra"),
+            ("two", "admin", "key 2", "fra-3"),
+            ("two", "ann", "outdated", "fra-3"),
+            ("two", "ann", "key 3", "fra-3"),
+        ] {
+            let text = format!(
+                "cluster = '{cluster}'\nuser = '{user}'\nkey = '{key}'\naddresses = ['n1:7400']\nauthority = ''\ncertificate = ''"
+            );
+            assert_eq!(save_in(directory, "fra", &parse(&text).unwrap()).unwrap(), expected);
+        }
+        let files = [directory, &directory.join(REPLACED_DIRECTORY)].map(|it| fs::read_dir(it).unwrap());
+        let all: String = files
+            .into_iter()
+            .flatten()
+            .filter_map(|file| fs::read_to_string(file.unwrap().path()).ok())
+            .collect();
+        assert!(
+            ["key 1", "key 2", "key 3", "key of a newer format"].iter().all(|key| all.contains(key)),
+            "{all}"
+        );
+        assert_eq!(all.matches("n1:7400").count(), 3, "{all}");
+    }
 }

@@ -84,7 +84,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         |style| format!("{} created cluster {} with one node", style.green("✓"), args.name),
     )?;
     match saved {
-        Some(Ok(name)) => globals.output.note(format!("Your certificate is saved as context {name}: see `flotilla context list`")),
+        Some(Ok(name)) => globals.output.note(format!("Your certificate is saved as context {name}. Make it the default with:  flotilla context use {name}")),
         // The cluster was created regardless, so this is only a note.
         Some(Err(failure)) => globals.output.note(format!(
             "Failed to save your certificate ({}): only root and the node's user can manage the cluster, from the \

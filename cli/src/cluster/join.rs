@@ -58,11 +58,14 @@ async fn invite(globals: &GlobalArgs, members: &[String]) {
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
         host.trim_matches(['[', ']']).to_owned()
     };
-    // Omit a loopback host: the CLI then runs on the node's machine, and the members use the request's source address.
+    // A loopback host is omitted for members elsewhere: the CLI then runs on the node's machine, and they use the
+    // request's source address.
     let is_loopback = |host: &String| {
         host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
     };
-    let hosts = globals.addresses().first().map(host).filter(|host| !is_loopback(host)).into_iter().collect();
+    let is_reachable =
+        |node: &String| !is_loopback(node) || members.iter().map(host).all(|it| is_loopback(&it));
+    let hosts = globals.addresses().first().map(host).filter(is_reachable).into_iter().collect();
     let ttl_ms = u64::try_from(INVITATION_TTL.as_millis()).unwrap_or(u64::MAX);
     let request = InviteRequest { hosts, ttl_ms };
     let limit = globals.request_timeout().min(INVITE_TIMEOUT);

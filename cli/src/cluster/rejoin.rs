@@ -47,9 +47,10 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         || as_json(&done),
         |style| {
             format!(
-                "{} node {} is rejoining; `flotilla cluster status` shows when it is back",
+                "{} node {} is rejoining cluster {}; `flotilla cluster status` shows when it is back",
                 style.green("✓"),
-                done.node
+                done.node,
+                done.cluster_name
             )
         },
     )?;

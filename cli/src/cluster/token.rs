@@ -18,20 +18,16 @@ use crate::{
 #[derive(Debug, Subcommand)]
 pub(crate) enum TokenCommand {
     Create(CreateArgs),
-    /// List pending invitations: tokens, invited addresses, and users who have no certificate yet
+    /// List the tokens and invitations that are in force
     #[command(after_help = "Examples:
   flotilla cluster token list")]
     List,
-    /// Revoke an invitation before it expires
+    /// Revoke a token; one for several uses also ends the certificates that it has issued
     #[command(after_help = "Examples:
-  flotilla cluster token revoke token-1f3a9c07
-  flotilla cluster token revoke token-1f3a9c07 --certificates      after a leak")]
+  flotilla cluster token revoke token-1f3a9c07")]
     Revoke {
-        /// Id of the invitation, as `token list` or `audit` shows it
+        /// Id of the token, as `token list` shows it
         id: String,
-        /// Also revoke the certificates that a user's token has issued, even if the token has expired or is used up
-        #[arg(long)]
-        certificates: bool,
     },
 }
 
@@ -56,8 +52,7 @@ pub(crate) async fn run(command: TokenCommand, globals: &GlobalArgs) -> Result<E
     match command {
         TokenCommand::Create(args) => create(&args, globals).await,
         TokenCommand::List => list(globals).await,
-        TokenCommand::Revoke { id, certificates: false } => revoke(id, globals).await,
-        TokenCommand::Revoke { id, certificates: true } => revoke_with_certificates(id, globals).await,
+        TokenCommand::Revoke { id } => revoke(id, globals).await,
     }
 }
 
@@ -135,33 +130,6 @@ async fn revoke(id: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
         "TokenRevoked",
         || json!({ "id": id }),
         |style| format!("{} revoked {id}", style.green("✓")),
-    )?;
-    Ok(Exit::Done)
-}
-
-async fn revoke_with_certificates(id: String, globals: &GlobalArgs) -> Result<Exit, Failure> {
-    let client = globals.client();
-    let request = RevokeTokenRequest { request: Some(client.request_id()), id: id.clone() };
-    let call = async |channel| {
-        let mut request = tonic::Request::new(request.clone());
-        request.metadata_mut().insert(flotilla_api::CERTIFICATES_KEY, 1.into());
-        let response = cluster(channel).revoke_token(request).await?;
-        let count = response.metadata().get(flotilla_api::CERTIFICATES_KEY);
-        let count = count.and_then(|count| count.to_str().ok()?.parse::<usize>().ok());
-        Ok(response.map(|_| count))
-    };
-    let count = client.write(globals.request_timeout(), call).await?.ok_or_else(|| {
-        Failure::new(
-            Exit::Failed,
-            format!("revoked {id}, but not its certificates: the leader is older than version 0.5"),
-        )
-        .help("`flotilla cluster user remove` revokes all certificates of a user")
-    })?;
-    globals.output.emit_change(
-        client.has_changed(),
-        "TokenRevoked",
-        || json!({ "id": id, "certificates": count }),
-        |style| format!("{} revoked {id} and its valid certificates: {count}", style.green("✓")),
     )?;
     Ok(Exit::Done)
 }

@@ -62,7 +62,8 @@ pub(crate) struct AddArgs {
     /// How long the token is valid
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
     ttl: Duration,
-    /// How many certificates the token can issue, for jobs that start with an empty home directory
+    /// How many certificates the token can issue. More than one makes it a pipeline's token, whose certificates end
+    /// when it expires or is revoked
     #[arg(long, value_name = "COUNT", default_value_t = 1)]
     uses: u32,
 }

@@ -66,28 +66,11 @@ async fn authenticate(token: &Token, globals: GlobalArgs) -> Result<GlobalArgs, 
             );
         }
     }
-    let (user, globals) = match (cached, recorded_context(token)) {
-        (Some(context), _) => (context.user.clone(), globals.with_token_context(context)),
-        (None, Some((name, context))) => (context.user, globals.with_context(name)),
-        (None, None) => return Err(failed(Failure::new(Exit::Failed, "its context was removed".to_owned()))),
-    };
-    // A node treats root on its own machine as an admin if the certificate has been revoked.
-    let call = async |channel| cluster(channel).who_am_i(WhoAmIRequest {}).await;
-    match globals.client().read(call).await {
-        Ok(identity) if identity.name != user => {
-            issue_for_token(token, globals.addresses(), globals.request_timeout()).await.map_err(|_| {
-                failed(
-                    Failure::new(Exit::Failed, format!("the certificate of user {user} is no longer valid"))
-                        .code("E0602"),
-                )
-            })?;
-        }
-        Err(failure) if failure.exit == Exit::Unreachable => return Err(failure),
-        // Nodes before version 0.3 do not have this call.
-        Ok(_) | Err(_) => {}
+    match (cached, recorded_context(token)) {
+        (Some(context), _) => Ok(globals.with_token_context(context)),
+        (None, Some((name, _))) => Ok(globals.with_context(name)),
+        (None, None) => Err(failed(Failure::new(Exit::Failed, "its context was removed".to_owned()))),
     }
-    // The certificate may just have been replaced.
-    Ok(store::load_for_token(token).into_iter().fold(globals, GlobalArgs::with_token_context))
 }
 
 /// Returns the client credentials that an earlier CLI command obtained in exchange for the access token `token`,

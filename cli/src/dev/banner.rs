@@ -19,13 +19,14 @@ use crate::{
     style::Style,
 };
 
-const DEFAULT_ADDRESS: &str = "127.0.0.1:7400";
 /// Column of the startup banner in which the elapsed times are printed.
 const TIME_COLUMN: usize = 76;
 
 pub(super) struct Banner<'a> {
     pub(super) layout: &'a Layout,
     pub(super) status: &'a ClusterStatusReply,
+    /// For the dashboard and the HTTP API.
+    pub(super) token: String,
     /// The process id of each node of the development cluster, in node order; 0 for a node that is not running.
     pub(super) pids: Vec<u32>,
     pub(super) bootstrap_time: Duration,
@@ -36,7 +37,7 @@ pub(super) struct Banner<'a> {
 
 impl Banner<'_> {
     pub(super) fn render(&self, style: Style) -> String {
-        let program = program_invocation(&self.layout.addresses());
+        let program = program_invocation(self.layout.nodes[0].cluster);
         let nodes = plural(self.layout.nodes.len(), "node");
         let leader = &self.status.leader_name;
         let region = format!("region dev: {nodes} up, leader {leader} (term {})", self.status.term);
@@ -50,7 +51,7 @@ impl Banner<'_> {
             );
             lines.push(timed_line(&summary, demo.elapsed, style));
         }
-        lines.push(format!("  dashboard  {}", self.layout.dashboard_url()));
+        lines.push(format!("  dashboard  {}#token={}", self.layout.dashboard_url(), self.token));
         let first = &self.layout.nodes[0];
         lines.push(format!(
             "  api        {}      health  http://{}/readyz      metrics  http://{}/metrics",
@@ -110,6 +111,7 @@ impl Banner<'_> {
         json!({
             "leader": self.status.leader_name,
             "dashboard": self.layout.dashboard_url(),
+            "token": self.token,
             "nodes": nodes,
             "demo": self.demo.as_ref().map(|demo| json!({
                 "app": demo::APP,
@@ -153,8 +155,8 @@ fn urls(addresses: &[SocketAddr]) -> String {
 }
 
 /// Returns the command that runs this program from another terminal: its name if it is on `PATH`, otherwise its full
-/// path. Adds `--addr` unless the cluster is at the default address.
-fn program_invocation(addresses: &[String]) -> String {
+/// path. Without `--addr`, it would go to the default context.
+fn program_invocation(address: SocketAddr) -> String {
     let exe =
         env::current_exe().and_then(|exe| exe.canonicalize()).unwrap_or_else(|_| PathBuf::from("flotilla"));
     let on_path = env::var_os("PATH").is_some_and(|path| {
@@ -162,10 +164,7 @@ fn program_invocation(addresses: &[String]) -> String {
         found.next().and_then(|file| file.canonicalize().ok()).as_deref() == Some(&exe)
     });
     let name = if on_path { "flotilla".to_owned() } else { shell_quote(&exe.display().to_string()) };
-    match addresses.first() {
-        Some(address) if address != DEFAULT_ADDRESS => format!("{name} --addr {address}"),
-        _ => name,
-    }
+    format!("{name} --addr {address}")
 }
 
 /// Quotes `text` for a shell if necessary. Single quotes preserve every character (POSIX.1-2017 §2.2.2).
@@ -182,6 +181,7 @@ mod tests {
         Banner {
             layout,
             status,
+            token: "flotilla-1f-9c".to_owned(),
             pids: vec![11, 12, 13],
             bootstrap_time: Duration::from_millis(1230),
             demo: Some(Demo {
@@ -204,12 +204,12 @@ mod tests {
         assert!(text.contains("demo app `hello` on http://127.0.0.{1,2,3}:8080 → 3 targets"), "{text}");
         assert!(text.contains("app apply -f '/tmp/my fleet/hello-v2.toml'   #"), "{text}");
         assert!(text.contains("kill -9 12   #"), "{text}");
-        assert!(text.contains("  dashboard  http://127.0.0.1:7401/\n"), "{text}");
-        assert!(!text.contains("--addr"), "{text}");
+        assert!(text.contains("  dashboard  http://127.0.0.1:7401/#token=flotilla-1f-9c\n"), "{text}");
+        assert!(text.contains(" --addr 127.0.0.1:7400 cluster status"), "{text}");
     }
 
     #[test]
-    fn commands_include_addr_when_the_fleet_is_not_at_the_default_address() {
+    fn commands_have_the_address_of_the_fleet() {
         let layout = Layout::new(3, 7600, true);
         let status = ClusterStatusReply::default();
         let text = banner(&layout, &status).render(Style::PLAIN);

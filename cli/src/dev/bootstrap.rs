@@ -1,6 +1,9 @@
 //! Bootstraps a cluster from the nodes of `flotilla dev`.
 
-use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, InitRequest, InviteRequest, JoinRequest};
+use flotilla_api::v1::{
+    ClusterStatusReply, ClusterStatusRequest, InitRequest, InviteRequest, JoinRequest, PutUserRequest,
+    RemoveUserRequest, User,
+};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -13,15 +16,18 @@ use crate::{
     exit::{ALREADY_MEMBER, Exit, Failure},
 };
 
+/// Error code of a node that is no member yet, and has no invitation.
+const NOT_ADMITTED: &str = "E0506";
+/// The user whose token is in the banner.
+const USER: &str = "dev";
+const TOKEN_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
+
 /// Creates the local development cluster or, if it already exists, waits until all its members are ready again.
 pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, Failure> {
     let deadline = Instant::now() + START_TIMEOUT;
     let [first, others @ ..] = layout.nodes.as_slice() else { unreachable!("there is at least one node") };
     ensure_member(first, deadline, async |client: &Client| {
-        // On Linux the cluster is secured (mTLS). The user who runs it and root need no certificate on this machine,
-        // because the kernel reports their user id.
-        let open = !cfg!(target_os = "linux");
-        let request = InitRequest { name: "dev".to_owned(), open, ..InitRequest::default() };
+        let request = InitRequest { name: "dev".to_owned(), ..InitRequest::default() };
         client
             .call_first_node(START_TIMEOUT, async |channel| cluster(channel).init(request.clone()).await)
             .await
@@ -33,9 +39,7 @@ pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, 
             let request = JoinRequest { addresses: vec![first.cluster.to_string()] };
             let join = async |channel| cluster(channel).join(request.clone()).await;
             match client.call_first_node(START_TIMEOUT, &join).await {
-                // Before Linux 5.10, a node cannot recognize connections from another local node, so the joining node
-                // must be invited.
-                Err(failure) if failure.message.contains("has no invitation") => {
+                Err(failure) if failure.code.as_deref() == Some(NOT_ADMITTED) => {
                     invite(first, node).await?;
                     client.call_first_node(START_TIMEOUT, &join).await.map(drop)
                 }
@@ -57,6 +61,18 @@ pub(super) async fn form_cluster(layout: &Layout) -> Result<ClusterStatusReply, 
             _ => sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Returns an admin's token for the dashboard and the HTTP API of all nodes, and ends that of an earlier run.
+pub(super) async fn issue_token(client: &Client) -> Result<String, Failure> {
+    let remove = RemoveUserRequest { request: Some(client.request_id()), name: USER.to_owned() };
+    // The first run has no such user.
+    drop(
+        client.write(START_TIMEOUT, async |channel| cluster(channel).remove_user(remove.clone()).await).await,
+    );
+    let user = Some(User { name: USER.to_owned(), role: "admin".to_owned(), ..User::default() });
+    let add = PutUserRequest { user, ttl_ms: TOKEN_TTL_MS, ..PutUserRequest::default() };
+    Ok(client.write(START_TIMEOUT, async |channel| cluster(channel).put_user(add.clone()).await).await?.token)
 }
 
 async fn invite(member: &NodeLayout, node: &NodeLayout) -> Result<(), Failure> {

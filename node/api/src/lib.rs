@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod health;
+pub mod local;
 pub mod sync;
 mod token;
 mod unary;
@@ -57,6 +58,8 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
 /// The response metadata key in which a write says whether it has changed anything: `true` or `false`. Nodes before
 /// version 0.4 do not set it.
 pub const CHANGED_KEY: &str = "flotilla-changed";
+/// Response metadata of every user's call: the name of the responding node's cluster.
+pub const CLUSTER_KEY: &str = "flotilla-cluster-bin";
 /// Response metadata of `ApplyApps`, with one value for each warning about the change.
 pub const WARNING_KEY: &str = "flotilla-warning";
 
@@ -77,10 +80,6 @@ pub const CONFIRM_KEY: &str = "flotilla-confirm-leader";
 /// The request metadata key with which `PutUser` lifts a deployer's restriction to some apps. Without it, a request that
 /// lists no apps keeps the restriction. Nodes before version 0.5 always lift it.
 pub const ALL_APPS_KEY: &str = "flotilla-all-apps";
-
-/// The request metadata key with which `RevokeToken` also revokes the certificates that the token has issued. The
-/// response has their number under the same key, unless the leader is older than version 0.5.
-pub const CERTIFICATES_KEY: &str = "flotilla-revoke-certificates";
 
 /// The DNS name in every node certificate, regardless of the node's address.
 pub const NODE_NAME: &str = "node.flotilla";

@@ -102,7 +102,7 @@ pub use hot_restart::InheritedPort;
 #[doc(hidden)]
 pub use net::{
     proxy_protocol::{ProxyHeaderLength, proxy_header_length},
-    socket::{default_close_horizon, mark::Mark},
+    socket::default_close_horizon,
 };
 pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};

@@ -27,7 +27,7 @@ use crate::{
     limits::FleetLimits,
     raft::replica::Replica,
     restrictions::Restrictions,
-    security::{Credentials, DecryptedSecrets},
+    security::{Credentials, DecryptedSecrets, dashboard_tokens::DashboardTokens},
     telemetry::{
         metrics::{Exporter, TrackedRollouts},
         traffic_history::{StatsByGeneration, TrafficHistory},
@@ -48,6 +48,7 @@ pub(crate) struct Components {
     pub(crate) config: Arc<Config>,
     pub(crate) proxy: Proxy,
     pub(crate) credentials: Arc<Credentials>,
+    pub(crate) dashboard_tokens: Arc<DashboardTokens>,
     pub(crate) secrets: Arc<DecryptedSecrets>,
     pub(crate) ticket_keys: Arc<SharedTicketKeys>,
     pub(crate) checks: Arc<SharedChecks>,

@@ -5,10 +5,11 @@ use std::{collections::BTreeSet, time::Duration};
 use flotilla_api::RpcMethod;
 use flotilla_api::v1::{
     bundles_server::BundlesServer, cache_server::CacheServer, certificates_server::CertificatesServer,
-    cluster_server::ClusterServer, domains_server::DomainsServer, fleet_health_server::FleetHealthServer,
-    fleet_server::FleetServer, limits_server::LimitsServer, peer_bundles_server::PeerBundlesServer,
-    peer_cache_server::PeerCacheServer, peer_domains_server::PeerDomainsServer,
-    peer_limits_server::PeerLimitsServer, peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
+    cluster_server::ClusterServer, dashboard_server::DashboardServer, domains_server::DomainsServer,
+    fleet_health_server::FleetHealthServer, fleet_server::FleetServer, limits_server::LimitsServer,
+    peer_bundles_server::PeerBundlesServer, peer_cache_server::PeerCacheServer,
+    peer_domains_server::PeerDomainsServer, peer_limits_server::PeerLimitsServer,
+    peer_oidc_server::PeerOidcServer, peer_server::PeerServer,
     restrictions_peer_server::RestrictionsPeerServer, restrictions_server::RestrictionsServer,
     targets_server::TargetsServer, teams_server::TeamsServer, ticket_keys_server::TicketKeysServer,
     upgrades_server::UpgradesServer,
@@ -36,13 +37,13 @@ mod caller_context;
 mod certificates;
 mod cluster;
 mod compat;
+mod dashboard;
 mod domains;
 mod fan_out;
 mod fleet;
 mod fleet_health;
 mod forward;
 mod health;
-mod issued_keys;
 mod limits;
 mod logs;
 mod modules;
@@ -127,6 +128,7 @@ pub(crate) async fn serve(
         .add_service(PeerOidcServer::new(peers::Service { shared: shared.clone() }))
         .add_service(TicketKeysServer::new(peers::Service { shared: shared.clone() }))
         .add_service(restrictions)
+        .add_service(DashboardServer::new(dashboard::Service { shared: shared.clone() }))
         .add_service(HealthServer::new(health::Service { shared: shared.clone() }))
         // Clients use either version of the reflection protocol.
         .add_service(reflection().build_v1()?)
@@ -137,7 +139,7 @@ pub(crate) async fn serve(
         .max_concurrent_streams(STREAMS_MAX)
         .layer(authz.clone())
         .add_routes(services)
-        .serve_with_incoming_shutdown(auth::incoming(listener, authz), stop.cancelled_owned())
+        .serve_with_incoming_shutdown(auth::incoming(listener, authz)?, stop.cancelled_owned())
         .await?;
     Ok(())
 }

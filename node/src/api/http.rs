@@ -11,10 +11,10 @@ use std::{
 use axum::{
     Json, Router,
     body::Body,
-    extract::{ConnectInfo, Request, State as AxumState, connect_info::Connected},
+    extract::{ConnectInfo, DefaultBodyLimit, Request, State as AxumState, connect_info::Connected},
     middleware,
     response::{IntoResponse as _, Response},
-    routing::{any, get},
+    routing::{any, get, post},
     serve::IncomingStream,
 };
 use bytes::{Bytes, BytesMut};
@@ -22,13 +22,12 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use http::{HeaderMap, header, request::Parts};
 use prost_reflect::{DynamicMessage, prost::Message as _};
 use serde_json::{Value, json};
-use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 use tower::Layer as _;
 
 use self::{
-    csrf::RequestSource,
     grpc_bridge::Services,
     problem::Problem,
     routes::{RouteMatch, find},
@@ -43,7 +42,7 @@ use crate::{
     },
     error::percent_decode,
     security::{
-        Caller, Origin,
+        Caller,
         rpcs::{HttpMethod, ResponseMode},
         teams::{TeamPermits, Visibility},
     },
@@ -70,6 +69,8 @@ const WATCH_PATHS_MAX: usize = 16;
 /// Maximum body size of an HTTP API request, in bytes, except for requests that apply or plan apps. The largest body
 /// under this limit is the upload of a secret.
 const BODY_BYTES_MAX: usize = 1 << 20;
+/// The same for the code of a link, which needs no authentication.
+const SIGN_IN_BYTES_MAX: usize = 256;
 
 #[derive(Clone)]
 pub(crate) struct HttpApi {
@@ -83,17 +84,14 @@ pub(crate) struct HttpApi {
     stop: CancellationToken,
 }
 
-/// The local and remote address of a connection, and the cached result of looking up which local process opened it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionAddrs {
-    local: SocketAddr,
     pub(super) remote: SocketAddr,
-    origin: Arc<OnceCell<Origin>>,
 }
 
 impl Connected<IncomingStream<'_, AdminListener>> for ConnectionAddrs {
     fn connect_info(stream: IncomingStream<'_, AdminListener>) -> Self {
-        Self { local: stream.io().local, remote: *stream.remote_addr(), origin: Arc::default() }
+        Self { remote: *stream.remote_addr() }
     }
 }
 
@@ -110,6 +108,7 @@ pub(crate) fn router(shared: &NodeContext, stop: CancellationToken) -> Router {
         .route("/v1/{*rest}", any(handle_request))
         .route_layer(middleware::from_fn_with_state(api.clone(), sso::attach_session))
         .route("/v1/openapi.json", get(async || Json(&*OPENAPI_DOCUMENT)))
+        .route("/dashboard/sign-in", post(sign_in).layer(DefaultBodyLimit::max(SIGN_IN_BYTES_MAX)))
         .merge(sso::router())
         .with_state(api)
         .merge(dashboard::router())
@@ -117,13 +116,17 @@ pub(crate) fn router(shared: &NodeContext, stop: CancellationToken) -> Router {
 
 static OPENAPI_DOCUMENT: LazyLock<Value> = LazyLock::new(openapi::document);
 
+async fn sign_in(AxumState(api): AxumState<HttpApi>, code: String) -> Result<Json<Value>, Problem> {
+    Ok(Json(json!({ "token": api.authz.redeem(&code)? })))
+}
+
 /// Returns the caller's identity and role. The dashboard uses the role to decide which actions to offer.
 async fn me(
     AxumState(api): AxumState<HttpApi>,
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
     parts: Parts,
 ) -> Result<Json<Value>, Problem> {
-    let AuthenticatedCaller(principal, access) = api.authenticate(addrs, &parts).await?;
+    let AuthenticatedCaller(principal, access) = api.authenticate(addrs, &parts)?;
     let role = principal.caller.role().map_or_else(|| "none".to_owned(), |role| role.to_string());
     let mut me = json!({ "who": principal.to_string(), "role": role });
     if let Caller::User { team: Some(team), .. } = &principal.caller {
@@ -141,7 +144,7 @@ async fn regions(
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
     parts: Parts,
 ) -> Result<Json<Value>, Problem> {
-    let caller = api.authenticate(addrs, &parts).await?;
+    let caller = api.authenticate(addrs, &parts)?;
     api.authz.authorize_http(&caller, find("GET", "/v1/apps")?.method)?;
     // This request holds outbound connections, so it counts against the stream limit.
     let _permit = api.admit_stream(&caller)?;
@@ -155,7 +158,7 @@ async fn watch(
     ConnectInfo(addrs): ConnectInfo<ConnectionAddrs>,
     parts: Parts,
 ) -> Result<Response, Problem> {
-    let caller = api.authenticate(addrs, &parts).await?;
+    let caller = api.authenticate(addrs, &parts)?;
     let mut subscriptions = Vec::new();
     for (name, of) in query_pairs(parts.uri.query().unwrap_or_default()) {
         let target = of.split('#').next().unwrap_or_default();
@@ -185,7 +188,7 @@ async fn handle_request(
 ) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     let matched = find(parts.method.as_str(), parts.uri.path())?;
-    let caller = api.authenticate(addrs, &parts).await?;
+    let caller = api.authenticate(addrs, &parts)?;
     api.authz.authorize_http(&caller, matched.method)?;
     if matched.route.http_method.has_body() && !csrf::is_json(&parts.headers) {
         return Err(Problem::not_json());
@@ -204,6 +207,13 @@ async fn handle_request(
         }
         ResponseMode::File => api.file_response(&matched, caller, &message).await,
     }
+}
+
+/// Returns an empty token for any other `Authorization`.
+fn bearer_token(headers: &HeaderMap) -> Option<&str> {
+    let authorization = headers.get(header::AUTHORIZATION)?.to_str().unwrap_or_default();
+    let token = authorization.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    Some(token.map_or("", |(_, token)| token.trim()))
 }
 
 fn accepts_stream(headers: &HeaderMap) -> bool {
@@ -266,22 +276,15 @@ impl HttpApi {
         limits.map(|limit| limit.try_acquire_owned().map_err(|_| Problem::too_many_streams())).collect()
     }
 
-    async fn authenticate(
-        &self,
-        addrs: ConnectionAddrs,
-        parts: &Parts,
-    ) -> Result<AuthenticatedCaller, Problem> {
+    fn authenticate(&self, addrs: ConnectionAddrs, parts: &Parts) -> Result<AuthenticatedCaller, Problem> {
         let external_origin = self.login.as_ref().map(|login| login.config.origin.as_str());
-        let (token, is_direct) = match csrf::classify(&parts.headers, external_origin) {
-            RequestSource::CrossOrigin => return Err(Problem::cross_origin()),
-            RequestSource::Token(token) => (Some(token), false),
-            RequestSource::Direct => (None, true),
-            RequestSource::Indirect => (None, false),
-        };
-        let ConnectionAddrs { local, remote, origin } = addrs;
-        let session = parts.extensions.get();
-        let request = HttpAuthRequest { local, remote, origin: &origin, token, session, is_direct };
-        Ok(self.authz.authenticate_http(&request).await?)
+        let token = bearer_token(&parts.headers);
+        // Other sites do not know the token.
+        if token.is_none() && csrf::is_cross_origin(&parts.headers, external_origin) {
+            return Err(Problem::cross_origin());
+        }
+        let request = HttpAuthRequest { remote: addrs.remote, token, session: parts.extensions.get() };
+        Ok(self.authz.authenticate_http(&request)?)
     }
 
     async fn call(

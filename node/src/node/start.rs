@@ -147,6 +147,7 @@ impl Node {
             // A node that cannot store its key can still serve.
             Err(error) => warn!(error = format!("{error:#}"), "failed to store the node key"),
         }
+        self.shared.dashboard_tokens.load_key(&config.data_dir);
         Ok(state)
     }
 

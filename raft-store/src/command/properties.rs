@@ -7,8 +7,8 @@ use flotilla_spec::{AppName, AppSpec};
 
 use crate::{
     Availability, CERTIFICATES_MAX, CertificateChange, Change, Extension, Fleet,
-    FormatLevel::{self, V0_2, V0_3, V0_5},
-    Object, OrderChange, RestoreChange, RolloutAction, TargetOverride, Transition, TrustChange,
+    FormatLevel::{self, V0_2, V0_3, V0_5, V0_6},
+    Invitation, Object, OrderChange, RestoreChange, RolloutAction, TargetOverride, Transition, TrustChange,
     VoterPreference,
     schema_version::RequiredVersion,
 };
@@ -41,6 +41,7 @@ pub(crate) enum TeamEffect {
 }
 
 const MTLS: &str = "clusters with mTLS";
+const PIPELINE_TOKENS: &str = "tokens that end their certificates";
 
 impl Change {
     pub(crate) fn properties(&self) -> Properties<'_> {
@@ -108,6 +109,15 @@ fn of_trust(change: &TrustChange) -> Properties<'_> {
             base.in_team(TeamEffect::Put(vec![Object::Secret(name.clone())]))
         }
         TrustChange::RemoveSecret { name } => base.in_team(TeamEffect::Remove(Object::Secret(name.clone()))),
+        TrustChange::RevokeToken { .. } => base.since(V0_6, PIPELINE_TOKENS),
+        TrustChange::Invite { invitation, .. } if invitation.has_dependents_or_parent() => {
+            base.since(V0_6, PIPELINE_TOKENS)
+        }
+        TrustChange::RestoreUsers { tokens, .. }
+            if tokens.values().any(Invitation::has_dependents_or_parent) =>
+        {
+            base.since(V0_6, PIPELINE_TOKENS)
+        }
         TrustChange::SetRecoveryKey { .. } | TrustChange::RestoreUsers { .. } => {
             base.since(V0_3, "recovery keys")
         }
@@ -288,7 +298,9 @@ impl Fleet {
             },
             Change::Trust(change) => match change {
                 TrustChange::Invite { name, .. } => format!("create invitation {name}"),
-                TrustChange::Uninvite { name } => format!("revoke {name}"),
+                TrustChange::Uninvite { name } | TrustChange::RevokeToken { name } => {
+                    format!("revoke {name}")
+                }
                 TrustChange::PutUser { name, role, .. } => format!("give user {name} the role {role}"),
                 TrustChange::PutSecret { name, .. } => format!("put secret {name}"),
                 TrustChange::RemoveSecret { name } => format!("remove secret {name}"),

@@ -94,7 +94,10 @@ impl Fleet {
         }
         self.cluster.id = id.clone();
         self.cluster.name = name.to_owned();
-        self.cluster.schema_version = SCHEMA_VERSION;
+        // A new cluster starts at the level of its first node. Before 0.6, it started at the lowest.
+        let level = Some(crate::FormatLevel::of(&member.binary_version));
+        self.cluster.schema_version =
+            level.filter(|level| *level >= crate::FormatLevel::V0_6).map_or(SCHEMA_VERSION, u32::from);
         self.add_member(at, NodeId(1), member)
     }
 

@@ -137,7 +137,7 @@ impl Fleet {
         for (name, (invitee, ttl)) in rejoin_invitation_names(node).into_iter().zip(invitees) {
             let until = Timestamp(at.time.0.saturating_add(millis(ttl)));
             let by = format!("`cluster recover`, for node {}", member.name);
-            Arc::make_mut(trust).invitations.insert(name, Invitation { guest: invitee, until, uses: 1, by });
+            Arc::make_mut(trust).invitations.insert(name, Invitation::new(invitee, until, 1, by));
         }
     }
 }

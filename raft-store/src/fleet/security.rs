@@ -170,6 +170,13 @@ pub struct Invitation {
     pub uses: u32,
     /// Who created the invitation for a node or user to join the cluster; for display only.
     pub by: String,
+    /// `Some` for a pipeline's token, which is a user's token for several uses: the keys that are valid only as long as
+    /// the token is. `None` if the invitation only admits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<Vec<KeyDigest>>,
+    /// The pipeline's token whose holder has created this one, and with which it ends.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
 }
 
 /// How a node or user that is invited to the cluster proves its identity.
@@ -198,7 +205,12 @@ pub enum TrustChange {
         name: String,
         invitation: Invitation,
     },
+    /// Removes an unused invitation, in a form that every format level has.
     Uninvite {
+        name: String,
+    },
+    /// Removes a token, with the keys and the tokens that end with it.
+    RevokeToken {
         name: String,
     },
     /// Creates a user, or changes the role of an existing one.
@@ -315,7 +327,7 @@ impl Trust {
             return Err(security_rejection(&format!("there is no user {name}")));
         }
         let is_for_user = |invitee: &Invitee| matches!(invitee, Invitee::User { name: invited_user, .. } if invited_user == name);
-        self.invitations.retain(|_, invitation| !is_for_user(&invitation.guest));
+        self.end_tokens(|_, invitation| is_for_user(&invitation.guest));
         Ok(())
     }
 
@@ -338,6 +350,7 @@ impl Trust {
             existing.keys.remove(0);
         }
         existing.keys.push(key);
+        self.bind_key(key, invitation);
         Ok(())
     }
 }
@@ -371,7 +384,7 @@ impl Trust {
         for (id, token) in tokens {
             self.invitations.entry(id.clone()).or_insert_with(|| token.clone());
         }
-        self.invitations.retain(|_, invitation| invitation.is_valid(now));
+        self.end_tokens(|_, token| !token.is_in_force(now));
         if self.invitations.len() > INVITATIONS_MAX {
             return Err(security_rejection("there are too many tokens"));
         }
@@ -399,7 +412,12 @@ impl Blob {
 }
 
 impl Invitation {
-    fn is_valid(&self, now: Timestamp) -> bool {
+    /// Creates an invitation that only admits.
+    pub fn new(guest: Invitee, until: Timestamp, uses: u32, by: String) -> Self {
+        Self { guest, until, uses, by, keys: None, parent: None }
+    }
+
+    pub(super) fn is_valid(&self, now: Timestamp) -> bool {
         self.uses > 0 && now < self.until
     }
 }
@@ -485,16 +503,20 @@ impl Fleet {
                 return Err(security_rejection("the cluster is secured, and mTLS cannot be disabled"));
             }
             TrustChange::Invite { name, invitation } => {
-                trust.invitations.retain(|_, invitation| invitation.is_valid(at.time));
+                trust.end_tokens(|_, token| !token.is_in_force(at.time));
+                if invitation.parent.as_ref().is_some_and(|parent| !trust.invitations.contains_key(parent)) {
+                    return Err(security_rejection("the caller's token has expired or was revoked"));
+                }
                 if trust.invitations.len() >= INVITATIONS_MAX {
                     return Err(security_rejection("too many invitations are pending"));
                 }
                 trust.invitations.insert(name.clone(), invitation.clone());
             }
-            TrustChange::Uninvite { name } => {
-                if trust.invitations.remove(name).is_none() {
+            TrustChange::Uninvite { name } | TrustChange::RevokeToken { name } => {
+                if !trust.invitations.contains_key(name) {
                     return Err(security_rejection(&format!("there is no invitation {name}")));
                 }
+                trust.end_tokens(|id, _| id == name);
             }
             TrustChange::AddAuthority { authority: ca, data_key } => {
                 if trust.authorities.len() >= CAS_MAX {
@@ -716,12 +738,8 @@ mod tests {
     }
 
     fn invite(uses: u32) -> Change {
-        let invitation = Invitation {
-            guest: Invitee::Hosts(vec!["n2".to_owned()]),
-            until: Timestamp(100),
-            uses,
-            by: "ann".to_owned(),
-        };
+        let guest = Invitee::Hosts(vec!["n2".to_owned()]);
+        let invitation = Invitation::new(guest, Timestamp(100), uses, "ann".to_owned());
         Change::Trust(TrustChange::Invite { name: "door".to_owned(), invitation })
     }
 

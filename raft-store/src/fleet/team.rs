@@ -14,7 +14,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::{ApplyResult, Fleet, Grant, LogPosition, Origin, TrustChange};
-use crate::{Change, Rejection, Reply, command::properties::TeamEffect};
+use crate::{Change, FormatLevel, Rejection, Reply, command::properties::TeamEffect};
 
 const TEAMS_MAX: usize = 1_024;
 /// Maximum number of grants (permissions to use a resource) per team. Each resource that an app spec uses is compared
@@ -80,6 +80,9 @@ pub struct Owner {
     /// Index of the Raft log entry that made the team the owner of this app, secret or certificate. Events and config
     /// generations with a lower index belong to an earlier, deleted object of the same name.
     pub since: u64,
+    /// Whether somebody outside the team has written this secret or certificate. Stored from format level 5 on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_outside_writer: bool,
 }
 
 /// The Raft log indexes at which a team last applied an app spec, and last removed a secret or certificate.
@@ -159,6 +162,12 @@ impl Teams {
     /// no longer owns it.
     pub(super) fn remove_owner(&mut self, object: &Object) {
         self.owners.remove(object);
+    }
+
+    pub(super) fn record_outside_write(&mut self, object: &Object) {
+        if let Some(owner) = self.owners.get_mut(object) {
+            owner.has_outside_writer = true;
+        }
     }
 
     fn require(&self, name: &str) -> Result<&Team, Rejection> {
@@ -254,7 +263,8 @@ impl Fleet {
             match self.teams.team_of(&object) {
                 Some(owner) if owner == team => {}
                 None if !self.object_exists(&object) => {
-                    after.teams.owners.insert(object, Owner { team: team.to_owned(), since: at.index });
+                    let owner = Owner { team: team.to_owned(), since: at.index, has_outside_writer: false };
+                    after.teams.owners.insert(object, owner);
                 }
                 Some(_) | None => {
                     return Err(team_rejection(format!("{object} does not belong to team {team}")));
@@ -272,6 +282,22 @@ impl Fleet {
         check_quotas(team, self, |quota| after.team_usage(team, quota).filter(|_| quota == Quota::Secrets))?;
         *self = after;
         Ok(reply)
+    }
+
+    /// Records who has written the secrets and certificates of teams that `change` has stored.
+    pub(super) fn record_writer(&mut self, change: &Change) {
+        let change = if let Change::By { change, .. } = change { change } else { change };
+        // A team's own change is wrapped in `InTeam`.
+        if self.stores_writers()
+            && matches!(change, Change::Trust(_) | Change::Certificate(_))
+            && let Some(TeamEffect::Put(objects)) = change.properties().in_team
+        {
+            objects.iter().for_each(|object| self.teams.record_outside_write(object));
+        }
+    }
+
+    fn stores_writers(&self) -> bool {
+        self.cluster.schema_version >= FormatLevel::V0_6.into()
     }
 
     /// Rejects new specs that would make a team exceed a quota, regardless of who applies them.
@@ -389,7 +415,11 @@ impl Fleet {
         };
         let since =
             self.teams.owner(object).map(|owner| owner.since).or(oldest_generation).unwrap_or(at.index);
-        self.teams.owners.insert(object.clone(), Owner { team: team.to_owned(), since });
+        let has_outside_writer = match self.teams.owner(object) {
+            Some(owner) => owner.has_outside_writer,
+            None => self.stores_writers() && !matches!(object, Object::App(_)),
+        };
+        self.teams.owners.insert(object.clone(), Owner { team: team.to_owned(), since, has_outside_writer });
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use flotilla_chaos_tests::{
 };
 use serde_json::json;
 
-use super::{Browser, dashboard_url, fetch, go_to, save_screenshot, sign_in};
+use super::{Browser, fetch, go_to, open_signed_in, save_screenshot, sign_in};
 use crate::PROGRAM;
 
 /// An HTML injection probe for dashboard tests: text that would add an element to the page if it were not escaped.
@@ -48,7 +48,7 @@ route = [
         fleet.apply(&version(attempts, path)).await.assert_exit(0);
     }
     browser.set_viewport(1280, 1100, "light").await;
-    browser.open(&format!("{}#/apps/shop/configuration", dashboard_url(&fleet, 0))).await;
+    open_signed_in(&mut browser, &fleet, 0, "apps/shop/configuration").await;
     for (selector, text) in [
         ("#page", MARKUP),
         ("#listeners", "shop.example"),
@@ -153,7 +153,7 @@ async fn certificates_and_balancers_are_listed_with_their_errors() {
     run(&fleet, &format!("balancer add haproxy edge --address {closed}")).await;
 
     browser.set_viewport(1280, 800, "light").await;
-    browser.open(&format!("{}#/certificates", dashboard_url(&fleet, 0))).await;
+    open_signed_in(&mut browser, &fleet, 0, "certificates").await;
     browser.wait_for_text("[data-key='inner.example.com'] .status", "valid").await;
     browser.wait_for_text("[data-key='inner.example.com']", " days").await;
     browser.wait_for_text("[data-key='public.example.com'] .status", "error").await;
@@ -200,7 +200,7 @@ async fn the_traffic_history_predates_the_page_and_is_limited_to_the_team() {
     run(&fleet, "team assign shop --app shop").await;
 
     browser.set_viewport(1280, 800, "light").await;
-    browser.open(&dashboard_url(&fleet, 0)).await;
+    open_signed_in(&mut browser, &fleet, 0, "").await;
     for (query, expected) in
         [("", 140), ("recent=true", 140), ("app=bank", 100), ("node=n2", 105), ("app=shop&node=n1", 10)]
     {

@@ -298,8 +298,8 @@ async fn request_keys(fleet: &TestFleet) -> tonic::Code {
     let status = fleet.node(0).status().await.unwrap();
     let envelope = v1::Envelope { cluster_id: status.id, from: status.nodes[1].id, to: 0 };
     let request = v1::ExchangeTicketKeysRequest { envelope: Some(envelope), keys: None };
-    let address = format!("http://{}", fleet.node(0).cluster_address());
-    let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect_lazy();
+    let channel =
+        flotilla_chaos_tests::process::admin_channel(fleet.node(0).cluster_address()).await.unwrap();
     TicketKeysClient::new(channel).exchange(request).await.unwrap_err().code()
 }
 

@@ -136,6 +136,7 @@ async fn the_http_api_bans_pauses_and_turns_on_maintenance() {
     let call = async |method: &str, path: &str, body: Value| -> Value {
         let mut command = Command::new(&curl);
         command.args(["-s", "-X", method, &format!("http://{}/v1/{path}", fleet.node(0).admin_address())]);
+        command.args(["--oauth2-bearer", &fleet.node(0).api_token().await]);
         if !body.is_null() {
             command.args(["-H", "Content-Type: application/json", "-d", &body.to_string()]);
         }

@@ -1,11 +1,13 @@
-//! Tests which API connections are trusted because they come from the OS user that runs the node, and when their access
-//! is revoked. All nodes run on one host.
+//! Tests who is an admin on a node's own machine, and when access ends. All nodes run on one host.
 
-use std::{fs, net::SocketAddr, os::unix::fs::symlink, path::Path, process::Stdio, time::Duration};
+use std::{fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 
 use flotilla_api::{
     Token,
-    v1::{EnrolRequest, cluster_client::ClusterClient},
+    v1::{
+        EnrolRequest, ListUsersRequest, SignInRequest, cluster_client::ClusterClient,
+        dashboard_client::DashboardClient,
+    },
 };
 use flotilla_chaos_tests::{
     origin, peers,
@@ -54,9 +56,7 @@ async fn add_user(fleet: &TestFleet, name: &str, options: &[&str]) -> String {
 async fn open_stream(url: &str, token: &str) -> Child {
     let mut curl = Command::new("curl");
     curl.args(["-sSN", "-H", "accept: text/event-stream", url]).stdout(Stdio::piped()).kill_on_drop(true);
-    if !token.is_empty() {
-        curl.args(["--oauth2-bearer", token]);
-    }
+    curl.args(["--oauth2-bearer", token]);
     let mut child = curl.spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.as_mut().unwrap()).lines();
     while !lines.next_line().await.unwrap().expect("the stream has an event").starts_with("data:") {}
@@ -68,56 +68,29 @@ async fn assert_ends(stream: Child) {
 }
 
 #[tokio::test]
-#[ignore = "long scenario"]
-async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_user() {
-    let Some(program) = peers::program("curl") else { return };
-    let mut fleet = TestFleet::empty(PROGRAM);
-    let commands = fleet.directory().join("commands");
-    fs::create_dir(&commands).unwrap();
-    symlink(program, commands.join("curl")).unwrap();
-    fleet
-        .add(NodeSettings {
-            extra_config: format!("[probes]\ncommands = {commands:?}"),
-            ..NodeSettings::default()
-        })
-        .await;
-    // A second node on the same host, which is not in a cluster yet.
-    fleet.add(NodeSettings::default()).await;
-    fleet.init(0).await;
-    let [node, neighbour] = fleet.nodes() else { panic!("there are two nodes") };
-    let (admin, probe_output) = (node.admin_address(), fleet.directory().join("seen-by-probe"));
-    let probe = format!(
-        "[[app.probe]]\nname = \"curl\"\ntype = \"command\"\ncommand = [\"curl\", \"-so\", {probe_output:?}, \"http://{admin}/v1/me\"]\n"
-    );
-    let apps = [
-        tcp_app("admin", 9001, admin) + &probe,
-        tcp_app("cluster", 9002, node.cluster_address()),
-        tcp_app("other-admin", 9003, neighbour.admin_address()),
-        tcp_app("other-cluster", 9004, neighbour.cluster_address()),
-    ];
-    fleet.cli_at(0, ["app", "apply", "-f", &fleet.file("apps.toml", &apps.concat())]).await.assert_exit(0);
-
-    for (address, role) in [
-        (admin, "admin"),
-        (node.port(9001), "none"),
-        (neighbour.admin_address(), "admin"),
-        (node.port(9003), "none"),
-    ] {
-        let (_, me) = curl(&[&format!("http://{address}/v1/me")]).await;
-        assert!(me.contains(&format!("\"role\":\"{role}\"")), "{address}: {me}");
+async fn only_the_local_socket_makes_a_local_user_an_admin() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    let node = fleet.node(0);
+    let apps =
+        tcp_app("admin", 9001, node.admin_address()) + &tcp_app("cluster", 9002, node.cluster_address());
+    fleet.apply(&apps).await.assert_exit(0);
+    for address in [node.admin_address(), node.port(9001)] {
+        assert_eq!(curl(&[&format!("http://{address}/v1/apps")]).await.0, "401");
     }
-    eventually("the probe has no role", SOON, async || {
-        let me = fs::read_to_string(&probe_output).unwrap_or_default();
-        if me.contains("\"role\":\"none\"") { Ok(()) } else { Err(me) }
-    })
-    .await;
-    cli(&fleet, "empty", node.cluster_address()).run(["app", "list"]).await.assert_exit(0);
+    let endpoint =
+        tonic::transport::Endpoint::from_shared(format!("http://{}", node.cluster_address())).unwrap();
+    let refused = ClusterClient::new(endpoint.connect().await.unwrap()).list_users(ListUsersRequest {}).await;
+    assert_eq!(refused.unwrap_err().code(), tonic::Code::Unauthenticated);
+    let root = cli(&fleet, "empty", node.cluster_address());
+    root.run(["cluster", "user", "list"]).await.assert_exit(0);
     cli(&fleet, "empty", node.port(9002)).run(["app", "list"]).await.assert_exit(1).assert_contains("E0601");
-    cli(&fleet, "empty", node.port(9004))
-        .run(["cluster", "init"])
-        .await
-        .assert_exit(1)
-        .assert_contains("E0615");
+
+    // The dashboard's tokens are not among the cluster's.
+    let token = root.run(["dashboard", "--token"]).await.assert_exit(0).stdout;
+    let (_, tokens) =
+        curl(&["--oauth2-bearer", token.trim(), &format!("http://{}/v1/tokens", node.admin_address())]).await;
+    assert_eq!(tokens, r#"{"invitations":[]}"#);
 
     // Valid tokens and certificates work through an app, even after many invalid tokens from the same source.
     let token = add_user(&fleet, "ann", &["viewer"]).await;
@@ -145,6 +118,71 @@ async fn connections_from_apps_and_probes_never_get_the_privileges_of_the_local_
     }
     client.enrol(enrol(token.parse::<Token>().unwrap().secret())).await.unwrap();
     cli(&fleet, ".", node.port(9002)).run(["app", "list"]).await.assert_exit(0);
+
+    // The revoked certificate of `cluster init` does not lock root out, unless root insists on it.
+    fleet.cli(["cluster", "user", "remove", "admin"]).await.assert_exit(0);
+    fleet.cli(["cluster", "user", "list"]).await.assert_exit(0);
+    fleet.cli(["--context", "test", "app", "list"]).await.assert_exit(1).assert_contains("E0602");
+}
+
+#[tokio::test]
+async fn whatever_came_from_a_pipelines_token_ends_with_it() {
+    let Some(_) = peers::program("curl") else { return };
+    let fleet = TestFleet::start(PROGRAM, 2).await;
+    let follower = fleet.node(1 - fleet.leader().await);
+    let url = |path: &str| format!("http://{}/v1/{path}", follower.admin_address());
+    let enrol = async |home: &str, token: &str| {
+        let cli = cli(&fleet, home, follower.cluster_address());
+        cli.run(["context", "add", "fra", "--token-file", &fleet.file("token", token)]).await.assert_exit(0);
+        cli
+    };
+    let invite = async |by: &Cli, name: &str| {
+        by.run(["cluster", "user", "add", name, "--role", "admin"]).await.assert_exit(0).stdout
+    };
+    let token = add_user(&fleet, "ci", &["admin"]).await;
+    let (admin, ci) = (cli(&fleet, ".", follower.cluster_address()), enrol("ci", &token).await);
+    let listed = admin.run(["cluster", "token", "list", "-o", "json"]).await.assert_exit(0).json();
+    let id =
+        listed["items"].as_array().unwrap().iter().find(|it| it["for"] == "user ci").unwrap()["id"].clone();
+    let invited = enrol("invited", &invite(&admin, "ci").await).await;
+    let minted = enrol("minted", &invite(&ci, "minted").await).await;
+    let invite_over_http = async |bearer: &str| {
+        let body = r#"{"user": {"name": "http", "role": "admin"}, "ttlMs": 600000}"#;
+        let (_, reply) = curl(&["-XPUT", "--oauth2-bearer", bearer, "--json", body, &url("users")]).await;
+        serde_json::from_str::<serde_json::Value>(&reply).unwrap()["token"].as_str().unwrap().to_owned()
+    };
+    let child = invite_over_http(&token).await;
+    // It may take a moment to reach the follower.
+    eventually("the token is valid", SOON, async || {
+        match curl(&["--oauth2-bearer", &child, &url("apps")]).await {
+            (status, _) if status == "200" => Ok(()),
+            (_, problem) => Err(problem),
+        }
+    })
+    .await;
+    let bearers = [
+        invite_over_http(&child).await,
+        invite(&minted, "unused").await,
+        ci.run(["dashboard", "--token"]).await.assert_exit(0).stdout,
+    ];
+    ci.run(["cluster", "token", "create"]).await.assert_exit(0);
+    // A token that is used up can still be revoked.
+    let second = enrol("second", &token).await;
+    let stream = open_stream(&url("events"), bearers[2].trim()).await;
+    let (mut events, mut lines) = ci.spawn(&["events", "-f"]);
+    lines.next_line().await.unwrap().expect("the command prints past entries");
+
+    admin.run(["cluster", "token", "revoke", id.as_str().unwrap()]).await.assert_exit(0);
+    assert_ends(stream).await;
+    assert_eq!(timeout(SOON, events.wait()).await.expect("the command ends").unwrap().code(), Some(1));
+    for holder in [ci, second, minted] {
+        holder.run(["app", "list"]).await.assert_exit(1).assert_contains("E0602");
+    }
+    for bearer in bearers.into_iter().chain([child]) {
+        assert_eq!(curl(&["--oauth2-bearer", bearer.trim(), &url("apps")]).await.0, "403");
+    }
+    let listed = invited.run(["cluster", "token", "list"]).await.assert_exit(0).stdout;
+    assert!(!listed.contains("token-"), "{listed}");
 }
 
 #[tokio::test]
@@ -157,7 +195,12 @@ async fn streams_are_closed_when_their_credentials_are_revoked() {
     let (node, admin) = (fleet.node(0), fleet.node(0).admin_address());
     let (events, dashboard) =
         (format!("http://{admin}/v1/events"), format!("http://{admin}/v1/watch?of=/v1/cluster"));
-    let anonymous = open_stream(&dashboard, "").await;
+    assert_eq!(curl(&[&events]).await.0, "401");
+    // As from another machine, where an insecure cluster needs no credentials.
+    let endpoint =
+        tonic::transport::Endpoint::from_shared(format!("http://{}", node.cluster_address())).unwrap();
+    let signed_in = DashboardClient::new(endpoint.connect().await.unwrap()).sign_in(SignInRequest {}).await;
+    let anonymous = open_stream(&dashboard, &signed_in.unwrap().into_inner().token).await;
     fleet.cli(["cluster", "secure"]).await.assert_exit(0);
     assert_ends(anonymous).await;
 
@@ -187,8 +230,6 @@ async fn streams_are_closed_when_their_credentials_are_revoked() {
         assert_eq!(timeout(SOON, command.wait()).await.expect("the command ends").unwrap().code(), Some(1));
     }
     assert!(unaffected.try_wait().unwrap().is_none(), "the stream of another user has ended");
-    // The context of a removed user does not lock out the node's local user.
-    cli(&fleet, "ann", node.cluster_address()).run(["cluster", "user", "list"]).await.assert_exit(0);
 }
 
 #[tokio::test]
@@ -215,10 +256,13 @@ async fn a_node_serves_tls_on_its_admin_port_and_does_not_leak_header_secrets() 
         fs::write(&file, content).unwrap();
         fleet.cli(["secret", "put", "api", "-f", file.to_str().unwrap()]).await
     };
+    let token = fleet.node(0).api_token().await;
     let serves = async |value: &str| {
         eventually("the target gets the secret, and the admin port has TLS", SOON, async || {
             let (_, headers) = curl(&[&format!("http://{web}/fields")]).await;
-            let (status, _) = curl(&["--cacert", &ca, &format!("https://{admin}/v1/apps")]).await;
+            let (status, _) =
+                curl(&["--cacert", &ca, "--oauth2-bearer", &token, &format!("https://{admin}/v1/apps")])
+                    .await;
             if headers.contains(value) && status == "200" {
                 Ok(())
             } else {

@@ -62,7 +62,7 @@ async fn one_command_creates_a_secured_cluster_of_three_machines() {
     assert_eq!(on_machine(2, "0", "app list").0, Some(0));
     let (code, output) = on_machine(2, "65534", "app list");
     assert_eq!(code, Some(1), "{output}");
-    assert!(output.contains("local user 65534 must be root or have a client certificate"), "{output}");
+    assert!(output.contains("this call needs a client certificate"), "{output}");
 
     // The fourth node is not invited, and is rejected until an authorized user joins it.
     let settings = NodeSettings { join: vec![(address(2), 7400).into()], ..NodeSettings::default() };

@@ -102,7 +102,7 @@ async fn a_user_has_the_permissions_of_the_role_and_none_after_removal() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_token_serves_any_number_of_runners_until_it_is_revoked_with_its_certificates() {
+async fn a_token_serves_any_number_of_runners_until_it_is_revoked_or_expires() {
     if !setup_machines() {
         return;
     }
@@ -123,9 +123,17 @@ async fn a_token_serves_any_number_of_runners_until_it_is_revoked_with_its_certi
         assert_output(job(&format!("runner-{runner}"), &leaked), 0, "");
     }
     assert_output(job("honest", &other), 0, "");
-    admin(&format!("cluster token revoke {id} --certificates")).await.assert_contains("certificates: 31");
+    admin(&format!("cluster token revoke {id}")).await;
     assert_output(job("runner-0", &leaked), 1, "revoked");
     assert_output(job("honest", &other), 0, "");
+    let brief = fleet
+        .file("brief.token", &admin("cluster user add ci --role deployer --uses 9 --ttl 8s").await.stdout);
+    assert_output(job("brief", &brief), 0, "");
+    eventually("the token has expired", SOON, async || match job("brief", &brief) {
+        (Some(1), output) if output.contains("has ended with its token") => Ok(()),
+        (_, output) => Err(output),
+    })
+    .await;
     admin("cluster user list").await.assert_contains("shop-*");
     admin("cluster user add ci --role deployer --all-apps").await;
     assert!(!admin("cluster user list").await.stdout.contains("shop-*"));

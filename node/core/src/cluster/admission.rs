@@ -238,8 +238,7 @@ pub async fn allow_rejoin(
     }
     let by = format!("node {}, for its rejoin", replica.fleet().node_name(removed));
     // This expires only by the fleet clock, so that a member is not lost because the whole cluster was down.
-    let invitation =
-        Invitation { guest: Invitee::Key(*key), until: add_duration(replica.now(), REJOIN_TTL), uses: 1, by };
+    let invitation = Invitation::new(Invitee::Key(*key), add_duration(replica.now(), REJOIN_TTL), 1, by);
     invite(replica, format!("return-{removed}"), invitation).await
 }
 
@@ -257,6 +256,7 @@ pub async fn invite_hosts(
     };
     let uses = u32::try_from(hosts.len()).unwrap_or(u32::MAX);
     let invitation = tokens::new_invitation(Invitee::Hosts(hosts), (uses, ttl), &by, None, replica.clocks());
+    let invitation = tokens::inherit(&replica.fleet(), principal, invitation)?;
     invite(replica, format!("hosts-{:08x}", rand::random::<u32>()), invitation).await
 }
 

@@ -4,7 +4,8 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use flotilla_api::{Token, v1};
 use flotilla_raft_store::{
-    Change, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, Role, Timestamp, Trust, TrustChange,
+    Change, Fleet, INVITATIONS_MAX, Invitation, Invitee, KeyDigest, Role, Timestamp, Trust, TrustChange,
+    describe_new_key,
 };
 use tonic::Status;
 
@@ -30,7 +31,10 @@ const USER_TOKENS_MAX: usize = INVITATIONS_MAX - 16;
 
 /// A newly issued token for a user or a joining node, and the Raft state change that registers it.
 pub struct IssuedToken {
+    pub id: String,
     pub token: String,
+    /// Less than was requested if the caller's own token expires earlier.
+    pub ttl_ms: u64,
     pub change: Change,
 }
 
@@ -56,11 +60,24 @@ pub fn issue_token(
     };
     let by = principal.map_or_else(String::new, ToString::to_string);
     let name = format!("token-{:08x}", rand::random::<u32>());
-    let invitation =
-        tokens::new_invitation(invitee, (uses, ttl), &by, Some(&ca.certificate), replica.clocks());
+    let now = replica.clocks();
+    let invitation = tokens::new_invitation(invitee, (uses, ttl), &by, Some(&ca.certificate), now);
+    let invitation = tokens::inherit(&fleet, principal, invitation)?;
     Ok(IssuedToken {
+        id: name.clone(),
         token: token.to_string(),
+        ttl_ms: invitation.until.0.saturating_sub(now.fleet.0),
         change: Change::Trust(TrustChange::Invite { name, invitation }),
+    })
+}
+
+/// Returns the change that revokes a token. Only one that may have issued a certificate needs format level 5.
+pub fn revoke_token(fleet: &Fleet, name: String) -> Change {
+    let fleet = fleet.migrated();
+    let token = fleet.trust.as_ref().and_then(|trust| trust.invitations.get(&name));
+    Change::Trust(match token.is_some_and(|token| token.keys.is_some() || token.uses == 0) {
+        true => TrustChange::RevokeToken { name },
+        false => TrustChange::Uninvite { name },
     })
 }
 
@@ -73,7 +90,7 @@ pub fn check_put_user(trust: &Trust, user: &v1::User, now: Timestamp) -> Result<
         let help = format!("choose another name, or first run: flotilla cluster user remove {name}");
         return Err(status(code, &format!("user {name} already exists in team {team}"), "E0609", &help));
     }
-    if trust.valid_invitations(now).count() >= USER_TOKENS_MAX {
+    if trust.invitations.values().filter(|token| token.is_in_force(now)).count() >= USER_TOKENS_MAX {
         let help = "end some with `flotilla cluster token revoke`";
         return Err(status(code, &format!("{USER_TOKENS_MAX} tokens are valid already"), "E0610", help));
     }
@@ -112,8 +129,9 @@ pub fn put_user(user: v1::User) -> Result<(String, Change), Status> {
 }
 
 pub fn list_users(replica: &Replica) -> Result<Vec<v1::User>, Status> {
-    let fleet = replica.fleet();
-    let users = require_mtls(fleet.trust.as_deref())?.users.iter();
+    let (fleet, now) = (replica.fleet(), replica.clocks());
+    let mut trust = require_mtls(fleet.migrated().trust.as_deref())?.clone();
+    trust.end_tokens(|_, token| !tokens::is_unexpired(token, now));
     let to_pb = |(name, user): (&String, &flotilla_raft_store::User)| v1::User {
         name: name.clone(),
         role: user.role.to_string(),
@@ -121,7 +139,7 @@ pub fn list_users(replica: &Replica) -> Result<Vec<v1::User>, Status> {
         team: user.team.clone().unwrap_or_default(),
         keys: u32::try_from(user.keys.len()).unwrap_or(u32::MAX),
     };
-    Ok(users.map(to_pb).collect())
+    Ok(trust.users.iter().map(to_pb).collect())
 }
 
 /// Returns the identity and the permissions of an API caller.
@@ -140,16 +158,18 @@ pub fn describe_caller(replica: &Replica, caller: &Caller) -> v1::WhoAmIReply {
 }
 
 pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
-    let fleet = replica.fleet();
+    let (fleet, now) = (replica.fleet(), replica.clocks());
+    let fleet = fleet.migrated();
     let trust = require_mtls(fleet.trust.as_deref())?;
-    let invitation = tokens::valid_invitations(trust, replica.clocks());
+    let is_listed = |token: &Invitation| token.is_in_force(now.fleet) && tokens::is_unexpired(token, now);
+    let listed = trust.invitations.iter().filter(|(_, token)| is_listed(token));
     let mut pins: Vec<_> = trust.authorities.iter().map(|ca| Token::pin_of(&ca.certificate.0)).collect();
     pins.extend(replica.credentials.require_identity()?.verifying_pins());
     let is_stale = |token: &Invitation| {
         IssuerNote::of(token).pin.is_some_and(|pin| pins.iter().all(|valid_pin| valid_pin != pin))
     };
-    let to_pb = |(id, invitation): (&str, &Invitation)| v1::Invitation {
-        id: id.to_owned(),
+    let to_pb = |(id, invitation): (&String, &Invitation)| v1::Invitation {
+        id: id.clone(),
         guest: match &invitation.guest {
             Invitee::Hosts(hosts) => format!("nodes at {}", hosts.join(", ")),
             Invitee::Key(_) => "a rejoining node".to_owned(),
@@ -167,7 +187,7 @@ pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
         until_ms: tokens::expiry(&fleet, invitation).0,
         by: IssuerNote::of(invitation).issuer.to_owned(),
     };
-    Ok(invitation.map(to_pb).collect())
+    Ok(listed.map(to_pb).collect())
 }
 
 /// A verified request for a user's client certificate, and the Raft state change that must be committed before the
@@ -175,8 +195,9 @@ pub fn list_tokens(replica: &Replica) -> Result<Vec<v1::Invitation>, Status> {
 pub struct Enrolment {
     user: String,
     key: PublicKey,
-    /// The Raft command that registers the user's public key; `None` if the key is already registered.
-    pub change: Option<Change>,
+    /// The Raft command that registers the user's public key, and its text in the audit log; `None` if the key is
+    /// already registered.
+    pub change: Option<(Change, String)>,
 }
 
 pub fn enrol(
@@ -200,8 +221,9 @@ pub fn enrol(
     let Invitee::User { name: user, .. } = trust.invitations[&invitation].guest.clone() else {
         return Err(Status::internal("the invitation is not for a user"));
     };
+    let description = describe_new_key(&user, &invitation, &public);
     let change = TrustChange::AddKey { user: user.clone(), key: public, invitation };
-    Ok(Enrolment { user, key, change: Some(Change::Trust(change)) })
+    Ok(Enrolment { user, key, change: Some((Change::Trust(change), description)) })
 }
 
 impl Enrolment {
@@ -234,7 +256,7 @@ mod tests {
         let mut trust = Trust::default();
         while check_put_user(&trust, &v1::User::default(), Timestamp(0)).is_ok() {
             let guest = Invitee::User { name: "ci".to_owned(), secret: KeyDigest([0; 32]) };
-            let token = Invitation { guest, until: Timestamp(5), uses: 1, by: String::new() };
+            let token = Invitation::new(guest, Timestamp(5), 1, String::new());
             trust.invitations.insert(trust.invitations.len().to_string(), token);
             assert!(trust.invitations.len() < INVITATIONS_MAX);
         }

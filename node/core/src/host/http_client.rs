@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 use bytes::Bytes;
-use flotilla_proxy::{Mark, upstream::one_shot};
+use flotilla_proxy::upstream::one_shot;
 use http::{HeaderMap, HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
 use hyper::body::Body;
@@ -77,22 +77,12 @@ impl Remote {
 
     /// Opens a connection to the remote HTTP server. `protocol` is the ALPN protocol to offer over TLS.
     pub async fn connect(&self, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
-        // Mark as peer traffic: the address comes only from the node's settings, and may be another region's node on
-        // this machine.
-        self.connect_with_mark(Mark::Peer, protocol).await
+        self.secure(flotilla_proxy::upstream::connect(&self.host, self.port).await?, protocol).await
     }
 
-    /// Opens a connection to the HTTP server, and sets a socket option that marks it as proxied or node-to-node
-    /// traffic, according to `mark`. If the server is a Flotilla node on the same machine, it reads the mark to decide
-    /// which permissions the connection gets.
-    pub async fn connect_with_mark(&self, mark: Mark, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
-        self.secure(flotilla_proxy::upstream::connect(&self.host, self.port).await?, mark, protocol).await
-    }
-
-    /// Marks a new connection to the server, and starts TLS if the URL has it.
-    pub async fn secure(&self, stream: TcpStream, mark: Mark, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
+    /// Starts TLS on a new connection to the server, if the URL has it.
+    pub async fn secure(&self, stream: TcpStream, protocol: &[u8]) -> io::Result<MaybeTlsStream> {
         stream.set_nodelay(true)?;
-        mark.set(&stream);
         let Some(roots) = self.tls.clone() else { return Ok(Either::Left(stream)) };
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
         let mut tls =

@@ -26,8 +26,8 @@ const FIRST_USER: &str = "admin";
 /// Parameters for creating a cluster with mTLS: its first admin user, and the time during which nodes may join without
 /// a join token if they are listed in the `[join]` section of the first node's config.
 pub struct BootstrapAdmin {
-    /// The first admin user's public key (SubjectPublicKeyInfo); `None` if the user connects from the node's own
-    /// machine and so needs no client certificate.
+    /// The first admin user's public key (SubjectPublicKeyInfo); `None` if the cluster starts without
+    /// users, and is managed through the local socket.
     pub key: Option<Vec<u8>>,
     pub join_window: Duration,
 }

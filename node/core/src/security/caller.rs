@@ -5,12 +5,12 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use flotilla_raft_store::{Fleet, Invitee, KeyDigest, NodeId, Role, Timestamp};
+use flotilla_raft_store::{Fleet, Invitee, KeyDigest, NodeId, Role, Timestamp, Trust};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Origin,
     members::{KeyStatus, key_status_in},
+    tokens,
 };
 
 /// The source of a connection to the cluster port, and the credentials that the client presented.
@@ -18,16 +18,13 @@ use super::{
 pub struct ConnectionInfo {
     pub remote: SocketAddr,
     pub credentials: ClientCredentials,
-    /// The local process or user that opened the connection to the node's API, if any. It is not looked up if the
-    /// client certificate identifies the caller.
-    pub origin: Origin,
 }
 
 impl ConnectionInfo {
     pub fn key(&self) -> Option<KeyDigest> {
         match self.credentials {
             ClientCredentials::Certificate { key, .. } => Some(key),
-            ClientCredentials::Anonymous => None,
+            ClientCredentials::Local { .. } | ClientCredentials::Anonymous => None,
         }
     }
 }
@@ -41,6 +38,8 @@ pub enum ClientCredentials {
         is_node: bool,
         not_after: Timestamp,
     },
+    /// The client is root or the node's user, and has connected through the [local socket](flotilla_api::local).
+    Local { uid: u32 },
     /// The API client presented no TLS certificate.
     Anonymous,
 }
@@ -50,9 +49,10 @@ pub enum ClientCredentials {
 pub struct Principal {
     pub caller: Caller,
     pub from: IpAddr,
-    /// Whether the API call comes from the machine on which the node runs.
-    pub is_here: bool,
     pub key: Option<KeyDigest>,
+    /// The id of the caller's bearer token. A forwarded call has it in a header of its own.
+    #[serde(skip)]
+    pub token: Option<String>,
 }
 
 /// Formats the caller for the audit log and for logs: `ann from 10.0.0.9`.
@@ -125,11 +125,10 @@ impl Caller {
 pub enum AuthError {
     /// Authentication failed because the caller presented no client certificate.
     Certificate,
-    /// Authentication failed because the caller presented no certificate, and runs on this machine as a Unix user that
-    /// is neither root nor the node's user. Holds that user's uid.
+    /// The same, for a local user, in a call that a node of version 0.5 forwards.
     Ownership(u32),
     /// Authentication failed because the caller's public key is not registered in this cluster: it belongs to another
-    /// cluster, or was removed.
+    /// cluster, was removed, or has ended with its token.
     KnownKey,
     /// Authentication failed because the API caller's client certificate has expired.
     Time,
@@ -138,8 +137,7 @@ pub enum AuthError {
     Fleet,
     /// Authentication failed because the HTTP API request has no token.
     Token,
-    /// Authentication failed because the HTTP API request came from another machine, and the cluster is insecure (no
-    /// mTLS) and so has no users to authenticate.
+    /// The same, in an insecure cluster, which has no users.
     Presence,
 }
 
@@ -165,15 +163,10 @@ pub fn authenticate(
     fleet: Option<&Fleet>,
     now: Clocks,
 ) -> Caller {
-    if !is_secured {
-        return Caller::Anyone;
-    }
     match connection.credentials {
-        ClientCredentials::Anonymous => match connection.origin.user() {
-            Some(uid) if is_privileged(uid) => Caller::Machine(uid),
-            Some(uid) => Caller::Nobody(AuthError::Ownership(uid)),
-            None => Caller::Nobody(AuthError::Certificate),
-        },
+        ClientCredentials::Local { uid } => Caller::Machine(uid),
+        ClientCredentials::Anonymous | ClientCredentials::Certificate { .. } if !is_secured => Caller::Anyone,
+        ClientCredentials::Anonymous => Caller::Nobody(AuthError::Certificate),
         ClientCredentials::Certificate { key, is_node, not_after } => {
             let status = fleet.map_or(KeyStatus::Unknown, |fleet| key_status_in(fleet, &key));
             match status {
@@ -187,31 +180,29 @@ pub fn authenticate(
                 }
                 KeyStatus::Left(node) => Caller::Left(node),
                 KeyStatus::Unknown if is_node => Caller::Node(None),
-                KeyStatus::Unknown => {
-                    match (authenticate_user(fleet, &key, not_after, now.wall), connection.origin) {
-                        // A stale certificate must not be worse than none.
-                        (Caller::Nobody(AuthError::Time | AuthError::KnownKey), Origin::Program(uid))
-                            if is_privileged(uid) =>
-                        {
-                            Caller::Machine(uid)
-                        }
-                        (caller, _) => caller,
-                    }
-                }
+                KeyStatus::Unknown => match authenticate_key(fleet, &key, now) {
+                    Caller::User { .. } if not_after <= now.wall => Caller::Nobody(AuthError::Time),
+                    caller => caller,
+                },
             }
         }
     }
 }
 
-fn authenticate_user(fleet: Option<&Fleet>, key: &KeyDigest, not_after: Timestamp, now: Timestamp) -> Caller {
-    let registered = fleet.and_then(|fleet| fleet.trust.as_ref()?.user_of(key));
-    match registered {
-        Some(_) if not_after <= now => Caller::Nobody(AuthError::Time),
-        Some((name, user)) => {
+/// Returns the user who has `key`, unless it has ended with the token that registered it.
+pub(super) fn authenticate_key(fleet: Option<&Fleet>, key: &KeyDigest, now: Clocks) -> Caller {
+    let Some((fleet, trust)) = fleet.and_then(|fleet| Some((fleet, fleet.trust.as_ref()?))) else {
+        return Caller::Nobody(AuthError::Fleet);
+    };
+    let is_in_force = |trust: &Trust| {
+        trust.user_of(key).is_some()
+            && trust.tokens_of(key).all(|(_, token)| tokens::is_unexpired(token, now))
+    };
+    match trust.user_of(key) {
+        Some((name, user)) if fleet.migrated().trust.as_deref().is_some_and(is_in_force) => {
             Caller::User { name: name.to_owned(), role: user.role, team: user.team.clone() }
         }
-        None if fleet.is_none_or(|fleet| fleet.trust.is_none()) => Caller::Nobody(AuthError::Fleet),
-        None => Caller::Nobody(AuthError::KnownKey),
+        Some(_) | None => Caller::Nobody(AuthError::KnownKey),
     }
 }
 
@@ -227,7 +218,7 @@ mod tests {
     use super::*;
 
     fn connection(credentials: ClientCredentials) -> ConnectionInfo {
-        ConnectionInfo { remote: "10.0.0.9:1234".parse().unwrap(), credentials, origin: Origin::Unknown }
+        ConnectionInfo { remote: "10.0.0.9:1234".parse().unwrap(), credentials }
     }
 
     #[test]
@@ -241,38 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn local_root_and_the_user_of_the_node_need_no_certificate() {
-        let node_uid = rustix::process::geteuid().as_raw();
-        for (origin, caller) in [
-            (Origin::Program(0), Caller::Machine(0)),
-            (Origin::Program(node_uid), Caller::Machine(node_uid)),
-            (Origin::Peer(node_uid), Caller::Machine(node_uid)),
-            (Origin::Program(node_uid + 4711), Caller::Nobody(AuthError::Ownership(node_uid + 4711))),
-            (Origin::Proxied, Caller::Nobody(AuthError::Certificate)),
-            (Origin::Unmarked, Caller::Nobody(AuthError::Certificate)),
-        ] {
-            let connection = ConnectionInfo { origin, ..connection(ClientCredentials::Anonymous) };
-            assert_eq!(authenticate(&connection, true, None, Clocks::default()), caller);
-        }
-    }
-
-    #[test]
-    fn a_stale_certificate_locks_out_everybody_but_root_and_the_user_of_the_node() {
-        let node_uid = rustix::process::geteuid().as_raw();
-        let fleet = Fleet { trust: Some(Arc::default()), ..Fleet::default() };
-        let credentials = ClientCredentials::Certificate {
-            key: KeyDigest([7; 32]),
-            is_node: false,
-            not_after: Timestamp(1),
-        };
-        for (origin, caller) in [
-            (Origin::Program(0), Caller::Machine(0)),
-            (Origin::Program(node_uid + 4711), Caller::Nobody(AuthError::KnownKey)),
-            (Origin::Peer(node_uid), Caller::Nobody(AuthError::KnownKey)),
-            (Origin::Proxied, Caller::Nobody(AuthError::KnownKey)),
-        ] {
-            let connection = ConnectionInfo { origin, ..connection(credentials) };
-            assert_eq!(authenticate(&connection, true, Some(&fleet), Clocks::default()), caller);
+    fn no_address_makes_a_caller_an_admin() {
+        for remote in ["127.0.0.1:1234", "[::1]:1234"] {
+            let remote = remote.parse().unwrap();
+            let caller = |credentials| {
+                authenticate(&ConnectionInfo { remote, credentials }, true, None, Clocks::default())
+            };
+            assert_eq!(caller(ClientCredentials::Anonymous), Caller::Nobody(AuthError::Certificate));
+            assert_eq!(caller(ClientCredentials::Local { uid: 0 }), Caller::Machine(0));
         }
     }
 

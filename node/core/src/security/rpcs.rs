@@ -110,6 +110,8 @@ pub fn rpc(method: RpcMethod) -> Rpc {
         RpcMethod::ClusterRemoveUser => fleet_wide(Admin).http(Delete, "/v1/users/{name}"),
         // `/v1/me` serves this, also to callers without a role.
         RpcMethod::ClusterWhoAmI => per_team(Viewer),
+        // Over HTTP, a token could renew itself for ever.
+        RpcMethod::DashboardSignIn => per_team(Viewer).local(),
 
         RpcMethod::FleetListNodes => per_team(Viewer).http(Get, "/v1/nodes"),
         RpcMethod::FleetSetNode => fleet_wide(Operator).http(Post, "/v1/nodes/{node}"),

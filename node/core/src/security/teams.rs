@@ -36,7 +36,7 @@ pub use domains::{
 };
 pub use grants::allows_certificate_file;
 use grants::check_grants;
-pub use keys::{RESTORE_COMMAND, split_owner};
+pub use keys::split_owner;
 pub use permits::TeamPermits;
 pub use scope::{Scope, check_new_owners, new_uses_of_teams};
 pub use visibility::Visibility;

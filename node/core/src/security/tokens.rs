@@ -9,6 +9,7 @@
 //! in a cluster that used a new field.
 
 use std::{
+    fmt,
     net::IpAddr,
     time::{Duration, UNIX_EPOCH},
 };
@@ -17,7 +18,12 @@ use flotilla_api::Token;
 use flotilla_raft_store::{Blob, Fleet, Invitation, Invitee, KeyDigest, Timestamp, Trust};
 use tonic::Status;
 
-use super::{add_duration, caller::Clocks, identity::digest, preauth_limits::RateLimiter};
+use super::{
+    add_duration,
+    caller::{Caller, Clocks, Principal},
+    identity::digest,
+    preauth_limits::RateLimiter,
+};
 use crate::error::status;
 
 /// Limits how many invalid tokens each client address may present per second. Above the limit, an invalid token gets a
@@ -48,6 +54,18 @@ impl<'a> IssuerNote<'a> {
     }
 }
 
+impl fmt::Display for IssuerNote<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // RFC 3339 ends with the year 9999.
+        const LATEST_MS: u64 = 253_402_300_799_999;
+        f.write_str(self.issuer)?;
+        let Some(expires) = self.expires else { return Ok(()) };
+        let expires = UNIX_EPOCH + Duration::from_millis(expires.0.min(LATEST_MS));
+        let pin = self.pin.map(|pin| format!("{PIN}{pin}")).unwrap_or_default();
+        write!(f, "{UNTIL}{}{pin})", humantime::format_rfc3339_millis(expires))
+    }
+}
+
 /// Creates an invitation for a node or user to join the cluster, valid for `ttl` from now. `ca` is the CA certificate
 /// that the invitation's token pins, if any.
 pub fn new_invitation(
@@ -57,12 +75,41 @@ pub fn new_invitation(
     ca: Option<&Blob>,
     now: Clocks,
 ) -> Invitation {
-    // RFC 3339 ends with the year 9999.
-    const LATEST_MS: u64 = 253_402_300_799_999;
-    let expires = UNIX_EPOCH + Duration::from_millis(add_duration(now.wall, ttl).0.min(LATEST_MS));
-    let pin = ca.map(|ca| format!("{PIN}{}", Token::pin_of(&ca.0))).unwrap_or_default();
-    let by = format!("{issuer}{UNTIL}{}{pin})", humantime::format_rfc3339_millis(expires));
-    Invitation { guest: invitee, until: add_duration(now.fleet, ttl), uses, by }
+    let pin = ca.map(|ca| Token::pin_of(&ca.0));
+    let note = IssuerNote { issuer, expires: Some(add_duration(now.wall, ttl)), pin: pin.as_deref() };
+    let is_for_pipeline = matches!(invitee, Invitee::User { .. }) && uses > 1;
+    let invitation = Invitation::new(invitee, add_duration(now.fleet, ttl), uses, note.to_string());
+    Invitation { keys: is_for_pipeline.then(Vec::new), ..invitation }
+}
+
+/// Makes `invitation` end no later than the pipeline's token, if any, on which the access of its creator rests.
+pub(crate) fn inherit(
+    fleet: &Fleet,
+    creator: Option<&Principal>,
+    invitation: Invitation,
+) -> Result<Invitation, Status> {
+    let fleet = fleet.migrated();
+    let (Some(trust), Some(Principal { caller: Caller::User { .. }, key, token, .. })) =
+        (&fleet.trust, creator)
+    else {
+        return Ok(invitation);
+    };
+    // The caller's token may have been revoked since the call was authorized.
+    let ended = || Status::unauthenticated("the caller's token has expired or was revoked");
+    let id = match (token, key) {
+        (Some(id), _) => match trust.invitations.get(id).ok_or_else(ended)? {
+            Invitation { keys: Some(_), .. } => Some(id.as_str()),
+            Invitation { keys: None, parent, .. } => parent.as_deref(),
+        },
+        (None, Some(key)) if trust.user_of(key).is_none() => return Err(ended()),
+        (None, Some(key)) => trust.tokens_of(key).next().map(|(id, _)| id),
+        (None, None) => None,
+    };
+    let Some(id) = id else { return Ok(invitation) };
+    let (parent, note) = (trust.invitations.get(id).ok_or_else(ended)?, IssuerNote::of(&invitation));
+    let expires = note.expires.map(|own| own.min(expiry(&fleet, parent)));
+    let (by, until) = (IssuerNote { expires, ..note }.to_string(), invitation.until.min(parent.until));
+    Ok(Invitation { by, until, parent: Some(id.to_owned()), ..invitation })
 }
 
 /// The wall-clock time at which an invitation for a node or user to join this cluster expires.
@@ -71,8 +118,12 @@ pub fn expiry(fleet: &Fleet, invitation: &Invitation) -> Timestamp {
 }
 
 pub fn is_valid(invitation: &Invitation, now: Clocks) -> bool {
-    let is_unexpired = IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires);
-    invitation.uses > 0 && now.fleet < invitation.until && is_unexpired
+    invitation.uses > 0 && is_unexpired(invitation, now)
+}
+
+pub fn is_unexpired(invitation: &Invitation, now: Clocks) -> bool {
+    now.fleet < invitation.until
+        && IssuerNote::of(invitation).expires.is_none_or(|expires| now.wall < expires)
 }
 
 /// The invitations for nodes and users to join the cluster that can be used now, by id.

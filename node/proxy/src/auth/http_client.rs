@@ -11,7 +11,6 @@ use tokio_rustls::TlsConnector;
 use super::state::{AuthState, Watched};
 use crate::{
     app_group::Membership,
-    net::socket::mark::Mark,
     tls::upstream::{client_config_for, watched_ca_path},
     upstream::{connect_within, one_shot},
 };
@@ -41,7 +40,6 @@ pub(super) async fn send(
         let host = uri.host().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
         let port = uri.port_u16().unwrap_or(if roots.is_some() { 443 } else { 80 });
         let stream = connect_within(membership, host, port).await?;
-        Mark::Proxied.set(&stream);
         let mut request = request.map(|body| Full::new(Bytes::from(body)));
         *request.uri_mut() = uri.path_and_query().map_or("/", |path| path.as_str()).parse()?;
         request.headers_mut().insert(header::HOST, host_of(&uri).parse()?);

@@ -32,7 +32,6 @@ use crate::{
 mod defer_accept;
 #[cfg(target_os = "linux")]
 pub(crate) mod fd_table;
-pub(crate) mod mark;
 #[cfg(target_os = "linux")]
 mod option;
 pub(crate) mod owner;

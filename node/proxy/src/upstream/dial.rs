@@ -166,7 +166,6 @@ async fn dial(
 async fn dial_tcp(address: SocketAddr, endpoint: &DialKey, options: SocketOptions) -> io::Result<TcpStream> {
     let socket = open(Domain::for_address(address), Some(Protocol::TCP))?;
     options.ceiling.check(&socket)?;
-    crate::net::socket::mark::Mark::Proxied.set(&socket);
     if options.purpose == Purpose::Http {
         socket.set_tcp_nodelay(true)?;
         #[cfg(target_os = "linux")]

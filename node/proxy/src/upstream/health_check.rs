@@ -146,7 +146,6 @@ async fn run_without_timeout(probe: &Probe, stage: &mut Stage) -> CheckResult {
     let stream = match &probe.address {
         Address::Inet(address) => connect(*address, probe)
             .await
-            .inspect(|stream| crate::net::socket::mark::Mark::Proxied.set(stream))
             .and_then(|stream| reject_self_connect(&stream, *address).map(|()| stream)),
         Address::Unix(path) => dial_unix(path, Ceiling::NONE).await,
     };

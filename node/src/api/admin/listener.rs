@@ -53,7 +53,6 @@ pub(crate) struct AdminListener {
 /// A connection to the admin HTTP port. The TLS handshake runs on first use, in the connection's own task, so that a
 /// slow client does not delay others.
 pub(crate) struct AdminStream {
-    pub(crate) local: SocketAddr,
     stream: TryMaybeDone<BoxFuture<'static, io::Result<Stream>>>,
 }
 
@@ -81,9 +80,8 @@ impl Listener for AdminListener {
 
     async fn accept(&mut self) -> (AdminStream, SocketAddr) {
         let (stream, remote) = Listener::accept(&mut self.listener).await;
-        let local = stream.local_addr().unwrap_or(remote);
         let stream = TryMaybeDone::Future(detect_protocol(stream, self.tls.clone()).boxed());
-        (AdminStream { local, stream }, remote)
+        (AdminStream { stream }, remote)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {

@@ -1,20 +1,22 @@
-//! Accepts connections on the cluster port. The first byte distinguishes TLS from plaintext.
+//! Accepts connections on the cluster port. The first byte distinguishes TLS, plaintext and the query for
+//! the local socket, whose connections are accepted here too.
 
 use std::{
     io,
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
 
+use flotilla_api::local::{self, SocketId};
 use flotilla_raft_store::Timestamp;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpStream, UnixListener, UnixStream},
     time::{Sleep, sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -26,8 +28,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 use super::authz::AuthzLayer;
 use crate::security::{
     Credentials,
-    caller::{ClientCredentials, ConnectionInfo},
-    connection_origin::Origin,
+    caller::{ClientCredentials, ConnectionInfo, is_privileged},
     identity::{Identity, digest},
     not_after_secs,
     preauth_limits::{Permit, UNAUTHENTICATED_TIMEOUT},
@@ -46,7 +47,7 @@ const HANDSHAKES_MAX: usize = 1_024;
 
 /// A connection that is ready for RPCs: its TLS handshake, if any, is complete.
 pub(crate) struct AcceptedStream {
-    stream: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    stream: Either<Either<TcpStream, UnixStream>, Box<TlsStream<TcpStream>>>,
     connection: ConnectionInfo,
     /// The connection-limit permit and the deadline of an unauthenticated API connection; `None` if the caller is
     /// authenticated.
@@ -65,15 +66,17 @@ struct PreauthGuard {
 pub(crate) fn incoming(
     listener: TcpListener,
     authz: AuthzLayer,
-) -> impl Stream<Item = io::Result<AcceptedStream>> {
-    futures_util::stream::unfold(
-        Acceptor { listener, authz, handshakes: FuturesUnordered::new() },
-        Acceptor::next,
-    )
+) -> io::Result<impl Stream<Item = io::Result<AcceptedStream>>> {
+    let socket = SocketId(rand::random());
+    let acceptor =
+        Acceptor { listener, socket, local: socket.listen()?, authz, handshakes: FuturesUnordered::new() };
+    Ok(futures_util::stream::unfold(acceptor, Acceptor::next))
 }
 
 struct Acceptor {
     listener: TcpListener,
+    socket: SocketId,
+    local: UnixListener,
     authz: AuthzLayer,
     handshakes: FuturesUnordered<BoxFuture<'static, Option<AcceptedStream>>>,
 }
@@ -87,6 +90,12 @@ impl Acceptor {
                     Ok((stream, remote)) => self.start_handshake(stream, remote),
                     Err(err) => return Some((Err(err), self)),
                 },
+                accepted = self.local.accept() => match accepted {
+                    Ok((client, _)) => if let Some(conn) = self.admit_local(&client) {
+                        return Some((Ok(conn), self));
+                    },
+                    Err(err) => return Some((Err(err), self)),
+                },
                 Some(conn) = self.handshakes.next() => if let Some(conn) = conn {
                     return Some((Ok(conn), self));
                 },
@@ -94,10 +103,22 @@ impl Acceptor {
         }
     }
 
+    fn admit_local(&self, client: &UnixStream) -> Option<AcceptedStream> {
+        let admitted = local::admit(client, is_privileged);
+        let local::Connection { stream, uid } =
+            admitted.inspect_err(|err| debug!(error = %err, "failed to admit a local client")).ok()??;
+        // The audit log then shows on which machine root was.
+        let own = self.authz.shared.config.cluster_advertise.parse();
+        let remote = own.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)));
+        let connection = ConnectionInfo { remote, credentials: ClientCredentials::Local { uid } };
+        Some(AcceptedStream { stream: Either::Left(Either::Right(stream)), connection, preauth: None })
+    }
+
     fn start_handshake(&mut self, stream: TcpStream, remote: SocketAddr) {
         if let Some(permit) = Permit::acquire_handshake(remote.ip()) {
-            self.handshakes
-                .push(handshake_and_authenticate(stream, remote, permit, self.authz.clone()).boxed());
+            self.handshakes.push(
+                handshake_and_authenticate(stream, remote, permit, self.socket, self.authz.clone()).boxed(),
+            );
         }
     }
 }
@@ -106,25 +127,22 @@ async fn handshake_and_authenticate(
     stream: TcpStream,
     remote: SocketAddr,
     permit: Permit,
+    socket: SocketId,
     authz: AuthzLayer,
 ) -> Option<AcceptedStream> {
-    let local = stream.local_addr().ok()?;
-    let mut conn =
-        match timeout(HANDSHAKE_TIMEOUT, handshake(stream, remote, &authz.shared.credentials)).await {
-            Ok(Ok(conn)) => conn,
-            Ok(Err(err)) => {
-                debug!(%remote, error = %err, "connection failed during the handshake");
-                return None;
-            }
-            Err(_) => {
-                debug!(%remote, "handshake timed out");
-                return None;
-            }
-        };
-    // Not covered by the timeout, which limits the client: this lookup is slow only if the machine is busy.
-    if !authz.is_authenticated(&conn.connection) {
-        conn.connection.origin = Origin::of(local, remote).await;
-    }
+    let conn = match timeout(HANDSHAKE_TIMEOUT, handshake(stream, remote, socket, &authz.shared.credentials))
+        .await
+    {
+        Ok(Ok(conn)) => conn?,
+        Ok(Err(err)) => {
+            debug!(%remote, error = %err, "connection failed during the handshake");
+            return None;
+        }
+        Err(_) => {
+            debug!(%remote, "handshake timed out");
+            return None;
+        }
+    };
     if authz.is_trusted(&conn.connection) {
         return Some(conn);
     }
@@ -138,21 +156,29 @@ async fn handshake_and_authenticate(
     })
 }
 
+/// Returns `None` if the client only needed the name of the local socket.
 async fn handshake(
     stream: TcpStream,
     remote: SocketAddr,
+    socket: SocketId,
     credentials: &Credentials,
-) -> io::Result<AcceptedStream> {
+) -> io::Result<Option<AcceptedStream>> {
     // Without this a response, which consists of several frames, waits 40 ms for the peer's delayed ACK.
     stream.set_nodelay(true)?;
     let mut first = [0];
     if stream.peek(&mut first).await? == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
+    if first[0] == local::QUERY[0] {
+        return socket.publish(stream).await.map(|()| None);
+    }
     if first[0] != TLS_HANDSHAKE_RECORD {
-        let connection =
-            ConnectionInfo { remote, credentials: ClientCredentials::Anonymous, origin: Origin::Unknown };
-        return Ok(AcceptedStream { stream: Either::Left(stream), connection, preauth: None });
+        let connection = ConnectionInfo { remote, credentials: ClientCredentials::Anonymous };
+        return Ok(Some(AcceptedStream {
+            stream: Either::Left(Either::Left(stream)),
+            connection,
+            preauth: None,
+        }));
     }
     let identity = credentials
         .identity()
@@ -162,8 +188,8 @@ async fn handshake(
         Some((certificate, intermediates)) => certificate_credentials(&identity, certificate, intermediates)?,
         None => ClientCredentials::Anonymous,
     };
-    let connection = ConnectionInfo { remote, credentials, origin: Origin::Unknown };
-    Ok(AcceptedStream { stream: Either::Right(Box::new(stream)), connection, preauth: None })
+    let connection = ConnectionInfo { remote, credentials };
+    Ok(Some(AcceptedStream { stream: Either::Right(Box::new(stream)), connection, preauth: None }))
 }
 
 fn certificate_credentials(

@@ -23,6 +23,7 @@ use crate::{
     error::status,
     security::{
         caller::{AuthError, Caller, Clocks, ConnectionInfo, Principal},
+        dashboard_tokens::Claims,
         tokens,
     },
 };
@@ -45,7 +46,7 @@ pub(crate) struct Access {
 pub(super) struct Basis {
     index: u64,
     /// `None` for a client certificate.
-    token: Option<String>,
+    pub(super) token: Option<String>,
 }
 
 #[derive(Clone, Debug)]
@@ -55,6 +56,8 @@ pub(crate) enum Credential {
     Connection(ConnectionInfo, Caller),
     /// The id of the bearer token with which an API call was authorized.
     Token(String),
+    /// A bearer token from `flotilla dashboard`.
+    Dashboard(Claims),
     /// The OpenID Connect session in the cookies of an HTTP API request.
     Session(Arc<OidcSession>),
     /// The HTTP API request has no credential: neither a bearer token nor an OpenID Connect session cookie.
@@ -83,9 +86,10 @@ struct RevocableBody {
 impl Access {
     pub(crate) fn new(credential: Credential, caller: &Caller, fleet: Option<&Fleet>) -> Self {
         let user = match (caller, &credential) {
-            (Caller::User { name, .. }, Credential::Connection(..) | Credential::Token(_)) => {
-                user_named(fleet, name).map(|user| (name.clone(), user.clone()))
-            }
+            (
+                Caller::User { name, .. },
+                Credential::Connection(..) | Credential::Token(_) | Credential::Dashboard(_),
+            ) => user_named(fleet, name).map(|user| (name.clone(), user.clone())),
             (_, _) => None,
         };
         Self { credential, user, index: fleet.map_or(0, |fleet| fleet.index) }
@@ -96,7 +100,11 @@ impl Access {
         let token = match &self.credential {
             Credential::Token(id) => Some(id.clone()),
             Credential::Connection(_, Caller::User { .. }) => None,
-            Credential::Connection(..) | Credential::Session(_) | Credential::None { .. } => return None,
+            Credential::Dashboard(claims) if claims.key().is_some() => None,
+            Credential::Connection(..)
+            | Credential::Dashboard(_)
+            | Credential::Session(_)
+            | Credential::None { .. } => return None,
         };
         Some(Basis { index: self.index, token })
     }
@@ -105,7 +113,10 @@ impl Access {
     pub(crate) fn session(&self) -> Option<&OidcSession> {
         match &self.credential {
             Credential::Session(session) => Some(session),
-            Credential::Connection(..) | Credential::Token(_) | Credential::None { .. } => None,
+            Credential::Connection(..)
+            | Credential::Token(_)
+            | Credential::Dashboard(_)
+            | Credential::None { .. } => None,
         }
     }
 
@@ -131,6 +142,11 @@ impl Access {
                 Some(Some(token)) if tokens::is_valid(token, now) => user,
                 Some(_) => Err(EndReason::Revoked),
                 None => Err(EndReason::Reauthenticate),
+            },
+            Credential::Dashboard(claims) => match claims.caller(fleet, is_secured, now) {
+                Caller::Nobody(AuthError::Fleet) => Err(EndReason::Reauthenticate),
+                Caller::Nobody(_) => Err(EndReason::Revoked),
+                _ => user,
             },
             Credential::Connection(connection, before) => match (before, identify(connection)) {
                 (_, Caller::Nobody(AuthError::Fleet)) => Err(EndReason::Reauthenticate),
@@ -239,7 +255,7 @@ mod tests {
     use flotilla_raft_store::{Invitee, KeyDigest, NodeId, Role, Timestamp, Trust};
 
     use super::*;
-    use crate::security::{Origin, caller::ClientCredentials};
+    use crate::security::caller::ClientCredentials;
 
     const NOW: Clocks = Clocks { wall: Timestamp(1_000), fleet: Timestamp(1_000) };
 
@@ -261,7 +277,7 @@ mod tests {
         let over = |peer: &Caller| {
             let remote = "10.0.0.9:1".parse().unwrap();
             Credential::Connection(
-                ConnectionInfo { remote, credentials: ClientCredentials::Anonymous, origin: Origin::Unknown },
+                ConnectionInfo { remote, credentials: ClientCredentials::Anonymous },
                 peer.clone(),
             )
         };
@@ -279,7 +295,6 @@ mod tests {
             (over(&ann), &revoked, NOW, &ann, Ok(())),
             (over(&ann), &narrowed, NOW, &ann, Err(PermissionsChanged)),
             (over(&ann), &same, NOW, &unauthenticated, Err(Revoked)),
-            (over(&ann), &removed, NOW, &Caller::Machine(0), Err(Revoked)),
             (over(&Caller::Node(None)), &same, NOW, &node, Ok(())),
             (over(&node), &removed, NOW, &node, Err(Reauthenticate)),
             (over(&Caller::Anyone), &same, NOW, &unauthenticated, Err(Reauthenticate)),
@@ -303,7 +318,7 @@ mod tests {
     fn the_newer_state_decides_who_a_forwarded_caller_is() {
         let (key, caller) =
             (KeyDigest([2; 32]), Caller::User { name: "ann".to_owned(), role: Role::Admin, team: None });
-        let principal = Principal { caller, from: [10, 0, 0, 9].into(), is_here: false, key: Some(key) };
+        let principal = Principal { caller, from: [10, 0, 0, 9].into(), key: Some(key), token: None };
         let enrolled = fleet(|trust| trust.users.values_mut().for_each(|user| user.keys.push(key)));
         for (token, state, role) in [
             (None, enrolled, Some(Role::Deployer)),

@@ -14,7 +14,11 @@ use futures_util::{
 };
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::Limited;
-use tonic::{Code, Status, body::Body, metadata::AsciiMetadataValue};
+use tonic::{
+    Code, Status,
+    body::Body,
+    metadata::{AsciiMetadataValue, BinaryMetadataValue},
+};
 use tower::{Layer, Service};
 use tracing::{info, warn};
 
@@ -29,8 +33,7 @@ use crate::{
     host::clock,
     raft::consistency::poll::RESTORED_FROM_KEY,
     security::{
-        Origin,
-        caller::{AuthError, Caller, ClientCredentials, Clocks, ConnectionInfo, Principal, authenticate},
+        caller::{AuthError, Caller, Clocks, ConnectionInfo, Principal, authenticate},
         identity::digest,
         preauth_limits::RateLimiter,
         roles::{self, DenyReason, Permission},
@@ -112,6 +115,11 @@ fn response_hook<E>(call: Option<(RpcMethod, AuthzLayer, Access, Changed)>) -> R
         let Some((method, authz, access, changed)) = call else { return response };
         let mut response = response?;
         changed.write_to(response.headers_mut());
+        if let Some(fleet) = authz.shared.fleet() {
+            let name = BinaryMetadataValue::from_bytes(fleet.cluster.name.as_bytes());
+            let name = HeaderValue::from_bytes(name.as_encoded_bytes()).expect("base64 is valid in a header");
+            response.headers_mut().insert(flotilla_api::CLUSTER_KEY, name);
+        }
         // Only an immediate error has its status in the headers; otherwise the status is in the trailers.
         metrics::record_admin_request(
             method,
@@ -133,12 +141,6 @@ impl AuthzLayer {
             | Caller::Returning(_) => true,
             Caller::Left(_) | Caller::Nobody(_) => false,
         }
-    }
-
-    /// Whether the client certificate of a connection identifies a known node or user, as opposed to the caller being
-    /// unauthenticated.
-    pub(crate) fn is_authenticated(&self, connection: &ConnectionInfo) -> bool {
-        !matches!(self.authenticate_peer(connection), Caller::Anyone | Caller::Nobody(_))
     }
 
     /// Authenticates the peer of a connection against this node's current cluster state.
@@ -231,9 +233,6 @@ impl AuthzLayer {
         let connection =
             connection.ok_or_else(|| Box::new(Status::internal("the request has no connection info")))?;
         let peer = self.authenticate_peer(&connection);
-        if connection.origin == Origin::Proxied {
-            reject_proxied(&peer, RpcMethod::from_path(request.uri().path()))?;
-        }
         let mut principal = match (&peer, request.headers_mut().remove(CALLER_HEADER)) {
             // Only a member is trusted to name the original caller. The header is ignored from anyone else.
             (Caller::Node(_), Some(forwarded)) => parse_caller(&forwarded).ok_or_else(|| {
@@ -242,10 +241,7 @@ impl AuthzLayer {
             // An insecure cluster cannot distinguish nodes from other callers, which must not pose as a local program.
             (Caller::Anyone, Some(forwarded)) => parse_caller(&forwarded)
                 .filter(|forwarded| !matches!(forwarded.caller, Caller::Machine(_)))
-                .map_or_else(
-                    || principal_of(&connection, Caller::Anyone),
-                    |forwarded| Principal { is_here: false, ..forwarded },
-                ),
+                .unwrap_or_else(|| principal_of(&connection, Caller::Anyone)),
             (_, _) => principal_of(&connection, peer.clone()),
         };
         let (fleet, basis) = (self.shared.fleet(), request.headers_mut().remove(BASIS_HEADER));
@@ -253,6 +249,7 @@ impl AuthzLayer {
             && let Ok(basis) = serde_json::from_slice::<Basis>(basis.as_bytes())
         {
             principal.caller = basis.caller_in(fleet, &principal);
+            principal.token = basis.token;
         }
         let access =
             Access::new(Credential::Connection(connection, peer), &principal.caller, fleet.as_deref());
@@ -320,21 +317,6 @@ fn confirm_restore<'a>(
     }
 }
 
-/// Rejects an API call that arrived through an app proxied on this machine, if the call would be authorized without
-/// credentials. That is the case if reaching the API port is enough, or if the call is trusted because of its source
-/// address. Otherwise every client of that app would get the same access.
-fn reject_proxied(peer: &Caller, method: Option<RpcMethod>) -> Result<(), Box<Status>> {
-    match (peer, method) {
-        (Caller::Anyone, Some(_)) | (_, Some(RpcMethod::ClusterAdmit)) => Err(Box::new(status(
-            Code::PermissionDenied,
-            "this call was proxied by an app on the node's own machine, which is not allowed",
-            "E0615",
-            "connect to the cluster port directly",
-        ))),
-        (_, _) => Ok(()),
-    }
-}
-
 /// Limits the rate and the size of an unauthenticated client's calls.
 fn apply_preauth_limits(request: &mut Request<Body>, from: IpAddr) -> Result<(), Box<Status>> {
     if PREAUTH_LIMITER.is_exhausted(from) {
@@ -378,9 +360,7 @@ fn rate_limited(from: IpAddr) -> Status {
 }
 
 fn principal_of(connection: &ConnectionInfo, caller: Caller) -> Principal {
-    let is_here =
-        connection.credentials == ClientCredentials::Anonymous && connection.origin.user().is_some();
-    Principal { caller, from: connection.remote.ip().to_canonical(), is_here, key: connection.key() }
+    Principal { caller, from: connection.remote.ip().to_canonical(), key: connection.key(), token: None }
 }
 
 fn parse_caller(value: &HeaderValue) -> Option<Principal> {
@@ -396,7 +376,12 @@ pub(crate) fn fuzz_caller_header(bytes: &[u8]) {
 
 /// Adds the original caller to the metadata of a request that is forwarded to another node.
 pub(crate) fn propagate_caller<T>(request: &mut tonic::Request<T>) {
-    let caller = request.extensions().get::<Principal>().map(serde_json::to_string);
+    let caller = request.extensions().get::<Principal>().map(|principal| {
+        let mut caller = serde_json::to_value(principal)?;
+        // A leader of version 0.5 requires this field.
+        caller["is_here"] = false.into();
+        serde_json::to_string(&caller)
+    });
     let basis =
         request.extensions().get::<Option<Basis>>().and_then(Option::as_ref).map(serde_json::to_string);
     for (name, value) in [(CALLER_HEADER, caller), (BASIS_HEADER, basis)] {
@@ -414,25 +399,17 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
                          on a node's own machine, root and the node's user need none";
     let prefix = format!("cluster{cluster} requires authentication");
     match denied {
-        DenyReason::Unauthenticated(AuthError::Certificate) => status(
+        DenyReason::Unauthenticated(AuthError::Certificate | AuthError::Ownership(_)) => status(
             Unauthenticated,
             &format!("{prefix}: this call needs a client certificate, which a cluster admin can issue"),
-            "E0601",
-            CERTIFICATE_HINT,
-        ),
-        DenyReason::Unauthenticated(AuthError::Ownership(user)) => status(
-            Unauthenticated,
-            &format!(
-                "{prefix}: local user {user} must be root or have a client certificate, which a cluster admin can issue"
-            ),
             "E0601",
             CERTIFICATE_HINT,
         ),
         DenyReason::Unauthenticated(AuthError::KnownKey) => status(
             Unauthenticated,
             &format!(
-                "{prefix}: the client certificate is unknown, because it is from another cluster or was revoked; a \
-                 cluster admin can issue a new one"
+                "{prefix}: the client certificate is unknown, because it is from another cluster, was revoked \
+                 or has ended with its token; a cluster admin can issue a new one"
             ),
             "E0602",
             CERTIFICATE_HINT,
@@ -451,16 +428,15 @@ fn denial_status(cluster: &str, denied: DenyReason) -> Status {
                  can issue"
             ),
             "E0704",
-            "`flotilla cluster user add NAME --role viewer` prints one",
+            "`flotilla cluster user add NAME --role viewer` prints one, and `flotilla dashboard` signs you in",
         ),
         DenyReason::Unauthenticated(AuthError::Presence) => status(
             Unauthenticated,
             &format!(
-                "cluster{cluster} is insecure (no mTLS), so it has no users, and this port accepts only local clients"
+                "cluster{cluster} is insecure (no mTLS), so it has no users, and this port needs a token"
             ),
             "E0705",
-            "`flotilla cluster secure` enables mTLS and users; `public = true` in [admin] of node.toml gives read access to \
-             anyone who can reach the port",
+            "`flotilla dashboard` signs you in, and prints a token with --token; `flotilla cluster secure` enables mTLS and users",
         ),
         DenyReason::Role { has, needs } => {
             let needed = match needs {

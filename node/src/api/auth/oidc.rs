@@ -12,7 +12,6 @@ use std::{
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use flotilla_oidc::{Environment, RelyingParty, Secrets, Settings, User};
-use flotilla_proxy::Mark;
 use flotilla_raft_store::{Fleet, Object};
 use flotilla_spec::decode_text;
 use futures_util::FutureExt as _;
@@ -233,8 +232,7 @@ async fn call_provider(
     // Firewalls in front of hosted providers reject requests without one.
     request.headers_mut().insert(header::USER_AGENT, HeaderValue::from_static("flotilla"));
     let exchange = async {
-        // The provider chooses the URLs of its endpoints, so these connections must not have the node's own rights.
-        let stream = remote.connect_with_mark(Mark::Proxied, b"http/1.1").await?;
+        let stream = remote.connect(b"http/1.1").await?;
         http_client::exchange(stream, request, RESPONSE_BYTES_MAX).await
     };
     Ok(exchange.await.with_context(|| format!("{}{}", remote.url(), uri.path()))?.map(Vec::from))

@@ -14,7 +14,7 @@ use super::{
     alarms,
     caller_context::CallerContext,
     forward::{self, Leader, on_leader},
-    issued_keys, recover, restore, spawn_blocking,
+    recover, restore, spawn_blocking,
 };
 use crate::{
     api::{auth, context::NodeContext, convert, secrets},
@@ -71,11 +71,10 @@ impl Service {
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn init(&self, request: Request<v1::InitRequest>) -> Result<Response<v1::InitReply>, Status> {
-        let is_local = request.extensions().get::<Principal>().is_some_and(|principal| principal.is_here);
         let v1::InitRequest { name, open, public_key, join_window_ms } = request.into_inner();
         let name = if name.is_empty() { self.shared.config.region.clone() } else { name };
         let key = (!public_key.is_empty()).then_some(public_key);
-        let admin = (!open && (is_local || key.is_some())).then(|| BootstrapAdmin {
+        let admin = (!open).then(|| BootstrapAdmin {
             key,
             join_window: join_window_ms.map_or(JOIN_WINDOW, Duration::from_millis),
         });
@@ -298,9 +297,9 @@ impl Cluster for Service {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, create_token);
         let limits = (request.uses.max(1), Duration::from_millis(request.ttl_ms));
         let issued = users::issue_token(&caller, None, limits, caller.principal.as_ref())?;
-        let command = format!("create join token {}", issued_keys::token_id(&issued.change));
+        let command = format!("create join token {}", issued.id);
         check_applied(caller.named(command).propose(None, issued.change).await?)?;
-        Ok(Response::new(v1::CreateTokenReply { token: issued.token, ttl_ms: request.ttl_ms }))
+        Ok(Response::new(v1::CreateTokenReply { token: issued.token, ttl_ms: issued.ttl_ms }))
     }
 
     async fn list_tokens(
@@ -315,15 +314,8 @@ impl Cluster for Service {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
-        let has_certificates = request.metadata().contains_key(flotilla_api::CERTIFICATES_KEY);
         let (caller, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
-        if has_certificates {
-            let (count, mut response) =
-                (issued_keys::revoke(&caller, &request.id).await?, Response::new(v1::RevokeTokenReply {}));
-            response.metadata_mut().insert(flotilla_api::CERTIFICATES_KEY, count.into());
-            return Ok(response);
-        }
-        let change = Change::Trust(TrustChange::Uninvite { name: request.id });
+        let change = users::revoke_token(&caller.fleet(), request.id);
         check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RevokeTokenReply {}))
     }
@@ -354,15 +346,10 @@ impl Cluster for Service {
         let issued = users::issue_token(&caller, Some(&name), limits, caller.principal.as_ref())?;
         check_applied(caller.propose(request_id(request.request), change).await?)?;
         // Proposed without the request id, so that a retried request also gets a valid token.
-        let command = format!("create token {} for user {name}", issued_keys::token_id(&issued.change));
+        let command = format!("create token {} for user {name}", issued.id);
         check_applied(caller.named(command).propose(None, issued.change).await?)?;
         let cluster_name = caller.fleet().cluster.name.clone();
-        Ok(Response::new(v1::PutUserReply {
-            token: issued.token,
-            cluster_name,
-            ttl_ms: request.ttl_ms,
-            team,
-        }))
+        Ok(Response::new(v1::PutUserReply { token: issued.token, cluster_name, ttl_ms: issued.ttl_ms, team }))
     }
 
     async fn list_users(
@@ -491,8 +478,8 @@ impl Service {
     ) -> Result<Response<v1::EnrolReply>, Status> {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, enrol);
         let enrolment = users::enrol(&caller, &request, caller.principal.as_ref())?;
-        if let Some(change) = enrolment.change.clone() {
-            check_applied(caller.named(issued_keys::describe(&change)).propose(None, change).await?)?;
+        if let Some((change, description)) = enrolment.change.clone() {
+            check_applied(caller.named(description).propose(None, change).await?)?;
         }
         Ok(Response::new(enrolment.reply(&caller)?))
     }

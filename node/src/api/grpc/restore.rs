@@ -6,9 +6,7 @@ use flotilla_api::{
     backup::{self, Backup, BackupKey},
     v1,
 };
-use flotilla_raft_store::{
-    App, CertificateChange, Change, Fleet, FormatLevel, Object, Reply, TrustChange, codec,
-};
+use flotilla_raft_store::{App, CertificateChange, Change, Fleet, FormatLevel, Reply, TrustChange, codec};
 use flotilla_spec::Listen;
 use futures_util::{Stream, StreamExt as _, future::try_join_all, stream};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -26,7 +24,6 @@ use crate::{
     security::{
         Credentials,
         recovery::{self, Keyring},
-        teams::RESTORE_COMMAND,
     },
 };
 
@@ -231,6 +228,7 @@ fn open(
         backup::read(&upload.file).map_err(|error| ApiError::InvalidBackup(error.to_string()))?;
     let saved =
         codec::decode_fleet(&body).map_err(|error| ApiError::InvalidBackup(format!("was {error}")))?;
+    let saved = saved.migrated().into_owned();
     let key = BackupKey::from_bytes(&upload.backup_key, &body);
     if key.is_none() && !upload.backup_key.is_empty() {
         return Err(ApiError::InvalidBackup("does not match its data key".to_owned()).into());
@@ -300,12 +298,12 @@ async fn execute(caller: &CallerContext, plan: &mut Plan) -> Result<(), Status> 
         )
     };
     let changes = std::mem::take(&mut plan.changes);
-    let independent = changes.chunk_by(|one, next| is_put(one) && is_put(next));
+    // A put from outside a team may repeat that of the team, and must follow it.
+    let is_in_team = |change: &Change| matches!(change, Change::InTeam { .. });
+    let independent =
+        changes.chunk_by(|one, next| is_put(one) && is_put(next) && is_in_team(one) == is_in_team(next));
     for group in independent.flat_map(|group| group.chunks(CONCURRENT_PUTS)) {
-        let proposals = group.iter().map(async |change| match restored_key(change) {
-            Some(key) => caller.named(format!("{RESTORE_COMMAND}{key}")).propose(None, change.clone()).await,
-            None => caller.propose(None, change.clone()).await,
-        });
+        let proposals = group.iter().map(|change| caller.propose(None, change.clone()));
         for (change, result) in group.iter().zip(try_join_all(proposals).await?) {
             match result {
                 Ok(Reply::Apps { apps }) => {
@@ -334,18 +332,4 @@ async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
     tokio::task::spawn_blocking(work).await.map_err(|error| Status::internal(error.to_string()))?
-}
-
-/// Describes the secret or certificate that `change` puts for a team.
-fn restored_key(change: &Change) -> Option<String> {
-    let Change::InTeam { team, change, .. } = change else { return None };
-    let object = match &**change {
-        Change::Trust(TrustChange::PutSecret { name, .. }) => Object::Secret(name.clone()),
-        Change::Certificate(CertificateChange::Put { name, .. }) => Object::Certificate(name.clone()),
-        Change::Certificate(CertificateChange::PutAll { certificates }) if certificates.len() == 1 => {
-            Object::Certificate(certificates[0].0.clone())
-        }
-        _ => return None,
-    };
-    Some(format!("{object} in team {team}"))
 }

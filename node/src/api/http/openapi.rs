@@ -53,7 +53,7 @@ pub(super) fn document() -> Value {
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "The token that `flotilla cluster user add` prints. The node's own user needs none locally.",
+                    "description": "The token that `flotilla cluster user add` or `flotilla dashboard --token` prints.",
                 },
             },
         },

@@ -21,9 +21,13 @@ async fn query(nodes: &[Machine]) -> Result<()> {
     let members = nodes.iter().filter(|node| node.state != State::NotAMember);
     let (recording, missing): (Vec<_>, Vec<_>) =
         members.partition(|node| node.is_running() && node.release != "0.2");
-    let Some(Machine { name, address, .. }) = recording.first() else { return Ok(()) };
-    let curl =
-        format!("ip netns exec {name} curl -sSf --noproxy '*' http://{address}:7401/v1/traffic/history");
+    let Some(node @ Machine { name, address, .. }) = recording.first() else { return Ok(()) };
+    // A released version has no such command, and needs no token on its own machine.
+    let token = try_sh(&node.command(&format!("--addr {address} dashboard --token"))).await;
+    let token = token.map(|token| format!("--oauth2-bearer {}", token.trim())).unwrap_or_default();
+    let curl = format!(
+        "ip netns exec {name} curl -sSf --noproxy '*' {token} http://{address}:7401/v1/traffic/history"
+    );
     let history: Value = serde_json::from_str(&try_sh(&curl).await.map_err(|error| anyhow!(error))?)?;
     let points = history["points"].as_array().context("the reply has no points")?;
     let newest = points.last().context("the history is empty")?;

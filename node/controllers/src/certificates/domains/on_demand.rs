@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use flotilla_api::v1::{AskDomainRequest, peer_domains_client::PeerDomainsClient};
 use flotilla_proxy::{
-    Mark, Proxy,
+    Proxy,
     domains::Demand,
     upstream::{connect_allowed, one_shot},
 };
@@ -327,9 +327,8 @@ async fn get(fleet: &Fleet, app: &AppName, url: &str, host: &str) -> anyhow::Res
     let uri: Uri = format!("{url}{}domain={host}", if url.contains('?') { '&' } else { '?' }).parse()?;
     let (remote, networks) = (Remote::parse(url, None, None)?, teams::networks_of_app(fleet, app));
     let allows = |ip| networks.as_ref().is_none_or(|networks| networks.allows(ip));
-    let stream = remote
-        .secure(connect_allowed(&remote.host, remote.port, allows).await?, Mark::Proxied, b"http/1.1")
-        .await?;
+    let stream =
+        remote.secure(connect_allowed(&remote.host, remote.port, allows).await?, b"http/1.1").await?;
     let request = Request::get(format!("{}?{}", uri.path(), uri.query().unwrap_or_default()))
         .header(header::HOST, uri.authority().map_or("", |authority| authority.as_str()))
         .header(header::USER_AGENT, "flotilla")

@@ -88,7 +88,6 @@ impl Connector {
         let stream =
             flotilla_proxy::upstream::connect_from(self.source, host, to.port_u16().unwrap_or(80)).await?;
         stream.set_nodelay(true)?;
-        flotilla_proxy::Mark::Peer.set(&stream);
         Ok(stream)
     }
 }

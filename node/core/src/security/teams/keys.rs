@@ -18,9 +18,6 @@ pub fn split_owner(name: &str) -> (Option<&str>, &str) {
     name.split_once('/').map_or((None, name), |(team, name)| (Some(team), name))
 }
 
-/// Begins the command in the audit entry of a team's secret or certificate that a restore has put.
-pub const RESTORE_COMMAND: &str = "restore ";
-
 impl Scope {
     /// Checks that the caller's team owns an app, secret or certificate.
     pub fn check_owned(&self, fleet: &Fleet, object: &Object) -> Result<(), Denial> {
@@ -65,7 +62,7 @@ impl Scope {
             return Err(name_taken(object, team));
         }
         if let (Some(team), None) = (owner, named.or(own))
-            && is_written_only_by_owner(fleet, object)
+            && fleet.migrated().teams.owner(object).is_some_and(|owner| !owner.has_outside_writer)
         {
             let help = format!("choose another name, or write {team}/{name} to replace it for that team");
             return Err(Denial::not_owner(format!("{object} belongs to team {team}"), &help));
@@ -177,20 +174,6 @@ impl Scope {
             false => self.check_owned(fleet, &Object::Certificate(name.to_owned())),
         }
     }
-}
-
-/// Whether the audit log shows that a team has created `object`, and no other user has replaced it. Scripts of version 0.4
-/// rotate the other ones by their plain names. After a restore, the log does not show who has written it.
-fn is_written_only_by_owner(fleet: &Fleet, object: &Object) -> bool {
-    let Some(owner) = fleet.teams.owner(object) else { return false };
-    // One Raft log entry may hold several changes.
-    let creation = format!(" {object} in team {}", owner.team);
-    let mut entries =
-        fleet.audit.iter().skip_while(|entry| entry.index != owner.since || !entry.what.ends_with(&creation));
-    let is_restore = |who: &str| who.split_once('\t').is_some_and(|(_, it)| it.starts_with(RESTORE_COMMAND));
-    let first = entries.next().filter(|first| !is_restore(&first.who));
-    let write = first.and_then(|first| first.what.strip_suffix(&format!(" in team {}", owner.team)));
-    write.is_some_and(|write| !entries.any(|entry| entry.what == write && entry.refusal.is_empty()))
 }
 
 fn name_taken(object: &Object, team: &str) -> Denial {

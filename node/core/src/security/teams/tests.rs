@@ -556,19 +556,6 @@ fn a_caller_outside_a_team_must_name_it_to_replace_what_only_it_has_written() {
 }
 
 #[test]
-fn a_secret_that_shares_its_log_entry_with_another_change_must_be_named_with_its_team() {
-    let mut fleet = TestFleet::with_teams().0.fleet;
-    let index = fleet.index;
-    for change in [put_secret("other"), put_secret("own").in_team(Some("shop"), index)] {
-        let change = Change::By { who: "user".to_owned(), change: Box::new(change) };
-        let command =
-            flotilla_raft_store::Command { request: None, time: flotilla_raft_store::Timestamp(0), change };
-        fleet.apply(index + 1, &command).unwrap();
-    }
-    check(Scope::default().check_put_secret(&fleet, "own"), "write shop/own");
-}
-
-#[test]
 fn no_earlier_violation_hides_that_of_a_revocation() {
     let mut fixture = TestFleet::with_teams();
     fixture.grant("shop", "target-net=10.9.0.0/16");

@@ -42,7 +42,7 @@ impl Visibility {
     pub fn shows_entry(&self, fleet: &Fleet, app: &str, index: u64) -> bool {
         let Some(team) = self.team() else { return true };
         let owner = AppName::parse(app).ok().and_then(|app| fleet.teams.owner(&Object::App(app)));
-        owner.is_some_and(|Owner { team: owner, since }| owner == team && *since <= index)
+        owner.is_some_and(|Owner { team: owner, since, .. }| owner == team && *since <= index)
     }
 
     /// Prefixes the source name of a cluster event with the caller's team. Such events come from `flotilla sync`, which

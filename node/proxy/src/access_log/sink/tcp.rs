@@ -130,7 +130,6 @@ impl Drop for Sender<'_> {
 async fn connect(address: &str) -> io::Result<TcpStream> {
     let addresses = lookup_host(address).await?.collect();
     let stream = crate::net::happy_eyeballs::race(None, addresses).await?;
-    crate::net::socket::mark::Mark::Proxied.set(&stream);
     crate::net::stream::set_user_timeout(&stream, Some(USER_TIMEOUT));
     Ok(stream)
 }

@@ -40,6 +40,11 @@ export async function request(method, path, body) {
   return (await send(method, path, { ...options, signal: method === "GET" ? AbortSignal.timeout(IDLE_TIMEOUT_MS) : null })).json();
 }
 
+/** Exchanges the one-time code of a link from `flotilla dashboard` for a token. */
+export async function redeem(code) {
+  token.set((await (await send("POST", "/dashboard/sign-in", { body: code })).json()).token);
+}
+
 /** Active subscriptions by unique key. All share one connection, because browsers limit connections per origin. */
 const subscriptions = new Map();
 let lastKey = 0;

@@ -4,7 +4,7 @@
 // and returns its view: a function that builds the page's elements from the current state.
 
 import { setRole } from "./actions.js";
-import { ApiError, onDisconnect, request, subscribe, token } from "./api.js";
+import { ApiError, onDisconnect, redeem, request, subscribe, token } from "./api.js";
 import { appPage } from "./app.js";
 import { appsPage } from "./apps.js";
 import { balancersPage } from "./balancers.js";
@@ -23,6 +23,7 @@ import { SUBSCRIPTIONS, render, setRenderer, state } from "./state.js";
 
 const RETRY_MS = 1000;
 const REGIONS_REFRESH_MS = 5000;
+const LINK = /^#(code|token)=([\w.-]+)$/;
 const TITLE_REFRESH_MS = 5000;
 
 /** The pages by the first segment of their URL. `detail` is the page for URLs with further segments. Members of a team have no access to a fleet-wide page. */
@@ -116,9 +117,19 @@ async function pollRegions(signal) {
   setTimeout(() => signal.aborted || pollRegions(signal), REGIONS_REFRESH_MS);
 }
 
+/** Signs in with the code or token of a link, and removes it from the address bar. No server is sent a URL's fragment. */
+async function useLink() {
+  const [, kind, secret] = LINK.exec(location.hash) ?? [];
+  if (!kind) return;
+  history.replaceState(null, "", location.pathname);
+  if (kind === "code") await redeem(secret);
+  else token.set(secret);
+}
+
 /** Shows the page that the URL selects, or the sign-in form if the node requires a token. */
 async function start() {
   try {
+    await useLink();
     // Behind a load balancer, a node of an older version may respond, which does not have this path.
     sso = await request("GET", "/dashboard/sso.json").catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
     const { who, role, team, ssoUser } = await request("GET", "/v1/me");
@@ -195,7 +206,7 @@ byId("sign-in").addEventListener("submit", (event) => {
   start();
 });
 byId("skip").addEventListener("click", () => byId("main").focus());
-addEventListener("hashchange", navigate);
+addEventListener("hashchange", () => (LINK.test(location.hash) ? location.reload() : navigate()));
 addEventListener("keydown", (event) => {
   if (event.key !== "/" || !session || event.target.matches("input, select") || byId("confirm").open) return;
   event.preventDefault();

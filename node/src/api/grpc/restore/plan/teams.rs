@@ -82,7 +82,14 @@ impl RestorePlanner<'_> {
                 self.restore_item(what, Change::Team(TeamChange::Update { name, grant, revoke, quotas }));
             }
         }
-        self.restore_item(object.to_string(), change.in_team(owner, self.fleet.index));
+        self.restore_item(object.to_string(), change.clone().in_team(owner, self.fleet.index));
+        // Writing it again from outside the team records that others have written it too.
+        if saved.owner(object).is_some_and(|owner| owner.has_outside_writer)
+            && self.fleet.teams.team_of(object) == owner
+            && let Err(reason) = self.attempt(change)
+        {
+            self.add_missing(&format!("the writers of {object}"), reason);
+        }
     }
 
     /// Returns the team for which an app is created. Existing apps need none, so those of several teams can change the

@@ -41,7 +41,7 @@ impl RestorePlanner<'_> {
         let mut predecessors = vec![Predecessor { cluster, index, chain }];
         predecessors.extend(saved.predecessors.iter().cloned());
         let users = self.compatible_users(&current, saved);
-        let tokens = self.unexpired_tokens(saved, &users);
+        let Trust { users, invitations: tokens, .. } = self.with_unexpired_tokens(saved, users);
         let names: Vec<_> = users.iter().map(|(name, user)| format!("{name} ({})", user.role)).collect();
         match self.attempt(Change::Trust(TrustChange::RestoreUsers { predecessors, users, tokens })) {
             Ok(_) => self.plan.users = names,
@@ -65,30 +65,30 @@ impl RestorePlanner<'_> {
         users
     }
 
-    /// Returns the unexpired access tokens of `users` from the backup that is being restored. Each cluster has its own
-    /// internal clock, so expiry times are converted from the old cluster's clock to the new one's, keeping the same
-    /// wall-clock time.
-    fn unexpired_tokens(
-        &mut self,
-        saved: &Trust,
-        users: &BTreeMap<String, User>,
-    ) -> BTreeMap<String, Invitation> {
-        let mut tokens = BTreeMap::new();
-        for (id, token) in saved.valid_invitations(self.backup.time) {
-            let remaining_ms = crate::security::expiry(self.backup, token).0.saturating_sub(self.now.wall.0);
-            match &token.guest {
-                Invitee::User { name, .. } if remaining_ms > 0 && users.contains_key(name) => {
-                    let until = Timestamp(self.now.fleet.0.saturating_add(remaining_ms));
-                    tokens.insert(id.to_owned(), Invitation { until, ..token.clone() });
-                }
-                Invitee::Secret(_) if remaining_ms > 0 => {
-                    let reason = "join tokens are not restored; give nodes that use `[join] token_file` a new one \
-                               from `flotilla cluster token create`";
-                    self.warn(&format!("join token {id}"), reason.to_owned());
-                }
-                Invitee::User { .. } | Invitee::Secret(_) | Invitee::Hosts(_) | Invitee::Key(_) => {}
+    /// Returns `users` and their unexpired tokens, without the keys that have ended with any other token. Each cluster
+    /// has its own clock, so a token gets the time that it has left by the wall clock.
+    fn with_unexpired_tokens(&mut self, saved: &Trust, users: BTreeMap<String, User>) -> Trust {
+        let (backup, now) = (self.backup, self.now);
+        let remaining_ms = |token: &Invitation| match token.is_in_force(backup.time) {
+            true => crate::security::expiry(backup, token).0.saturating_sub(now.wall.0),
+            false => 0,
+        };
+        for (id, token) in &saved.invitations {
+            if matches!(token.guest, Invitee::Secret(_)) && remaining_ms(token) > 0 {
+                let reason = "join tokens are not restored; give nodes that use `[join] token_file` a new one \
+                              from `flotilla cluster token create`";
+                self.warn(&format!("join token {id}"), reason.to_owned());
             }
         }
-        tokens
+        let mut kept =
+            Trust { users: users.clone(), invitations: saved.invitations.clone(), ..Trust::default() };
+        kept.end_tokens(|_, token| {
+            remaining_ms(token) == 0
+                || !matches!(&token.guest, Invitee::User { name, .. } if users.contains_key(name))
+        });
+        for token in kept.invitations.values_mut() {
+            token.until = Timestamp(now.fleet.0.saturating_add(remaining_ms(token)));
+        }
+        kept
     }
 }

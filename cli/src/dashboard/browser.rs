@@ -4,15 +4,15 @@ use std::{env, ffi::OsString, process::Stdio};
 
 use tokio::process::Command;
 
-/// Returns the program that opens URLs: `$BROWSER` if set, otherwise the system's launcher.
-fn browser_command() -> OsString {
-    let configured = env::var_os("BROWSER").filter(|configured| !configured.is_empty());
-    configured.unwrap_or_else(|| if cfg!(target_os = "macos") { "open".into() } else { "xdg-open".into() })
+/// Returns the program that opens URLs: `$BROWSER` if set, otherwise the desktop's launcher; `None` without a desktop.
+fn program() -> Option<OsString> {
+    let set = |name| env::var_os(name).filter(|value| !value.is_empty());
+    set("BROWSER").or_else(|| set("DISPLAY").or_else(|| set("WAYLAND_DISPLAY")).map(|_| "xdg-open".into()))
 }
 
 /// Opens `url` in a browser. The error is a message for the user.
 pub(super) async fn open(url: &str) -> Result<(), String> {
-    let program = browser_command();
+    let program = program().ok_or("there is no desktop, and BROWSER is not set")?;
     let name = program.to_string_lossy().into_owned();
     // A browser that is started directly keeps running; a launcher such as `xdg-open` exits immediately.
     let spawned = Command::new(&program)
