@@ -651,13 +651,13 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "W0715",
-        "an app does not verify its targets or some of its clients",
-        "With `insecure_accept_any_certificate`, connections to the targets are encrypted, but anyone on the network path can pose as a target and read everything. Name the CA of the targets instead: `upstream.tls.ca`, a file on each node or a name in its directory. A self-signed certificate can be named there as well, if it has `CA:FALSE`; `openssl req -x509` sets `CA:TRUE` by default. `client_ca` applies only to ports with TLS, so a plain port of the same app serves clients without a certificate. Set `redirect_https = true`, or remove that port.",
+        "a spec has a risky setting",
+        "The message names the setting and its effect. With `insecure_accept_any_certificate`, for example, anyone on the network path can pose as a target. Name the CA of the targets instead: `upstream.tls.ca`, a file on each node or a name in its directory. A self-signed certificate can be named there as well, if it has `CA:FALSE`; `openssl req -x509` sets `CA:TRUE` by default.",
     ),
     explanation(
         "W0716",
-        "an app has a placeholder that is not expanded",
-        "An earlier version accepted the spec, and the app keeps serving: the placeholder is sent as literal text, and a missing group in `rewrite.replace` is empty. The next apply refuses it. Get the spec with `flotilla app get APP -o toml`, correct the field that the message names, and apply it.",
+        "a stored spec is no longer valid",
+        "An earlier version accepted the spec, and the app keeps serving, but the next apply refuses it. Get the spec with `flotilla app get APP`, correct the field that the message names, and apply it.",
     ),
     explanation(
         "W0717",

@@ -152,7 +152,7 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let mut files = SpecFiles::new(args.file.clone());
     // Take the stamps before reading the files, so that the next poll detects a change made in between.
     let mut last_stamps = files.stamps();
-    let Specs { apps, modules, warnings, .. } = match args.file.is_empty() {
+    let Specs { apps, modules, .. } = match args.file.is_empty() {
         false => with_roots(files.read_all(&globals.output)?),
         true => Specs {
             apps: args.listeners.0.iter().map(Listener::to_app_spec).collect::<Result<_, _>>()?,
@@ -165,9 +165,6 @@ async fn serve(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     proxy.set_modules(modules);
     proxy.apply(apps.clone()).await.map_err(|err| Failure::new(Exit::Failed, err.to_string()))?;
     log_warnings(&apps);
-    for (app, warning) in warnings {
-        warn!(%app, warning, "setting without effect");
-    }
     info!(?ports, "serving");
     let mut applied = apps;
     loop {

@@ -97,14 +97,12 @@ pub(crate) fn read_all(inputs: &[String], output: &Output) -> Result<SpecSet, Fa
     SpecFiles::new(inputs.to_vec()).read_all(output)
 }
 
-/// Prints a warning for each setting of these apps that is valid but insecure or without effect.
+/// Prints a warning for each piece of advice about these apps.
 pub(crate) fn warn(specs: &Specs, output: &Output) {
-    let of_apps = specs
-        .apps
-        .iter()
-        .flat_map(|app| flotilla_spec::warnings(app).into_iter().map(|warning| (app.name.clone(), warning)));
-    for (app, warning) in of_apps.chain(specs.warnings.iter().cloned()) {
-        output.note(format!("warning: app {app}: {warning}"));
+    for app in &specs.apps {
+        for warning in flotilla_spec::warnings(app) {
+            output.note(format!("warning: app {}: {warning}", app.name));
+        }
     }
 }
 

@@ -46,8 +46,7 @@ mod tests {
 
     use super::*;
 
-    const LOGIN: &str =
-        "access.oidc = { issuer = 'https://id.example', client_id = 'a', client_secret = 'secret:a'";
+    const LOGIN: &str = "access.oidc = { any_user = true, issuer = 'https://id.example', client_id = 'a', client_secret = 'secret:a'";
 
     fn app(more: &str) -> AppSpec {
         let text = format!("[[app]]\nname = 'web'\nlisten = ['http:80']\ntargets = ['a:1']\n{more}");
@@ -72,7 +71,7 @@ mod tests {
 
     #[test]
     fn a_header_that_one_route_fills_from_a_claim_is_removed_on_all() {
-        let more = "[[app.route]]\nmatch.path = '/a'\naccess.jwt.jwks = 'https://id.example/keys'\n\
+        let more = "[[app.route]]\nmatch.path = '/a'\naccess.jwt = { jwks = 'https://id.example/keys', audience = ['a'] }\n\
                     request_headers.set.x-user = '{claim.sub}'";
         for forged in ["x-user: boss", "X_User: boss"] {
             assert!(!outcome(more, "/b", forged).contains("boss"));

@@ -139,5 +139,5 @@ fn read_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, DecodeError> {
 }
 
 fn read_app_spec(json: &[u8]) -> Result<AppSpec, DecodeError> {
-    AppSpec::from_json(json).map_err(|err| newer_version(&err.to_string()))
+    AppSpec::from_stored(json).map_err(|err| newer_version(&err.to_string()))
 }

@@ -201,6 +201,9 @@ fn required_by_spec(spec: &AppSpec) -> Option<RequiredVersion> {
 /// example, older versions do not support a percentage in `rollout.max_parallel`. Only values are considered, not which
 /// fields are present. The values that need the newest version are checked first.
 fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
+    if spec.route.iter().any(|route| route.cache_rules.key.has_empty_part()) {
+        return Some(RequiredVersion::new(FormatLevel::V0_6, "an empty part in the `cache.key` of a route"));
+    }
     if let Some(algorithm) =
         spec.access_tables().find_map(|(_, access)| access.jwt.as_ref()?.other_algorithms.first())
     {
@@ -224,7 +227,7 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
 /// Returns the minimum Raft log schema version that supports all fields used in an app spec. The spec's canonical JSON
 /// omits default values, so any field that is present was set explicitly.
 fn required_by_fields(spec: &AppSpec) -> Option<RequiredVersion> {
-    let json = spec.to_json();
+    let json = spec.to_stored();
     let text = String::from_utf8_lossy(&json);
     let is_named = |path: &str| {
         let name = path.rsplit('.').next().unwrap_or(path);
@@ -268,7 +271,7 @@ mod tests {
 
     fn apply(timeouts: &str) -> Change {
         let text = format!(
-            "[[app]]\nname = \"web\"\nlisten = [80]\ntargets = [\"a:80\"]\ntimeouts = {{ {timeouts} }}"
+            "[[app]]\nname = \"web\"\nlisten = [80, 'http:81']\ntargets = [\"a:80\"]\ntimeouts = {{ {timeouts} }}"
         );
         let spec = parse(&text, Format::Toml).unwrap().remove(0);
         Change::ApplyApps { apps: vec![ApplyApp { spec, if_version: None, placed: vec![NodeId(1)] }] }
@@ -387,16 +390,16 @@ mod tests {
             (r#","balance":{"panic_threshold":30}"#, 30),
             (r#","balance":{"panic_threshold":50}"#, 50),
         ] {
-            let mut spec = AppSpec::from_json(stored(balance).as_bytes()).unwrap();
+            let mut spec = AppSpec::from_stored(stored(balance).as_bytes()).unwrap();
             upgraded.0.normalize_for_members(&mut spec);
             assert_eq!(spec.balance.effective_panic_threshold(), percent);
-            assert_eq!(spec.to_json(), stored(balance).as_bytes());
+            assert_eq!(spec.to_stored(), stored(balance).as_bytes());
             assert_eq!(
                 required_by_spec(&spec).map(|required| required.since),
                 (percent == 30).then_some(FormatLevel::V0_3)
             );
             mixed.0.normalize_for_members(&mut spec);
-            assert_eq!(spec.to_json(), stored(if percent == 30 { "" } else { balance }).as_bytes());
+            assert_eq!(spec.to_stored(), stored(if percent == 30 { "" } else { balance }).as_bytes());
         }
     }
 
@@ -509,7 +512,7 @@ mod tests {
             "listen = ['http:80']\nroute = [{ cache = {}, share_cache = true }]",
             "listen = ['http:80']\naccess.forward = { targets = ['b:1'], host = 'target' }",
             "listen = ['http:80']\nroute = [{ access.forward = { targets = ['b:1'], request_headers.set.a = 'b' } }]",
-            "listen = ['http:80']\nroute = [{ access.jwt = { jwks = '/keys', algorithms = ['PS256'] } }]",
+            "listen = ['http:80']\nroute = [{ access.jwt = { audience = ['a'], jwks = '/keys', algorithms = ['PS256'] } }]",
         ] {
             let text = format!("[[app]]\nname = 'new'\ntargets = ['a:80']\n{fields}");
             let spec = parse(&text, Format::Toml).unwrap().remove(0);

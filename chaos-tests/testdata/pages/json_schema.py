@@ -16,14 +16,14 @@ validator = Draft7Validator(schema)
 valid = {file: file.read_text() for file in [*files, *root.glob("deploy/production/apps/*.toml")]}
 reference = (root / "node/spec/src/reference.toml").read_text()
 valid["every field"] = re.sub(r"^#(?=\S)", "", reference, flags=re.MULTILINE)
-# A table that refers to another one does not repeat its required fields.
-valid["every field"] = valid["every field"].replace("[app.route.cors]", '[app.route.cors]\norigins = ["*"]')
 valid["short forms"] = """
 [[app]]
 name = "a"
 listen = [80, "udp:53"]
 timeouts = { request = 0 }
 check = { tls = false }
+access.jwt = { jwks = "/keys", any_audience = true }
+pool.b = { targets = ["b:1"], balance.sticky_cookie = false }
 route = [{ name = "a", mirror = "b", error_page = [{ body = "c" }] }]
 """
 for name, text in valid.items():

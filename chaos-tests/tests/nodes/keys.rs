@@ -389,7 +389,7 @@ async fn a_fleet_neither_stores_nor_outputs_secrets() {
     let auth_config = |users: &str, keys: &str| {
         let (users, keys) = (path(users), path(keys));
         format!(
-            "[app.access]\nbasic = {{ file = {users:?} }}\njwt = {{ jwks = {keys:?}, header = \"x-token\", algorithms = [\"hs256\"] }}"
+            "[app.access]\nbasic = {{ file = {users:?} }}\njwt = {{ any_audience = true, jwks = {keys:?}, header = \"x-token\", algorithms = [\"hs256\"] }}"
         )
     };
     apply("\"http:9000\"", &auth_config("users", "keys"), 0).await;

@@ -114,7 +114,7 @@ impl Site {
     fn jwt(&self, more: &str) -> String {
         let keys = json!({ "keys": [{ "kty": "oct", "k": URL_SAFE_NO_PAD.encode(JWT_SECRET) }] });
         format!(
-            "{{ jwks = '{}', algorithms = ['hs256'], {more} }}",
+            "{{ jwks = '{}', any_audience = true, algorithms = ['hs256'], {more} }}",
             self.fleet.file("keys.json", &keys.to_string())
         )
     }
@@ -133,19 +133,17 @@ async fn access_on_a_route_adds_to_that_of_the_app_unless_it_opts_out() {
         .cli(["secret", "put", "keys", "-f", &site.fleet.file("keys", "one\ntwo\n")])
         .await
         .assert_exit(0);
-    let warnings = site
-        .apply(&format!(
-            "request_headers.set.x-user = '{{claim.sub}}'
+    site.apply(&format!(
+        "request_headers.set.x-user = '{{claim.sub}}'
             access = {{ api_key.keys = 'secret:keys', deny = ['127.0.0.66'] }}
             route = [
                 {{ match.path_prefix = ['/admin', '/metrics'], access.allow = ['127.0.0.77'] }},
                 {{ match.path = '/staff', access.jwt = {} }},
                 {{ match.path_prefix = '/public', access.inherit = false }},
             ]",
-            site.jwt("cookie = 't', require = { 'realm.groups' = ['staff'] }")
-        ))
-        .await;
-    assert!(warnings.contains("route `route-3` has `inherit = false`"), "{warnings}");
+        site.jwt("cookie = 't', require = { 'realm.groups' = ['staff'] }")
+    ))
+    .await;
     let key = "-Hx-api-key: two";
     site.check("/", &[], 401, &[]).await;
     site.check("/", &["-Hx-api-key: three"], 401, &[]).await;
@@ -830,10 +828,10 @@ async fn an_app_and_a_route_each_accept_only_the_jwt_algorithms_that_they_list()
     let token = encode(&Header::new(Algorithm::ES384), &json!({ "exp": u32::MAX }), &key).unwrap();
     for (of_app, of_route) in [("ES384", "PS256"), ("PS256", "ES384")] {
         site.apply(&format!(
-            "access.jwt = {{ jwks = '{keys}', algorithms = ['{of_app}'] }}
+            "access.jwt = {{ any_audience = true, jwks = '{keys}', algorithms = ['{of_app}'] }}
             [[app.route]]
             match.path = '/api'
-            access = {{ inherit = false, jwt = {{ jwks = '{keys}', algorithms = ['RS256', '{of_route}'] }} }}"
+            access = {{ inherit = false, jwt = {{ any_audience = true, jwks = '{keys}', algorithms = ['RS256', '{of_route}'] }} }}"
         ))
         .await;
         for (path, listed) in [("/", of_app), ("/api", of_route)] {

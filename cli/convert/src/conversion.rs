@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_spec::{Diagnostic, Format, parse};
 
-use crate::{Command, Note, NoteKind, output::Output, render, source::one_line};
+use crate::{Command, Note, NoteKind, exemptions, output::Output, render, source::one_line};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Conversion {
@@ -22,11 +22,12 @@ pub struct Conversion {
 
 impl Conversion {
     pub(crate) fn new(output: Output) -> Self {
-        let Output { apps, mut notes, mut commands, node_settings } = output;
+        let Output { mut apps, mut notes, mut commands, node_settings } = output;
         notes.sort();
         notes.dedup();
         commands.sort();
         commands.dedup();
+        apps.iter_mut().for_each(exemptions::declare);
         let specs = render::apps(&apps);
         let errors = if apps.is_empty() {
             vec!["the configuration has no site or service that could be converted".to_owned()]

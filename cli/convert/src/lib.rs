@@ -13,6 +13,7 @@ mod source;
 
 // Output.
 mod conversion;
+mod exemptions;
 mod names;
 mod note;
 mod output;

@@ -89,6 +89,14 @@ impl Table {
         Some(removed)
     }
 
+    /// Keeps the table at a dotted path from inheriting the other fields of `app`, the app's value there.
+    pub(crate) fn decline_inherited(&mut self, path: &str, app: Option<&Value>) {
+        let (Some(Value::Table(own)), Some(Value::Table(app))) = (self.get(path), app) else { return };
+        let is_off = own.get("enabled") == Some(&false.into());
+        let lacking = Vec::from_iter(app.entries.iter().filter(|(key, _)| !is_off && own.get(key).is_none()));
+        lacking.into_iter().for_each(|(key, _)| self.table(path).insert(key, false));
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }

@@ -28,7 +28,7 @@ fn spec() -> (TempDir, String) {
 
 fn changed(outcome: Outcome) -> ApplyAppsReply {
     let app = AppChanged { app: "web".to_owned(), outcome: outcome.into(), version: 13, generation: 42 };
-    ApplyAppsReply { apps: vec![app] }
+    ApplyAppsReply { apps: vec![app], warnings: Vec::new() }
 }
 
 fn rollout(state: &str, step: &str) -> Rollout {

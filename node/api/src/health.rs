@@ -101,6 +101,8 @@ problem_kinds! {
     DomainError = "domain_error" of "app",
     /// An app's `ask` endpoint fails, or approves any name.
     DomainAsk = "domain_ask" of "app",
+    /// A stored spec admits more clients than it seems to, and only its author can say whether that is meant.
+    AppUnguarded = "app_unguarded" of "app",
 }
 
 impl HealthProblem {

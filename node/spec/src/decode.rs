@@ -369,10 +369,7 @@ struct TableAccess<'de> {
 impl<'de> TableAccess<'de> {
     /// Whether a table entry in a spec file is treated as omitted, because its value is null.
     fn is_absent(&self, entry: &Entry) -> bool {
-        self.keys == KeySource::Fields
-            && entry.value.is_null()
-            && self.parent.table != "match"
-            && !NON_NULLABLE_FIELDS.contains(&entry.key.as_str())
+        self.keys == KeySource::Fields && self.parent.table != "match" && is_absent(entry)
     }
 
     fn deserialize_key<K: DeserializeSeed<'de>>(
@@ -563,6 +560,11 @@ fn describe_type(text: &str) -> String {
             }
         }
     }
+}
+
+/// Whether a field without a value counts as not written.
+pub(crate) fn is_absent(entry: &Entry) -> bool {
+    entry.value.is_null() && !NON_NULLABLE_FIELDS.contains(&entry.key.as_str())
 }
 
 /// Whether one word is probably a misspelling of the other.

@@ -1,6 +1,6 @@
 //! User-facing diagnostics for spec files: error codes, messages and source locations.
 
-use std::ops::Range;
+use std::{collections::HashSet, ops::Range};
 
 use crate::{
     decode::{DecodeError, DecodeErrorKind},
@@ -45,8 +45,10 @@ pub(crate) const DUPLICATE: &str = "E0111";
 pub(crate) const UNKNOWN_NAME: &str = "E0112";
 pub(crate) const CONTRADICTION: &str = "E0113";
 pub(crate) const TOO_LARGE: &str = "E0114";
+/// The code of the errors about the order of routes.
+pub const ROUTE_ORDER: &str = "E0115";
 
-const EXPLANATIONS: [(&str, &str); 12] = [
+const EXPLANATIONS: [(&str, &str); 13] = [
     (SYNTAX, "The file is not valid TOML, YAML or JSON at the location shown, so none of it was read."),
     (
         UNKNOWN_FIELD,
@@ -73,6 +75,11 @@ const EXPLANATIONS: [(&str, &str); 12] = [
     (UNKNOWN_NAME, "The spec refers to a name that it does not define, such as a pool."),
     (CONTRADICTION, "Two settings are valid on their own but conflict with each other."),
     (TOO_LARGE, "The spec exceeds a size limit, such as 1 MiB in total or 10,000 targets."),
+    (
+        ROUTE_ORDER,
+        "Only the first matching route applies, and an earlier route takes requests that a later one was written for: \
+         all of them, or some that it guards. Put the later route first, or name it in the earlier one's `exempt_from`.",
+    ),
 ];
 
 /// Explains a diagnostic's error code in a sentence or two; `None` if there is no such code.
@@ -84,6 +91,9 @@ pub fn explain(code: &str) -> Option<&'static str> {
 /// text.
 pub(crate) fn to_diagnostics(text: &str, mut findings: Vec<Finding>) -> Vec<Diagnostic> {
     findings.sort_by_key(|finding| finding.span.start);
+    // A wrong value is found again in each table that inherits it.
+    let mut seen = HashSet::new();
+    findings.retain(|finding| seen.insert((finding.span.clone(), finding.message.clone())));
     let (mut at, mut line, mut column) = (0, 1, 1);
     let locate = |Finding { span, code, message, help }: Finding| {
         let between = &text[at..span.start];

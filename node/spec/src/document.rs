@@ -9,6 +9,8 @@ use std::{
     ops::Range,
 };
 
+use serde::{Serialize, Serializer};
+
 use crate::suggestions;
 
 mod json;
@@ -58,7 +60,7 @@ const MAX_DEPTH: usize = 32;
 const LINEAR_SEARCH_MAX: usize = 32;
 
 /// A value in a parsed spec file, with its source span.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Node {
     pub(crate) value: Value,
     pub(crate) span: Range<usize>,
@@ -77,7 +79,7 @@ pub(crate) struct Node {
     by_name: OnceCell<Box<HashMap<String, usize>>>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Value {
     Null,
     Bool(bool),
@@ -93,7 +95,7 @@ pub(crate) enum Value {
     Table(Vec<Entry>),
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Entry {
     pub(crate) key: String,
     pub(crate) key_span: Range<usize>,
@@ -125,7 +127,16 @@ impl Node {
         }
     }
 
-    fn new(value: Value, span: Range<usize>) -> Self {
+    /// Reads JSON that this crate has written.
+    pub(crate) fn from_json(json: &[u8]) -> Self {
+        json::parse(&String::from_utf8_lossy(json)).expect("serde_json writes valid JSON")
+    }
+
+    pub(crate) fn table(entries: Vec<Entry>) -> Self {
+        Self::new(Value::Table(entries), 0..0)
+    }
+
+    pub(crate) fn new(value: Value, span: Range<usize>) -> Self {
         Self {
             value,
             span,
@@ -155,11 +166,47 @@ impl Node {
         }
     }
 
-    pub(crate) fn get(&self, key: &str) -> Option<&Node> {
+    pub(crate) fn is_false(&self) -> bool {
         match &self.value {
-            Value::Table(entries) => entries.iter().find(|entry| entry.key == key).map(|entry| &entry.value),
-            _ => None,
+            Value::Plain(text) => resolve_plain(text) == Value::Bool(false),
+            value => *value == Value::Bool(false),
         }
+    }
+
+    pub(crate) fn as_text(&self) -> Option<&str> {
+        if let Value::Text(text) | Value::Plain(text) = &self.value { Some(text) } else { None }
+    }
+
+    /// Returns the items of a list; none for any other value.
+    pub(crate) fn items(&self) -> &[Node] {
+        if let Value::List(items) = &self.value { items } else { &[] }
+    }
+
+    /// Returns the entries of a table; none for any other value.
+    pub(crate) fn entries(&self) -> &[Entry] {
+        if let Value::Table(entries) = &self.value { entries } else { &[] }
+    }
+
+    /// The node must be a table.
+    pub(crate) fn entries_mut(&mut self) -> &mut Vec<Entry> {
+        let Value::Table(entries) = &mut self.value else { unreachable!("the caller has found a table") };
+        entries
+    }
+
+    pub(crate) fn get(&self, key: &str) -> Option<&Node> {
+        self.entries().iter().find(|entry| entry.is_named(key)).map(|entry| &entry.value)
+    }
+
+    pub(crate) fn get_mut(&mut self, key: &str) -> Option<&mut Node> {
+        let Value::Table(entries) = &mut self.value else { return None };
+        entries.iter_mut().find(|entry| entry.is_named(key)).map(|entry| &mut entry.value)
+    }
+
+    /// Returns a lower bound for the length of the value in JSON.
+    pub(crate) fn text_bytes(&self) -> usize {
+        let entries = self.entries().iter().map(|entry| entry.key.len() + entry.value.text_bytes());
+        let nested: usize = self.items().iter().map(Self::text_bytes).chain(entries).sum();
+        1 + nested + self.as_text().map_or(0, str::len)
     }
 
     /// Returns the span of the value at `path`, such as `listen[0].port` or `labels.team`. For a default or a short
@@ -193,6 +240,43 @@ impl Node {
         match found {
             Some((node, rest)) => node.locate(rest),
             None => self.span.clone(),
+        }
+    }
+}
+
+impl Entry {
+    pub(crate) fn new(key: &str, value: Node) -> Self {
+        Self { key: key.to_owned(), key_span: value.span.clone(), value }
+    }
+
+    fn is_named(&self, key: &str) -> bool {
+        self.key == key || resolve_alias(&self.key) == key
+    }
+}
+
+// Values are equal wherever they stand.
+impl PartialEq for Node {
+    fn eq(&self, other: &Self) -> bool {
+        self.value == other.value
+    }
+}
+
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.key, &self.value) == (&other.key, &other.value)
+    }
+}
+
+impl Serialize for Node {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match &self.value {
+            Value::Null | Value::Date => serializer.serialize_none(),
+            Value::Bool(flag) => flag.serialize(serializer),
+            Value::Integer(number) => number.serialize(serializer),
+            Value::Float(number) => number.serialize(serializer),
+            Value::Text(text) | Value::Plain(text) => text.serialize(serializer),
+            Value::List(items) => items.serialize(serializer),
+            Value::Table(entries) => serializer.collect_map(entries.iter().map(|it| (&it.key, &it.value))),
         }
     }
 }

@@ -61,7 +61,7 @@ impl AppSpec {
     }
 
     fn to_value(&self) -> Value {
-        serde_json::from_slice(&self.to_json()).expect("the canonical form is JSON")
+        serde_json::from_slice(&self.to_stored()).expect("the canonical form is JSON")
     }
 }
 
@@ -79,12 +79,18 @@ fn overridable(fields: &[Field]) -> Vec<(String, Inheritance)> {
 fn merge(app: &Value, own: &Value, level: Level, fields: &[(String, Inheritance)]) -> Vec<EffectiveSetting> {
     let mut settings = Vec::new();
     for (field, inheritance) in fields {
-        let (mut inherited, own) = (flatten(app, field, Level::App), flatten(own, field, level));
+        let (mut inherited, mut own) = (flatten(app, field, Level::App), flatten(own, field, level));
+        let is_same =
+            |a: &EffectiveSetting, b: &EffectiveSetting| (&a.field, &a.value) == (&b.field, &b.value);
         inherited.retain(|setting| match inheritance {
             Inheritance::Adds => true,
             Inheritance::Replaces => own.is_empty(),
             Inheritance::ReplacesFields => own.iter().all(|own| own.field != setting.field),
+            Inheritance::Merges => own.is_empty() || own.iter().any(|own| is_same(own, setting)),
         });
+        if let Inheritance::Merges = inheritance {
+            own.retain(|own| !inherited.iter().any(|setting| is_same(own, setting)));
+        }
         settings.extend(inherited.into_iter().chain(own));
     }
     settings

@@ -1,8 +1,7 @@
 //! The app spec: its types, parser and validation.
 //!
 //! One set of types serves spec files (TOML, YAML, JSON), the Raft log and the API, so a new field is defined in one
-//! place. A spec is sent as canonical JSON (`AppSpec::to_json`): fields in a fixed order and without defaults, so that
-//! equal specs serialize to identical bytes on every node.
+//! place. `canonical.rs` describes the two forms of JSON in which a spec is stored and sent.
 //!
 //! This crate makes no decisions about the fleet and opens no sockets.
 
@@ -24,6 +23,7 @@ mod capture_groups;
 mod decode;
 mod document;
 mod encoding;
+mod inherit;
 mod normalize;
 mod parse;
 
@@ -31,9 +31,11 @@ mod parse;
 mod certificate_hosts;
 mod diagnostic;
 mod effective_policy;
+mod overlap;
 mod pool_usage;
 mod port_sharing;
 mod protocols;
+mod route_order;
 mod secret;
 mod suggestions;
 mod validate;
@@ -54,7 +56,7 @@ pub mod fuzz;
 pub use bundle::{BundleId, Upload};
 pub use canonical::MalformedSpec;
 pub use capture_groups::{TextPart, split_at_groups};
-pub use diagnostic::{Diagnostic, explain};
+pub use diagnostic::{Diagnostic, ROUTE_ORDER, explain};
 pub use discovery::{ConsulService, KubernetesPort, KubernetesService};
 pub use document::{Format, parse_untyped_yaml};
 pub use effective_policy::{EffectiveSetting, Level};
@@ -71,12 +73,13 @@ pub use port_sharing::{
 pub use reference::REFERENCE;
 pub use render::{file_to_json, file_to_toml, file_to_yaml, to_toml, to_yaml};
 pub use resource::{Reference, Resource, SECRET_PREFIX, Usage, certificate_names, resources};
+pub use route_order::Bypass;
 pub use secret::{header_secrets, mask, redact, scrub, secrets};
 pub use spec::*;
 pub use table::field_levels;
 pub use units::{parse_duration, parse_size};
-pub use validate::{Violation, unknown_placeholders, validate};
-pub use warnings::{exempt_routes, warnings};
+pub use validate::{Violation, open_guards, validate};
+pub use warnings::warnings;
 pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};
 
 mod compat;

@@ -9,14 +9,13 @@ use std::{
 };
 
 use crate::{
-    AppSpec, Check, CheckKind, Cors, Listen, Match, Override, Pool, Protocol, RedirectHttps, Target, Tls,
+    AppSpec, CacheKey, Check, CheckKind, Cors, Listen, Match, Override, Pool, Protocol, Target,
     is_claim_prefix, port_sharing::DEFAULT_POOL, split_claim, validate::is_host,
 };
 
 /// Normalizes the host names, addresses and HTTP methods in an app spec. For example, `müller.example` becomes
 /// `xn--mller-kva.example`, and `get` becomes `GET`.
 pub(crate) fn normalize_spec(spec: &mut AppSpec) {
-    apply_listener_defaults(spec);
     let is_udp = spec.is_udp();
     normalize_check(&mut spec.check, is_udp);
     let are_udp: Vec<bool> = spec.pool.keys().map(|name| spec.is_udp_pool(name)).collect();
@@ -24,6 +23,11 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
         pool.check.iter_mut().for_each(|check| normalize_check(check, is_udp));
     }
     spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_claim);
+    // A TLS listener inherits the app's `client_ca`, so one that has none is meant to be open. The mark tells it from one
+    // that was stored without having inherited it.
+    for index in spec.open_listeners() {
+        spec.listen[index].public = spec.listen[index].tls.is_some();
+    }
     expand_same_port_targets(spec);
     let access = spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]);
     let auth_targets = access.flat_map(|access| {
@@ -36,7 +40,11 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
     let tls = spec.pool.values_mut().map(|pool| &mut pool.upstream.tls).chain([&mut spec.upstream.tls]);
     probes.chain(tls.flatten().map(|tls| &mut tls.server_name)).flatten().for_each(normalize_host);
     spec.cors.iter_mut().for_each(normalize_cors);
+    spec.cache_rules.key.mark_declined(&CacheKey::default());
     for route in &mut spec.route {
+        if let Override::Set(_) = route.cache {
+            route.cache_rules.key.mark_declined(&spec.cache_rules.key);
+        }
         if let Override::Set(cors) = &mut route.cors {
             normalize_cors(cors);
         }
@@ -89,9 +97,7 @@ fn expand_same_port_targets(spec: &mut AppSpec) {
 fn normalize_check(check: &mut Check, is_udp: bool) {
     check.method.make_ascii_uppercase();
     check.kind = match check.kind {
-        CheckKind::Auto if check.http_fields().next().is_some() || !is_udp && !check.body.is_empty() => {
-            CheckKind::Http
-        }
+        CheckKind::Auto if !is_udp && !check.body.is_empty() => CheckKind::Http,
         // Unless every port is UDP, `auto` already means a TCP check.
         CheckKind::Tcp if !is_udp && check.protocol.is_none() => CheckKind::Auto,
         kind => kind,
@@ -116,41 +122,6 @@ fn normalize_cors(cors: &mut Cors) {
         };
         *origin = format!("{scheme}://{}", to_ascii_host(host));
     }
-}
-
-/// Copies an app's top-level `hosts`, `tls` and `redirect_https` settings to the listeners that do not set their own,
-/// and clears them at the top level. If no listener uses TLS, the top-level `tls` is kept so that validation reports it
-/// as an error.
-pub(crate) fn apply_listener_defaults(spec: &mut AppSpec) {
-    let hosts = mem::take(&mut spec.hosts);
-    let tls = spec.tls.take();
-    let redirect = mem::take(&mut spec.redirect_https);
-    let mut is_used = false;
-    let has_http = spec.listen.iter().any(|listen| listen.protocol == Protocol::Http);
-    // A plain TCP port takes the hosts, as server names, only if no other port can.
-    let is_passthrough =
-        spec.listen.iter().all(|listen| listen.protocol != Protocol::Http && listen.tls.is_none());
-    for listen in &mut spec.listen {
-        if listen.hosts.is_empty()
-            && (is_passthrough || listen.protocol == Protocol::Http || listen.tls.is_some())
-        {
-            listen.hosts.clone_from(&hosts);
-        }
-        // Without an HTTP port, validation reports the redirect.
-        if (listen.protocol == Protocol::Http || !has_http)
-            && listen.tls.is_none()
-            && listen.redirect_https == RedirectHttps::Off
-        {
-            listen.redirect_https = redirect;
-        }
-        if let (Some(own), Some(tls)) = (&mut listen.tls, &tls) {
-            is_used = true;
-            if *own == Tls::default() {
-                own.clone_from(tls);
-            }
-        }
-    }
-    spec.tls = tls.filter(|_| !is_used);
 }
 
 /// Returns the ASCII (IDNA) form of a host name, as used in requests and DNS (RFC 5891), or the input if it has none.
@@ -216,7 +187,7 @@ fn normalize_target(target: &mut Target) {
 #[cfg(test)]
 mod tests {
     use super::to_ascii_host;
-    use crate::{AppSpec, Format, parse, validate};
+    use crate::{AppSpec, Format, parse};
 
     #[test]
     fn an_ipv6_host_is_stored_in_one_form_wherever_it_is_written() {
@@ -247,11 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn the_api_rejects_non_canonical_ipv6_so_two_apps_cannot_claim_one_address() {
+    fn the_api_normalises_ipv6_so_two_apps_cannot_claim_one_address() {
         let json =
             r#"{"name":"web","listen":[{"port":80,"protocol":"http","hosts":["[0::1]"]}],"targets":["a:1"]}"#;
-        let violations = validate(&AppSpec::from_json(json.as_bytes()).unwrap());
-        assert_eq!(violations[0].help.as_deref(), Some("write \"[::1]\", the form that clients send"));
+        assert_eq!(AppSpec::from_json(json.as_bytes()).unwrap().listen[0].hosts, ["[::1]"]);
     }
 
     #[test]

@@ -13,15 +13,16 @@ use crate::{
     ANY_HOST, Acme, AppSpec, BundleId, Diagnostic, Format, HTTP3_TAKES_UDP, Listen, MODULE_BYTES_MAX,
     ModuleDigest, Protocol, Upload, Violation, Wasm, check_module, claims,
     decode::{DecodeError, decode},
-    diagnostic::{DUPLICATE, Finding, MISSING, SYNTAX, WRONG_VALUE, WRONG_VERSION, to_diagnostics},
+    diagnostic::{
+        DUPLICATE, Finding, MISSING, SYNTAX, TOO_LARGE, WRONG_VALUE, WRONG_VERSION, to_diagnostics,
+    },
     document::{Node, Value},
-    normalize,
+    inherit, normalize,
     port_sharing::are_disjoint,
     secret, settings_mismatch, suggestions,
     validate::{error_page::MAX_PAGE_BYTES, validate},
 };
 
-mod check_path;
 mod written;
 
 const VERSION: i64 = 1;
@@ -65,9 +66,6 @@ pub struct Specs {
     pub acme: Option<Acme>,
     /// The WebAssembly filter modules that were read from files.
     pub modules: Modules,
-    /// Warnings about the notation used in the spec file, each with the name of its app. The notation is lost in
-    /// parsing, so [`crate::warnings()`], which examines the parsed apps, cannot produce these warnings.
-    pub warnings: Vec<(crate::AppName, String)>,
 }
 
 /// The contents of a file, or the reason why it could not be read.
@@ -122,8 +120,8 @@ pub fn parse_with_uploads(
     // The origin of each app: the index of its source, and its index within that source.
     let mut origins = Vec::new();
     for (number, source) in sources.iter().enumerate() {
-        let read = document(source).and_then(|document| {
-            let found = decode_apps(source.text, &document)?;
+        let read = document(source).and_then(|mut document| {
+            let found = decode_apps(source.text, &mut document)?;
             Ok((document, found))
         });
         match read {
@@ -168,14 +166,11 @@ pub fn parse_with_uploads(
         let (number, index) = origins[app];
         (number, documents[number].as_ref().map_or(0..0, |document| locate(document, index, path)))
     };
-    let mut warnings = Vec::new();
     for (app, spec) in apps.iter().enumerate() {
         let ((number, index), mut violations) = (origins[app], validate(spec));
         let source = documents[number].as_ref().and_then(|document| app_table(document, index));
         if let Some(source) = source.filter(|_| violations.is_empty()) {
             violations = written::violations(spec, source);
-            let found = written::warnings(spec, source).into_iter().chain(check_path::warning(spec, source));
-            warnings.extend(found.map(|warning| (spec.name.clone(), warning)));
         }
         for violation in violations {
             let (number, span) = span_of(app, &violation.path);
@@ -197,7 +192,7 @@ pub fn parse_with_uploads(
         }
     }
     if findings.iter().all(Vec::is_empty) {
-        return Ok(Specs { apps, acme, modules, warnings });
+        return Ok(Specs { apps, acme, modules });
     }
     Err(sources
         .iter()
@@ -206,6 +201,16 @@ pub fn parse_with_uploads(
             secret::redact_diagnostics(source.text, to_diagnostics(source.text, findings))
         })
         .collect())
+}
+
+/// Decodes a text with one app, without validating it.
+pub(crate) fn decode_one(text: &str, format: Format) -> Result<AppSpec, String> {
+    let decoded = document(&Source { name: "", text, format }).and_then(|mut it| decode_apps(text, &mut it));
+    match decoded.map(|(apps, _)| <[AppSpec; 1]>::try_from(apps)) {
+        Ok(Ok([app])) => Ok(app),
+        Ok(Err(apps)) => Err(format!("expected one app, found {}", apps.len())),
+        Err(findings) => Err(findings.into_iter().next().map(|first| first.message).unwrap_or_default()),
+    }
 }
 
 fn document(source: &Source<'_>) -> Result<Node, Vec<Finding>> {
@@ -312,7 +317,14 @@ fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<F
     acme.find_error().map(|(field, message, help)| violation(field, message, help))
 }
 
-fn decode_apps(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme>), Vec<Finding>> {
+fn decode_apps(text: &str, document: &mut Node) -> Result<(Vec<AppSpec>, Option<Acme>), Vec<Finding>> {
+    for app in app_tables(document) {
+        inherit::merge_tables(app).map_err(|inherit::TooLarge| {
+            let message =
+                "the spec is too large once its routes and pools have inherited the app's tables".to_owned();
+            vec![Finding { span: app.span.clone(), code: TOO_LARGE, message, help: None }]
+        })?;
+    }
     let to_findings = |errors: Vec<DecodeError>| -> Vec<Finding> {
         errors.into_iter().map(|error| Finding::decode_error(text, error)).collect()
     };
@@ -328,14 +340,9 @@ fn decode_apps(text: &str, document: &Node) -> Result<(Vec<AppSpec>, Option<Acme
         }
     };
     let (mut apps, acme): (Vec<AppSpec>, Option<Acme>) = apps.map_err(to_findings)?;
-    for (index, app) in apps.iter_mut().enumerate() {
-        if let Some(source) = app_table(document, index) {
-            check_path::infer_http_in_pools(app, source);
-        }
+    for (app, source) in apps.iter_mut().zip(app_tables(document)) {
+        written::apply_listener_defaults(app, source);
         normalize::normalize_spec(app);
-        if let Some(source) = app_table(document, index) {
-            written::keep_written_values(app, source);
-        }
     }
     Ok((apps, acme))
 }
@@ -349,6 +356,15 @@ fn app_table(document: &Node, index: usize) -> Option<&Node> {
     };
     let Value::List(apps) = &list.value else { return None };
     apps.get(index)
+}
+
+fn app_tables(document: &mut Node) -> &mut [Node] {
+    let list = match Shape::detect(document) {
+        Shape::File => document.get_mut("app"),
+        Shape::List => Some(document),
+        Shape::App => return std::slice::from_mut(document),
+    };
+    if let Some(Node { value: Value::List(apps), .. }) = list { apps } else { &mut [] }
 }
 
 impl Shape {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{AppSpec, Listen, Match, Protocol, Route, port_sharing::DEFAULT_POOL};
+use crate::{AppSpec, Match, Protocol, Route, port_sharing::DEFAULT_POOL};
 
 impl AppSpec {
     /// Returns the names of the pools that listeners and routes send clients to. A pool that is only a mirror, or has
@@ -16,11 +16,27 @@ impl AppSpec {
     /// Returns the names of the upstream pools to which a listener or route sends traffic directly, rather than through
     /// a weighted traffic split.
     pub(crate) fn pools_outside_splits(&self) -> BTreeSet<&str> {
-        let falls_through = |route: &Route| route.files.as_ref().is_some_and(|files| files.fall_through);
+        let sessions = self.listen.iter().filter(|listen| listen.protocol != Protocol::Http);
+        let mut pools = self.routed_pools();
+        pools.extend(sessions.map(|listen| listen.pool.as_deref().unwrap_or(DEFAULT_POOL)));
+        pools
+    }
+
+    /// Returns the names of the pools that get HTTP requests.
+    pub(crate) fn pools_with_requests(&self) -> BTreeSet<&str> {
+        let splits = self.route.iter().flat_map(Route::weighted_pools);
+        self.routed_pools().into_iter().chain(splits).filter(|_| self.has_http()).collect()
+    }
+
+    fn has_http(&self) -> bool {
+        self.listen.iter().any(|listen| listen.protocol == Protocol::Http)
+    }
+
+    /// Returns the pools of the routes without a split, and the one for the requests that match no route.
+    fn routed_pools(&self) -> BTreeSet<&str> {
         let has_catch_all =
-            self.route.iter().any(|route| route.matches == Match::default() && !falls_through(route));
-        let is_routed = |listen: &Listen| listen.protocol == Protocol::Http && has_catch_all;
-        let listeners = self.listen.iter().filter(|listen| !is_routed(listen)).map(|listen| &listen.pool);
+            self.route.iter().any(|route| route.matches == Match::default() && !route.falls_through());
+        let unrouted = (self.has_http() && !has_catch_all).then_some(&None);
         let is_forwarded = |route: &&Route| {
             route.split.is_empty()
                 && route.respond.is_none()
@@ -28,7 +44,7 @@ impl AppSpec {
                 && route.files.is_none()
         };
         let routes = self.route.iter().filter(is_forwarded).map(|route| &route.pool);
-        listeners.chain(routes).map(|pool| pool.as_deref().unwrap_or(DEFAULT_POOL)).collect()
+        routes.chain(unrouted).map(|pool| pool.as_deref().unwrap_or(DEFAULT_POOL)).collect()
     }
 }
 

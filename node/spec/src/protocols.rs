@@ -10,7 +10,6 @@ use crate::{
 /// A field that is set, but applies to no port of its app.
 pub(crate) struct UnusedSetting {
     pub(crate) path: String,
-    pub(crate) is_error: bool,
     pub(crate) message: String,
     pub(crate) help: &'static str,
 }
@@ -24,7 +23,7 @@ impl UnusedSetting {
             Protocols::HttpOrTcp | Protocols::All => ("HTTP or TCP", "remove it"),
         };
         let message = format!("`{path}` applies only to {protocols}, but this app has no {protocols} port");
-        Self { path, is_error: field.is_enforced, message, help: field.instead.unwrap_or(help) }
+        Self { path, message, help: field.instead.unwrap_or(help) }
     }
 }
 
@@ -60,7 +59,7 @@ fn collect(spec: &AppSpec, table: &str, fields: &[Field], value: &Value, unused:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Format, parse, warnings};
+    use crate::{Format, parse};
 
     #[test]
     fn every_field_declares_its_protocols() {
@@ -76,36 +75,39 @@ mod tests {
     #[test]
     fn a_field_that_no_port_uses_is_reported() {
         for (listen, more, expected) in [
-            ("8080", "compression = {}", Ok(Some("`compression` applies only to HTTP"))),
+            ("8080", "compression = {}", Some("`compression` applies only to HTTP")),
             (
                 "8080",
                 "pool.b = { targets = ['b:1'], upstream.max_idle = 1 }",
-                Ok(Some("`pool.b.upstream.max_idle`")),
+                Some("`pool.b.upstream.max_idle`"),
             ),
             (
                 "8080",
                 "limits.rate = [{ per_second = 1 }, { per_second = 9, per = '1m', headers = true }]",
-                Ok(Some("rate.headers`")),
+                Some("rate.headers`"),
             ),
-            ("'http:80'", "timeouts.tcp_idle = '1s'", Ok(Some("has no TCP port"))),
-            ("'udp:53'", "limits.max_pending = 1", Ok(Some("has no HTTP or TCP port"))),
-            ("8080, 'http:80'", "compression = {}\ntimeouts.tcp_idle = '1s'", Ok(None)),
-            ("8080, 'http:80'", "limits.max_in_flight = 1", Ok(Some("`tcp:8080` bypasses them"))),
-            ("8080, 'http:80'", "route = [{ respond.status = 403 }]", Ok(Some("`tcp:8080` bypasses them"))),
-            ("8080", "limits.rate.per_second = 2", Ok(None)),
-            ("8080", "limits.max_body_size = '1KiB'", Err("`limits.max_body_size` applies only to HTTP")),
-            ("8080", "limits.max_in_flight = 1", Err("`limits.max_in_flight` applies only to HTTP")),
-            ("8080", "limits.rate = { per_second = 2, key = 'header:a' }", Err("no HTTP port")),
-            ("'udp:53'", "limits.rate = { per_second = 2, scope = 'fleet' }", Err("cannot wait")),
-            ("'udp:53'", "upstream.protocol = 'http2'", Err("only to HTTP ports")),
-            ("'udp:53'", "hosts = ['a.example']", Err("no host name")),
-            ("{ port = 80, client_ip_header = 'proxy_protocol' }", "", Err("accepts no PROXY header")),
+            ("'http:80'", "timeouts.tcp_idle = '1s'", Some("has no TCP port")),
+            ("'udp:53'", "limits.max_pending = 1", Some("has no HTTP or TCP port")),
+            ("8080, 'http:80'", "compression = {}\ntimeouts.tcp_idle = '1s'", None),
+            ("8080, 'http:80'", "limits.max_body_size = '1KiB'", Some("`tcp:8080` would reach")),
+            (
+                "8080, 'http:80'",
+                "route = [{ match.path = '/a', respond.status = 403 }]",
+                Some("`tcp:8080` would reach"),
+            ),
+            ("8080", "limits.rate.per_second = 2", None),
+            ("8080", "limits.max_body_size = '1KiB'", Some("`limits.max_body_size` applies only to HTTP")),
+            ("8080", "limits.max_in_flight = 1", Some("`limits.max_in_flight` applies only to HTTP")),
+            ("8080", "limits.rate = { per_second = 2, key = 'header:a' }", Some("no HTTP port")),
+            ("'udp:53'", "limits.rate = { per_second = 2, scope = 'fleet' }", Some("cannot wait")),
+            ("'udp:53'", "upstream.protocol = 'http2'", Some("applies only to HTTP")),
+            ("'udp:53'", "hosts = ['a.example']", Some("no host name")),
+            ("{ port = 80, client_ip_header = 'proxy_protocol' }", "", Some("accepts no PROXY header")),
         ] {
             let text = format!("[[app]]\nname = 'web'\nlisten = [{listen}]\ntargets = ['a:1']\n{more}");
-            match (parse(&text, Format::Toml).map(|apps| warnings(&apps[0])), expected) {
-                (Ok(found), Ok(None)) if found.is_empty() => {}
-                (Ok(found), Ok(Some(part))) if found.len() == 1 && found[0].contains(part) => {}
-                (Err(errors), Err(part)) if errors.len() == 1 && errors[0].message.contains(part) => {}
+            match (parse(&text, Format::Toml), expected) {
+                (Ok(_), None) => {}
+                (Err(errors), Some(part)) if errors.len() == 1 && errors[0].message.contains(part) => {}
                 (found, _) => panic!("{text}: {found:?}"),
             }
         }

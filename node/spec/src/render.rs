@@ -5,7 +5,7 @@ use std::{fmt::Write as _, slice};
 use serde::Serialize;
 
 use crate::{
-    AppSpec, Format,
+    AppSpec,
     document::{Node, Value, resolve_plain},
 };
 
@@ -15,13 +15,13 @@ pub fn to_toml(spec: &AppSpec) -> String {
 }
 
 /// Renders app specs as a TOML file with a `version` key and an `[[app]]` table for each app.
-pub fn file_to_toml(app: &[AppSpec]) -> String {
+pub fn file_to_toml(apps: &[AppSpec]) -> String {
     #[derive(Serialize)]
-    struct File<'a> {
+    struct File {
         version: u32,
-        app: &'a [AppSpec],
+        app: Vec<Node>,
     }
-    toml::to_string_pretty(&File { version: 1, app })
+    toml::to_string_pretty(&File { version: 1, app: apps.iter().map(AppSpec::to_document).collect() })
         .expect("every value of a spec can be represented in TOML")
 }
 
@@ -33,10 +33,8 @@ pub fn to_yaml(spec: &AppSpec) -> String {
 pub fn file_to_yaml(apps: &[AppSpec]) -> String {
     let mut text = "version: 1\napp:\n".to_owned();
     for spec in apps {
-        let json = String::from_utf8(spec.to_json()).expect("JSON is UTF-8");
-        let app = Node::parse(&json, Format::Json).expect("canonical JSON parses");
         text.push_str("  - ");
-        write_yaml_value(&app.value, 4, &mut text);
+        write_yaml_value(&spec.to_document().value, 4, &mut text);
     }
     text
 }

@@ -519,7 +519,9 @@ mod tests {
             ("http://[::1]/keys?a=b@c", "target ::1"),
         ] {
             check(
-                &format!("listen = [\"http:0\"]\ntargets = [\"b:1\"]\naccess.jwt.jwks = \"{url}\""),
+                &format!(
+                    "listen = [\"http:0\"]\ntargets = [\"b:1\"]\naccess.jwt = {{ jwks = \"{url}\", any_audience = true }}"
+                ),
                 &["target b", host],
             );
         }

@@ -82,7 +82,7 @@ pub struct AppSpec {
     /// Only in spec files: parsing moves it into `listen`.
     #[setting(on = All, example = r#"["shop.example.com"]"#)]
     pub hosts: Vec<String>,
-    /// Default for all TLS listeners without settings of their own.
+    /// For all TLS listeners, which can override single fields.
     ///
     /// Only in spec files: parsing moves it into `listen`.
     #[setting(table, on = All, same_as = "app.listen.tls")]
@@ -96,13 +96,13 @@ pub struct AppSpec {
     #[setting(table, on = All, since = 4)]
     pub domains: Option<CustomerDomains>,
     /// For all requests to targets, before a route's own changes.
-    #[setting(table, only_on = Http, same_as = "route.request_headers")]
+    #[setting(table, on = Http, same_as = "route.request_headers")]
     pub request_headers: HeaderEdits,
     /// Headers of all responses from targets; set and add also apply to respond routes.
     #[setting(table, on = Http)]
     pub response_headers: ResponseHeaders,
     /// Headers of the responses from targets that have a certain status or content type; every match applies.
-    #[setting(table, only_on = Http, since = 4)]
+    #[setting(table, on = Http, since = 4)]
     pub response_rule: Vec<ResponseRule>,
     /// Targets of the default pool; at least one unless every route names a pool.
     #[setting(alias = "Targets", table, on = All, required)]
@@ -149,7 +149,7 @@ pub struct AppSpec {
     #[setting(table, on = All)]
     pub route: Vec<Route>,
     /// `true`: paths are matched and forwarded as sent, without normalisation.
-    #[setting(only_on = Http)]
+    #[setting(on = Http)]
     pub raw_paths: bool,
     /// `true`: an HTTP/1 client that closes its sending side cancels its request.
     #[setting(on = Http, since = 4)]
@@ -158,10 +158,10 @@ pub struct AppSpec {
     #[setting(table, on = All)]
     pub access: Access,
     /// Cross-origin requests; the proxy responds to preflight requests; off without this table.
-    #[setting(table, only_on = Http)]
+    #[setting(table, on = Http)]
     pub cors: Option<Cors>,
     /// HTTP cache in each node's memory; off without this table.
-    #[setting(table = CacheTable, only_on = Http, read = CacheTable::read_option, write = CacheTable::write_option)]
+    #[setting(table = CacheTable, on = Http, read = CacheTable::read_option, write = CacheTable::write_option)]
     pub cache: Option<Cache>,
     #[setting(rest)]
     pub cache_rules: CacheRules,
@@ -169,7 +169,7 @@ pub struct AppSpec {
     #[setting(table, on = Http)]
     pub compression: Option<Compression>,
     /// Replaces the proxy's built-in error responses; never for gRPC.
-    #[setting(table, only_on = Http)]
+    #[setting(table, on = Http)]
     pub error_page: Vec<ErrorPage>,
     /// WebAssembly filters that process requests, in this order.
     #[setting(table, on = All)]
@@ -178,13 +178,13 @@ pub struct AppSpec {
     #[setting(table)]
     pub log: Option<Log>,
     /// Export request spans to the OTLP collector in each node's settings; off without this table.
-    #[setting(table, only_on = Http)]
+    #[setting(table, on = Http)]
     pub trace: Option<Trace>,
     /// Per-app metrics.
     #[setting(table, on = All)]
     pub metrics: Metrics,
     /// Middleware layers of the embedding program, outermost first.
-    #[setting(only_on = Http, example = r#"["audit"]"#)]
+    #[setting(on = Http, example = r#"["audit"]"#)]
     pub layers: Vec<String>,
     /// Which nodes run the app.
     #[setting(table, on = All)]

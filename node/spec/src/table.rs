@@ -53,8 +53,6 @@ pub(crate) struct Field {
     pub fields: &'static [Field],
     /// `None` if the fields of the nested table differ in this, or an outer table has declared it.
     pub protocols: Option<Protocols>,
-    /// Whether setting it on other protocols is an error rather than a warning.
-    pub is_enforced: bool,
     pub instead: Option<&'static str>,
     pub since: Option<u32>,
     pub inheritance: Option<Inheritance>,
@@ -91,8 +89,10 @@ pub(crate) enum Protocols {
 pub(crate) enum Inheritance {
     Adds,
     Replaces,
-    /// Each key of the table that is set replaces the app's.
+    /// Each key of the table is optional, and declares how it combines.
     ReplacesFields,
+    /// Parsing completes the table with the keys of the app's; see `inherit.rs`.
+    Merges,
 }
 
 impl Field {
@@ -110,21 +110,16 @@ impl Field {
             is_override: false,
         };
         let (protocols, instead, since, inheritance) = (None, None, None, None);
-        Self { key, ty, fields: &[], protocols, is_enforced: false, instead, since, inheritance, manual }
+        Self { key, ty, fields: &[], protocols, instead, since, inheritance, manual }
     }
 
     pub(crate) const fn table(self, fields: &'static [Field]) -> Self {
         Self { fields, ..self }
     }
 
-    /// The protocols that it applies to. An app without such a port gets a warning.
+    /// The protocols that it applies to. In an app without such a port it is an error.
     pub(crate) const fn on(self, protocols: Protocols) -> Self {
         Self { protocols: Some(protocols), ..self }
-    }
-
-    /// Like `on`, but an error, as it must be for every guard.
-    pub(crate) const fn only_on(self, protocols: Protocols) -> Self {
-        Self { is_enforced: true, ..self.on(protocols) }
     }
 
     /// What to do on other protocols.

@@ -126,12 +126,9 @@ pub fn parse(text: &str, pattern: Option<&Regex>) -> Vec<Part> {
     parts.into_iter().flat_map(split_part).collect()
 }
 
-/// Whether a value of `response_headers` or `respond.headers` is expanded. `{query}` and `{port}` alone do not make it a
-/// template: released versions send them as written, as a URI template (RFC 6570) needs.
-pub fn is_response_template(parts: &[Part]) -> bool {
-    parts.iter().any(|part| {
-        !matches!(part, Part::Text(_) | Part::Placeholder(Placeholder::Query | Placeholder::Port))
-    })
+/// Whether a text has a placeholder or a capture group.
+pub fn is_template(parts: &[Part]) -> bool {
+    parts.iter().any(|part| !matches!(part, Part::Text(_)))
 }
 
 pub fn parse_log(text: &str) -> Vec<LogPart> {
@@ -205,7 +202,9 @@ pub fn use_since_0_5(spec: &crate::AppSpec) -> Option<String> {
                             | Placeholder::Cookie(_)
                     )
             }),
-            Context::ResponseHeader => is_response_template(&parts),
+            Context::ResponseHeader => parts.iter().any(|part| {
+                !matches!(part, Part::Text(_) | Part::Placeholder(Placeholder::Query | Placeholder::Port))
+            }),
             Context::Redirect => placeholders.next().is_some() || text.text.contains('#'),
             Context::Prefix | Context::Replacement => placeholders.next().is_some(),
             Context::Value | Context::Literal => false,

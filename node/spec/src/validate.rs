@@ -12,8 +12,10 @@ pub(crate) mod error_page;
 mod filter;
 mod findings;
 mod fleet_limits;
+mod guards;
 mod listen;
 mod log;
+mod no_effect;
 mod oidc;
 pub(crate) mod placeholder;
 mod probe;
@@ -25,7 +27,7 @@ mod upstream;
 
 use std::{collections::BTreeSet, time::Duration};
 
-pub use self::placeholder::unknown_placeholders;
+pub use self::guards::open_guards;
 pub(crate) use self::{
     address::is_host,
     balance::is_header_name,
@@ -72,7 +74,7 @@ const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 20;
 
 /// Returns all validation errors of a spec; empty if it is valid.
 pub fn validate(spec: &AppSpec) -> Vec<Violation> {
-    let json = spec.to_json();
+    let json = spec.to_stored();
     if let Some(violation) = secret::find_inline_pem(&json) {
         // Other messages could echo the secret.
         return vec![violation];
@@ -80,7 +82,6 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     let mut findings = Findings::default();
     let AppSpec {
         listen,
-        tls,
         cors,
         retry,
         timeouts,
@@ -94,11 +95,6 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
         ..
     } = spec;
     listen::validate(listen, &mut findings);
-    if tls.is_some() {
-        findings
-            .add("tls", CONTRADICTION, "`tls` is set, but no port of this app terminates TLS")
-            .help("listen on \"https:443\", or on \"tls:PORT\" for protocols other than HTTP");
-    }
     let target_count = validate_pools(spec, &mut findings);
     validate_pool_settings(spec, &spec.default_pool(), &mut findings);
     for (pool, (name, own)) in spec.pools().zip(&spec.pool) {
@@ -125,9 +121,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
     udp::validate(spec, &mut findings);
     route::validate(spec, &mut findings);
     placeholder::validate(spec, &mut findings);
-    for unused in protocols::unused_settings(spec).into_iter().filter(|unused| unused.is_error) {
-        findings.add(&unused.path, CONTRADICTION, unused.message).help(unused.help);
-    }
+    no_effect::validate(spec, &mut findings);
     if let Some(cors) = cors {
         cors::validate(cors, &mut findings);
     }
@@ -158,6 +152,7 @@ pub fn validate(spec: &AppSpec) -> Vec<Violation> {
             );
     }
     rollout::validate(rollout, target_count, &mut findings);
+    guards::validate(spec, &mut findings);
     let size = json.len();
     if size > MAX_SPEC_BYTES {
         let message = format!("the spec is {size} bytes long; the limit is {MAX_SPEC_BYTES}");

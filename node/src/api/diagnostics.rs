@@ -192,26 +192,21 @@ fn order_finding(
     }
 }
 
-/// Returns diagnostic warnings for risky settings in an app's spec, and for invalid placeholders that an earlier
-/// release accepted.
+/// Returns the advice about an app's spec, and what would be wrong with it if it were applied now.
 fn warnings(spec: &flotilla_spec::AppSpec) -> impl Iterator<Item = Finding> {
     let name = &spec.name;
-    let placeholders = flotilla_spec::unknown_placeholders(spec).into_iter().map(move |found| Finding {
-        is_problem: false,
-        code: "W0716",
-        message: format!("app {name}: {}: {}", found.path, found.message),
-        help: found.help.unwrap_or_default(),
-    });
-    // `inherit = false` is written on purpose, and `apply` has pointed it out. Nothing could silence the warning here.
-    let exemptions: Vec<String> = flotilla_spec::exempt_routes(spec).collect();
-    let warnings = flotilla_spec::warnings(spec).into_iter().filter(move |text| !exemptions.contains(text));
-    let dangers = warnings.map(move |warning| Finding {
+    let advice = flotilla_spec::warnings(spec).into_iter().map(move |warning| Finding {
         is_problem: false,
         code: "W0715",
         message: format!("app {name}: {warning}"),
         help: format!("change the spec unless this is intended: flotilla app get {name}"),
     });
-    dangers.chain(placeholders)
+    advice.chain(flotilla_spec::validate(spec).into_iter().map(move |found| Finding {
+        is_problem: false,
+        code: "W0716",
+        message: format!("app {name}: {}: {}", found.path, found.message),
+        help: found.help.unwrap_or_default(),
+    }))
 }
 
 /// Commits a no-op through Raft and returns the latency in microseconds. The no-op is a `TakeControl` command with an

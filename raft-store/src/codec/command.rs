@@ -290,7 +290,7 @@ impl TryFrom<wire::Change> for Change {
 impl From<&ApplyApp> for wire::ApplyApp {
     fn from(app: &ApplyApp) -> Self {
         let placed = app.placed.iter().map(|node| node.0).collect();
-        Self { spec: app.spec.to_json(), if_version: app.if_version, placed }
+        Self { spec: app.spec.to_stored(), if_version: app.if_version, placed }
     }
 }
 

@@ -362,7 +362,7 @@ impl From<&Fleet> for wire::Fleet {
             if let Some(app) = apps.get_mut(&key.0) {
                 app.generations.push(wire::Generation {
                     id: key.1.0,
-                    spec: generation.spec.to_json(),
+                    spec: generation.spec.to_stored(),
                     digest: generation.digest.to_vec(),
                     state: wire::GenerationState::from(generation.state).into(),
                     rollout: fleet.rollouts.get(key).map(|rollout| rollout.as_ref().into()),
@@ -578,7 +578,7 @@ pub(super) fn write_history(entry: &HistoryEntry) -> wire::HistoryEntry {
             Cause::RolledBackTo { version } => Some(version),
         },
         outcome: entry.outcome.map(|outcome| wire::RolloutState::from(outcome).into()),
-        spec: (entry.generation == GenerationId(0)).then(|| entry.spec.to_json()),
+        spec: (entry.generation == GenerationId(0)).then(|| entry.spec.to_stored()),
     }
 }
 

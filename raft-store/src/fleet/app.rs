@@ -490,7 +490,7 @@ impl Fleet {
 
 /// SHA-256 of a spec's canonical form, which identifies the content of a generation.
 pub fn spec_digest(spec: &AppSpec) -> [u8; 32] {
-    Sha256::digest(spec.to_json()).into()
+    Sha256::digest(spec.to_stored()).into()
 }
 
 impl App {

@@ -76,7 +76,7 @@ pub(super) fn create(directory: &Path) -> Keys {
     target.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
     let old =
         ClientConfig::builder_with_provider(provider()).with_protocol_versions(&rustls::ALL_VERSIONS[1..]);
-    let claims = json!({ "sub": "ann", "exp": u32::MAX });
+    let claims = json!({ "sub": "ann", "aud": "shop", "exp": u32::MAX });
     Keys {
         acceptor: Arc::new(target).into(),
         with_certificate: client_config(roots.clone(), Some(&client)),

@@ -362,8 +362,7 @@ fn validate_text(text: &str) -> Result<Vec<String>, String> {
         flotilla_spec::parse_with_uploads(&[Source { name: "", text, format: Format::Toml }], &read, &pack);
     let specs = specs.map_err(|errors| format!("{errors:?}"))?;
     specs.apps.iter().try_for_each(flotilla_node::check_compiles)?;
-    let notation = specs.warnings.into_iter().map(|(_, warning)| warning);
-    Ok(specs.apps.iter().flat_map(flotilla_spec::warnings).chain(notation).collect())
+    Ok(specs.apps.iter().flat_map(flotilla_spec::warnings).collect())
 }
 
 async fn apply(fleet: &TestFleet, spec: &str, flags: &[&str]) -> Result<(), String> {

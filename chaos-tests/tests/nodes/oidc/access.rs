@@ -63,12 +63,13 @@ async fn a_login_admits_only_the_users_that_its_rules_allow() {
 async fn check_login_beside_jwt(site: &Site) {
     let keys = json!({ "keys": [{ "kty": "oct", "k": "YWFh".repeat(11) }] });
     let tables = format!(
-        "access.jwt = {{ jwks = '{}', algorithms = ['hs256'], header = 'x-token' }}
+        "access.jwt = {{ any_audience = true, jwks = '{}', algorithms = ['hs256'], header = 'x-token' }}
         request_headers.set.x-caller = '{{claim.sub}}'
         access.basic.users.ann = '{}'
         [[app.route]]
         request_headers.set.x-user = '{{claim.sub}}'
         [app.route.access.oidc]
+        any_user = true
         headers.authorization = 'User {{claim.sub}}'
         {}",
         site.fleet.file("keys.json", &keys.to_string()),
@@ -253,6 +254,7 @@ async fn check_path_prefix(site: &Site) {
         rewrite = {{ strip_prefix = "/notes/private" }}
         [app.route.access.oidc]
         {}
+        any_user = true
         path = "/sso"
         headers = {{ x-token = "{{access_token}}", x-id = "{{id_token}}" }}
         [[app.route]]
@@ -292,7 +294,7 @@ async fn check_path_prefix(site: &Site) {
 /// issuer and a wrong client secret.
 async fn check_forwarded_port(site: &Site) {
     let listen = "\"http:8087\", { port = 8088, protocol = \"http\", trusted_proxies = [\"127.0.0.0/8\"] }";
-    let login = format!("[app.access.oidc]\n{}", site.client_settings("wiki"));
+    let login = format!("[app.access.oidc]\nany_user = true\n{}", site.client_settings("wiki"));
     let app = spec::app("proxied", listen, &[site.target.address()], &login);
     site.fleet.apply(&app).await.assert_exit(0);
     for (port, host, forwarded_port, origin) in [
@@ -327,8 +329,9 @@ async fn check_provider_settings(site: &Site) {
         ("missing-ca", 8085, tls),
         ("wrong-issuer", 8086, site.client_settings("wiki").replace(plain, &format!("{plain}/"))),
     ];
-    let specs =
-        apps.map(|(name, port, settings)| site.app(name, port, &format!("[app.access.oidc]\n{settings}")));
+    let specs = apps.map(|(name, port, settings)| {
+        site.app(name, port, &format!("[app.access.oidc]\nany_user = true\n{settings}"))
+    });
     site.fleet.apply(&specs.concat()).await.assert_exit(0);
 
     let mut agent = site.visitor(2);

@@ -104,7 +104,7 @@ impl Site {
             edit(&format!("nodes/n{node}.toml"), r#"reload_drain = "1h""#, r#"reload_drain = "25s""#);
         }
         if site.previous.is_some() || site.released.is_some() {
-            sh(&format!("sed -i '/{NEEDS_0_5}/d' {WORK}/apps/*.toml {WORK}/setup.sh")).await;
+            sh(&format!("sed -i '/needs 0.[56] on every node/d' {WORK}/apps/*.toml {WORK}/setup.sh")).await;
         }
         // The binary under test is installed twice, so that an upgrade can switch to a different path.
         let current = [("a", Path::new(PROGRAM)), ("b", Path::new(PROGRAM))];

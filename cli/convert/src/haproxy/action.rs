@@ -226,8 +226,7 @@ fn fixed_response(cx: &mut Context<'_>, status: u16, options: &[&str]) -> Result
             "lf-string" if !value.contains('%') => respond.set("body", value),
             "file" => respond.set("body", cx.read(value)?),
             "hdr" if edits::is_editable(value) => {
-                let text = words.next().and_then(format::template).filter(|text| format::is_expanded(text));
-                let text = text.ok_or_else(unsupported)?;
+                let text = words.next().and_then(format::template).ok_or_else(unsupported)?;
                 let (name, headers) = (value.to_ascii_lowercase(), respond.table("headers"));
                 let text = match headers.get(&name) {
                     Some(Value::Text(first)) if name != "set-cookie" => format!("{first}, {text}"),

@@ -1,7 +1,5 @@
 //! Converts log-format strings, which HAProxy also uses for headers and redirects, to text with placeholders.
 
-use flotilla_spec::template::{self, Part};
-
 /// Returns `None` for a sample without a placeholder, and for text that the proxy would not send as it is.
 pub(super) fn template(format: &str) -> Option<String> {
     convert(format, placeholder)
@@ -13,13 +11,6 @@ pub(super) fn response_template(format: &str) -> Option<String> {
     const GONE: [&str; 6] = ["cook", "fhdr", "hdr", "path", "pathq", "query"];
     let is_gone = |sample: &str| GONE.contains(&super::acl::call(sample.trim_start_matches("req.")).0);
     convert(format, |sample| placeholder(sample).filter(|_| !is_gone(sample)))
-        .filter(|text| is_expanded(text))
-}
-
-/// Whether the placeholders of a text work in a response header, where `{query}` and `{port}` alone are text.
-pub(super) fn is_expanded(text: &str) -> bool {
-    let parts = template::parse(text, None);
-    template::is_response_template(&parts) || parts.iter().all(|part| matches!(part, Part::Text(_)))
 }
 
 fn convert(format: &str, placeholder: impl Fn(&str) -> Option<String>) -> Option<String> {

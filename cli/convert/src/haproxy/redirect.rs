@@ -51,10 +51,6 @@ pub(super) fn parse(cx: &mut Context<'_>, line: &Line, words: &[&str]) -> Result
     if parameters.is_some_and(|(_, values)| values.contains('{')) {
         cx.difference(line, "a sample in the value of a parameter is percent-encoded");
     }
-    if !format::is_expanded(&location) {
-        let fields = route_fields(status, &location).filter(|_| headers.is_empty());
-        return fields.map(Response::Redirect).ok_or(UNSUPPORTED);
-    }
     // A `redirect` route would make the URL absolute and keep the query, which HAProxy does not.
     headers.entries.insert(0, ("location".to_owned(), location.into()));
     Ok(Response::Fixed(Table::new().with("status", status).with("headers", headers)))
@@ -83,16 +79,4 @@ pub(super) fn for_listener(
     };
     cx.difference(line, difference);
     Response::Redirect(fields.clone())
-}
-
-/// Returns the fields of a `redirect` route for a location with a query, which replaces that of the request.
-fn route_fields(status: u16, location: &str) -> Option<Table> {
-    let (mut fields, mut path) = (Table::new().with("status", status), location);
-    if let Some((scheme @ ("http" | "https"), rest)) = location.split_once("://") {
-        let host = &rest[..rest.find('/')?];
-        fields = fields.with("scheme", scheme).with("host", format::literal(host)?);
-        path = &rest[host.len()..];
-    }
-    (path.starts_with('/') && !path.starts_with("//") && path.contains('?'))
-        .then(|| fields.with("path", path))
 }

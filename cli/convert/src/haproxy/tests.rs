@@ -183,7 +183,7 @@ fn http_rules_become_routes_in_the_order_of_execution() {
         ("http-request deny if { hdr(host),host_only -m reg ^a*$ }", &[r#"request.host != "" && "#]),
         (
             "http-request redirect location https://b.example/s?%[query]",
-            &[r#"redirect = { status = 302, scheme = "https", host = "b.example", path = "/s?{query}" }"#],
+            &[r#"respond = { status = 302, headers = { location = "https://b.example/s?{query}" } }"#],
         ),
         ("http-request redirect location https://b.example%[url]", &[r#""https://b.example{uri}""#]),
         (
@@ -244,7 +244,6 @@ fn unsupported_http_guards_close_the_requests_that_they_may_apply_to() {
         ("option http-restrict-req-hdr-names reject", all),
         ("http-request deny if { hdr(x_real_ip) -m found }", all),
         ("http-request deny if { hdr(client-cert-chain) -m found }", all),
-        ("http-request return hdr X-A %[query]", all),
         ("http-after-response set-status 404; http-request return", all),
     ] {
         let conversion = frontend("http", lines);
@@ -597,7 +596,6 @@ fn differences_that_remain_are_listed_with_their_line() {
         ("monitor-uri /up", "a query"),
         ("maxconn 2", "lets them wait"),
         ("http-response set-header X-A %[hdr(x-b)]", "not supported"),
-        ("http-response set-header X-A %[dst_port]", "not supported"),
         ("http-request redirect location /a?b=%[path]", "percent-encoded"),
         ("redirect prefix / drop-query append-slash", "ends with one"),
         ("option forwardfor except 10.0.0.1", "`except`"),
@@ -678,10 +676,7 @@ fn the_headers_of_a_proxy_in_front_count_unless_clients_could_then_choose_their_
     for (lines, expected) in [
         (redirect.to_owned(), [r#""10.0.0.0/8""#, scheme]),
         (format!("{set_src}; {redirect}; {deny}"), [trusted, scheme]),
-        (
-            format!("{set_src}; http-request redirect location /s?%[query]"),
-            [trusted, r#""//{host}/s?{query}""#],
-        ),
+        (format!("{set_src}; http-request redirect location /s?%[query]"), [trusted, r#""/s?{query}""#]),
         (
             format!("{set_src}; http-request set-header X-Forwarded-Proto http"),
             [trusted, "x-forwarded-proto"],

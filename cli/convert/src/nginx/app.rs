@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_spec::{AppName, Format, parse};
+use flotilla_spec::{AppName, Format, ROUTE_ORDER, parse};
 
 use super::{
     condition::{Condition, Subject, Test, to_match},
@@ -97,6 +97,7 @@ fn pool_section(pool: &Pool<'_>, default: Option<&Pool<'_>>) -> Section {
         if table.get(path) == inherited(path) {
             table.remove(path);
         }
+        table.decline_inherited(path, inherited(path));
     }
     Section { comments: vec![pool.origin.comment()], table }
 }
@@ -161,7 +162,9 @@ fn close_reported_routes(name: &AppName, head: &Section, routes: &mut [Route<'_>
     };
     let text = render::apps(&[app]);
     let mut invalid = BTreeSet::new();
-    for error in parse(&text, Format::Toml).err().into_iter().flatten() {
+    // The order of the routes is nginx's, and `exemptions` will say so.
+    let errors = parse(&text, Format::Toml).err().into_iter().flatten();
+    for error in errors.filter(|error| error.code != ROUTE_ORDER) {
         let count = |header: &str| {
             text.lines().take(error.line).filter(|line| line.starts_with(header)).count().checked_sub(1)
         };

@@ -51,6 +51,7 @@ pub(super) fn hoist(app: &mut Table, routes: &mut [Route<'_>], notes: &Notes) {
             route.table.remove(path);
         }
         if common != false.into() && common != Value::size(0) {
+            routes.iter_mut().for_each(|route| route.table.decline_inherited(path, Some(&common)));
             app.set(path, common);
         }
     }

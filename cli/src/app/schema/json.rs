@@ -8,6 +8,12 @@ use serde_json::{Map, Value, json};
 
 use super::annotated::{self, Field, Kind, Table};
 
+/// The tables in which `false` declines an inherited field.
+const MERGED: [&str; 6] =
+    ["app.listen.tls", "app.check", "app.balance", "app.upstream.tls", "app.retry", "app.cache"];
+/// Required fields that may be inherited, or have an alternative.
+const REPLACEABLE: [&str; 3] = ["origins", "audience", "require"];
+
 pub(super) fn schema() -> Value {
     let tables = annotated::parse(REFERENCE);
     let distinct = tables.iter().filter(|table| !table.path.is_empty() && table.same_as().is_none());
@@ -40,7 +46,14 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
     if let Some(responses) = properties.get("responses").cloned() {
         properties.insert("answers".to_owned(), responses);
     }
+    if MERGED.iter().any(|merged| table.path.starts_with(merged)) {
+        for schema in properties.values_mut() {
+            let description = schema["description"].clone();
+            *schema = json!({ "description": description, "anyOf": [schema, { "const": false }] });
+        }
+    }
     let required = table.fields.iter().filter(|field| field.kind == Kind::Required).map(|field| field.name);
+    let required = required.filter(|name| !REPLACEABLE.contains(name));
     let mut long_form = json!({
         "type": "object",
         "properties": properties,
@@ -52,7 +65,7 @@ fn definition(table: &Table<'_>, tables: &[Table<'_>]) -> Value {
         // A route that uses the app's login has only its own rules.
         "app.access.oidc" => {
             let client = json!({ "required": long_form["required"].take() });
-            let rules = json!({ "propertyNames": { "enum": ["require", "headers"] } });
+            let rules = json!({ "propertyNames": { "enum": ["require", "any_user", "headers"] } });
             long_form["required"] = json!([]);
             long_form["anyOf"] = json!([client, rules]);
             long_form

@@ -51,7 +51,8 @@ pub(super) fn problems(input: &HealthInput<'_>, apps: &[AppAssessment<'_>]) -> V
     let mut groups = BTreeMap::<Condition, Group<'_>>::new();
     for app in apps.iter().filter(|app| !app.app.deleted) {
         let rollout = app.rollout.and_then(|rollout| of_rollout(input, app, rollout));
-        let all = of_instances(app).into_iter().chain(rollout).chain(of_suspension(app));
+        let all =
+            of_instances(app).into_iter().chain(rollout).chain(of_suspension(app)).chain(of_spec(input, app));
         for Occurrence { condition, node, since_ms } in all {
             let group = groups.entry(condition).or_insert_with(|| Group { since_ms, ..Group::default() });
             group.apps.insert(app.name);
@@ -154,6 +155,14 @@ fn of_rollout<'a>(
     };
     let condition = Condition { kind, severity, text, command: "rollout status" };
     Some(Occurrence { condition, node: None, since_ms: input.fleet.wall_time(rollout.progressed).0 })
+}
+
+fn of_spec<'a>(input: &HealthInput<'_>, app: &AppAssessment<'_>) -> Option<Occurrence<'a>> {
+    let first = flotilla_spec::open_guards(input.fleet.current_spec(app.app)).into_iter().next()?;
+    let text = format!("the spec needs a correction in `{}`: {}", first.path, first.message);
+    let condition =
+        Condition { kind: ProblemKind::AppUnguarded, severity: Severity::Warning, text, command: "app edit" };
+    Some(Occurrence { condition, node: None, since_ms: 0 })
 }
 
 fn of_suspension<'a>(app: &AppAssessment<'_>) -> impl Iterator<Item = Occurrence<'a>> {

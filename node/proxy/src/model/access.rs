@@ -120,7 +120,7 @@ impl AccessSettings {
 
 impl OidcSettings {
     fn new(app: &AppSpec, own: &Oidc, node: &NodeSettings) -> Self {
-        let mut spec = Oidc { require: BTreeMap::new(), headers: BTreeMap::new(), ..own.client(app).clone() };
+        let mut spec = own.client(app).without_rules();
         let client_secret = node.path(&take(&mut spec.client_secret));
         let ca = spec.ca.take().map(|ca| node.pem_file(&ca));
         let headers = own.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));

@@ -25,8 +25,8 @@ pub(super) fn host_headers(app: &AppSpec) -> Vec<(String, String)> {
     let mut headers = app_header_edits(&app.response_headers).set;
     headers.retain(|(name, value)| {
         let is_for_host = name == HSTS || SECURITY_HEADERS.iter().any(|(security, _)| name == security);
-        let is_fixed = !value.starts_with(SECRET_PREFIX)
-            && !template::is_response_template(&template::parse(value, None));
+        let is_fixed =
+            !value.starts_with(SECRET_PREFIX) && !template::is_template(&template::parse(value, None));
         is_for_host && is_fixed && has_http(app)
     });
     headers

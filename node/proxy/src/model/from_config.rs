@@ -244,6 +244,7 @@ impl From<RouteConfig> for RouteSettings {
             request_headers: route.request_headers,
             response_headers: route.response_headers,
             access: (own.access != config::AccessConfig::default()).then(|| Box::new(access(own.access))),
+            yields_to: Vec::new(),
         }
     }
 }

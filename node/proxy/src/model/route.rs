@@ -29,6 +29,8 @@ pub(crate) struct RouteSettings {
     pub(crate) response_rules: Vec<spec::ResponseRule>,
     /// Applied after the app's.
     pub(crate) access: Option<Box<AccessSettings>>,
+    /// The later routes that get the requests which both match. Only a stored spec has any: a new one is rejected.
+    pub(crate) yields_to: Vec<usize>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -71,6 +73,9 @@ impl RouteSettings {
             let access = AccessSettings::new(app, Some((&name, route)), node, pools);
             Self::new(app, Route { name, ..route.clone() }, access, node)
         }));
+        for bypass in app.bypasses().into_iter().filter(|bypass| bypass.is_certain) {
+            routes[bypass.earlier].yields_to.push(bypass.guarded);
+        }
         app_headers::add_to(&mut routes, app);
         routes.iter_mut().flat_map(Self::values_mut).for_each(|value| node.resolve_secret(value));
         routes
@@ -78,6 +83,8 @@ impl RouteSettings {
 
     fn new(app: &AppSpec, mut route: Route, access: AccessSettings, node: &NodeSettings) -> Self {
         route.access = spec::Access { inherit: route.access.inherit, ..Default::default() };
+        route.exempt_from.clear();
+        route.cache_rules.key = app.cache_key(&route);
         route.timeout = route.timeout.or(route.timeouts.request);
         route.log.take_if(|is_logged| *is_logged);
         route.limits.rate.iter_mut().for_each(normalize_rate);
@@ -103,6 +110,7 @@ impl RouteSettings {
             request_headers: edits(&take(&mut route.request_headers)),
             response_headers: edits(&take(&mut route.response_headers)),
             access: (access != AccessSettings::default()).then(|| Box::new(access)),
+            yields_to: Vec::new(),
             spec: route,
         }
     }
@@ -120,6 +128,7 @@ impl RouteSettings {
             request_headers: EditConfig::default(),
             response_headers: EditConfig::default(),
             access: None,
+            yields_to: Vec::new(),
         }
     }
 
@@ -194,7 +203,11 @@ impl RouteSettings {
             .flat_map(|rule| [&rule.set, &rule.add])
             .chain([&query.set, &query.add]);
         (headers.map(|(_, value)| value).chain(maps.flat_map(BTreeMap::values))).chain(
-            redirect.into_iter().chain(add_prefix).chain([replace, &self.spec.cache_rules.key.template]),
+            redirect
+                .into_iter()
+                .chain(add_prefix)
+                .chain([replace])
+                .chain(&self.spec.cache_rules.key.template),
         )
     }
 }

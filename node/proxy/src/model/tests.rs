@@ -682,10 +682,10 @@ fn targets_and_auth_services_get_the_same_identity() {
 fn a_login_must_supply_the_claims_in_the_headers_of_its_routes() {
     let app = translated_toml(
         "listen = ['http:80']\ntargets = ['a:1']
-        access.oidc = { issuer = 'https://id.example', client_id = 'a', client_secret = 'secret:a' }
+        access.oidc = { issuer = 'https://id.example', client_id = 'a', client_secret = 'secret:a', any_user = true }
         [[app.route]]\nmatch.path = '/a'\nrequest_headers.set.x-user = '{claim.a} {host} {claim.b}'
         [[app.route]]\nrequest_headers.set.x-user = '{claim.c}'
-        access = { inherit = false, jwt.jwks = 'https://id.example/keys' }",
+        access = { inherit = false, jwt = { jwks = 'https://id.example/keys', audience = ['a'] } }",
     );
     assert!(app.settings.summary.login_claims.iter().map(|(_, name)| name).eq(["a", "b"]));
 }

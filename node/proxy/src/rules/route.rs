@@ -12,6 +12,8 @@ mod ambiguity;
 mod expression;
 mod index_files;
 mod matcher;
+#[cfg(test)]
+mod order_tests;
 mod path_index;
 mod pool_cookie;
 pub(crate) mod response_edits;
@@ -137,8 +139,9 @@ struct Rule {
     paths: Box<[PathCondition]>,
     methods: Vec<Method>,
     accepts_connect: bool,
-    /// The route's own index if it has `fall_through`, and otherwise `usize::MAX`; see [`RouteRequest::missed_before`].
+    /// The route's own index if it may pass a request on, and otherwise `usize::MAX`; see [`RouteRequest::missed_before`].
     miss_index: usize,
+    yields_to: Box<[usize]>,
     protection: Protection,
     /// The route's header, query and CEL conditions. Boxed, because most routes have none.
     matchers: Option<Box<Matchers>>,
@@ -204,6 +207,9 @@ impl Router {
             let mut rule = Rule::compile(route, role, filters, pool, form)?;
             if rule.site().is_some_and(|site| site.spec.fall_through) {
                 (rule.miss_index, router.depends_on_files) = (index, true);
+            }
+            if !rule.yields_to.is_empty() {
+                rule.miss_index = index;
             }
             router.depends_on_files |= index_files::is_shadowed(routes, index);
             router.rules.push(rule);
@@ -275,9 +281,9 @@ impl Router {
     /// Returns the first route in configuration order that matches the request, else a route to the upstream pool named
     /// `default`, else `None` (a 404). A CONNECT request matches only routes that accept CONNECT.
     pub(crate) fn route(&self, request: &RouteRequest<'_>) -> Option<Route<'_>> {
-        let mut first = self.first_match(&self.any_host, usize::MAX, request);
-        if self.any_host.len() < self.rules.len() {
-            first = self.first_match_by_host(first, request);
+        let mut first = self.first_rule(request);
+        if self.rules.get(first).is_some_and(|rule| !rule.yields_to.is_empty()) {
+            first = self.guard_behind(first, request);
         }
         match self.rules.get(first) {
             Some(rule) => Some(Route {
@@ -296,6 +302,22 @@ impl Router {
                 Some(Route { index: None, destination, route_filters: None })
             }
         }
+    }
+
+    #[inline]
+    fn first_rule(&self, request: &RouteRequest<'_>) -> usize {
+        let first = self.first_match(&self.any_host, usize::MAX, request);
+        if self.any_host.len() < self.rules.len() { self.first_match_by_host(first, request) } else { first }
+    }
+
+    /// Returns the rule to which `first` yields the request, or else `first`.
+    #[cold]
+    fn guard_behind(&self, first: usize, request: &RouteRequest<'_>) -> usize {
+        let mut next = first;
+        while self.rules.get(next).is_some_and(|rule| !rule.yields_to.is_empty()) {
+            next = self.first_rule(&RouteRequest { missed_before: next + 1, ..*request });
+        }
+        if self.rules[first].yields_to.contains(&next) { next } else { first }
     }
 
     /// Returns the timeout, path rewrite, header changes and mirror of the route at this index; `None` if it has none.
@@ -427,6 +449,7 @@ impl Rule {
             methods: methods.collect::<Result<_, _>>()?,
             accepts_connect: route.spec.connect,
             miss_index: usize::MAX,
+            yields_to: route.yields_to.as_slice().into(),
             protection: Protection::of(route, app_filters),
             matchers: Matchers::compile(route, role, form)?.map(Box::new),
             action,

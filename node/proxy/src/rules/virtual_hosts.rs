@@ -158,6 +158,7 @@ impl SharedSettings<'_> {
             // These may differ between apps, because the request's host already identifies the app.
             redirect_https: _,
             client_ip_header: _,
+            public: _,
         } = &port.listen;
         SharedSettings {
             protocol: port.protocol,

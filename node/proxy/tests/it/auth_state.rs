@@ -129,10 +129,11 @@ async fn the_target_gets_only_verified_tokens_and_each_header_the_claims_of_its_
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&keys, KEYS).unwrap();
     let (config, listen) = app(Http, &[origin.address]);
-    let settings = "access.jwt = { jwks = 'KEYS', algorithms = ['hs256'], cookie = 'a_t' }
+    let settings =
+        "access.jwt = { any_audience = true, jwks = 'KEYS', algorithms = ['hs256'], cookie = 'a_t' }
         request_headers.set.x-user = '{claim.sub}'
         [[app.route]]
-        access.jwt = { jwks = 'KEYS', algorithms = ['hs256'], header = 'x-token' }
+        access.jwt = { any_audience = true, jwks = 'KEYS', algorithms = ['hs256'], header = 'x-token' }
         request_headers.set.x-device = '{claim.sub}'";
     serve_with_spec(&proxy, &config, &settings.replace("KEYS", &keys.path().display().to_string())).await;
     let valid = format!("cookie: a_t={}\r\nx-token: {}", &token()[7..], token_of("phone"));
@@ -253,7 +254,7 @@ async fn a_cache_key_on_the_header_of_a_token_shares_nothing_among_users_of_its_
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&keys, KEYS).unwrap();
     let settings = format!(
-        "check = 'none'\naccess.jwt = {{ jwks = {:?}, algorithms = ['hs256'], cookie = 't' }}
+        "check = 'none'\naccess.jwt = {{ any_audience = true, jwks = {:?}, algorithms = ['hs256'], cookie = 't' }}
         cache = {{ default_ttl = '1h', key.headers = ['authorization'] }}\nroute = [{{ share_cache = true }}]",
         keys.path()
     );
@@ -277,10 +278,10 @@ async fn a_claim_in_a_cache_key_counts_for_the_token_of_the_app_and_that_of_the_
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&keys, KEYS).unwrap();
     let settings = "check = 'none'
-        access.jwt = { jwks = 'KEYS', algorithms = ['hs256'] }
+        access.jwt = { any_audience = true, jwks = 'KEYS', algorithms = ['hs256'] }
         request_headers.set.x-user = '{claim.sub}'
         cache = { default_ttl = '1h', key.template = '{claim.sub}' }
-        route = [{ share_cache = true, access.jwt = { jwks = 'KEYS', algorithms = ['hs256'], header = 'x-token' } }]";
+        route = [{ share_cache = true, access.jwt = { any_audience = true, jwks = 'KEYS', algorithms = ['hs256'], header = 'x-token' } }]";
     let settings = settings.replace("KEYS", &keys.path().display().to_string());
     let spec = tcp_spec(listen, &[origin.address], &settings).replace("'tcp:", "'http:");
     serve_resolved(&proxy, &spec, 1, &flotilla_proxy::NodeSettings::default()).await;
@@ -309,7 +310,7 @@ async fn a_cache_key_shares_nothing_among_users_who_have_another_credential() {
         let settings = format!(
             "check = 'none'\naccess.api_key = {{ keys = {:?}, header = 'x-api-key' }}
             cache = {{ default_ttl = '1h', key.{key} }}\n[[app.route]]\nshare_cache = true
-            access = {{ inherit = false, jwt = {{ jwks = {:?}, algorithms = ['hs256'], cookie = 't' }} }}",
+            access = {{ inherit = false, jwt = {{ any_audience = true, jwks = {:?}, algorithms = ['hs256'], cookie = 't' }} }}",
             api_keys.path(),
             keys.path()
         );

@@ -254,7 +254,7 @@ async fn a_cache_key_on_cookies_has_that_of_the_login() {
         "check = 'none'\nhosts = ['web.test/app']\nroute = [{{ share_cache = true }}]
         cache = {{ default_ttl = '1h', key.headers = ['cookie'] }}
         [app.access.oidc]\nissuer = 'http://{}'\nclient_id = 'web'\nclient_secret = {:?}
-        userinfo = false\nheaders.x-user = '{{claim.sub}}'",
+        any_user = true\nuserinfo = false\nheaders.x-user = '{{claim.sub}}'",
         provider.address,
         secret.path()
     );

@@ -297,7 +297,7 @@ async fn no_way_to_an_index_file_passes_its_guard() {
     let tree = Tree::new(&[("u/index.html", "page")]);
     let (guard, files) =
         ("match.path_regex = 'index', access.allow = ['192.0.2.0/24']", "files.root = 'ROOT'");
-    let (guarded, login) = (format!("{{ {guard}, {files} }}"), "redirect.path = '/login'");
+    let (guarded, login) = (format!("{{ name = 'g', {guard}, {files} }}"), "redirect.path = '/login'");
     let alias = "rewrite = { strip_prefix = '/home', add_prefix = '/u' },";
     let when = |condition: &str, action: &str| {
         format!("{{ match = {{ path_regex = 'index', {condition} }}, {action} }}")
@@ -310,7 +310,14 @@ async fn no_way_to_an_index_file_passes_its_guard() {
         (guarded.clone(), "rewrite = { regex = '^/home$', replace = '/u/' },", "/home", "403"),
         // The lookup before the access phase has no request id, and so finds no file.
         (guarded.clone(), "rewrite.add_prefix = '/{request_id}',", "/", "404"),
-        (when("", "files = { root = 'ROOT/none', fall_through = true }") + "," + &guarded, "", "/u/", "403"),
+        (
+            when("", "exempt_from = ['g'], files = { root = 'ROOT/none', fall_through = true }")
+                + ","
+                + &guarded,
+            "",
+            "/u/",
+            "403",
+        ),
         (when(no_cookie, login), "", "/u/", "302"),
         (when(no_cookie, "respond = { status = 303, headers.location = '/login' }"), "", "/u/", "303"),
         (when("expr = 'source.ip != \"::1\"'", login), "", "/u/", "302"),
@@ -332,7 +339,12 @@ async fn no_way_to_an_index_file_passes_its_guard() {
         (format!("{{ {guard}, redirect.path = '/u/' }}"), "", "/u/", "403"),
         (format!("{{ match.path = '/u/', {files} }}, {guarded}"), "", "/u/", "403"),
         (format!("{{ match.path = '/u/', {files} }}"), "access.deny = ['127.0.0.0/8'],", "/u/", "403"),
-        (when("", files), "access = { inherit = false, deny = ['::1'] },", "/u/", "404"),
+        (
+            when("", &format!("exempt_from = ['g'], {files}")),
+            "name = 'g', access = { inherit = false, deny = ['::1'] },",
+            "/u/",
+            "404",
+        ),
         (format!("{{ {own_rules}, {files} }}"), "", "/u/", "200 page"),
         (format!("{{ {own_rules}, files.root = 'ROOT/other' }}"), "", "/u/", "404"),
     ] {
@@ -498,10 +510,10 @@ async fn a_request_without_a_file_takes_the_next_route_unchanged_and_is_counted_
         Origin::mirror().await,
     );
     let routes = "route = [
+      { match.path_prefix = '/admin', respond.status = 403 },
       { files = { root = 'ROOT/unmounted', fall_through = true } },
       { rewrite.add_prefix = '/one', files = { root = 'ROOT', fall_through = true } },
-      { files = { root = 'ROOT/two', fall_through = true } },
-      { match.path_prefix = '/admin', respond.status = 403 }]";
+      { files = { root = 'ROOT/two', fall_through = true } }]";
     let (_proxy, listen) = tree.serve(&[origin.address], routes).await;
     let forwarded = [("/d", "200 GET /d "), ("/%7Ex?y", "200 GET /%7Ex?y "), ("/.env", "200 GET /.env ")];
     expect(listen, &forwarded).await;

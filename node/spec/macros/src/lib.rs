@@ -151,13 +151,16 @@ fn override_table(table: &Table, level: &syn::Ident, name: &syn::Ident) -> Token
             }
             None => {
                 let ty = if setting.is_optional() { quote!(#ty) } else { quote!(Option<#ty>) };
-                (ty, "Replaces the app's setting.", quote!(inherit = Replaces))
+                match setting.table {
+                    Some(_) => (ty, "Merges with the app's table.", quote!(inherit = Merges)),
+                    None => (ty, "Replaces the app's setting.", quote!(inherit = Replaces)),
+                }
             }
         };
         let kept = setting
             .options
             .iter()
-            .filter(|(option, _)| ["on", "only_on", "instead", "since"].iter().any(|kept| option == kept));
+            .filter(|(option, _)| ["on", "instead", "since"].iter().any(|kept| option == kept));
         let kept = kept.map(|(option, value)| quote!(#option = #value));
         let table = setting.table.iter().map(|_| quote!(table));
         quote! {

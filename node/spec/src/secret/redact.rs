@@ -99,7 +99,7 @@ mod tests {
             pool = { body = { targets = ["kept:1"] } }
             log = { headers = ["x-logged"] }
             check = { type = "http", path = "/health?MARK" }
-            access = { jwt = { jwks = "https://ann:MARK@id.example/keys?k=MARK" } }
+            access = { jwt = { jwks = "https://ann:MARK@id.example/keys?k=MARK", any_audience = true } }
             response_headers = { set = { a = "MARK1" }, add = { remove = "MARK2" }, remove = ["x-removed"] }
             [[app.route]]
             name = "one"

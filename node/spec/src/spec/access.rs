@@ -96,8 +96,11 @@ pub struct Jwt {
     #[setting(example = r#""https://id.example""#)]
     pub issuer: Option<String>,
     /// `aud` must contain one of these.
-    #[setting(example = r#"["web"]"#)]
+    #[setting(required, example = r#"["web"]"#)]
     pub audience: Vec<String>,
+    /// `true`: in place of audience, accept tokens that were issued for any application.
+    #[setting(since = 5)]
+    pub any_audience: bool,
     /// Accepted signature algorithms.
     #[setting(default = vec![JwtAlgorithm::Rs256, JwtAlgorithm::Es256, JwtAlgorithm::EdDsa])]
     #[setting(read = jwt::read_algorithms, write = jwt::write_algorithms)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
-    Override,
+    AppSpec, Override, Route,
     table::{OFF, Table, days, secs},
     template::{self, Part, Placeholder},
 };
@@ -53,6 +53,7 @@ pub struct CacheRules {
     pub lifetime: Vec<StatusLifetime>,
 }
 
+/// On a route, `headers`, `cookies` and `template` are empty only where it declines the app's; see [`AppSpec::cache_key`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 #[non_exhaustive]
 pub struct CacheKey {
@@ -64,13 +65,13 @@ pub struct CacheKey {
     pub drop_query: Vec<String>,
     /// Request headers that count.
     #[setting(example = r#"["accept-language"]"#)]
-    pub headers: Vec<String>,
+    pub headers: Option<Vec<String>>,
     /// Cookies that count.
     #[setting(example = r#"["currency"]"#)]
-    pub cookies: Vec<String>,
+    pub cookies: Option<Vec<String>>,
     /// Any other placeholders that count.
     #[setting(example = r#""{protocol} {port}""#)]
-    pub template: String,
+    pub template: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
@@ -88,12 +89,52 @@ impl CacheKey {
     /// Returns the headers, the cookies and the placeholders of the template.
     #[doc(hidden)]
     pub fn parts(&self) -> Vec<Placeholder> {
-        let of_template = template::parse(&self.template, None).into_iter().filter_map(|part| match part {
+        let of_template = template::parse(self.template(), None).into_iter().filter_map(|part| match part {
             Part::Placeholder(placeholder) => Some(placeholder),
             Part::Text(_) | Part::Group(_) => None,
         });
-        let headers = self.headers.iter().map(|name| Placeholder::Header(name.to_ascii_lowercase()));
-        headers.chain(self.cookies.iter().cloned().map(Placeholder::Cookie)).chain(of_template).collect()
+        let headers =
+            self.headers.iter().flatten().map(|name| Placeholder::Header(name.to_ascii_lowercase()));
+        headers
+            .chain(self.cookies.iter().flatten().cloned().map(Placeholder::Cookie))
+            .chain(of_template)
+            .collect()
+    }
+
+    pub fn template(&self) -> &str {
+        self.template.as_deref().unwrap_or_default()
+    }
+
+    /// Whether it declines a part of the app's key.
+    pub fn has_empty_part(&self) -> bool {
+        self.headers.iter().chain(&self.cookies).any(Vec::is_empty) || self.template.as_deref() == Some("")
+    }
+
+    /// Leaves a part empty where `app` has one that this merged key lacks, and nowhere else.
+    pub(crate) fn mark_declined(&mut self, app: &Self) {
+        fn mark<T: Default + PartialEq>(own: &mut Option<T>, app: &Option<T>) {
+            *own = own.take().filter(|own| *own != T::default()).or(app.as_ref().map(|_| T::default()));
+        }
+        mark(&mut self.headers, &app.headers);
+        mark(&mut self.cookies, &app.cookies);
+        mark(&mut self.template, &app.template);
+    }
+}
+
+impl AppSpec {
+    /// Returns the key of a route's own `cache`. A stored one may lack parts of the app's key without having declined
+    /// them, and would then share responses between the clients that the app keeps apart.
+    pub fn cache_key(&self, route: &Route) -> CacheKey {
+        let (own, app) = (route.cache_rules.key.clone(), &self.cache_rules.key);
+        match route.cache {
+            Override::Set(_) => CacheKey {
+                headers: own.headers.or_else(|| app.headers.clone()),
+                cookies: own.cookies.or_else(|| app.cookies.clone()),
+                template: own.template.or_else(|| app.template.clone()),
+                ..own
+            },
+            Override::Inherit | Override::Off => own,
+        }
     }
 }
 

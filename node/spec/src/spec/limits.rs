@@ -95,14 +95,14 @@ pub struct Limits {
     #[setting(default = 10_000, on = Http)]
     pub max_requests_per_connection: u32,
     /// Maximum size of a request body; a larger one gets a 413.
-    #[setting(only_on = Http)]
+    #[setting(on = Http)]
     #[setting(instead = "a TCP or UDP port cannot enforce it: listen on \"http:PORT\", or remove it", route)]
     pub max_body_size: u64,
     /// `true`: receive the whole body before a target is picked; needs a max_body_size up to 64MiB.
-    #[setting(only_on = Http, route)]
+    #[setting(on = Http, route)]
     pub buffer_requests: bool,
     /// Concurrent HTTP requests; further ones are queued.
-    #[setting(only_on = Http)]
+    #[setting(on = Http)]
     #[setting(instead = "write `limits.max_connections` to limit the sessions of a TCP or UDP port")]
     pub max_in_flight: u32,
     /// Maximum number of queued requests and sessions.

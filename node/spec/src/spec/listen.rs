@@ -27,8 +27,8 @@ pub struct Listen {
     /// Protocol that clients use.
     #[setting(or = r#""http", "udp""#)]
     pub protocol: Protocol,
-    /// The node terminates TLS.
-    #[setting(table)]
+    /// The node terminates TLS; merges with the app's table.
+    #[setting(table, inherit = Merges)]
     pub tls: Option<Tls>,
     /// PROXY headers from trusted_proxies.
     #[setting(or = r#""accept", "require""#)]
@@ -60,6 +60,9 @@ pub struct Listen {
     /// The only header in which trusted_proxies report the client's address, or proxy_protocol.
     #[setting(since = 4, example = r#""cf-connecting-ip""#)]
     pub client_ip_header: Option<String>,
+    /// `true`: clients need no certificate here, although another port requires one; a TLS port without client_ca implies it.
+    #[setting(since = 5)]
+    pub public: bool,
 }
 
 /// Options of a port's listening sockets, which accepted connections inherit. Changes are applied without reopening the

@@ -42,8 +42,11 @@ pub struct Oidc {
     #[setting(default = true)]
     pub userinfo: bool,
     /// Each claim must have one of its values, or the request gets a 403.
-    #[setting(example = r#"{ groups = ["staff"] }"#)]
+    #[setting(required, example = r#"{ groups = ["staff"] }"#)]
     pub require: BTreeMap<String, Vec<String>>,
+    /// `true`: in place of require, admit every user of the provider.
+    #[setting(since = 5)]
+    pub any_user: bool,
     /// Request headers for the target; also {access_token} and {id_token}.
     #[setting(example = r#"{ x-user = "{claim.email}" }"#)]
     pub headers: BTreeMap<String, String>,
@@ -69,8 +72,8 @@ impl Oidc {
 
     /// Returns a copy of these OpenID Connect settings with only the client configuration: the required claims
     /// (`require`) and the upstream request headers (`headers`) are cleared.
-    pub(crate) fn without_rules(&self) -> Oidc {
-        Oidc { require: BTreeMap::new(), headers: BTreeMap::new(), ..self.clone() }
+    pub fn without_rules(&self) -> Oidc {
+        Oidc { require: BTreeMap::new(), any_user: false, headers: BTreeMap::new(), ..self.clone() }
     }
 }
 

@@ -1,6 +1,6 @@
 //! The settings of an app that a route or a pool can override.
 //!
-//! `timeouts`, `limits` and `upstream` are overridden field by field. Any other table replaces the app's table.
+//! `timeouts`, `limits` and `upstream` have optional fields. Parsing has completed any other table with the app's.
 
 use crate::{
     AppSpec, Balance, Breaker, Check, Outlier, Pool, PoolLimits, Resolve, Target, UpstreamHost,

@@ -66,14 +66,14 @@ pub struct Route {
     /// Timeouts that are not set here are the app's; 0s = off.
     #[setting(table, inherit = ReplacesFields)]
     pub timeouts: RouteTimeouts,
-    /// Replaces the app's table.
-    #[setting(table, inherit = Replaces, same_as = "retry")]
+    /// Merges with the app's table.
+    #[setting(table, inherit = Merges, same_as = "retry")]
     pub retry: Option<Retry>,
-    /// Replaces the app's table; false = off.
-    #[setting(table, inherit = Replaces, same_as = "cors")]
+    /// Merges with the app's table; false = off.
+    #[setting(table, inherit = Merges, same_as = "cors")]
     pub cors: Override<Cors>,
-    /// Replaces the app's table; false = off.
-    #[setting(table = CacheTable, inherit = Replaces, same_as = "cache")]
+    /// Merges with the app's table; false = off.
+    #[setting(table = CacheTable, inherit = Merges, same_as = "cache")]
     #[setting(read = CacheTable::read_override, write = CacheTable::write_override)]
     pub cache: Override<Cache>,
     #[setting(rest)]
@@ -81,8 +81,8 @@ pub struct Route {
     /// `true`: responses are the same for every user, so the cache may share them.
     #[setting(inherit = Replaces, since = 4)]
     pub share_cache: bool,
-    /// Replaces the app's table; false = off.
-    #[setting(table, inherit = Replaces, same_as = "compression")]
+    /// Merges with the app's table; false = off.
+    #[setting(table, inherit = Merges, same_as = "compression")]
     pub compression: Override<Compression>,
     /// False = requests are neither written to the access log nor traced.
     #[setting(inherit = Replaces, example = "false")]
@@ -102,6 +102,9 @@ pub struct Route {
     /// Serve files from a directory or a bundle.
     #[setting(table, since = 4)]
     pub files: Option<Files>,
+    /// Later routes whose guards do not apply to the requests of this one.
+    #[setting(since = 5, example = r#"["admin"]"#)]
+    pub exempt_from: Vec<String>,
 }
 
 impl Route {

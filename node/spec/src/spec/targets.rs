@@ -60,20 +60,20 @@ pub struct Pool {
     /// Same forms as app.targets.
     #[setting(table, on = All, inherit = Replaces, required, example = r#"["10.0.0.21:3000"]"#)]
     pub targets: Vec<Target>,
-    /// Replaces the app's table.
-    #[setting(table, on = All, inherit = Replaces, same_as = "resolve")]
+    /// Merges with the app's table.
+    #[setting(table, on = All, inherit = Merges, same_as = "resolve")]
     pub resolve: Option<Resolve>,
-    /// Replaces the app's table.
-    #[setting(table, inherit = Replaces, same_as = "balance")]
+    /// Merges with the app's table.
+    #[setting(table, inherit = Merges, same_as = "balance")]
     pub balance: Option<Balance>,
-    /// Replaces the app's table.
-    #[setting(table, on = All, inherit = Replaces, same_as = "check")]
+    /// Merges with the app's table.
+    #[setting(table, on = All, inherit = Merges, same_as = "check")]
     pub check: Option<Check>,
-    /// Replaces the app's table.
-    #[setting(table, on = All, inherit = Replaces, same_as = "outlier")]
+    /// Merges with the app's table.
+    #[setting(table, on = All, inherit = Merges, same_as = "outlier")]
     pub outlier: Option<Outlier>,
-    /// Replaces the app's table; false = off.
-    #[setting(table, on = All, inherit = Replaces, same_as = "breaker")]
+    /// Merges with the app's table; false = off.
+    #[setting(table, on = All, inherit = Merges, same_as = "breaker")]
     pub breaker: Override<Breaker>,
     /// Fields that are not set here are the app's.
     #[setting(table, inherit = ReplacesFields, same_as = "upstream")]
@@ -159,7 +159,7 @@ pub struct Balance {
     #[setting(shown_default = "0")]
     pub panic_threshold: u32,
     /// Sticky sessions by a cookie that the proxy issues; its name or a table; off without this table.
-    #[setting(table, only_on = Http)]
+    #[setting(table, on = Http)]
     #[setting(instead = "write `balance = \"maglev\"` to keep a client address on one target")]
     pub sticky_cookie: Option<StickyCookie>,
     /// `true`: each UDP datagram is balanced separately, for one-way traffic.

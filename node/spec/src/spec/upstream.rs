@@ -17,7 +17,7 @@ pub struct UpstreamOptions {
     #[setting(default = 64, range = 0..=65_535, on = Http, pool)]
     pub max_idle: u32,
     /// Connections to open in advance, per address and worker.
-    #[setting(range = 0..=1_000, only_on = Http, pool)]
+    #[setting(range = 0..=1_000, on = Http, pool)]
     pub warm: u32,
     /// How long an idle connection is kept.
     #[setting(default = secs(30), range = OFF..=days(30), on = Http, pool)]
@@ -35,10 +35,10 @@ pub struct UpstreamOptions {
     #[setting(table, on = All, pool)]
     pub tls: Option<UpstreamTls>,
     /// `Host` header of requests; target = the address of the target.
-    #[setting(only_on = Http, pool, or = r#""target", "shop.internal:8080""#)]
+    #[setting(on = Http, pool, or = r#""target", "shop.internal:8080""#)]
     pub host: UpstreamHost,
     /// `true`: a response with `X-Accel-Redirect` is replaced by that file of an internal route.
-    #[setting(only_on = Http, pool, since = 4)]
+    #[setting(on = Http, pool, since = 4)]
     pub accel_redirect: bool,
 }
 

@@ -29,7 +29,8 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
 }
 
 fn validate_key(key: &CacheKey, findings: &mut Findings) {
-    let CacheKey { keep_query, drop_query, headers, cookies, template } = key;
+    let CacheKey { keep_query, drop_query, headers, cookies, template: _ } = key;
+    let template = key.template();
     if keep_query.is_some() && !drop_query.is_empty() {
         findings.add(
             "cache.key.drop_query",
@@ -40,6 +41,7 @@ fn validate_key(key: &CacheKey, findings: &mut Findings) {
     validate_parameter_patterns("cache.key.keep_query", keep_query.as_deref().unwrap_or_default(), findings);
     validate_parameter_patterns("cache.key.drop_query", drop_query, findings);
     for (field, names) in [("headers", headers), ("cookies", cookies)] {
+        let names = names.as_deref().unwrap_or_default();
         findings.check_range(&format!("cache.key.{field}"), names.len(), 0..=MAX_ITEMS);
         for (index, name) in names.iter().enumerate().filter(|(_, name)| !is_header_name(name)) {
             findings.add(

@@ -21,6 +21,10 @@ impl ViolationBuilder<'_> {
 }
 
 impl Findings {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     pub(super) fn push(&mut self, violation: Violation) {
         self.0.push(violation);
     }

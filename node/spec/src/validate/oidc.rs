@@ -41,8 +41,7 @@ pub(super) fn validate(oidc: &Oidc, spec: &AppSpec, findings: &mut Findings) {
                 .help("set another `path`; to share the app's login, set only `require` and `headers` here");
         }
     } else if oidc.without_rules() != Oidc::default() {
-        let message =
-            "without `issuer`, a route uses the app's client, and can set only `require` and `headers`";
+        let message = "without `issuer`, a route uses the app's client, and can set only `require`, `any_user` and `headers`";
         findings.add("access.oidc", CONTRADICTION, message);
     }
     for (claim, _) in oidc.require.iter().filter(|(_, values)| values.is_empty()) {

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Findings, Violation};
+use super::Findings;
 use crate::{
     Access, AppSpec, ErrorPage, Files, ForwardAuth, ResponseRule, Route,
     decode::similarity,
@@ -86,15 +86,6 @@ impl Text<'_> {
     }
 }
 
-/// Returns a validation error for each placeholder (such as `{name}`) in an app spec that the proxy does not expand.
-/// [`validate`](super::validate) rejects a new spec with such placeholders. A spec that an earlier release has stored
-/// keeps serving, and the proxy sends the placeholders as literal text.
-pub fn unknown_placeholders(spec: &AppSpec) -> Vec<Violation> {
-    let mut findings = Findings::default();
-    validate(spec, &mut findings);
-    findings.into()
-}
-
 pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
     for text in texts(spec) {
         check_names(
@@ -125,7 +116,7 @@ pub(crate) fn texts(spec: &AppSpec) -> Vec<Text<'_>> {
     list.edits("request_headers", [&requests.set, &requests.add], Context::RequestHeader);
     list.edits("response_headers", [&responses.set, &responses.add], Context::ResponseHeader);
     list.rules(&spec.response_rule);
-    list.add("cache.key.template", &spec.cache_rules.key.template, Context::Value);
+    list.add("cache.key.template", spec.cache_rules.key.template(), Context::Value);
     for (table, access) in spec.access_tables() {
         let Some(ForwardAuth { path, request_headers: edits, .. }) = &access.forward else { continue };
         (list.table, list.has_claims) = (format!("{table}.forward."), claims_after(access));
@@ -157,7 +148,7 @@ pub(crate) fn texts(spec: &AppSpec) -> Vec<Text<'_>> {
             if rewrite.regex.is_some() { &rewrite.replace } else { "" },
             Context::Replacement,
         );
-        list.add("cache.key.template", &route.cache_rules.key.template, Context::Value);
+        list.add("cache.key.template", route.cache_rules.key.template(), Context::Value);
         if let Some(Files { root, spa, not_found, index, .. }) = &route.files {
             for (field, path) in [("files.root", root), ("files.spa", spa), ("files.not_found", not_found)] {
                 list.add(field, path.as_deref().unwrap_or_default(), Context::Literal);
@@ -227,7 +218,7 @@ fn check_uses(text: &Text<'_>, findings: &mut Findings) {
     }
     let is_location =
         text.context == Context::ResponseHeader && path.to_ascii_lowercase().ends_with(".location");
-    if is_location && template::is_response_template(&parts) && has_open_authority(&parts) {
+    if is_location && has_open_authority(&parts) {
         findings
             .add(path, UNKNOWN_NAME, "a client could choose the site of this URL")
             .help("end the host with `/`, `{uri}` or `{path}` before other placeholders");
@@ -248,23 +239,14 @@ fn has_open_authority(parts: &[Part]) -> bool {
     false
 }
 
-/// Warns about the response headers and bodies whose braces are sent as written, although they name a placeholder.
+/// Warns about the bodies whose braces are sent as written, although they name a placeholder.
 pub(crate) fn warnings(spec: &AppSpec) -> impl Iterator<Item = String> {
-    let is_literal = |text: &Text<'_>| {
-        let parts = text.parts();
-        text.context == Context::ResponseHeader
-            && !template::is_response_template(&parts)
-            && parts.iter().any(|part| matches!(part, Part::Placeholder(_)))
-    };
-    let headers = texts(spec).into_iter().filter(is_literal).map(|text| {
-        format!("`{}` is sent as written: `{{query}}` and `{{port}}` are expanded only beside another placeholder", text.path)
-    });
-    headers.chain(bodies(spec).into_iter().filter_map(|(path, body)| {
+    bodies(spec).into_iter().filter_map(|(path, body)| {
         // `${host}` is JavaScript.
         let (_, written) = crate::find_placeholders(body)
             .find(|(at, written)| !body[..*at].ends_with('$') && Placeholder::parse(written).is_some())?;
         Some(format!("`{path}` is sent as written: `{written}` is not expanded in a body"))
-    }))
+    })
 }
 
 fn bodies(spec: &AppSpec) -> Vec<(String, &str)> {
@@ -479,7 +461,9 @@ mod tests {
         let spec = json!({"name": "web", "listen": ["http:80"], "targets": ["a:1"], "route": [route]});
         // Stored specs are read this way, without validation.
         let spec = AppSpec::from_json(spec.to_string().as_bytes()).unwrap();
-        let found = unknown_placeholders(&spec);
+        let mut findings = Findings::default();
+        validate(&spec, &mut findings);
+        let found = Vec::from(findings);
         assert_eq!(found.len(), usize::from(!help.is_empty()), "{route}: {found:?}");
         assert!(found.iter().all(|one| one.help.as_ref().unwrap().contains(help)), "{route}: {found:?}");
         assert_eq!(crate::validate(&spec), found, "{route}");

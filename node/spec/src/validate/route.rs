@@ -25,7 +25,7 @@ pub(super) use actions::{validate_header, validate_header_edits, validate_parame
 
 /// Maximum number of routes in an app. It is limited because each route name is a metric label value, and routes are
 /// matched in order.
-const MAX_ROUTES: usize = 1_000;
+pub(super) const MAX_ROUTES: usize = 1_000;
 /// Maximum number of regular expressions in an app's routes. Each is compiled, and evaluated for every request that
 /// reaches its route.
 const MAX_PATTERNS: usize = 200;

@@ -44,7 +44,7 @@ pub(super) fn validate(listen: &[Listen], pool: &PoolSettings<'_>, findings: &mu
         }
     }
     if upstream.protocol == UpstreamProtocol::Http2 {
-        if has(Protocol::Tcp) || has(Protocol::Udp) {
+        if has(Protocol::Http) && (has(Protocol::Tcp) || has(Protocol::Udp)) {
             findings.add(
                 "upstream.protocol",
                 CONTRADICTION,

@@ -3,5 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod diagnostics;
+mod inheritance;
+mod refusals;
 mod roundtrip;
 mod written_defaults;

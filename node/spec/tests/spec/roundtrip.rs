@@ -117,6 +117,7 @@ fn listen() -> impl Strategy<Value = Vec<Listen>> {
                 max_connections,
                 answers,
                 client_ip_header: pool.clone(),
+                public: pool.is_some(),
                 pool,
                 socket,
                 redirect_https,
@@ -465,6 +466,7 @@ fn access() -> impl Strategy<Value = Access> {
         jwks: texts[0].clone(),
         ca: Some(texts[1].clone()),
         issuer: Some(texts[2].clone()),
+        any_audience: audience.is_empty(),
         audience,
         algorithms: if is_shared { vec![JwtAlgorithm::Hs256] } else { Jwt::default().algorithms },
         other_algorithms: Vec::from_iter(
@@ -741,7 +743,7 @@ fn spec() -> impl Strategy<Value = AppSpec> {
 
 /// Generates a valid spec for property tests: random values where any value is valid, and simple values elsewhere.
 fn valid_spec() -> impl Strategy<Value = AppSpec> {
-    let listen = collection::btree_set(1_u16.., 1..4);
+    let listen = collection::btree_set(1_u16.., 2..4);
     let host = "[a-z][a-z0-9]{0,9}"
         .prop_filter("a reserved prefix of targets", |host| !matches!(host.as_str(), "srv" | "unix"));
     let targets = collection::vec((host, 1_u16.., 1_u32..=65_535), 1..4);
@@ -750,7 +752,9 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
         let ms = |index: usize| Duration::from_millis(times[index]);
         let default = Rollout::default();
         AppSpec {
-            listen: ports.into_iter().map(|port| Listen { port, ..Listen::default() }).collect(),
+            listen: (ports.into_iter().zip([Protocol::Http, Protocol::Tcp, Protocol::Tcp]))
+                .map(|(port, protocol)| Listen { port, protocol, ..Listen::default() })
+                .collect(),
             targets: targets
                 .into_iter()
                 .map(|(host, port, weight)| Target::new(format!("{host}:{port}"), weight))
@@ -797,7 +801,11 @@ fn valid_spec() -> impl Strategy<Value = AppSpec> {
                 max_in_flight: Limits::default().max_in_flight,
                 ..any.limits
             },
-            access: Access { allow: any.access.allow, deny: any.access.deny, ..Access::default() },
+            access: Access {
+                allow: any.access.allow,
+                deny: any.access.deny.into_iter().filter(|net| net.prefix_len() > 0).collect(),
+                ..Access::default()
+            },
             upstream: UpstreamOptions { idle_timeout: ms(6), ..UpstreamOptions::default() },
             placement: Placement {
                 replicas: Replicas::All,
@@ -815,11 +823,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn every_spec_round_trips_through_canonical_json(spec in spec()) {
-        let bytes = spec.to_json();
-        let back = AppSpec::from_json(&bytes).unwrap();
+    fn every_spec_round_trips_through_the_stored_form(spec in spec()) {
+        let bytes = spec.to_stored();
+        let back = AppSpec::from_stored(&bytes).unwrap();
         prop_assert_eq!(&back, &spec);
-        prop_assert_eq!(back.to_json(), bytes);
+        prop_assert_eq!(back.to_stored(), bytes);
     }
 }
 

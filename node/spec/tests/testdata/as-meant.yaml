@@ -14,7 +14,7 @@ app:
       max_body_size: 0
       max_in_flight:
     access:
-      jwt: { jwks: /keys.json, issuer: , audience: }
+      jwt: { jwks: /keys.json, issuer: , audience: , any_audience: yes }
     rollout: { auto_promote: yes, auto_rollback: on }
     route:
       - name: beta

@@ -50,7 +50,7 @@ pub(super) fn app_plan_to_pb(before: &Fleet, after: &Fleet, changed: &AppChanged
     let old = before.apps.get(&changed.app);
     let new = after.apps.get(&changed.app);
     let document = |fleet: &Fleet, app: Option<&Arc<App>>| {
-        app.and_then(|app| serde_json::from_slice(&fleet.current_spec(app).to_json()).ok())
+        app.and_then(|app| serde_json::from_slice(&fleet.current_spec(app).to_stored()).ok())
             .unwrap_or(serde_json::Value::Null)
     };
     let mut warnings = new.map(|app| flotilla_spec::warnings(&app.spec)).unwrap_or_default();

@@ -1,19 +1,22 @@
 //! Builds the Raft command for an `app apply` request: parses and validates the app specs, and chooses the nodes that
 //! run each app.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_api::{
     sync::{OWNER_LABEL, Sender},
     v1,
 };
 use flotilla_raft_store::{
-    ApplyApp, Change, Command, Fleet, FormatLevel, Member, NodeId, Outcome, Rejection, Reply, ScaledBy,
+    App, ApplyApp, Change, Command, Fleet, FormatLevel, Member, NodeId, Outcome, Rejection, Reply, RequestId,
+    ScaledBy,
 };
-use flotilla_spec::{Acme, AppName, AppSpec};
+use flotilla_spec::{Acme, AppName, AppSpec, Violation};
 use tonic::{Status, metadata::MetadataValue};
 
-use super::{bundles, caller_context::CallerContext, cluster::request_id, modules, spawn_blocking};
+use super::{
+    bundles, caller_context::CallerContext, cluster::request_id, fleet::app_name, modules, spawn_blocking,
+};
 use crate::{
     agent::extensions,
     api::{
@@ -37,6 +40,11 @@ mod sync_hold;
 const BALANCER_WARNINGS_MAX: usize = 3;
 /// They must fit into the response headers. The rest is only counted.
 const TRAFFIC_WARNINGS_MAX: usize = 8;
+/// Keeps the reply to an apply of thousands of apps small. `flotilla check` lists all.
+const ADVICE_MAX: usize = 100;
+
+/// A spec, and the version of the app that it expects.
+type SpecChange = (AppSpec, Option<u64>);
 
 /// Applies app specs for the caller, and returns once the change is committed.
 pub(super) async fn commit(
@@ -45,10 +53,33 @@ pub(super) async fn commit(
     request: v1::ApplyAppsRequest,
     sender: Sender,
 ) -> Result<Vec<v1::AppChanged>, Status> {
+    let changes = spawn_blocking(move || parse_changes(request.apps)).await?;
+    commit_specs(shared, caller, request_id(request.request), changes, sender).await
+}
+
+/// Applies an edit of a stored spec. What validation has come to reject since that was stored does not stop it.
+pub(super) async fn commit_edit(
+    shared: &NodeContext,
+    caller: &CallerContext,
+    app: &App,
+    edited: AppSpec,
+) -> Result<Vec<v1::AppChanged>, Status> {
+    let stored = Arc::clone(&app.spec);
+    let edited = spawn_blocking(move || check(edited, &flotilla_spec::validate(&stored))).await?;
+    commit_specs(shared, caller, None, vec![(edited, Some(app.version))], Sender::User).await
+}
+
+async fn commit_specs(
+    shared: &NodeContext,
+    caller: &CallerContext,
+    request: Option<RequestId>,
+    changes: Vec<SpecChange>,
+    sender: Sender,
+) -> Result<Vec<v1::AppChanged>, Status> {
     let (applier, claims) = (caller.clone(), caller.lock_claims().await);
-    let change = spawn_blocking(move || admit(&applier, request.apps, sender)).await?;
+    let change = spawn_blocking(move || admit(&applier, changes, sender)).await?;
     bundles::require_stored(shared, caller, &change).await?;
-    let reply = caller.propose(request_id(request.request), change).await?;
+    let reply = caller.propose(request, change).await?;
     drop(claims);
     let Reply::Apps { apps } = reply.map_err(|rejection| rejected(&rejection))? else {
         return Err(Status::internal("unexpected state machine reply when applying apps"));
@@ -70,8 +101,7 @@ pub(super) async fn commit(
 
 /// Builds the Raft command that applies the given app specs. Fails unless the API caller is authorized to apply all of
 /// them.
-fn admit(caller: &CallerContext, apps: Vec<v1::AppChange>, sender: Sender) -> Result<Change, Status> {
-    let changes = parse_changes(apps)?;
+fn admit(caller: &CallerContext, changes: Vec<SpecChange>, sender: Sender) -> Result<Change, Status> {
     let specs: Vec<_> = changes.iter().map(|(spec, _)| spec).collect();
     let action =
         format!("change {}", specs.iter().map(|spec| spec.name.as_str()).collect::<Vec<_>>().join(", "));
@@ -128,6 +158,24 @@ pub(super) fn plan(
     }
 }
 
+/// Makes the response to an apply, whose body has the warnings too, after the advice about its specs.
+pub(super) fn reply(
+    caller: &CallerContext,
+    before: &Fleet,
+    apps: Vec<v1::AppChanged>,
+) -> Result<tonic::Response<v1::ApplyAppsReply>, Status> {
+    let names = apps.iter().map(|changed| app_name(&changed.app)).collect::<Result<Vec<_>, _>>()?;
+    let (fleet, names) = (caller.fleet(), Vec::from_iter(&names));
+    let advice = names.iter().filter_map(|name| fleet.apps.get(*name)).flat_map(|app| {
+        flotilla_spec::warnings(&app.spec)
+            .into_iter()
+            .map(|warning| format!("app {}: {warning}", app.spec.name))
+    });
+    let of_change = change_warnings(&caller.control, before, &fleet, &names);
+    let warnings = advice.take(ADVICE_MAX).chain(of_change.iter().cloned()).collect();
+    Ok(response(v1::ApplyAppsReply { apps, warnings }, &of_change))
+}
+
 /// Makes the response to a change of `apps` that has been committed.
 pub(super) fn with_warnings<T>(
     caller: &CallerContext,
@@ -135,8 +183,11 @@ pub(super) fn with_warnings<T>(
     apps: &[&AppName],
     reply: T,
 ) -> tonic::Response<T> {
-    let (warnings, mut response) =
-        (change_warnings(&caller.control, before, &caller.fleet(), apps), tonic::Response::new(reply));
+    response(reply, &change_warnings(&caller.control, before, &caller.fleet(), apps))
+}
+
+fn response<T>(reply: T, warnings: &[String]) -> tonic::Response<T> {
+    let mut response = tonic::Response::new(reply);
     for warning in warnings.iter().filter_map(|warning| warning.parse().ok()) {
         response.metadata_mut().append(flotilla_api::WARNING_KEY, warning);
     }
@@ -212,7 +263,7 @@ pub(super) fn prepare_for_older_leader(
 }
 
 /// Turns the specs of a request into those that are stored. A second call changes nothing.
-fn prepare_specs(fleet: &Fleet, changes: &mut Vec<(AppSpec, Option<u64>)>, sender: Sender) {
+fn prepare_specs(fleet: &Fleet, changes: &mut Vec<SpecChange>, sender: Sender) {
     changes.iter_mut().for_each(|(spec, _)| fleet.normalize_for_members(spec));
     if sender == Sender::Sync {
         sync_hold::remove_held(fleet, changes);
@@ -220,26 +271,28 @@ fn prepare_specs(fleet: &Fleet, changes: &mut Vec<(AppSpec, Option<u64>)>, sende
     changes.iter_mut().for_each(|(spec, _)| sync_hold::set_label(fleet, spec, sender));
 }
 
-fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<(AppSpec, Option<u64>)>, Status> {
-    apps.into_iter()
-        .map(|change| {
-            let spec =
-                AppSpec::from_json(&change.spec).map_err(|err| ApiError::InvalidSpec(err.to_string()))?;
-            let violations = flotilla_spec::validate(&spec);
-            if violations.is_empty() {
-                crate::explain::check_compiles(&spec).map_err(ApiError::InvalidSpec)?;
-                return Ok((spec, change.if_version));
-            }
-            let all: Vec<_> = violations.iter().map(|v| format!("{}: {}", v.path, v.message)).collect();
-            Err(ApiError::InvalidSpec(format!("app `{}`: {}", spec.name, all.join("; "))).into())
-        })
-        .collect()
+fn parse_changes(apps: Vec<v1::AppChange>) -> Result<Vec<SpecChange>, Status> {
+    let parse = |change: v1::AppChange| {
+        let spec = AppSpec::from_json(&change.spec).map_err(|err| ApiError::InvalidSpec(err.to_string()))?;
+        Ok((check(spec, &[])?, change.if_version))
+    };
+    apps.into_iter().map(parse).collect()
+}
+
+fn check(spec: AppSpec, tolerated: &[Violation]) -> Result<AppSpec, Status> {
+    let violations = flotilla_spec::validate(&spec).into_iter().filter(|found| !tolerated.contains(found));
+    let all: Vec<_> = violations.map(|found| format!("{}: {}", found.path, found.message)).collect();
+    if !all.is_empty() {
+        return Err(ApiError::InvalidSpec(format!("app `{}`: {}", spec.name, all.join("; "))).into());
+    }
+    crate::explain::check_compiles(&spec).map_err(ApiError::InvalidSpec)?;
+    Ok(spec)
 }
 
 fn place_all(
     control: &ControlPlane,
     fleet: &Fleet,
-    mut changes: Vec<(AppSpec, Option<u64>)>,
+    mut changes: Vec<SpecChange>,
     sender: Sender,
 ) -> Result<Vec<ApplyApp>, Status> {
     prepare_specs(fleet, &mut changes, sender);

@@ -99,8 +99,7 @@ impl fleet_server::Fleet for Service {
         let (caller, request) = on_leader!(self, request, client, apply_apps);
         let before = caller.fleet();
         let apps = apply::commit(&self.shared, &caller, request, sender).await?;
-        let names = apps.iter().map(|changed| app_name(&changed.app)).collect::<Result<Vec<_>, _>>()?;
-        Ok(apply::with_warnings(&caller, &before, &Vec::from_iter(&names), v1::ApplyAppsReply { apps }))
+        apply::reply(&caller, &before, apps)
     }
 
     async fn plan_apps(&self, mut request: Request<v1::PlanAppsRequest>) -> RpcResult<v1::PlanAppsReply> {

@@ -2,10 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_api::{
-    sync::Sender,
-    v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets},
-};
+use flotilla_api::v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets};
 use flotilla_raft_store::{App, Change, Fleet, TargetOverride, TooNew, all_targets_of};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{
@@ -135,9 +132,7 @@ impl Service {
                 }
                 continue;
             }
-            let apps = vec![v1::AppChange { spec: spec.to_json(), if_version: Some(app.version) }];
-            let request = v1::ApplyAppsRequest { request: None, apps };
-            match apply::commit(&self.shared, caller, request, Sender::User).await {
+            match apply::commit_edit(&self.shared, caller, &app, spec).await {
                 Err(error) if error.metadata().get("flotilla-code").is_some_and(|code| code == CONFLICT) => {}
                 result => return Ok((app, result?.pop().unwrap_or_default())),
             }

@@ -39,7 +39,9 @@ struct Usage {
 pub(in crate::generated) async fn check(lab: &mut Lab, case: &Case) -> Result<Vec<Finding>, Finding> {
     let mut plan =
         Plan::new(case.features.without(|feature| feature.setup == Some(Setup::OtherApp)), case.values);
-    plan.draft = plan.draft.with(&"timeouts.udp_idle = '2s'".parse().unwrap());
+    if plan.features.has(Setup::Udp) {
+        plan.draft = plan.draft.with(&"timeouts.udp_idle = '2s'".parse().unwrap());
+    }
     let quiet = Plan::new(case.features.without(|feature| feature.setup != Some(Setup::Team)), case.values);
     plan.other = Some((quiet.features, quiet.draft));
     let apps = lab.deploy(&[plan]).await.map_err(|output| prediction::failed_rollout(&output))?;

@@ -68,7 +68,7 @@ impl Template {
 
     pub(crate) fn for_response_header(name: &str, text: &str, pattern: Option<&Regex>) -> Option<Template> {
         match name.eq_ignore_ascii_case("location") {
-            _ if !template::is_response_template(&template::parse(text, pattern)) => None,
+            _ if !template::is_template(&template::parse(text, pattern)) => None,
             true => Template::for_url(text, pattern),
             false if name.eq_ignore_ascii_case("set-cookie") => {
                 let encoding = |part: &Part| {

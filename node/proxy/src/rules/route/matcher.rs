@@ -53,7 +53,7 @@ pub(crate) struct RouteRequest<'a> {
     pub(crate) eval_failures: Option<&'a LocalCounter>,
     /// Set if no route is safe for the request; see [`OnFailure::Reject`] and [`Role::Both`].
     pub(crate) must_reject: Option<&'a Cell<bool>>,
-    /// The routes with `fall_through` before this index do not match, because they have no file for the request.
+    /// The routes before this index that may pass a request on have done so, as one with `fall_through` does that lacks the file.
     pub(crate) missed_before: usize,
 }
 

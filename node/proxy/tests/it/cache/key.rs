@@ -18,7 +18,7 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
     let origin = Origin::mirror().await;
     let settings = "cache = { default_ttl = '1h', key = { drop_query = ['utm_*'], headers = ['x-lang'], cookies = ['c'] } }
     route = [
-      { match.path_prefix = '/k', cache = { default_ttl = '1h', key = { keep_query = ['page', 'sort_by', 'f[a]'], template = '{header.x-b}' } } },
+      { match.path_prefix = '/k', cache = { default_ttl = '1h', key = { keep_query = ['page', 'sort_by', 'f[a]'], headers = [], template = '{header.x-b}' } } },
       { share_cache = true },
     ]";
     let site = Site::with_spec(&origin, "", settings).await;
@@ -39,6 +39,7 @@ async fn only_the_parts_of_the_key_tell_responses_apart() {
         ("/a", &[("cookie", "c=1; c=2")], false),
         ("/k?page=1&a=1", &[], false),
         ("/k?b=1&page=1", &[("x-lang", "de")], true),
+        ("/k?page=1", &[("cookie", "c=1")], false),
         ("/k?page=1&p%61ge=2", &[], false),
         ("/k?page=1&Page=2", &[], false),
         ("/k?page=1&page[]=2", &[], false),

@@ -6,7 +6,6 @@ use crate::{
     diagnostic::{CONTRADICTION, MISSING, NOT_SUPPORTED, WRONG_VALUE},
     table::Table as _,
     template::Placeholder,
-    warnings::unreachable_routes::route_that_publishes,
 };
 
 const MAX_INDEX_FILES: usize = 8;
@@ -31,13 +30,6 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
         }
         if files.internal {
             validate_internal(&path, (route, files), findings);
-        }
-        if let Some(earlier) = route_that_publishes(&spec.route, index) {
-            let name = spec.route[earlier].label(earlier);
-            let message = format!("route `{name}` comes first, and would serve these files to clients");
-            findings
-                .add(&format!("{path}.files.internal"), CONTRADICTION, message)
-                .help("move the internal route before it");
         }
     }
     let has_internal = spec.route.iter().flat_map(|route| &route.files).any(|files| files.internal);

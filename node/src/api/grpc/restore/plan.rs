@@ -341,8 +341,8 @@ impl RestorePlanner<'_> {
 fn split_into_batches(apps: Vec<RestoreApp>) -> Vec<Vec<RestoreApp>> {
     let (mut changes, mut remaining): (Vec<Vec<RestoreApp>>, usize) = (Vec::new(), 0);
     for app in apps {
-        let past: usize = app.past.iter().map(|entry| entry.spec.to_json().len()).sum();
-        let bytes = past + app.apply.spec.to_json().len();
+        let past: usize = app.past.iter().map(|entry| entry.spec.to_stored().len()).sum();
+        let bytes = past + app.apply.spec.to_stored().len();
         match changes.last_mut().filter(|_| bytes <= remaining) {
             Some(change) => change.push(app),
             None => {
