@@ -4,7 +4,7 @@
 use std::io::Read as _;
 
 use clap::Subcommand;
-use flotilla_api::v1::{ListSecretsRequest, PutSecretRequest, RemoveSecretRequest};
+use flotilla_api::v1::{ListSecretsRequest, PutSecretReply, PutSecretRequest, RemoveSecretRequest};
 use serde_json::json;
 
 use crate::{
@@ -47,7 +47,8 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
             let request =
                 PutSecretRequest { request: Some(client.request_id()), name: name.clone(), content };
             let call = async |channel| cluster(channel).put_secret(request.clone()).await;
-            let team = client.write(globals.request_timeout(), call).await?.team;
+            let PutSecretReply { team, warnings } = client.write(globals.request_timeout(), call).await?;
+            warnings.iter().for_each(|warning| globals.output.eprint(&format!("warning: {warning}")));
             let name = name.rsplit('/').next().unwrap_or_default();
             if !team.is_empty() {
                 globals.output.note(format!("secret {name} belongs to team {team}, whose apps can use it"));
@@ -55,7 +56,7 @@ pub(crate) async fn run(command: SecretCommand, globals: &GlobalArgs) -> Result<
             globals.output.emit_change(
                 client.has_changed(),
                 "SecretPut",
-                || json!({ "name": name }),
+                || json!({ "name": name, "warnings": warnings }),
                 |style| format!("{} secret stored; refer to it in specs as secret:{name}", style.green("✓")),
             )?;
         }

@@ -204,6 +204,9 @@ fn required_by_values(spec: &AppSpec) -> Option<RequiredVersion> {
     if spec.route.iter().any(|route| route.cache_rules.key.has_empty_part()) {
         return Some(RequiredVersion::new(FormatLevel::V0_6, "an empty part in the `cache.key` of a route"));
     }
+    if spec.route.iter().flat_map(|route| &route.files).any(|files| files.hashed.len() > 1) {
+        return Some(RequiredVersion::new(FormatLevel::V0_6, "a list in `files.hashed`"));
+    }
     if let Some(algorithm) =
         spec.access_tables().find_map(|(_, access)| access.jwt.as_ref()?.other_algorithms.first())
     {

@@ -298,7 +298,7 @@ fn field<'a>(response: &'a str, start: &str, end: &[char]) -> Option<&'a str> {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_drain() {
+async fn a_sticky_cookie_works_on_every_node_through_a_rollout_and_a_restart_until_a_drain() {
     let Some(mut site) = Site::with_nodes(2).await else { return };
     let settings = |ports: &[u16]| {
         let targets: Vec<_> = ports.iter().map(|port| format!("TARGET:{port}")).collect();
@@ -331,7 +331,7 @@ async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_d
     site.apply(&settings(&[3004, 3003, 3000])).await;
     expect_session(&site).await;
     let target = format!("{}:{port}", site.target.ip());
-    site.fleet.cli(["target", "drain", "web", &target, "--yes"]).await.assert_exit(0);
+    site.fleet.cli(["target", "weight", "web", &target, "0", "--yes"]).await.assert_exit(0);
     eventually("the target gets no new sessions", SOON, async || {
         for node in [0, 0, 0, 0, 1, 1, 1, 1] {
             anyhow::ensure!(visit(&site, node, "").await.0 != Some(port));
@@ -352,6 +352,12 @@ async fn a_sticky_cookie_works_on_every_node_through_a_rollout_a_restart_and_a_d
     assert_eq!(first.await, (port, None));
     site.fleet.node_mut(0).start().await;
     site.fleet.wait_until_settled().await;
+
+    site.fleet.cli(["target", "drain", "web", &target, "--yes", "--wait"]).await.assert_exit(0);
+    for node in [0, 1] {
+        let (other, replacement) = visit(&site, node, &cookie).await;
+        assert!(other.is_some_and(|other| other != port) && replacement.is_some_and(|new| new != cookie));
+    }
 
     site.apply(&settings(&[3004])).await;
     let (port, replacement) = visit(&site, 0, &cookie).await;

@@ -568,6 +568,14 @@ async fn a_secret_is_rejected_if_a_serving_or_pending_generation_cannot_load_it(
         assert!(!refused.stderr.contains("0123456789abcdefghijk"), "{}", refused.stderr);
         put_secret(&fleet, name, good).await.assert_exit(0);
     }
+    let with_md5 =
+        put_secret(&fleet, "users", &(users("eve") + "\nbob:$apr1$abcdefgh$0123456789abcdefghijk.")).await;
+    with_md5.assert_exit(0).assert_contains("user `bob`: hashed with MD5");
+    eventually("the status names the line", SOON, async || {
+        let status = fleet.cli(["status"]).await;
+        if status.stdout.contains("user `bob`") { Ok(()) } else { Err(status) }
+    })
+    .await;
     put_secret(&fleet, "unused", "anything").await.assert_exit(0);
 
     // A certificate and key in two secrets can be replaced so that they match at every step.

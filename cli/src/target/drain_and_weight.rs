@@ -20,8 +20,8 @@ const LAST_TARGET: &str = "E0312";
 
 /// Take a target out of service on every node, for example for maintenance
 ///
-/// The target receives no new requests or sessions; those in progress may finish. This does not create a new version of
-/// the app. The drain lasts until `target undrain`, also across restarts and applies.
+/// The target receives no new requests or sessions, also from clients with its sticky cookie; those in progress may
+/// finish. This does not create a new version of the app. The drain lasts until `target undrain`, also across restarts and applies.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla target drain web 10.0.0.11:3000 --wait

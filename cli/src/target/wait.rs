@@ -123,7 +123,7 @@ impl<'a> Wait<'a> {
     pub(super) async fn require_out_of_rotation(&self, client: &Client) -> Result<(), Failure> {
         let nodes = self.poll(client, false).await?.nodes;
         let mut responding = nodes.iter().filter(|node| node.error.is_empty()).peekable();
-        if responding.peek().is_none() || responding.any(|node| !node.in_rotation) {
+        if responding.peek().is_none() || responding.any(|node| !node.in_rotation && !node.sticky) {
             return Ok(());
         }
         let Self { app, target, .. } = self;
@@ -161,11 +161,6 @@ impl<'a> Wait<'a> {
         for node in nodes.iter().filter(|node| node.down && goal != Goal::Healthy) {
             output.eprint(&format!("! {} is down, and was not waited for", node.node));
         }
-        if goal == Goal::Idle && nodes.iter().any(|node| node.sticky) {
-            output.eprint(&format!(
-                "! clients with the sticky cookie of {target} reach it for as long as it is healthy"
-            ));
-        }
         Ok(())
     }
 
@@ -195,6 +190,7 @@ fn blockers(nodes: &[TargetActivityOnNode], goal: Goal) -> Vec<String> {
             Goal::Idle if node.in_rotation => {
                 "still in rotation, perhaps under another name or its address".to_owned()
             }
+            Goal::Idle if node.sticky => "clients with its sticky cookie still reach it".to_owned(),
             Goal::Idle if node.in_flight > 0 => format!("{} in flight", node.in_flight),
             Goal::Healthy | Goal::InUse if !node.unhealthy.is_empty() => node.unhealthy.clone(),
             Goal::InUse if !node.in_rotation => "drained, or with weight 0".to_owned(),
@@ -216,6 +212,7 @@ mod tests {
         let used = TargetActivityOnNode { in_rotation: true, ..idle.clone() };
         for (node, reached) in [
             (idle.clone(), [true, true, false]),
+            (TargetActivityOnNode { sticky: true, ..idle.clone() }, [false, true, false]),
             (TargetActivityOnNode { in_flight: 1, ..idle }, [false, true, false]),
             (used.clone(), [false, true, true]),
             (TargetActivityOnNode { unhealthy: "refused".to_owned(), ..used }, [false, false, false]),

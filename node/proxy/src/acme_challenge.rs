@@ -56,10 +56,15 @@ impl ChallengeStore {
         Ok(())
     }
 
+    #[inline]
+    pub(crate) fn has_any(&self) -> bool {
+        self.has_challenges.load(Relaxed)
+    }
+
     /// Returns the complete HTTP response to an http-01 challenge request; `None` for all other requests.
     #[inline]
     pub(crate) fn http_response(&self, request: &Head) -> Option<Bytes> {
-        if self.has_challenges.load(Relaxed) { self.find_http_response(request) } else { None }
+        if self.has_any() { self.find_http_response(request) } else { None }
     }
 
     #[cold]
@@ -76,7 +81,7 @@ impl ChallengeStore {
 
     /// Returns the TLS config for a tls-alpn-01 handshake; `None` for all other clients.
     pub(crate) fn tls_config(&self, hello: &ClientHello<'_>) -> Option<Arc<ServerConfig>> {
-        if !self.has_challenges.load(Relaxed) {
+        if !self.has_any() {
             return None;
         }
         let mut protocols = hello.alpn()?;

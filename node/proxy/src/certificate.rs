@@ -77,8 +77,8 @@ pub fn check(chain: Vec<u8>, key: Vec<u8>) -> Result<CertifiedPem, String> {
 pub fn client(roots: Option<Vec<u8>>) -> Result<Arc<ClientConfig>, String> {
     let roots = match roots {
         Some(roots) => {
-            let roots = Secret::new(strip_bom(roots));
-            chain::roots(&Pem::parse(Path::new("the CA file"), &roots)?)?
+            let cas = chain::CaBundle::parse(Path::new("the CA file"), &strip_bom(roots))?;
+            cas.unusable.into_iter().next().map_or(Ok(cas.usable.store), Err)?
         }
         None => chain::system_roots()?,
     };

@@ -47,7 +47,7 @@ use crate::{
         virtual_hosts::{HostClaim, HostClaims, SharedSettings},
     },
     tls::{Tls, upstream::UpstreamTransport},
-    upstream::{Weights, concurrency_limit::ConcurrencyLimits, pool::RunningPool},
+    upstream::{TargetOverrides, concurrency_limit::ConcurrencyLimits, pool::RunningPool},
 };
 
 mod compile;
@@ -115,8 +115,8 @@ pub(crate) struct ControlState {
     tls: Vec<Weak<Tls>>,
     transports: Vec<Weak<UpstreamTransport>>,
     pub(crate) auth: Arc<AuthState>,
-    /// Overrides of the configured load balancing weights of upstream targets, by app name.
-    weights: BTreeMap<Arc<str>, Arc<Weights>>,
+    /// By app name.
+    overrides: BTreeMap<Arc<str>, Arc<TargetOverrides>>,
     groups: Groups,
     /// For each app, the ports whose listeners were closed during shutdown, each with the app's routing state for that
     /// port (`PortBinding`). Connections that are still open need that state to find their config generation.
@@ -445,7 +445,7 @@ impl ControlState {
             policies,
             access_rules,
             listener_filters,
-            weights: self.weights.get(&config.app).cloned().unwrap_or_default(),
+            overrides: self.overrides.get(&config.app).cloned().unwrap_or_default(),
         };
         let pools: Vec<_> = app.generations.values().flat_map(|entry| entry.pools.clone()).collect();
         self.last_id += 1;
@@ -509,15 +509,15 @@ impl ControlState {
 
     /// Overrides the load balancing weights of targets in all config generations of an app, including those that are
     /// prepared later.
-    pub(crate) fn set_weights(&mut self, app: &str, weights: &Weights, compiler: &Compiler<'_>) {
-        let current = self.weights.get(app);
-        if current.map_or(weights.is_empty(), |current| **current == *weights) {
+    pub(crate) fn set_overrides(&mut self, app: &str, overrides: &TargetOverrides, compiler: &Compiler<'_>) {
+        let current = self.overrides.get(app);
+        if current.map_or(overrides.is_empty(), |current| **current == *overrides) {
             return;
         }
-        let weights = Arc::new(weights.clone());
-        match weights.is_empty() {
-            true => drop(self.weights.remove(app)),
-            false => drop(self.weights.insert(app.into(), weights)),
+        let overrides = Arc::new(overrides.clone());
+        match overrides.is_empty() {
+            true => drop(self.overrides.remove(app)),
+            false => drop(self.overrides.insert(app.into(), overrides)),
         }
         self.update_pools(app, compiler);
     }
@@ -549,12 +549,12 @@ impl ControlState {
 
     /// Recomputes the endpoints of an app's upstream pools, using the current target weights and allowed networks.
     fn update_pools(&self, app: &str, compiler: &Compiler<'_>) {
-        let weights = self.weights.get(app).cloned().unwrap_or_default();
+        let overrides = self.overrides.get(app).cloned().unwrap_or_default();
         let entries = self.apps.get(app).into_iter().flat_map(|app| app.generations.values());
         let mut pools: Vec<&Arc<RunningPool>> = entries.flat_map(|entry| &entry.pools).collect();
         pools.sort_by_key(|pool| Arc::as_ptr(pool));
         pools.dedup_by(|one, other| Arc::ptr_eq(one, other));
-        pools.into_iter().for_each(|pool| pool.set_weights(&weights, compiler));
+        pools.into_iter().for_each(|pool| pool.set_overrides(&overrides, compiler));
     }
 
     /// Switches all of an app's ports to a config generation that has been prepared. Other generations of the app stop

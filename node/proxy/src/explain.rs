@@ -190,7 +190,6 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
         client_ip_header: port.listen.client_ip_header.as_deref(),
         skips_route_address_rules: request.client.is_none(),
         has_other_login: false,
-        verifies_client_certificates: config.verifies_client_certificates(),
     };
     let client = SocketAddr::new(request.client.unwrap_or(EXAMPLE_CLIENT.into()), 0);
     let mut client_info = ClientInfo::new(client, port.listen.port, is_secure);

@@ -14,6 +14,7 @@ use crate::secret::Secret;
 
 pub(crate) mod disk;
 pub(crate) mod secret_value;
+pub(crate) mod trust;
 pub(crate) mod watch;
 
 pub(crate) use secret_value::SecretValue;

@@ -118,7 +118,7 @@ pub use tls::{
 };
 pub use traffic_shift::ShiftError;
 pub use upstream::{
-    EndpointStatus, Resolution, TargetStatus, Weights,
+    EndpointStatus, Resolution, TargetOverrides, TargetStatus, Weights,
     balance::Strategies,
     discovery::{DiscoveredEndpoint, Endpoints, Source, Sources},
     grpc_health::grpc_health,

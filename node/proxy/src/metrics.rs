@@ -759,21 +759,10 @@ pub(crate) fn drain_forced(app: &Arc<str>) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Outcome {
     Success,
-    /// The endpoint responded with a server error other than 502, 503 or 504.
+    /// The endpoint responded with a server error that is no failure.
     Error,
-    /// The endpoint was unreachable, timed out, reset the connection, or responded with 502, 503 or 504.
+    /// The endpoint was unreachable, timed out, reset the connection, or responded with one of `outlier.status`.
     Failed,
-}
-
-impl Outcome {
-    /// Classifies an HTTP status code. 502, 503 and 504 mean that the endpoint cannot serve requests.
-    pub(crate) fn from_status(status: u16) -> Outcome {
-        match status {
-            502..=504 => Outcome::Failed,
-            500.. => Outcome::Error,
-            _ => Outcome::Success,
-        }
-    }
 }
 
 #[cfg(test)]

@@ -49,7 +49,10 @@ use crate::{
     port::ownership::{Claim, Claimant},
     secret::Secret,
     tls::tickets::{TicketKeyStore, TicketKeys},
-    upstream::{PoolServices, Resolver, Weights, balance::Strategies, discovery::Sources, pool::RunningPool},
+    upstream::{
+        PoolServices, Resolver, TargetOverrides, Weights, balance::Strategies, discovery::Sources,
+        pool::RunningPool,
+    },
     worker::{HandshakeLimits, WorkerShared, overload::Overload, watchdog::Watchdog},
 };
 
@@ -341,7 +344,7 @@ impl Proxy {
         parse: fn(&[u8]) -> Result<String, String>,
     ) -> Result<Box<dyn Fn() -> String + Send + Sync>, String> {
         let auth = Arc::clone(&self.state().auth);
-        let file = auth.watch(what, path, move |path| {
+        let file = auth.watch_own(what, path, move |path| {
             let content = crate::filesystem::watch::read_raw(path);
             parse(&content.map_err(|error| format!("failed to read its file: {error}"))?)
         })?;
@@ -474,10 +477,15 @@ impl Proxy {
         self.0.state().set_groups(groups, &self.0.compiler());
     }
 
-    /// Overrides target weights in all generations of an app, until the next call. Sessions and requests in progress
-    /// stay on their endpoints. The config digest does not change.
+    /// Drains targets and overrides their weights in all generations of an app, until the next call. Sessions and
+    /// requests in progress stay on their endpoints. The config digest does not change.
+    pub fn set_target_overrides(&self, app: &str, overrides: &TargetOverrides) {
+        self.0.state().set_overrides(app, overrides, &self.0.compiler());
+    }
+
+    /// Like [`Proxy::set_target_overrides`], without drains.
     pub fn set_weights(&self, app: &str, weights: &Weights) {
-        self.0.state().set_weights(app, weights, &self.0.compiler());
+        self.set_target_overrides(app, &TargetOverrides { weights: weights.clone(), ..Default::default() });
     }
 
     /// Routes all new sessions and requests on an app's ports to one of its prepared config generations, atomically per

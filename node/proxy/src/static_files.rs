@@ -41,7 +41,7 @@ pub(crate) struct Site {
 
 enum Source {
     Root(Root),
-    Bundle { slot: Arc<Slot>, hashed: Regex },
+    Bundle { slot: Arc<Slot>, hashed: Vec<Regex> },
 }
 
 /// What a request is looking for.
@@ -76,7 +76,7 @@ pub(crate) struct Representation {
 }
 
 impl Site {
-    pub(crate) fn new(settings: &FilesSettings, hashed: Regex) -> Site {
+    pub(crate) fn new(settings: &FilesSettings, hashed: Vec<Regex>) -> Site {
         let (source, directory) = match &settings.source {
             FileSource::Root { path, allowed_by } => {
                 (Source::Root(Root::new(path, allowed_by.clone())), path.as_ref())
@@ -115,7 +115,7 @@ impl Site {
         let name = path.relative.as_os_str().as_encoded_bytes();
         !path.has_trailing_slash
             && slot.opened().is_none_or(|bundle| bundle.index.find(name).is_none())
-            && hashed.is_match(&[b"/", name].concat())
+            && hashed.iter().any(|pattern| pattern.is_match(&[b"/", name].concat()))
             && !media_type::of(&path.relative, &self.spec.types).is_some_and(|it| it.starts_with("text/html"))
     }
 

@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
     path::Path,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
@@ -25,7 +25,11 @@ use crate::{
         store::{Entry, Store},
     },
     config::{CertificateSource, TlsVersion},
-    filesystem::watch::FileStamp,
+    filesystem::{
+        trust,
+        watch::{ChangeDetector, FileStamp},
+    },
+    limit::lock,
     metrics,
     model::TlsSettings,
     secret::Secret,
@@ -54,10 +58,13 @@ pub(crate) struct Tls {
     current: ArcSwap<Settings>,
     /// The id of the port's current mTLS client certificate policy. Every request checks it to detect a policy change.
     policy_id: AtomicU64,
-    /// The metadata of the port's TLS files at the last load, used to detect changes. `None` once this process has
-    /// stopped reloading the files. That happens while it drains after a binary upgrade, when the new process sends it
-    /// the client CAs and CRLs instead.
-    file_stamps: Mutex<Option<Vec<FileStamp>>>,
+    /// Whether the files are reloaded. That ends while the process drains after a binary upgrade, when the new process
+    /// sends it the client CAs and CRLs instead. Locked to replace `current`.
+    follows_files: Mutex<bool>,
+    /// Separate from the certificates, so that an invalid certificate delays no revocation.
+    client_ca_changes: ChangeDetector,
+    /// The metadata of the certificate files at the last load.
+    certificate_stamps: Mutex<Vec<FileStamp>>,
     failed_reload: crate::Concern,
     /// A digest of the first key file: a secret that survives a restart, and that a worker gets without reading a file.
     pub(crate) key_digest: Option<Secret<[u8; 32]>>,
@@ -79,14 +86,18 @@ impl Tls {
         previous: Option<&Tls>,
     ) -> Result<Tls, String> {
         // Taken before the files are read, so that a change in between is detected by the next refresh.
-        let stamps = files::file_stamps(config);
+        let stamps = files::certificate_stamps(config);
+        let client_ca_changes = ChangeDetector::new(files::client_ca_stamps(config));
         let current = Settings::load(config, tickets, previous.map(Tls::current).as_deref())?;
+        client_ca_changes.concern.set(current.policy.fault());
         let tls = Tls {
             config: config.clone(),
             tickets: tickets.clone(),
             policy_id: AtomicU64::new(current.policy.id),
             current: ArcSwap::from_pointee(current),
-            file_stamps: Mutex::new(Some(stamps)),
+            follows_files: Mutex::new(true),
+            client_ca_changes,
+            certificate_stamps: Mutex::new(stamps),
             failed_reload: crate::Concern::default(),
             key_digest: files::first_key(config).map(|key| Secret::new(Sha256::digest(key).into())),
         };
@@ -143,21 +154,48 @@ impl Tls {
         self.current().resolver.served(scanned)
     }
 
-    /// Reloads the port's TLS files if they have changed. If they are invalid, the old certificates stay in use.
+    /// Reloads the port's TLS files if they have changed.
     pub(crate) fn refresh(&self) {
-        let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some(stamps) = stamps.as_mut() else { return };
-        let latest = files::file_stamps(&self.config);
-        if latest == *stamps {
+        if !*lock(&self.follows_files) {
             return;
         }
+        if let Err(error) = self.refresh_policy() {
+            tracing::error!(error, "failed to apply the client CAs");
+        }
+        self.refresh_certificates();
+    }
+
+    fn refresh_policy(&self) -> Result<(), String> {
+        let (changes, previous) = (&self.client_ca_changes, self.current());
+        let load = || Policy::load(&self.config, Some(&previous.policy));
+        let Some(loaded) = changes.reload(files::client_ca_stamps(&self.config), load) else { return Ok(()) };
+        metrics::certificates_reloaded(if loaded.is_ok() { "ok" } else { "failed" });
+        let policy = match loaded {
+            Ok(policy) => {
+                tracing::info!("client CAs and CRLs reloaded");
+                changes.concern.set(policy.fault());
+                policy
+            }
+            Err(error) => {
+                changes.concern.raise(&trust::invalid("client CAs and CRLs", &error));
+                Policy::without_cas(&self.config)?
+            }
+        };
+        self.publish_from_files(None, Some(policy))
+    }
+
+    /// If the files are invalid, the old certificates stay in use.
+    fn refresh_certificates(&self) {
+        let latest = files::certificate_stamps(&self.config);
         // Stored even if the files are invalid, so that a bad file is reported only once.
-        *stamps = latest;
+        if std::mem::replace(&mut *lock(&self.certificate_stamps), latest.clone()) == latest {
+            return;
+        }
         self.failed_reload.clear();
-        match Settings::load(&self.config, &self.tickets, Some(&self.current())) {
-            Ok(current) => {
-                let fault = current.directory().fault();
-                self.publish(current);
+        let resolver = Resolver::load(&self.config, Some(&self.current().resolver));
+        match resolver.and_then(|resolver| self.publish_from_files(Some(Arc::new(resolver)), None)) {
+            Ok(()) => {
+                let fault = self.current().directory().fault();
                 metrics::certificates_reloaded(if fault.is_some() { "failed" } else { "ok" });
                 tracing::info!("certificates reloaded");
                 self.failed_reload.set(fault);
@@ -173,27 +211,44 @@ impl Tls {
     /// Replaces the port's client certificate policy (CAs and CRLs) with the given one, and stops reloading the port's
     /// TLS files.
     pub(crate) fn enforce(&self, source: &Arc<ClientPolicy>) -> Result<(), String> {
-        let mut stamps = self.file_stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        let previous = self.current();
-        if previous.policy.source.as_ref() != Some(source) {
-            let policy =
-                Policy::new(Some(Arc::clone(source)), Path::new("client_ca"), Path::new("client_crl"))?;
-            self.publish(Settings::new(
-                &self.config,
-                &self.tickets,
-                Arc::clone(&previous.resolver),
-                policy,
-                None,
-            )?);
+        let mut follows_files = lock(&self.follows_files);
+        if self.current().policy.source.as_ref() != Some(source) {
+            let policy = match source.ca.is_empty() {
+                true => Policy::without_cas(&self.config),
+                false => {
+                    Policy::new(Some(Arc::clone(source)), Path::new("client_ca"), Path::new("client_crl"))
+                }
+            };
+            self.publish(None, Some(policy?))?;
         }
-        *stamps = None;
+        *follows_files = false;
         Ok(())
     }
 
-    fn publish(&self, settings: Settings) {
-        let policy_id = settings.policy.id;
-        self.current.store(Arc::new(settings));
+    fn publish_from_files(
+        &self,
+        resolver: Option<Arc<Resolver>>,
+        policy: Option<Arc<Policy>>,
+    ) -> Result<(), String> {
+        let follows_files = lock(&self.follows_files);
+        if *follows_files { self.publish(resolver, policy) } else { Ok(()) }
+    }
+
+    /// Replaces the parts that are given.
+    fn publish(&self, resolver: Option<Arc<Resolver>>, policy: Option<Arc<Policy>>) -> Result<(), String> {
+        let previous = self.current();
+        let resolver = resolver.unwrap_or_else(|| Arc::clone(&previous.resolver));
+        let policy = policy.unwrap_or_else(|| Arc::clone(&previous.policy));
+        let policy_id = policy.id;
+        self.current.store(Arc::new(Settings::new(
+            &self.config,
+            &self.tickets,
+            resolver,
+            policy,
+            Some(&previous),
+        )?));
         self.policy_id.store(policy_id, Relaxed);
+        Ok(())
     }
 }
 

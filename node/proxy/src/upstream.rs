@@ -403,6 +403,24 @@ pub struct PoolContext<'a> {
 /// endpoints; 0 = no new sessions and requests.
 pub type Weights = BTreeMap<String, u32>;
 
+/// What an operator has set for the targets of an app.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TargetOverrides {
+    pub weights: Weights,
+    /// Named like the keys of `weights`. These have weight 0, and lose their sticky sessions too.
+    pub drained: BTreeSet<String>,
+}
+
+impl TargetOverrides {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.weights.is_empty() && self.drained.is_empty()
+    }
+
+    fn weight(&self, name: &str) -> Option<u32> {
+        if self.drained.contains(name) { Some(0) } else { self.weights.get(name).copied() }
+    }
+}
+
 /// Whether `names` has an endpoint's target or its address, like the keys of [`Weights`].
 pub(crate) fn is_named(names: &BTreeSet<String>, target: &str, address: &Address) -> bool {
     names.contains(target) || names.contains(&address.to_string())
@@ -417,7 +435,7 @@ pub struct Upstream {
     status: ArcSwap<Vec<TargetStatus>>,
     /// TLS and other settings for the connections of health checks.
     transport: Option<Arc<UpstreamTransport>>,
-    weights: ArcSwap<Weights>,
+    overrides: ArcSwap<TargetOverrides>,
     /// Wakes the upstream pool's background task after the overrides of its target weights, or `choice`, have changed.
     weights_changed: Notify,
     /// Set only in a pool with `failover` or `close_sessions`.
@@ -466,7 +484,7 @@ impl Upstream {
         stop: CancellationToken,
         changed: Arc<dyn Fn() + Send + Sync>,
     ) -> Arc<Self> {
-        let (weights, exclusions) = (Arc::default(), Exclusions::default());
+        let (overrides, exclusions) = (Arc::default(), Exclusions::default());
         let pool = pool.clone().into();
         Self::start_with(
             PoolServices::new(Resolver::system()),
@@ -475,7 +493,7 @@ impl Upstream {
             health_check_transport(&pool).ok().flatten(),
             TransportProtocol::Tcp,
             exclusions,
-            &weights,
+            &overrides,
             None,
             context,
             layout,
@@ -494,7 +512,7 @@ impl Upstream {
         transport: Option<Arc<UpstreamTransport>>,
         protocol: TransportProtocol,
         exclusions: Exclusions,
-        weights: &Arc<Weights>,
+        overrides: &Arc<TargetOverrides>,
         predecessor: Option<&Self>,
         context: PoolContext<'_>,
         layout: Option<Layout>,
@@ -506,7 +524,7 @@ impl Upstream {
             set: ArcSwap::default(),
             status: ArcSwap::default(),
             transport,
-            weights: ArcSwap::new(Arc::clone(weights)),
+            overrides: ArcSwap::new(Arc::clone(overrides)),
             weights_changed: Notify::new(),
             choice: OnceLock::new(),
             recheck_requested: Notify::new(),
@@ -547,14 +565,14 @@ impl Upstream {
     }
 
     /// Overrides target weights while the pool runs. Sessions and requests in progress are not affected.
-    pub(crate) fn set_weights(
+    pub(crate) fn set_overrides(
         self: &Arc<Self>,
-        weights: &Arc<Weights>,
+        overrides: &Arc<TargetOverrides>,
         pool: &PoolSettings,
         context: PoolContext<'_>,
         layout: Option<Layout>,
     ) {
-        self.weights.store(Arc::clone(weights));
+        self.overrides.store(Arc::clone(overrides));
         match self.is_static.load(Relaxed) {
             // The pool has no running task. Constructing a new one finds the same endpoints and publishes them.
             true => drop(PoolTask::new(Arc::clone(self), context, pool, layout, None)),

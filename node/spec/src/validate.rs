@@ -216,7 +216,7 @@ fn validate_pool_settings(spec: &AppSpec, pool: &PoolSettings<'_>, findings: &mu
     }
     validate_resolve(pool.resolve, findings);
     check::validate(spec, pool, findings);
-    pool.outlier.check_ranges("outlier", findings);
+    resilience::outlier(pool.outlier, findings);
     pool.breaker.inspect(|breaker| breaker.check_ranges("breaker", findings));
     validate_upstream_options(&pool.upstream, findings);
     upstream::validate(&spec.listen, pool, findings);

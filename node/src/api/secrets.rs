@@ -26,14 +26,17 @@ use crate::{
 
 /// Maximum size of a secret, in bytes. A certificate chain with its key has a few KiB, a password file rarely more.
 const SECRET_BYTES_MAX: usize = 256 << 10;
+/// Further unusable entries of a secret are not reported.
+const WARNINGS_MAX: usize = 100;
 
 /// Builds the Raft command that creates a secret or replaces its content. Fails if the new content is invalid for one
-/// of the secret's existing uses, for example as a certificate of an app.
+/// of the secret's existing uses, for example as a certificate of an app. Also returns a warning for each entry that
+/// admits nobody: rejecting the content for it would keep the users valid that it removes.
 pub(crate) async fn put_secret(
     credentials: Arc<Credentials>,
     fleet: Arc<Fleet>,
     request: v1::PutSecretRequest,
-) -> Result<Change, Status> {
+) -> Result<(Change, Vec<String>), Status> {
     // Thousands of apps may use the secret.
     let task = tokio::task::spawn_blocking(move || seal_checked(&credentials, &fleet, request));
     task.await.map_err(|error| internal_error(error.into()))?
@@ -43,7 +46,7 @@ fn seal_checked(
     credentials: &Credentials,
     fleet: &Fleet,
     request: v1::PutSecretRequest,
-) -> Result<Change, Status> {
+) -> Result<(Change, Vec<String>), Status> {
     require_mtls(fleet.trust.as_deref())?;
     let v1::PutSecretRequest { name, content, .. } = request;
     let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -60,7 +63,7 @@ fn seal_checked(
     }
     let identity = credentials.require_identity()?;
     let key = data_key(fleet, &identity).map_err(internal_error)?;
-    check_content(fleet, &key, &name, &content).map_err(|reason| {
+    let unusable = check_content(fleet, &key, &name, &content).map_err(|reason| {
         let help = match reason.contains("does not match") {
             true => "nothing was changed; to replace a certificate and a key that are separate secrets, first put the old \
                      and the new key together in the key's secret, then the new certificate",
@@ -72,12 +75,18 @@ fn seal_checked(
     let stored = fleet.trust.as_ref().and_then(|trust| trust.secrets.get(&name));
     let equal = stored.filter(|sealed| key.open(sealed).is_ok_and(|stored| stored == content));
     let sealed = equal.map_or_else(|| key.seal(&content), Clone::clone);
-    Ok(Change::Trust(TrustChange::PutSecret { name, sealed }))
+    let warnings = unusable.iter().take(WARNINGS_MAX).map(|it| format!("an entry admits nobody: {it}"));
+    Ok((Change::Trust(TrustChange::PutSecret { name, sealed }), warnings.collect()))
 }
 
 /// Checks that `content`, the new value of the secret `name`, is valid wherever that secret is used: in apps and in the
-/// ACME settings.
-fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Result<(), String> {
+/// ACME settings. Returns its unusable entries.
+fn check_content(
+    fleet: &Fleet,
+    key: &DataKey,
+    name: &str,
+    content: &[u8],
+) -> Result<BTreeSet<String>, String> {
     if let Some(issuer) = &fleet.issuer {
         certificates::check_secret(&issuer.settings, name, content)
             .map_err(|reason| format!("`[acme]` cannot use the new content of secret `{name}` {reason}"))?;
@@ -95,17 +104,19 @@ fn check_content(fleet: &Fleet, key: &DataKey, name: &str, content: &[u8]) -> Re
     }
     let file = staging.write(name, content.to_vec());
     let settings = NodeSettings::with_secrets(staging.path());
+    let mut unusable = BTreeSet::new();
     for spec in specs {
-        App::from_spec(spec, 0, &settings).validate_file(&file).map_err(|reason| {
+        let entries = App::from_spec(spec, 0, &settings).validate_file(&file).map_err(|reason| {
             format!(
                 "app {} cannot use the new content of secret `{name}` {}",
                 spec.name,
                 staging.describe(&reason)
             )
         })?;
+        unusable.extend(entries.iter().map(|entry| staging.describe(entry)));
         certificates::check_replacement(spec, &[], versions, clock::unix_seconds())?;
     }
-    Ok(())
+    Ok(unusable)
 }
 
 /// Returns `None` unless the chain and the key are in secrets, whose content `read` returns.

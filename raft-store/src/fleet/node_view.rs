@@ -86,10 +86,10 @@ impl Fleet {
         view
     }
 
-    /// Returns a generation of the app before which none lends its hashed assets any more; `None` if it has no bundle.
+    /// Returns a generation of the app before which none lends its hashed assets any more; `None` if it has none.
     fn oldest_lender(&self, app: &AppName) -> Option<GenerationId> {
         let files = self.generations_of(app).flat_map(|(_, it)| &it.spec.route).flat_map(|it| &it.files);
-        let keep = files.filter(|files| files.bundle().is_some()).map(|files| files.keep_hashed).max()?;
+        let keep = files.filter(|files| !files.hashed.is_empty()).map(|files| files.keep_hashed).max()?;
         let has_outlasted = |id: &GenerationId| {
             self.rollouts.get(&(app.clone(), *id)).is_some_and(|rollout| {
                 rollout.state == RolloutState::Completed && self.time.since(rollout.progressed) >= keep

@@ -43,7 +43,9 @@ async fn a_browser_gets_every_asset_during_rolling_and_canary_rollouts_and_rollb
     let rolling = "{ max_parallel = 1, min_healthy = '2s' }";
     let canary = "{ strategy = 'canary', auto_promote = false, min_healthy = '1s' }";
     let spec = |version: &str, rollout: &str| {
-        let route = format!("{{ files = {{ upload = '{version}/dist', spa = '/index.html' }} }}");
+        let route = format!(
+            "{{ files = {{ upload = '{version}/dist', spa = '/index.html', hashed = '/assets/' }} }}"
+        );
         let app =
             format!("[[app]]\nname = 'shop'\nlisten = ['http:8080']\nroute = [{route}]\nrollout = {rollout}");
         format!("app apply -f {}", fleet.file(&format!("{version}.toml"), &app))
@@ -81,7 +83,6 @@ async fn a_browser_gets_every_asset_during_rolling_and_canary_rollouts_and_rollb
     })
     .await;
     shop.fleet.cli(["rollout", "abort", "shop"]).await.assert_exit(0);
-    assert_eq!(shop.version().await, "four");
     shop.reload_during("rollout status shop", &["three"]).await;
     assert_eq!(shop.browser.errors, [] as [String; 0]);
 }

@@ -20,7 +20,7 @@ use tokio::{
 use crate::{PROGRAM, teams::User};
 
 const APP: &str = "[[app]]\nname = 'site'\nlisten = ['http:8080']\nrollout.min_healthy = '0s'
-    route = [{ files = { upload = 'dist', listing = true } }]";
+    route = [{ files = { upload = 'dist', listing = true, hashed = ['/a/', '-[0-9]{8}[.]'] } }]";
 
 fn build(fleet: &TestFleet, files: &[(&str, &str)]) {
     let dist = fleet.directory().join("dist");
@@ -71,7 +71,7 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
         ("index.html", "one"),
         ("a/app-Bx3_k9aQ.js", "old"),
         ("old-12345678.html", "page"),
-        ("a/logo.png", ""),
+        ("b/a/salaries-internal.pdf", ""),
     ];
     build(&fleet, &old);
     fleet.apply(APP).await.assert_exit(0).assert_contains("(4 files)");
@@ -91,11 +91,11 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
     for node in 0..3 {
         wait_for(&fleet, node, "/", "200 two").await;
         assert_eq!(get(&fleet, node, "/a/app-Bx3_k9aQ.js").await.unwrap(), "200 old");
-        for gone in ["/old-12345678.html", "/a/logo.png"] {
+        for gone in ["/old-12345678.html", "/b/a/salaries-internal.pdf"] {
             assert_eq!(get(&fleet, node, gone).await.unwrap(), "404 not found\n");
         }
         let listing = get(&fleet, node, "/a/").await.unwrap();
-        assert!(listing.contains("app-00000000.js") && !listing.contains("logo"), "{listing}");
+        assert!(listing.contains("app-00000000.js") && !listing.contains("Bx3"), "{listing}");
     }
     run(&fleet, "rollout status site --watch").await.assert_exit(0);
     run(&fleet, "app rollback site").await.assert_exit(0);
@@ -106,6 +106,23 @@ async fn a_bundle_rolls_out_and_back_and_outlives_the_quorum() {
     fleet.node_mut(0).start().await;
     wait_for(&fleet, 0, "/", "200 one").await;
     assert_eq!(get(&fleet, 0, "/a/app-00000000.js").await.unwrap(), "200 new");
+}
+
+#[tokio::test]
+async fn no_file_outlives_an_aborted_version_or_one_without_declared_assets() {
+    let fleet = TestFleet::start(PROGRAM, 1).await;
+    build(&fleet, &[("a/app-11111111.js", "one")]);
+    fleet.apply(APP).await.assert_exit(0);
+    build(&fleet, &[("a/app-22222222.js", "two")]);
+    let canary = format!("{APP}\nrollout.strategy = 'canary'\nrollout.auto_promote = false");
+    fleet.cli(["app", "apply", "-f", &fleet.file("canary.toml", &canary), "--no-wait"]).await.assert_exit(0);
+    wait_for(&fleet, 0, "/a/app-22222222.js", "200 two").await;
+    run(&fleet, "rollout abort site").await.assert_exit(0);
+    assert_eq!(get(&fleet, 0, "/a/app-22222222.js").await.unwrap(), "404 not found\n");
+
+    build(&fleet, &[("index.html", "three")]);
+    fleet.apply(&APP.replace(", hashed = ['/a/', '-[0-9]{8}[.]']", "")).await.assert_exit(0);
+    assert_eq!(get(&fleet, 0, "/a/app-11111111.js").await.unwrap(), "404 not found\n");
 }
 
 #[tokio::test]

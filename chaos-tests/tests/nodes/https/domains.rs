@@ -156,7 +156,7 @@ async fn a_domain_is_added_moved_and_removed_without_a_rollout() {
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn behind_a_balancer_a_domain_is_ordered_only_while_its_dns_leads_to_the_fleet() {
+async fn behind_a_balancer_dns_gates_only_the_first_order_of_a_domain() {
     let Some(haproxy) = peers::program("haproxy") else { return };
     let mut fleet = TestFleet::start(PROGRAM, 3).await;
     let front = SocketAddr::from((balancer_ip(&fleet), TLS_PORT));
@@ -198,14 +198,21 @@ async fn behind_a_balancer_a_domain_is_ordered_only_while_its_dns_leads_to_the_f
     ca.set_address("late.test", None);
     wait_for_https(front, "late.test", &root, ISSUANCE_TIMEOUT).await;
 
+    assert!(!ca.log().contains("set INVALID"), "{}", ca.log());
+
     let expiry = describe(&fleet, "early.test").await["notAfter"].clone();
     ca.set_address("early.test", Some(&elsewhere));
     run(&fleet, "domain retry early.test --renew").await.assert_exit(0);
     wait_for_output(&fleet, "domain describe early.test", &format!("found A {elsewhere}")).await;
+    wait_for_output(&fleet, "status", "whose renewal fails, such as early.test").await;
+    // A node stands for a CDN, which passes the challenge on.
+    let cdn = fleet.node((leader + 1) % 3).port(TLS_PORT).ip().to_string();
+    ca.set_address("late.test", Some(&cdn));
     run(&fleet, "domain retry late.test --renew --wait").await.assert_exit(0);
+    let late = describe(&fleet, "late.test").await;
+    assert_eq!((&late["state"], &late["found"]), (&json!("active"), &json!(format!("A {cdn}"))));
     assert_eq!(describe(&fleet, "early.test").await["notAfter"], expiry);
     assert_eq!(fetch(front, "early.test", &root).await.as_deref(), Ok("web"));
-    assert!(!ca.log().contains("set INVALID"), "{}", ca.log());
 }
 
 #[tokio::test]
@@ -476,7 +483,7 @@ async fn faults_of_the_operator_are_reported_and_not_blamed_on_customers() {
     let moved = app("web", "acme", &target, &format!("points_to = [\"{closed}\"]"));
     fleet.apply(&moved).await.assert_exit(0);
     run(&fleet, "domain retry a.test b.test c.test").await.assert_exit(0);
-    wait_for_output(&fleet, "status", "most are not renewed").await;
+    wait_for_output(&fleet, "status", "2 active, 1 waiting for DNS").await;
 
     fleet.apply(&(ca.settings(&format!("dns_servers = [\"{closed}\"]")) + &web)).await.assert_exit(0);
     run(&fleet, "domain add d.test --app web").await.assert_exit(0);

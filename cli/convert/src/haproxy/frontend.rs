@@ -140,10 +140,10 @@ fn groups<'a>(cx: &mut Context<'a>, frontend: &'a Section) -> (&'static str, Vec
 fn note_http_differences(cx: &mut Context<'_>, frontend: &Section, rules: &[Rule<'_>]) {
     let mut note = |message| cx.difference(&frontend.header, message);
     note(
-        "targets always get `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`; a client's own, and its `Forwarded`, `X-Forwarded-Prefix` and `Client-Cert`, count only if it is in `trusted_proxies`, and such a request gets `CDN-Loop`",
+        "targets always get `X-Forwarded-For`, `-Proto`, `-Host` and `-Port`; a client's own, and its `Forwarded` and `X-Forwarded-Prefix`, count only if it is in `trusted_proxies`, and such a request gets `CDN-Loop`",
     );
     note(
-        "targets do not get a client's `X-Real-IP`, other `X-Forwarded-*` headers such as `-User` and `-Ssl`, or `Proxy-Authorization`; a request without `Host` gets the target's address as one, and a 400 in place of a redirect that needs it",
+        "targets do not get a client's `X-Real-IP`, `Client-Cert`, other `X-Forwarded-*` headers such as `-User` and `-Ssl`, or `Proxy-Authorization`; a request without `Host` gets the target's address as one, and a 400 in place of a redirect that needs it",
     );
     note(
         "targets get an absolute URL as a path, and no `..` above the root; with compression, all responses that could be compressed get `Vary: Accept-Encoding`",

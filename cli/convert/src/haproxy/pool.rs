@@ -159,6 +159,9 @@ pub(super) fn convert<'a>(
         // Outlier detection is on by default here, and off in HAProxy.
         let limit = if model.has("observe") { model.number(cx, "error-limit").unwrap_or(10) } else { 0 };
         pool.set("outlier.consecutive_failures", limit);
+        if model.get("observe") == Some("layer7") {
+            pool.set("outlier.status", vec!["500", "502-504", "506-599"]);
+        }
     }
     if let Some(limit) = model.number(cx, "maxconn").filter(|limit| *limit > 0) {
         cx.difference(model.line, "`maxconn` applies to each pool of each app on each node, so their sum can be higher; divide `target_hard` among the pools, and set `limits.scope = \"fleet\"`");

@@ -308,6 +308,10 @@ fn a_backend_keeps_its_balancing_and_its_check() {
             &["weight = 1", "weight = 3", "round_robin", "consecutive_failures = 0"][..],
         ),
         (
+            format!("default-server observe layer7; {server}; server b 10.0.0.2:1 check"),
+            &[r#"consecutive_failures = 10, status = ["500", "502-504", "506-599"]"#],
+        ),
+        (
             format!("{server}; server b b:1 check backup; server c c:1 check backup"),
             &[r#"balance = "failover""#],
         ),

@@ -23,11 +23,12 @@ const REPAIRS_MAX: usize = 8;
 type Reset = fn() -> Value;
 
 /// What a pool must say if only the app has the field, because it would inherit that.
-const RESETS: [(&str, Reset); 4] = [
+const RESETS: [(&str, Reset); 5] = [
     ("upstream.host", || "client".into()),
     ("upstream.protocol", || "auto".into()),
     ("upstream.tls", || Table::new().with("enabled", false).into()),
     ("limits.target_hard", || 0_u64.into()),
+    ("outlier", || Table::new().into()),
 ];
 
 /// `head` has the listeners, and `settings` the other fields that do not come from routes.

@@ -46,7 +46,7 @@ pub(super) fn table(
     }
     if !trusted.is_empty() {
         if let Some(from) = server.scope.get("set_real_ip_from").filter(|_| server.is_behind_proxy()) {
-            let message = "`trusted_proxies` also trusts `X-Forwarded-Proto`, `-Host`, `Client-Cert` and, without `client_ip_header`, `Forwarded`: the proxy in front must set or remove them. Of a list in `client_ip_header`, the last address counts. That header is removed from the requests of other clients";
+            let message = "`trusted_proxies` also trusts `X-Forwarded-Proto`, `-Host` and, without `client_ip_header`, `Forwarded`: the proxy in front must set or remove them. Of a list in `client_ip_header`, the last address counts. That header is removed from the requests of other clients";
             notes.difference(from, message);
         }
         table.set("trusted_proxies", trusted);

@@ -59,6 +59,7 @@ impl<'a> Router<'a> {
         })?;
         let mut pool =
             upstream::pool(&url.address, if url.has_tls { 443 } else { 80 }, pass, scope, self.notes)?;
+        upstream::add_failure_statuses(&mut pool, module, scope);
         let host = self.upstream_host(module, &url, scope, request)?;
         if let Some(host) = &host {
             pool.table.set("upstream.host", host.as_str());

@@ -96,6 +96,28 @@ redirect = { status = 301, scheme = "https" }
 }
 
 #[test]
+fn a_status_ejects_a_target_only_where_it_counts_in_nginx() {
+    let site = |parameters: &str, next: &str| {
+        format!(
+            "upstream a {{ server a:1 {parameters}; server a:2 {parameters}; }}
+            server {{ location / {{ proxy_pass http://a; proxy_next_upstream error {next}; }} }}"
+        )
+    };
+    assert!(!convert(&site("", "http_404")).specs.contains("outlier"));
+    let two_pools = "upstream a { server a:1 max_fails=2; server a:2 max_fails=2; } upstream b { server b:1; server b:2; }
+        server { location /b/ { proxy_pass http://b; } location / { proxy_pass http://a; proxy_next_upstream http_503; } }";
+    let spec =
+        flotilla_spec::parse(&convert(two_pools).specs, flotilla_spec::Format::Toml).unwrap().remove(0);
+    let outliers = spec.pools().map(|pool| (pool.outlier.consecutive_failures, pool.outlier.status.len()));
+    assert_eq!(Vec::from_iter(outliers), [(5, 0), (2, 1)]);
+    check(&site("max_fails=0", ""), &["outlier = { consecutive_failures = 0 }"]);
+    check(
+        &site("max_fails=3 fail_timeout=20s", "http_403 http_503"),
+        &[r#"consecutive_failures = 3, ejection = "20s", status = [503]"#],
+    );
+}
+
+#[test]
 fn routes_are_in_the_order_in_which_nginx_chooses_a_location() {
     check_server(
         r"location / { return 200 root; } location /a { return 200 a; } location /a/b { return 200 ab; }

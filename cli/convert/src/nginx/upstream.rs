@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::{
     catalog, fidelity::has_replaced_header, notes::Notes, route::Pool, router::Converted, scope::Scope,
-    setup::Setup, syntax::Directive, template::Template,
+    setup::Setup, syntax::Directive, template::Template, units,
 };
 use crate::{
     app_name,
@@ -66,7 +66,15 @@ pub(super) fn pool<'a>(
     let mut table = unchecked(targets.collect());
     if servers.len() > 1 {
         table.set("balance", balance(upstream, notes));
-        notes.difference(upstream, "a target is ejected for 30 s after five failures in a row, including 5xx responses, whatever `max_fails` says; see `outlier` and `check`");
+        let (outlier, has_max_fails) =
+            (outlier(&servers), servers.iter().any(|it| it.parameter("max_fails").is_some()));
+        if outlier.get("consecutive_failures") != Some(&0_u64.into()) {
+            let count = if has_max_fails { "the lowest `max_fails`" } else { "five" };
+            notes.difference(upstream, &format!("a target is ejected after {count} failures in a row, and for longer each time; see `outlier` and `check`"));
+        }
+        if !outlier.is_empty() {
+            table.set("outlier", outlier);
+        }
     }
     if let Some(limit) =
         servers.iter().filter_map(|server| number(server, "max_conns")).filter(|limit| *limit > 0).min()
@@ -86,6 +94,29 @@ pub(super) fn pool<'a>(
         );
     }
     Ok(Pool { name: app_name(address, &BTreeSet::new()).to_string(), origin: upstream, table })
+}
+
+/// Converts `max_fails` and `fail_timeout`, where they are written.
+fn outlier(servers: &[&Directive]) -> Table {
+    let mut table = Table::new();
+    let max_fails = servers.iter().map(|server| server.parameter("max_fails")?.parse::<u64>().ok());
+    if max_fails.clone().any(|limit| limit.is_some()) {
+        let limits = max_fails.map(|limit| limit.unwrap_or(1)).filter(|limit| *limit > 0);
+        table.set("consecutive_failures", limits.min().unwrap_or(0).min(u32::MAX.into()));
+    }
+    let timeouts = servers.iter().filter_map(|server| units::duration(server.parameter("fail_timeout")?));
+    table.set_if_some("ejection", timeouts.filter(|timeout| !timeout.is_zero()).min());
+    table
+}
+
+/// A status counts towards `max_fails` only if `proxy_next_upstream` names it, and 403 and 404 never do.
+pub(super) fn add_failure_statuses(pool: &mut Pool<'_>, module: &str, scope: &Scope<'_>) {
+    let cases = scope.enabled(&format!("{module}_next_upstream")).into_iter().flat_map(|next| &next.args);
+    let statuses = cases.filter_map(|case| case.strip_prefix("http_")?.parse::<u16>().ok());
+    let statuses = Vec::from_iter(statuses.filter(|status| matches!(status, 429 | 500..=599)));
+    if !statuses.is_empty() && pool.table.get("balance").is_some() {
+        pool.table.set("outlier.status", statuses);
+    }
 }
 
 pub(super) fn find<'a>(name: &str, scope: &Scope<'a>) -> Option<&'a Directive> {

@@ -114,7 +114,9 @@ fn property(field: &Field<'_>) -> Value {
         ("expect" | "status", Value::Array(_)) => {
             json!({ "type": "array", "items": { "type": ["integer", "string"] } })
         }
-        ("path_prefix", _) => json!({ "type": ["string", "array"], "items": { "type": "string" } }),
+        ("path_prefix" | "hashed", _) => {
+            json!({ "type": ["string", "array"], "items": { "type": "string" } })
+        }
         ("certificate", _) => json!({ "type": ["string", "object", "array"] }),
         (_, Value::Array(items)) => json!({ "type": "array", "items": value_schema(items, &alternatives) }),
         (_, value) => value_schema(std::slice::from_ref(value), &alternatives),

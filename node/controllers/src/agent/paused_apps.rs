@@ -161,8 +161,11 @@ fn next_generation(old: Traffic, new: Traffic) -> Option<GenerationId> {
 
 pub(super) fn apply_target_weights(proxy: &Proxy, fleet: &Fleet, app: &AppName) {
     let set = fleet.apps.get(app).into_iter().flat_map(|app| &app.targets);
-    let weights = set.filter_map(|(target, setting)| Some((target.clone(), setting.weight_override()?)));
-    proxy.set_weights(app.as_str(), &weights.collect());
+    let weights =
+        set.clone().filter_map(|(target, setting)| Some((target.clone(), setting.weight?))).collect();
+    let drained =
+        set.filter(|(_, setting)| setting.drained.is_some()).map(|(target, _)| target.clone()).collect();
+    proxy.set_target_overrides(app.as_str(), &flotilla_proxy::TargetOverrides { weights, drained });
 }
 
 #[cfg(test)]

@@ -4,26 +4,32 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_raft_store::{Fleet, GenerationId, GenerationState, RolloutState, Timestamp};
+use flotilla_raft_store::{Fleet, GenerationId, GenerationState, RolloutState, Step, Timestamp};
 use flotilla_spec::{AppName, AppSpec};
+
+/// The age of a version whose assets do not outlive it. It exceeds every `keep_hashed`.
+const NEVER_KEPT: Duration = Duration::MAX;
 
 pub(super) struct Version<'a> {
     pub(super) generation: GenerationId,
     pub(super) spec: &'a Arc<AppSpec>,
+    /// [`NEVER_KEPT`] if it only borrows.
     pub(super) ended_ago: Option<Duration>,
 }
 
 /// Returns the versions with bundles that a node may run or borrow from, the newest first; none if there is only one.
 pub(super) fn of<'a>(fleet: &'a Fleet, app: &'a AppName, now: Timestamp) -> Vec<Version<'a>> {
     let all = || fleet.generations_of(app).filter(|(_, it)| it.spec.bundles().next().is_some());
-    let is_on_nodes = |state| {
+    let is_on_nodes = |id, state| {
         matches!(state, GenerationState::Staged | GenerationState::Serving | GenerationState::Draining)
+            || fleet.rollouts.get(&(app.clone(), id)).is_some_and(|rollout| !rollout.state.is_finished())
     };
-    let routes = all().filter(|(_, it)| is_on_nodes(it.state)).flat_map(|(_, it)| &it.spec.route);
-    let keep = routes.flat_map(|route| &route.files).map(|files| files.keep_hashed).max().unwrap_or_default();
+    let routes = all().filter(|(id, it)| is_on_nodes(*id, it.state)).flat_map(|(_, it)| &it.spec.route);
+    let with_assets = routes.flat_map(|route| &route.files).filter(|files| !files.hashed.is_empty());
+    let Some(keep) = with_assets.map(|files| files.keep_hashed).max() else { return Vec::new() };
     let mut versions = Vec::from_iter(all().filter_map(|(generation, it)| {
         let ended_ago = ended_ago(fleet, app, generation, now);
-        let is_needed = is_on_nodes(it.state) || ended_ago.is_none_or(|ago| ago < keep);
+        let is_needed = is_on_nodes(generation, it.state) || ended_ago.is_none_or(|ago| ago < keep);
         is_needed.then_some(Version { generation, spec: &it.spec, ended_ago })
     }));
     versions.reverse();
@@ -35,22 +41,28 @@ fn ended_ago(fleet: &Fleet, app: &AppName, id: GenerationId, now: Timestamp) -> 
     let rollout = fleet.rollouts.get(&(app.clone(), id))?;
     let later = fleet.generations_of(app).filter(|(other, _)| *other > id);
     let mut later = later.filter_map(|(other, _)| fleet.rollouts.get(&(app.clone(), other)));
+    let has_served =
+        |step: &Step| matches!(step, Step::Shifting { .. } | Step::Monitoring { .. } | Step::Done);
     match rollout.state {
-        RolloutState::Progressing | RolloutState::Paused | RolloutState::RollingBack => None,
+        RolloutState::RollingBack | RolloutState::RolledBack | RolloutState::Failed => Some(NEVER_KEPT),
+        // A rollback may be paused too.
+        RolloutState::Progressing | RolloutState::Paused => {
+            (fleet.generation(app, id).ok()?.state == GenerationState::Failed).then_some(NEVER_KEPT)
+        }
         RolloutState::Completed => {
             Some(now.since(later.find(|it| it.state == RolloutState::Completed)?.progressed))
         }
-        RolloutState::Superseded => Some(now.since(later.find(|it| it.state.is_finished())?.progressed)),
-        // The state has no time for the end of a rollback, which is at most a deadline after the last progress.
-        RolloutState::RolledBack | RolloutState::Failed => {
-            let deadline = fleet.generation(app, id).ok()?.spec.rollout.progress_deadline;
-            Some(now.since(rollout.progressed).saturating_sub(deadline))
+        // It had been stopped, or no page of it is open.
+        RolloutState::Superseded if !rollout.reason.is_empty() || !rollout.steps.values().any(has_served) => {
+            Some(NEVER_KEPT)
         }
+        RolloutState::Superseded => Some(now.since(later.find(|it| it.state.is_finished())?.progressed)),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use flotilla_raft_store::{Change, RolloutAction};
     use flotilla_spec::BundleId;
 
     use super::*;
@@ -61,10 +73,12 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    fn apply(scenario: &mut Scenario, size: u64) {
-        let route =
-            format!(r#","route":[{{"files":{{"upload":"{}"}}}}]"#, BundleId { digest: [0; 32], size });
-        scenario.apply("web", &shared(80, "web.example"), &route, &NODES);
+    fn apply(scenario: &mut Scenario, size: u64) -> GenerationId {
+        let route = format!(
+            r#","route":[{{"files":{{"upload":"{}","hashed":"/a/"}}}}]"#,
+            BundleId { digest: [0; 32], size }
+        );
+        scenario.apply("web", &shared(80, "web.example"), &route, &NODES)
     }
 
     fn ended_ago(scenario: &Scenario) -> Vec<Option<Duration>> {
@@ -84,7 +98,8 @@ mod tests {
         apply(&mut scenario, 1);
         scenario.roll_out("web");
         assert_eq!(ended_ago(&scenario), []);
-        apply(&mut scenario, 2);
+        let second = apply(&mut scenario, 2);
+        scenario.shift("web", second, &NODES[..1]);
         scenario.log.advance_time(9 * HOUR);
         apply(&mut scenario, 3);
         assert_eq!(ended_ago(&scenario), [None; 3]);
@@ -92,5 +107,32 @@ mod tests {
         scenario.log.advance_time(HOUR / 2);
         apply(&mut scenario, 4);
         assert_eq!(ended_ago(&scenario), [None, None, Some(HOUR / 2), Some(HOUR / 2)]);
+    }
+
+    #[test]
+    fn a_version_that_was_aborted_or_has_never_served_lends_nothing() {
+        for is_aborted in [true, false] {
+            let mut scenario = Scenario::default();
+            apply(&mut scenario, 1);
+            scenario.roll_out("web");
+            let second = apply(&mut scenario, 2);
+            if is_aborted {
+                scenario.shift("web", second, &NODES[..1]);
+                let abort = Change::Steer { app: app("web"), if_version: None, steer: RolloutAction::Abort };
+                scenario.log.apply(abort).unwrap();
+                assert_eq!(ended_ago(&scenario), [Some(NEVER_KEPT), None], "it still borrows");
+            }
+            apply(&mut scenario, 3);
+            for is_complete in [false, true] {
+                if is_complete {
+                    scenario.roll_out("web");
+                }
+                let name = app("web");
+                let versions = of(&scenario.log.fleet, &name, scenario.log.now);
+                let lenders = versions.iter().filter(|it| it.ended_ago != Some(NEVER_KEPT));
+                let sizes = lenders.flat_map(|it| it.spec.bundles()).map(|bundle| bundle.size);
+                assert_eq!(Vec::from_iter(sizes), [3, 1], "aborted: {is_aborted}, complete: {is_complete}");
+            }
+        }
     }
 }

@@ -98,6 +98,11 @@ impl Policy {
     fn checks_dns(&self) -> bool {
         !self.targets.is_empty()
     }
+
+    /// Only a first order needs the right records. A renewal is always tried, because a CDN may pass the challenge on.
+    fn requires_dns(&self, domain: &Domain) -> bool {
+        self.checks_dns() && self.certificate(domain).is_none()
+    }
 }
 
 impl State {
@@ -108,8 +113,7 @@ impl State {
         let Some(policy) = policy else { return Self::Failing };
         let is_valid = policy.certificate(domain).is_some_and(|certificate| now < certificate.not_after);
         match domain.dns {
-            Dns::Differs { .. } if policy.checks_dns() => Self::WaitingForDns,
-            Dns::Unchecked if policy.checks_dns() && !is_valid => Self::WaitingForDns,
+            Dns::Unchecked | Dns::Differs { .. } if policy.requires_dns(domain) => Self::WaitingForDns,
             _ if is_valid || policy.origin.is_none() => Self::Active,
             _ if problem_of(domain).is_some() => Self::Failing,
             Dns::Unchecked | Dns::Matches | Dns::Differs { .. } => Self::Ordering,

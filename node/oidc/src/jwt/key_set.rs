@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::{
     Jwt, SignatureError,
-    key::{Key, Origin},
+    key::{Key, NOT_FOR_SIGNATURES, Origin},
 };
 
 /// Maximum number of keys that are tried for one token. The key sets of large identity providers have about a dozen.
@@ -33,6 +33,11 @@ impl KeySet {
     /// Whether the set has no usable key.
     pub fn is_empty(&self) -> bool {
         self.by_id.is_empty()
+    }
+
+    /// Returns the skipped keys, except those for encryption, which many providers publish in the same set.
+    pub fn faults(&self) -> impl Iterator<Item = &String> {
+        self.skipped.iter().filter(|reason| !reason.ends_with(NOT_FOR_SIGNATURES))
     }
 
     /// Verifies the signature of a token with the keys that have its key ID, or else with those that have none. If the

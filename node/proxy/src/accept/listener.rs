@@ -421,7 +421,11 @@ fn spawn_connection(
         admit::record_early_rejection(worker, port, &worker_config, peer, admit::RejectReason::Descriptors);
         return admit::signal_rejection(&worker_config, &stream, admit::RejectReason::Descriptors);
     }
-    if is_shared || worker_config.shared.listener_filters.is_some() || admit::may_wait(&worker_config) {
+    if is_shared
+        || worker_config.shared.listener_filters.is_some()
+        || admit::may_wait(&worker_config)
+        || listener_filters::may_be_challenge(worker, &worker_config, peer)
+    {
         let Some(stream) = register(stream) else { return };
         let (worker, port) = (Rc::clone(worker), Rc::clone(port));
         spawn_detached(listener_filters::serve(worker, port, binding, worker_config, stream, peer));

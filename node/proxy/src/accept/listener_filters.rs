@@ -9,6 +9,7 @@ use std::{net::SocketAddr, pin::Pin, rc::Rc};
 use bytes::Bytes;
 use tokio::net::TcpStream;
 
+mod challenge;
 mod client_addr;
 mod handshake;
 mod hello;
@@ -56,6 +57,15 @@ pub(crate) async fn serve(
     }
 }
 
+/// Whether the app denies this client, which may be a CA.
+#[inline]
+pub(super) fn may_be_challenge(worker: &Worker, worker_config: &WorkerConfig, client: SocketAddr) -> bool {
+    let config = &worker_config.shared;
+    worker.shared.acme_challenges.has_any()
+        && (config.protocol.is_http() || config.tls().is_some())
+        && !config.admits(client.ip())
+}
+
 /// Runs the listener filters (PROXY protocol, admission and TLS) on an accepted connection, and returns the future that
 /// serves it. Returns `None` if the connection was rejected or failed, which is counted in the metrics.
 async fn establish(
@@ -92,6 +102,10 @@ async fn establish(
         rechoose_generation(&worker, &binding, worker_config, &client)
     };
     let guard = match identified {
+        Ok(_permit) if may_be_challenge(&worker, &worker_config, client.peer) => {
+            Box::pin(challenge::answer_or_reject(&worker, &timer, &worker_config, stream, &client)).await;
+            return None;
+        }
         Ok(permit) => admit_to_app_or_wait(&worker, &binding, &worker_config, &permit, client.peer, true)
             .await
             .map(|guard| guard.holding(permit)),

@@ -26,7 +26,10 @@ use tokio::sync::Semaphore;
 use super::state::{AuthState, Key, Retained, Watched};
 use crate::{
     app_group::Membership,
-    filesystem::watch::{self, DisplayPath},
+    filesystem::{
+        trust::Entries,
+        watch::{self, DisplayPath},
+    },
     limit::lock,
     secret::Secret,
 };
@@ -40,8 +43,8 @@ const CACHE_ENTRIES_MAX: usize = 10_000;
 
 /// A salted digest of a user name, a password and the user's hash.
 type Fingerprint = [u8; 32];
-/// The bcrypt hashes, by user name.
-type Users = BTreeMap<String, Secret<String>>;
+/// The bcrypt hashes, by user name; `None` locks out a user whose line cannot be used.
+type Users = BTreeMap<String, Option<Secret<String>>>;
 
 /// Verifies the Basic auth credentials for an app or a route.
 pub(crate) struct BasicAuth {
@@ -90,7 +93,7 @@ impl BasicAuth {
         if config.users.is_empty() && file.is_none() {
             return Err("basic: no users are configured".to_owned());
         }
-        let file = file.map(|path| state.watch("password file", path, read_users));
+        let file = file.map(|path| state.watch_trusted("password file", path, Users::new(), read_users));
         let key = Key { source: "passwords".to_owned(), settings: String::new() };
         Ok(BasicAuth {
             challenge: format!("WWW-Authenticate: Basic realm=\"{}\", charset=\"UTF-8\"\r\n", config.realm),
@@ -111,7 +114,7 @@ impl BasicAuth {
         let (name, password) = authorization.and_then(parse_credentials).ok_or(BasicAuthError::Denied)?;
         let file = self.file.as_ref().map(|file| file.value.load_full());
         let lists = [file.as_deref().unwrap_or(&self.inline), &self.inline];
-        let own_hash = lists.iter().find_map(|users| users.get(&name));
+        let own_hash = lists.iter().find_map(|users| users.get(&name)).and_then(Option::as_ref);
         let salt = lock(&self.checks.results).salt;
         let hash_bytes = own_hash.map(|hash| hash.reveal().as_bytes()).unwrap_or_default();
         let fingerprint = fingerprint([&salt, name.as_bytes(), &password, hash_bytes]);
@@ -129,7 +132,7 @@ impl BasicAuth {
             return result;
         }
         // An unknown user is checked against another's hash, so that the time does not reveal which names exist.
-        let hash = own_hash.or_else(|| lists.iter().find_map(|users| users.values().next()));
+        let hash = own_hash.or_else(|| lists.iter().find_map(|users| users.values().flatten().next()));
         let (hash, is_known) = (hash.ok_or(BasicAuthError::Denied)?.clone(), own_hash.is_some());
         let checks = Arc::clone(&self.checks);
         let hash_permit = Arc::clone(&checks.hash_permits).acquire_owned().await;
@@ -203,26 +206,39 @@ fn share<K: Eq + Hash, V>(held: &mut HashMap<K, Weak<V>>, key: K, new: V) -> Res
     Ok(value)
 }
 
-/// Checks that the users and password hashes of a Basic auth configuration can be loaded.
-pub(crate) fn validate_passwords(config: &Basic, file: &Path) -> Result<(), String> {
-    read_users(file).and(inline_users(config)).map(drop)
+/// Checks that the users of a Basic auth configuration can be loaded, and returns the unusable lines of its file.
+pub(crate) fn validate_passwords(config: &Basic, file: &Path) -> Result<Vec<String>, String> {
+    inline_users(config).and(read_users(file)).map(|users| users.unusable)
 }
 
-fn read_users(path: &Path) -> Result<Users, String> {
-    let (content, mut users) = (watch::read(path)?, Users::new());
-    let in_file = |reason: String| format!("{}{reason}", DisplayPath(path));
-    for (line, name, hash) in parse_htpasswd(content.reveal()).map_err(in_file)? {
-        check_hash(hash).map_err(|reason| in_file(format!(":{line}: user `{name}`: {reason}")))?;
-        // As in nginx and Apache, the first entry wins if a user is listed twice.
-        users.entry(name.to_owned()).or_insert_with(|| Secret::new(hash.to_owned()));
+/// Reads an htpasswd file. As in nginx, text after a second colon is a comment, and a user's first line counts.
+fn read_users(path: &Path) -> Result<Entries<Users>, String> {
+    let (content, mut users, mut unusable) = (watch::read(path)?, Users::new(), Vec::new());
+    let text = String::from_utf8_lossy(content.reveal());
+    let lines = text.lines().map(str::trim).zip(1_usize..);
+    for (line, number) in lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')) {
+        let mut parts = line.split(':').map(str::trim);
+        let fault = match (parts.next(), parts.next()) {
+            (Some(name), Some(_)) if name.contains(char::REPLACEMENT_CHARACTER) => {
+                Some("not UTF-8".to_owned())
+            }
+            (Some(name), Some(hash)) if !name.is_empty() => {
+                let fault = check_hash(hash).err().map(|reason| format!("user `{name}`: {reason}"));
+                users.entry(name.to_owned()).or_insert(fault.is_none().then(|| Secret::new(hash.to_owned())));
+                fault
+            }
+            _ => Some("not `name:hash`".to_owned()),
+        };
+        unusable.extend(fault.map(|fault| format!("{}:{number}: {fault}", DisplayPath(path))));
     }
-    Ok(users)
+    let count = users.values().flatten().count();
+    Entries::new(users, count, unusable)
 }
 
 fn inline_users(config: &Basic) -> Result<Users, String> {
     let user = |(name, hash): (&String, &String)| {
         check_hash(hash).map_err(|reason| format!("user `{name}`: {reason}"))?;
-        Ok((name.clone(), Secret::new(hash.clone())))
+        Ok((name.clone(), Some(Secret::new(hash.clone()))))
     };
     config.users.iter().map(user).collect()
 }
@@ -237,25 +253,6 @@ fn fingerprint(parts: [&[u8]; 4]) -> Fingerprint {
 fn seed() -> Vec<u8> {
     use std::hash::{BuildHasher as _, RandomState};
     (0..4_u64).flat_map(|n| RandomState::new().hash_one(n).to_be_bytes()).collect()
-}
-
-/// Parses an htpasswd file into line number, user name and hash. As in nginx, text after a second colon is a comment.
-fn parse_htpasswd(content: &[u8]) -> Result<Vec<(usize, &str, &str)>, String> {
-    let text = std::str::from_utf8(content).map_err(|error| {
-        let line = content[..error.valid_up_to()].split(|byte| *byte == b'\n').count();
-        format!(":{line}: not UTF-8")
-    })?;
-    let lines = text.lines().map(str::trim).enumerate().map(|(at, line)| (at + 1, line));
-    let entries = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    entries
-        .map(|(at, line)| {
-            let mut parts = line.split(':').map(str::trim);
-            match (parts.next(), parts.next()) {
-                (Some(name), Some(hash)) if !name.is_empty() => Ok((at, name, hash)),
-                _ => Err(format!(":{at}: not `name:hash`")),
-            }
-        })
-        .collect()
 }
 
 /// Checks that a password hash is a bcrypt hash: `$2y$10$…`, sixty characters (OpenBSD's modular crypt format). For any
@@ -469,6 +466,24 @@ mod tests {
             assert_eq!(basic.verify(CLIENT, Some(&credentials(text))).await, expected, "{text}");
         }
         assert!(!format!("{config:?}").contains("$2"), "hashes must be redacted");
+    }
+
+    #[tokio::test]
+    async fn an_unusable_line_locks_out_its_user_and_no_other() {
+        let (hash, file) = (bcrypt::hash("secret", 4).unwrap(), tempfile::NamedTempFile::new().unwrap());
+        let text = format!("ann:$apr1$a$b\nann:{hash}\nrubbish\nbob:{hash}\njoe:!{hash}\n");
+        std::fs::write(file.path(), [text.as_bytes(), b"# f\xfcr\nj\xfcrg:", hash.as_bytes()].concat())
+            .unwrap();
+        let users = [("joe".to_owned(), hash)].into();
+        let config = Basic { file: Some(file.path().display().to_string()), users, ..Basic::default() };
+        let basic = compile(&config).unwrap();
+        for name in ["ann", "bob", "joe", "j\u{fffd}rg"] {
+            let result = basic.verify(CLIENT, Some(&credentials(&format!("{name}:secret")))).await;
+            assert_eq!(result.is_ok(), name == "bob", "{name}");
+        }
+        let unusable = validate_passwords(&config, file.path()).unwrap();
+        let lines = unusable.iter().map(|fault| fault.split(':').nth(1).unwrap());
+        assert_eq!(Vec::from_iter(lines), ["1", "3", "5", "7"]);
     }
 
     #[test]

@@ -5,13 +5,14 @@ use std::{fmt, path::Path, sync::Arc};
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, Uri, header};
 use http_body_util::Full;
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
 
 use super::state::{AuthState, Watched};
 use crate::{
     app_group::Membership,
-    tls::upstream::{client_config_for, watched_ca_path},
+    filesystem::trust::Entries,
+    tls::upstream::{client_config_for, server_cas, watched_ca_path},
     upstream::{connect_within, one_shot},
 };
 
@@ -25,7 +26,10 @@ pub(super) type RootCerts = Watched<ClientConfig>;
 pub(super) fn root_certs(ca: Option<&Path>, state: &AuthState) -> Result<Arc<RootCerts>, String> {
     let ca = ca.map(Path::to_owned).unwrap_or_default();
     let path = watched_ca_path(&ca);
-    state.watch("CA certificates", &path, move |_| client_config_for(&ca).map(Arc::unwrap_or_clone))
+    state.watch_trusted("CAs of a server", &path, client_config_for(RootCertStore::empty())?, move |_| {
+        let Entries { usable, unusable } = server_cas(&ca)?;
+        Ok(Entries { usable: client_config_for(usable)?, unusable })
+    })
 }
 
 /// Sends a request with an absolute URL on a new connection, with TLS if `roots` is given, and reads the whole response.

@@ -28,6 +28,7 @@ use crate::{
     app_group::Membership,
     filesystem::{
         self,
+        trust::Entries,
         watch::{DisplayPath, strip_bom},
     },
     upstream::TargetStatus,
@@ -73,9 +74,8 @@ impl Jwks {
     ) -> Result<Jwks, String> {
         let Jwt { jwks, refresh, refresh_floor, .. } = config;
         if !jwks.contains("://") {
-            let app = Arc::clone(context.app);
-            let load = move |path: &Path| read_key_set(path).inspect(|keys| log_skipped(keys, &app));
-            return context.state.watch("JWKS", Path::new(jwks), load).map(Jwks::File);
+            let file = context.state.watch_trusted("JWKS", Path::new(jwks), KeySet::default(), read_key_set);
+            return file.map(Jwks::File);
         }
         let uri: Uri = jwks.parse().map_err(|error| format!("jwks is not a valid URL: {error}"))?;
         let roots = match uri.scheme_str() {
@@ -193,8 +193,10 @@ impl Remote {
         }
         let document = Document::parse(&strip_bom(response.body().to_vec()))?;
         let before = self.latest.swap(Some(Arc::clone(&document)));
-        if before.is_none_or(|before| before.keys.skipped != document.keys.skipped) {
-            log_skipped(&document.keys, &self.status.app);
+        let skipped = &document.keys.skipped;
+        if !skipped.is_empty() && before.is_none_or(|before| before.keys.skipped != *skipped) {
+            let (app, skipped) = (&*self.status.app, skipped.join("; "));
+            tracing::warn!(app, skipped, "skipped unusable keys in the JWKS");
         }
         if document.keys.is_empty() {
             return Err("it has no usable key, so all tokens are rejected".to_owned());
@@ -214,24 +216,17 @@ impl Document {
     }
 }
 
-/// Checks that a file contains a JWKS.
-pub(crate) fn validate_key_set(path: &Path) -> Result<(), String> {
-    read_key_set(path).map(drop)
+/// Checks that a file contains a JWKS, and returns its unusable keys.
+pub(crate) fn validate_key_set(path: &Path) -> Result<Vec<String>, String> {
+    read_key_set(path).map(|keys| keys.unusable)
 }
 
-/// Reads a JWKS file. An empty set revokes all keys, but one with only unusable keys is a mistake.
-fn read_key_set(path: &Path) -> Result<KeySet, String> {
-    let error = match KeySet::parse(filesystem::watch::read(path)?.reveal()) {
-        Ok(keys) if !keys.is_empty() || keys.skipped.is_empty() => return Ok(keys),
-        Ok(keys) => format!("no key in the set can be used: {}", keys.skipped.join("; ")),
-        Err(error) => error,
-    };
-    Err(format!("{}: {error}", DisplayPath(path)))
-}
-
-fn log_skipped(keys: &KeySet, app: &str) {
-    if !keys.skipped.is_empty() {
-        tracing::warn!(app, skipped = keys.skipped.join("; "), "skipped unusable keys in the JWKS");
+fn read_key_set(path: &Path) -> Result<Entries<KeySet>, String> {
+    let in_file = |reason: &String| format!("{}: {reason}", DisplayPath(path));
+    let keys = KeySet::parse(filesystem::watch::read(path)?.reveal()).map_err(|error| in_file(&error))?;
+    match keys.skipped.first() {
+        Some(first) if keys.is_empty() => Err(in_file(first)),
+        Some(_) | None => Ok(Entries { unusable: keys.faults().map(in_file).collect(), usable: keys }),
     }
 }
 

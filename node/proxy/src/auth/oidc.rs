@@ -261,7 +261,7 @@ fn settings(OidcClient { spec: config, .. }: &OidcClient, app: &str) -> Settings
 }
 
 fn environment(config: &OidcClient, context: &AuthContext<'_>) -> Result<Environment, String> {
-    let secret = context.state.watch("OIDC client secret", &config.client_secret, load_client_secret)?;
+    let secret = context.state.watch_own("OIDC client secret", &config.client_secret, load_client_secret)?;
     let (key, app) = (config.key.clone(), Arc::clone(context.app));
     Ok(Environment {
         secrets: Box::new(move || Secrets {

@@ -10,10 +10,7 @@ use std::{
     any::Any,
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::{
-        Arc, Mutex, Weak,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, Weak},
 };
 
 use arc_swap::ArcSwap;
@@ -23,6 +20,7 @@ use tokio::sync::{Notify, watch};
 use crate::{
     filesystem::{
         self,
+        trust::{self, Entries},
         watch::{ChangeDetector, DisplayPath, FileStamp},
     },
     limit::lock,
@@ -62,38 +60,62 @@ pub(crate) trait Reload: Send + Sync {
     fn reload_if_changed(&self);
 }
 
-/// The last valid content of a file or a secret.
+/// The content of a file or a secret.
 pub(crate) struct Watched<T> {
     /// What the file holds, for messages.
     what: &'static str,
     path: PathBuf,
     load: Load<T>,
     pub(crate) value: ArcSwap<T>,
-    stamps: ChangeDetector,
-    was_empty: AtomicBool,
+    /// The value while the file is invalid; `None` keeps the last valid one.
+    nobody: Option<Arc<T>>,
+    changes: ChangeDetector,
     /// Signals every check for changes.
     pub(super) checked: watch::Sender<()>,
     pub(super) reloaded: Notify,
 }
 
-type Load<T> = Box<dyn Fn(&Path) -> Result<T, String> + Send + Sync>;
+type Load<T> = Box<dyn Fn(&Path) -> Result<Entries<T>, String> + Send + Sync>;
 
 impl AuthState {
-    /// Loads a file, which must be valid now, and keeps it up to date.
-    pub(crate) fn watch<T: Send + Sync + 'static>(
+    /// Loads a credential of the proxy itself, which must be valid now, and keeps its last valid content.
+    pub(crate) fn watch_own<T: Send + Sync + 'static>(
         &self,
         what: &'static str,
         path: &Path,
         load: impl Fn(&Path) -> Result<T, String> + Send + Sync + 'static,
     ) -> Result<Arc<Watched<T>>, String> {
-        let stamps = ChangeDetector::new(vec![FileStamp::from_path(path.to_owned())]);
+        self.watch(what, path, None, Box::new(move |path| load(path).map(Entries::all)))
+    }
+
+    /// Loads a file that says whom to [`trust`], which must be valid now. While it is invalid, its value is `nobody`.
+    pub(super) fn watch_trusted<T: Send + Sync + 'static>(
+        &self,
+        what: &'static str,
+        path: &Path,
+        nobody: T,
+        load: impl Fn(&Path) -> Result<Entries<T>, String> + Send + Sync + 'static,
+    ) -> Result<Arc<Watched<T>>, String> {
+        self.watch(what, path, Some(Arc::new(nobody)), Box::new(load))
+    }
+
+    fn watch<T: Send + Sync + 'static>(
+        &self,
+        what: &'static str,
+        path: &Path,
+        nobody: Option<Arc<T>>,
+        load: Load<T>,
+    ) -> Result<Arc<Watched<T>>, String> {
+        let changes = ChangeDetector::new(vec![FileStamp::from_path(path.to_owned())]);
+        let entries = load(path)?;
+        changes.concern.set(entries.fault());
         let file = Arc::new(Watched {
             what,
             path: path.to_owned(),
-            value: ArcSwap::from_pointee(load(path)?),
-            load: Box::new(load),
-            stamps,
-            was_empty: AtomicBool::new(false),
+            value: ArcSwap::from_pointee(entries.usable),
+            load,
+            nobody,
+            changes,
             checked: watch::Sender::default(),
             reloaded: Notify::new(),
         });
@@ -176,20 +198,22 @@ impl Key {
 
 impl<T: Send + Sync> Reload for Watched<T> {
     fn reload_if_changed(&self) {
-        let (what, stamp) = (self.what, FileStamp::from_path(self.path.clone()));
-        // A file is empty for a moment while it is rewritten in place, so that counts only at the second check.
-        let is_settled = self.was_empty.swap(stamp.is_empty(), Relaxed) || !stamp.is_empty();
-        if is_settled && self.stamps.detect_change(vec![stamp]) {
-            match (self.load)(&self.path) {
-                Ok(value) => {
-                    self.value.store(Arc::new(value));
-                    self.reloaded.notify_one();
-                    tracing::info!(file = %DisplayPath(&self.path), "{what} reloaded");
-                }
-                Err(error) => {
-                    let message = format!("failed to reload the {what}; keeping the old content: {error}");
-                    self.stamps.concern.raise(&message);
-                }
+        let (what, concern) = (self.what, &self.changes.concern);
+        let stamps = vec![FileStamp::from_path(self.path.clone())];
+        match (self.changes.reload(stamps, || (self.load)(&self.path)), &self.nobody) {
+            (None, _) => {}
+            (Some(Ok(entries)), _) => {
+                concern.set(entries.fault());
+                self.value.store(Arc::new(entries.usable));
+                self.reloaded.notify_one();
+                tracing::info!(file = %DisplayPath(&self.path), "{what} reloaded");
+            }
+            (Some(Err(error)), Some(nobody)) => {
+                self.value.store(Arc::clone(nobody));
+                concern.raise(&trust::invalid(what, &error));
+            }
+            (Some(Err(error)), None) => {
+                concern.raise(&format!("failed to reload the {what}; keeping the old content: {error}"));
             }
         }
         self.checked.send_replace(());
@@ -201,13 +225,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_counts_as_empty_at_the_second_check() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let watched = AuthState::default().watch("file", file.path(), filesystem::watch::read).unwrap();
-        for (content, expected) in [("a", "a"), ("", "a"), ("bc", "bc"), ("", "bc"), ("", ""), ("a", "a")] {
-            std::fs::write(file.path(), content).unwrap();
-            watched.reload_if_changed();
-            assert_eq!(watched.value.load().reveal(), expected.as_bytes());
+    fn a_file_counts_as_empty_invalid_or_missing_at_the_second_check() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, state) = (directory.path().join("file"), AuthState::default());
+        let read = |path: &Path| {
+            let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+            if text == "invalid" { Err(text) } else { Ok(text) }
+        };
+        std::fs::write(&path, "a").unwrap();
+        let own = state.watch_own("file", &path, read).unwrap();
+        let load = move |path: &Path| read(path).map(Entries::all);
+        let trusted = state.watch_trusted("file", &path, "nobody".to_owned(), load).unwrap();
+        for (content, expected) in [
+            (Some(""), ["a", "a"]),
+            (Some("bc"), ["bc", "bc"]),
+            (Some(""), ["bc", "bc"]),
+            (Some(""), ["", ""]),
+            (Some("a"), ["a", "a"]),
+            (Some("invalid"), ["a", "a"]),
+            (Some("invalid"), ["a", "nobody"]),
+            (Some("bc"), ["bc", "bc"]),
+            (None, ["bc", "bc"]),
+            (None, ["bc", "nobody"]),
+            (Some("a"), ["a", "a"]),
+        ] {
+            match content {
+                Some(content) => std::fs::write(&path, content).unwrap(),
+                None => drop(std::fs::remove_file(&path)),
+            }
+            state.prune().iter().for_each(|file| file.reload_if_changed());
+            assert_eq!([&own, &trusted].map(|file| file.value.load().to_string()), expected, "{content:?}");
         }
     }
 }

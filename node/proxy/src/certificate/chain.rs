@@ -15,7 +15,7 @@ use x509_parser::{
 };
 
 use super::pem::Pem;
-use crate::secret::Secret;
+use crate::{filesystem::trust::Entries, secret::Secret};
 
 /// Parses a certificate chain and its private key from a single PEM text. `name` is used in error messages.
 pub(crate) fn parse(name: &str, pem: &Secret<Vec<u8>>) -> Result<CertifiedKey, String> {
@@ -201,15 +201,32 @@ pub(crate) fn order_chain(
     chain.into_iter().chain(others).map(|certificate| certificate.der).collect()
 }
 
-/// Returns the CA certificates in a file as a root store.
-pub(crate) fn roots(pem: &Pem<'_>) -> Result<RootCertStore, String> {
-    let mut roots = RootCertStore::empty();
-    for (line, certificate) in pem.certificates()? {
-        roots
-            .add(certificate)
-            .map_err(|error| format!("{}: line {line}: invalid CA certificate: {error}", pem.path()))?;
+/// The certificates of a file of CAs.
+pub(crate) struct CaBundle {
+    pub(crate) store: RootCertStore,
+    /// In the order of `store`.
+    pub(crate) certificates: Vec<CertificateDer<'static>>,
+}
+
+impl CaBundle {
+    pub(crate) fn empty() -> Self {
+        Self { store: RootCertStore::empty(), certificates: Vec::new() }
     }
-    Ok(roots)
+
+    /// Fails if no certificate is usable. `path` is only used in messages.
+    pub(crate) fn parse(path: &Path, content: &[u8]) -> Result<Entries<Self>, String> {
+        let ((pem, mut unusable), mut bundle) = (Pem::parse_blocks(path, content), Self::empty());
+        for (line, der) in pem.certificates().map_err(|none| unusable.first().cloned().unwrap_or(none))? {
+            match bundle.store.add(der.clone()) {
+                Ok(()) => bundle.certificates.push(der),
+                Err(error) => {
+                    unusable.push(format!("{}: line {line}: invalid CA certificate: {error}", pem.path()))
+                }
+            }
+        }
+        let count = bundle.certificates.len();
+        Entries::new(bundle, count, unusable)
+    }
 }
 
 /// Returns the CAs of the system trust store. Those that cannot be parsed are skipped, as other TLS clients do.

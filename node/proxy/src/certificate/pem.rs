@@ -1,7 +1,8 @@
 //! A lenient parser for certificate and key files: PEM (RFC 7468) with or without line breaks, indented, with
 //! surrounding text, or concatenated from several files; and plain DER.
 //!
-//! The whole file is parsed. A malformed or truncated block is an error that names its line, and is never skipped.
+//! The whole file is parsed. A malformed or truncated block is an error that names its line, and is never skipped
+//! in silence.
 //! Error messages never quote the content, since it may contain a key.
 
 use std::{fmt, path::Path};
@@ -89,6 +90,25 @@ impl Pem<'_> {
             Ok(items) => Ok(Pem { path, items }),
             Err(error) => Err(format!("{}: {error}", DisplayPath(path))),
         }
+    }
+
+    /// Parses a file of independent blocks. Returns the errors of the malformed ones beside the others.
+    pub(crate) fn parse_blocks<'a>(path: &'a Path, text: &[u8]) -> (Pem<'a>, Vec<String>) {
+        let (mut items, mut errors, mut start, mut lines_before) = (Vec::new(), Vec::new(), 0, 0);
+        for end in find_iter(text, BEGIN).skip(1).chain([text.len()]) {
+            let block = &text[std::mem::replace(&mut start, end)..end];
+            match parse_items(block) {
+                Ok(found) => {
+                    items.extend(found.into_iter().map(|it| Item { line: lines_before + it.line, ..it }))
+                }
+                Err(error) => {
+                    let error = ParseError { line: lines_before + error.line, ..error };
+                    errors.push(format!("{}: {error}", DisplayPath(path)));
+                }
+            }
+            lines_before += line_of(block, block.len()) - 1;
+        }
+        (Pem { path, items }, errors)
     }
 
     /// Returns all certificates in the PEM or DER file, each with the line on which it begins. Fails if there is none.

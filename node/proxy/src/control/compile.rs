@@ -37,7 +37,7 @@ use crate::{
         upstream::UpstreamTransport,
     },
     upstream::{
-        Exclusions, PoolContext, PoolServices, Upstream, Weights,
+        Exclusions, PoolContext, PoolServices, TargetOverrides, Upstream,
         balance::Strategies,
         concurrency_limit::ConcurrencyLimits,
         pool::{Pool, RunningPool},
@@ -80,11 +80,11 @@ impl Compiler<'_> {
 
 impl RunningPool {
     /// Overrides the load balancing weights of an upstream pool's targets, for new sessions and requests.
-    pub(super) fn set_weights(&self, weights: &Arc<Weights>, compiler: &Compiler<'_>) {
+    pub(super) fn set_overrides(&self, overrides: &Arc<TargetOverrides>, compiler: &Compiler<'_>) {
         let _runtime_guard = compiler.runtime.enter();
         let layout = compiler.strategies.layout(self.config.balance.policy.name());
-        self.upstream.set_weights(
-            weights,
+        self.upstream.set_overrides(
+            overrides,
             &self.config,
             compiler.pool_context(&self.app, &self.name),
             layout,
@@ -101,7 +101,7 @@ pub(crate) struct AppResources {
     pub(crate) policies: Policies,
     pub(crate) access_rules: Option<Arc<AccessRules>>,
     pub(crate) listener_filters: Vec<Option<Arc<ListenerFilters>>>,
-    pub(crate) weights: Arc<Weights>,
+    pub(crate) overrides: Arc<TargetOverrides>,
 }
 
 /// A validated and compiled app configuration that has not been loaded into the proxy yet.
@@ -170,7 +170,7 @@ pub(crate) fn compile(
         policies,
         access_rules,
         listener_filters,
-        weights,
+        overrides,
     } = resources;
     let running: Vec<Arc<RunningPool>> = config
         .pools
@@ -190,7 +190,7 @@ pub(crate) fn compile(
                     let exclusions = Exclusions { listen_addresses, membership: Arc::clone(&membership) };
                     let old = existing.iter().rfind(|old| old.name == *name).map(|old| &*old.upstream);
                     let running =
-                        Arc::new(start_pool(config, name, pool, exclusions, &weights, old, compiler)?);
+                        Arc::new(start_pool(config, name, pool, exclusions, &overrides, old, compiler)?);
                     if pool.upstream.warm > 0 {
                         (compiler.preconnect)(Arc::downgrade(&running));
                     }
@@ -260,7 +260,7 @@ fn start_pool(
     name: &str,
     pool: &PoolSettings,
     exclusions: Exclusions,
-    weights: &Arc<Weights>,
+    overrides: &Arc<TargetOverrides>,
     predecessor: Option<&Upstream>,
     compiler: &Compiler<'_>,
 ) -> Result<RunningPool, String> {
@@ -282,7 +282,7 @@ fn start_pool(
             check_transport,
             upstream_protocol(config, name),
             exclusions,
-            weights,
+            overrides,
             predecessor,
             context,
             layout,

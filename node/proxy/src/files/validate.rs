@@ -9,7 +9,7 @@ use crate::{
     config::{AppConfig, CertificateSource},
     filesystem::SecretValue,
     model::{AccessSettings, App, AppSettings, RouteSettings, UpstreamTlsSettings},
-    tls::client_auth,
+    tls::{client_auth, upstream::server_cas},
 };
 
 /// Checks that an app can load `file` for each purpose for which the app's configuration names it, such as a
@@ -23,61 +23,59 @@ use crate::{
 ///
 /// The error names the file's purpose and the problem. It contains no key or password.
 pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
-    App::from(config.clone()).validate_file(file)
+    App::from(config.clone()).validate_file(file).map(drop)
 }
 
 impl App {
-    /// Like [`validate()`].
+    /// Like [`validate()`], and returns the entries of the file that are unusable and admit nobody.
     ///
     /// # Errors
     ///
     /// The error names the file's purpose and the problem.
-    pub fn validate_file(&self, file: &Path) -> Result<(), String> {
-        validate_tables(&self.settings, file)?;
+    pub fn validate_file(&self, file: &Path) -> Result<Vec<String>, String> {
+        let unusable = validate_tables(&self.settings, file)?;
         let (config, mut routes) = (&self.settings, self.routes.clone());
         let edits = config.access_configs().map(|access| &access.forward_headers);
         let headers = edits.flat_map(|edits| edits.set.iter().chain(&edits.add));
         let headers = headers.chain(config.pools.values().flat_map(|pool| &pool.check_headers));
         let of_routes = routes.iter_mut().flat_map(RouteSettings::values_mut).map(|value| &*value);
         let of_checks = config.pools.values().flat_map(|pool| pool.check.secret_values());
-        match of_routes
-            .chain(headers.map(|(_, value)| value))
-            .chain(of_checks)
-            .find(|value| Path::new(value) == file)
-        {
-            Some(value) => {
-                SecretValue::resolve(value).map(drop).map_err(|error| format!("as a header value: {error}"))
-            }
-            None => Ok(()),
+        let mut values = of_routes.chain(headers.map(|(_, value)| value)).chain(of_checks);
+        if let Some(value) = values.find(|value| Path::new(value) == file) {
+            SecretValue::resolve(value).map_err(|error| format!("as a header value: {error}"))?;
         }
+        Ok(unusable)
     }
 }
 
-fn validate_tables(config: &AppSettings, file: &Path) -> Result<(), String> {
+fn validate_tables(config: &AppSettings, file: &Path) -> Result<Vec<String>, String> {
     let role = |role: &'static str| move |error: String| format!("as {role}: {error}");
     let ca = |path: Option<&Path>| match path == Some(file) {
-        true => chain::roots(&Pem::read(file)?).map(drop),
-        false => Ok(()),
+        true => server_cas(file).map(|cas| cas.unusable),
+        false => Ok(Vec::new()),
     };
+    let mut unusable = Vec::new();
     for tls in config.ports.iter().filter_map(|port| port.tls.as_ref()) {
         for source in &tls.certificates {
             validate_source(source, file).map_err(role("a server certificate"))?;
         }
-        ca(tls.client_ca.as_deref()).map_err(role("the CA of clients"))?;
+        unusable.extend(ca(tls.client_ca.as_deref()).map_err(role("the CA of clients"))?);
         if tls.client_crl.as_deref() == Some(file) {
             client_auth::validate_crls(file).map_err(role("a certificate revocation list"))?;
         }
-        if let (Some(ca), Some(crl)) = (&tls.client_ca, &tls.client_crl)
+        // Without `client_crl`, the CRLs are in the file of the CAs.
+        if let Some(ca) = &tls.client_ca
+            && let crl = tls.client_crl.as_ref().unwrap_or(ca)
             && (ca == file || crl == file)
             && ca.parent() == crl.parent()
         {
-            let used_as = if crl == file { "a certificate revocation list" } else { "the CA of clients" };
+            let used_as = if ca == file { "the CA of clients" } else { "a certificate revocation list" };
             client_auth::Policy::load(tls, None).map_err(role(used_as))?;
         }
     }
     for tls in config.pools.values().flat_map(|pool| pool.tls_settings()) {
         let UpstreamTlsSettings { spec: _, ca: roots, identity } = tls;
-        ca(Some(roots)).map_err(role("the CA of upstream servers"))?;
+        unusable.extend(ca(Some(roots)).map_err(role("the CA of upstream servers"))?);
         if let Some(source) = identity {
             validate_source(source, file).map_err(role("a client certificate"))?;
         }
@@ -87,22 +85,22 @@ fn validate_tables(config: &AppSettings, file: &Path) -> Result<(), String> {
             if oidc.client.client_secret == file {
                 auth::load_client_secret(file).map_err(role("an OIDC client secret"))?;
             }
-            ca(oidc.client.ca.as_deref()).map_err(role("the CA of an OIDC provider"))?;
+            unusable.extend(ca(oidc.client.ca.as_deref()).map_err(role("the CA of an OIDC provider"))?);
         }
         if files.api_keys.as_deref() == Some(file) {
-            auth::validate_api_keys(file).map_err(role("a list of API keys"))?;
+            unusable.extend(auth::validate_api_keys(file).map_err(role("a list of API keys"))?);
         }
         if let Some(basic) = spec.basic.as_ref().filter(|_| files.passwords.as_deref() == Some(file)) {
-            auth::validate_passwords(basic, file).map_err(role("a password file"))?;
+            unusable.extend(auth::validate_passwords(basic, file).map_err(role("a password file"))?);
         }
         if let Some(jwt) = &spec.jwt {
             if Path::new(&jwt.jwks) == file {
-                auth::validate_key_set(file).map_err(role("a JWT key set"))?;
+                unusable.extend(auth::validate_key_set(file).map_err(role("a JWT key set"))?);
             }
-            ca(files.jwks_ca.as_deref()).map_err(role("the CA of a JWKS server"))?;
+            unusable.extend(ca(files.jwks_ca.as_deref()).map_err(role("the CA of a JWKS server"))?);
         }
     }
-    Ok(())
+    Ok(unusable)
 }
 
 /// Checks that a file with a chain and its key can be loaded as a server or client certificate.

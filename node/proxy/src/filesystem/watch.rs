@@ -27,6 +27,8 @@ enum StampKind {
     /// The metadata used to detect changes to a file on disk: device, inode, length, mode, and the time of the
     /// last change, which includes one of its owner; `None` if the file does not exist.
     Disk(Option<(u64, u64, u64, u32, [i64; 4])>),
+    /// The file system does not respond, so nothing is known about the file.
+    Hung,
     Memory(Entry),
     /// The version number of a certificate that is held in a certificate store instead of a file.
     Stored(u64),
@@ -38,7 +40,7 @@ impl FileStamp {
     }
 
     /// Whether this is an empty file on disk.
-    pub(crate) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         matches!(self.state, StampKind::Disk(Some((_, _, 0, _, _))))
     }
 
@@ -46,37 +48,73 @@ impl FileStamp {
         if let Some(entry) = filesystem::entry(&path) {
             return FileStamp { path, state: StampKind::Memory(entry) };
         }
-        let state = disk::metadata(&path).ok().map(|metadata| {
-            let changed = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
-            (metadata.dev(), metadata.ino(), metadata.len(), metadata.mode(), changed)
-        });
-        FileStamp { path, state: StampKind::Disk(state) }
+        let state = match disk::metadata(&path) {
+            Ok(it) => {
+                let changed = [it.mtime(), it.mtime_nsec(), it.ctime(), it.ctime_nsec()];
+                StampKind::Disk(Some((it.dev(), it.ino(), it.len(), it.mode(), changed)))
+            }
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => StampKind::Hung,
+            Err(_) => StampKind::Disk(None),
+        };
+        FileStamp { path, state }
     }
 }
 
-/// The metadata of a set of files at the last check, used to detect changes. Take the initial metadata before reading
-/// the files, so that the next check detects a change in between.
+/// Decides when a set of files is loaded again. Take their stamps before reading them, so that the next check detects
+/// a change in between.
 pub(crate) struct ChangeDetector {
-    stamps: Mutex<Vec<FileStamp>>,
-    /// Raised while the last change has failed to load.
+    last: Mutex<LastCheck>,
+    /// Cleared whenever [`Self::reload`] returns a result.
     pub(crate) concern: crate::Concern,
+}
+
+#[derive(Clone, PartialEq)]
+enum LastCheck {
+    Loaded(Vec<FileStamp>),
+    Unsettled,
+    Failed(String),
 }
 
 impl ChangeDetector {
     pub(crate) fn new(stamps: Vec<FileStamp>) -> ChangeDetector {
-        ChangeDetector { stamps: Mutex::new(stamps), concern: crate::Concern::default() }
+        ChangeDetector { last: Mutex::new(LastCheck::Loaded(stamps)), concern: crate::Concern::default() }
     }
 
-    /// Returns whether the watched files have changed since the last call. Their new metadata is stored before the
-    /// content is validated, so that an invalid file is reported only once.
-    pub(crate) fn detect_change(&self, current: Vec<FileStamp>) -> bool {
-        let mut previous = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        let has_changed = *previous != current;
-        if has_changed {
-            self.concern.clear();
+    /// Returns the result of `load` if that may have changed. A file is empty, partial or missing for a moment while it
+    /// is rewritten, so that counts only at the second check. A failure is retried at every check, because its cause
+    /// may lie outside the files.
+    pub(crate) fn reload<T>(
+        &self,
+        stamps: Vec<FileStamp>,
+        load: impl FnOnce() -> Result<T, String>,
+    ) -> Option<Result<T, String>> {
+        // No lock is held during a read, which may hang.
+        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = last().clone();
+        if matches!(&before, LastCheck::Loaded(loaded) if *loaded == stamps) {
+            return None;
         }
-        *previous = current;
-        has_changed
+        let was_loaded = matches!(before, LastCheck::Loaded(_));
+        if let Some(FileStamp { path, .. }) = stamps.iter().find(|stamp| stamp.state == StampKind::Hung) {
+            if was_loaded {
+                *last() = LastCheck::Unsettled;
+                let path = DisplayPath(path);
+                self.concern.raise(&format!("failed to check {path} for changes: the file system hangs"));
+            }
+            return None;
+        }
+        let result = load();
+        if was_loaded && (result.is_err() || stamps.iter().any(FileStamp::is_empty)) {
+            *last() = LastCheck::Unsettled;
+            return None;
+        }
+        let now = result.as_ref().err().cloned().map_or(LastCheck::Loaded(stamps), LastCheck::Failed);
+        if now == before {
+            return None;
+        }
+        *last() = now;
+        self.concern.clear();
+        Some(result)
     }
 }
 

@@ -290,7 +290,6 @@ impl ActiveConfig {
             client_ip_header: self.client_ip_header(),
             skips_route_address_rules: self.is_probe_listener,
             has_other_login: generation.other_logins.get().is_some_and(|it| !it.load().is_empty()),
-            verifies_client_certificates: generation.verifies_client_certificates,
         }
     }
 

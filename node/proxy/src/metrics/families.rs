@@ -266,7 +266,7 @@ pub const FAMILIES: &[(&str, &[Family])] = &[
             counter(
                 "flotilla_target_requests_total",
                 &[APP, TARGET, ("result", &["served", "error", "failed"])],
-                "Requests and sessions sent to a target; `error` is a 500 or 501, `failed` is no response or one that signals unavailability; only for apps with `metrics.detail = \"target\"`",
+                "Requests and sessions sent to a target; `failed` is no response or one of `outlier.status`, and `error` any other 5xx; only for apps with `metrics.detail = \"target\"`",
             ),
             histogram(
                 "flotilla_target_response_duration_seconds",

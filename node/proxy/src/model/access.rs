@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, mem::take, path::PathBuf};
 
 use flotilla_spec::{
-    Access, AppSpec, HeaderEdits, Oidc, PoolLimits, Route, Target, UpstreamHost, UpstreamProtocol,
+    Access, AppSpec, HeaderEdits, Oidc, Outlier, PoolLimits, Route, Target, UpstreamHost, UpstreamProtocol,
     UpstreamTls, has_identity_placeholder,
 };
 
@@ -145,7 +145,8 @@ fn service_pool(
         UpstreamTlsSettings::new(app, tls, node)
     });
     let limits = PoolLimits { target_soft: Some(0), target_hard: Some(0), ..PoolLimits::default() };
-    PoolSettings { targets, resolve: app.resolve.clone(), tls, limits, ..PoolSettings::default() }
+    let outlier = Outlier { status: app.outlier.status.clone(), ..Outlier::default() };
+    PoolSettings { targets, resolve: app.resolve.clone(), outlier, tls, limits, ..PoolSettings::default() }
 }
 
 /// Returns the `:authority` for calls to an `ext_authz` service.

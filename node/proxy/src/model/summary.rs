@@ -17,6 +17,8 @@ pub(crate) struct Summary {
     pub(crate) route_policies: Arc<[Option<Box<RouteSettings>>]>,
     /// The request headers that tell targets who the user is, on any route. No route accepts them from a client.
     pub(crate) identity_headers: Vec<String>,
+    /// Those of `Client-Cert` and `Client-Cert-Chain` that are accepted from a trusted proxy.
+    pub(crate) forwarded_certificate_headers: Vec<&'static str>,
     /// The claims that placeholders name, each after the path of the OpenID Connect client that supplies it.
     pub(crate) login_claims: BTreeSet<(String, String)>,
     /// Whether the app or any route has forward auth or `ext_authz`.
@@ -37,6 +39,7 @@ impl Summary {
         Self {
             route_policies: policies.unwrap_or_default(),
             identity_headers: identity_headers(&access, routes),
+            forwarded_certificate_headers: forwarded_certificate_headers(app, &access, routes),
             login_claims: login_claims(app, routes),
             has_auth_service: access.iter().any(|it| it.pools().next().is_some()),
             has_address_rules: access.iter().any(|it| !it.spec.allow.is_empty() || !it.spec.deny.is_empty())
@@ -105,6 +108,24 @@ fn identity_headers(access: &[&AccessSettings], routes: &[RouteSettings]) -> Vec
         names.remove(&credential.to_ascii_lowercase());
     }
     names.into_iter().collect()
+}
+
+/// Most proxies pass on a client's own `Client-Cert` (RFC 9440 §4), so an app must ask for it with a placeholder. One that
+/// verifies certificates itself accepts no other.
+fn forwarded_certificate_headers(
+    app: &AppSettings,
+    access: &[&AccessSettings],
+    routes: &[RouteSettings],
+) -> Vec<&'static str> {
+    let edits =
+        routes.iter().map(|route| &route.request_headers).chain(access.iter().map(|it| &it.forward_headers));
+    let placeholders = edits.flat_map(values).flat_map(|value| flotilla_spec::find_placeholders(value));
+    let named =
+        Vec::from_iter(placeholders.filter_map(|(_, it)| it.strip_prefix("{header.")?.strip_suffix('}')));
+    let is_accepted = |name: &&str| {
+        named.iter().any(|it| it.eq_ignore_ascii_case(name)) && !app.verifies_client_certificates()
+    };
+    ["client-cert", "client-cert-chain"].into_iter().filter(is_accepted).collect()
 }
 
 fn headers_set_by(access: &AccessSettings) -> impl Iterator<Item = &String> {

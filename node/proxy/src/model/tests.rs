@@ -74,7 +74,7 @@ fn every_field_of_a_spec_is_translated() {
                     "panic_threshold":40},
         "check": {"type":"http","path":"/up","host":"h.example","port":83,"interval":"5s","timeout":"6s",
                   "rise":8,"fall":9,"expect":["200-299",404],"close_sessions":true},
-        "outlier": {"consecutive_failures":3,"ejection":"7s","max_ejected":20},
+        "outlier": {"consecutive_failures":3,"ejection":"7s","max_ejected":20,"status":[503]},
         "breaker": {"error_percent":40,"window":"8s","min_requests":9,"open_for":"3s"},
         "retry": {"attempts":4,"on":["connect","refused_stream","reset","timeout","gateway_error","server_error",429],
                   "per_try_timeout":"5ms","backoff":{"base":"1ms","max":"2ms"},"budget":30,"methods":"all",
@@ -124,6 +124,7 @@ fn every_field_of_a_spec_is_translated() {
         },
         outlier: proxy::OutlierConfig {
             consecutive_failures: 3,
+            status: vec![(503, 503)],
             ejection: Duration::from_secs(7),
             max_ejected: 20,
         },

@@ -21,7 +21,7 @@ pub struct TargetUsage {
     pub is_app_served: bool,
     /// Whether any of them gets new requests and sessions whenever it is healthy.
     pub is_in_rotation: bool,
-    /// Whether clients with a sticky cookie reach any of them, whatever its weight.
+    /// Whether clients with a sticky cookie reach any of them, as they do at weight 0 but not after a drain.
     pub is_sticky: bool,
     /// Open requests and sessions, in all config generations.
     pub in_flight: u64,

@@ -51,8 +51,6 @@ pub(crate) struct Rules<'a> {
     pub(crate) skips_route_address_rules: bool,
     /// Whether login cookies stay until the login of another generation has seen the request.
     pub(crate) has_other_login: bool,
-    /// Whether any port of the app has a CA for client certificates.
-    pub(crate) verifies_client_certificates: bool,
 }
 
 /// The method and the body framing of a validated request.
@@ -153,8 +151,8 @@ pub(crate) fn check_before_routing(
 
 /// Removes or replaces the headers that only the proxy may set, so that no route, key or service reads a client's own.
 ///
-/// `Client-Cert` (RFC 9440) is set to the verified client certificate. That of a trusted proxy is kept, unless the app
-/// verifies certificates itself.
+/// `Client-Cert` (RFC 9440) is set to the verified client certificate. That of a trusted proxy is kept only if the
+/// app asks for it.
 #[inline(always)]
 pub(crate) fn replace_untrusted_headers(
     rules: Rules<'_>,
@@ -171,10 +169,13 @@ pub(crate) fn replace_untrusted_headers(
         headers::keep_only_client_ip_header(request, name, client_info);
     }
     headers::set_forwarding_headers(request, client_info);
-    if request.has(KnownHeader::ClientCert)
-        && (!client_info.is_peer_trusted() || rules.verifies_client_certificates)
-    {
-        request.retain(|field| field.kind != KnownHeader::ClientCert);
+    if request.has(KnownHeader::ClientCert) {
+        let accepted = &rules.config.summary.forwarded_certificate_headers;
+        let is_accepted = |name: &[u8]| {
+            client_info.is_peer_trusted()
+                && accepted.iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+        };
+        request.retain(|field| field.kind != KnownHeader::ClientCert || is_accepted(field.name));
     }
     if let Some(identity) = identity {
         request.add("Client-Cert", &[identity.certificate.as_bytes()]);

@@ -439,9 +439,11 @@ impl Rule {
                 DirectResponse::redirect(config, pattern).map_err(edit_error(route))?,
             )),
             Action::Files(settings) => {
-                let hashed = &settings.spec.hashed;
-                let invalid = |error| edit_error(route)(EditError::Pattern(hashed.clone(), error));
-                RuleAction::Files(Arc::new(Site::new(settings, compile_pattern(hashed).map_err(invalid)?)))
+                let compile = |text: String| {
+                    compile_pattern(&text).map_err(|error| edit_error(route)(EditError::Pattern(text, error)))
+                };
+                let hashed = settings.spec.hashed_patterns().map(compile).collect::<Result<_, _>>()?;
+                RuleAction::Files(Arc::new(Site::new(settings, hashed)))
             }
         };
         Ok(Self {

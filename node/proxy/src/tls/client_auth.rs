@@ -18,15 +18,19 @@ use x509_parser::{
 
 use super::{client_verifier, files};
 use crate::{
-    certificate::pem::{self, Pem},
+    certificate::{chain::CaBundle, pem},
     config::ClientAuth,
-    filesystem::watch::{self, DisplayPath},
+    filesystem::{
+        trust::Entries,
+        watch::{self, DisplayPath},
+    },
     model::TlsSettings,
-    secret::Secret,
 };
 
 /// Above this, a handshake for several apps names no CAs, because clients limit the size of its messages.
 const CA_NAMES_BYTES_MAX: usize = 16 * 1024;
+
+static LAST_ID: AtomicU64 = AtomicU64::new(1);
 
 /// The client certificate (mTLS) verification policy of one port.
 pub(crate) struct Policy {
@@ -38,6 +42,8 @@ pub(crate) struct Policy {
     /// The CAs, CRLs and client authentication mode that the client certificate verifier was built from; `None` if the
     /// port has no client CA.
     pub(crate) source: Option<Arc<ClientPolicy>>,
+    /// The entries of the CA file that admit nobody.
+    pub(crate) unusable: Vec<String>,
 }
 
 /// The mTLS client authentication settings of a port: the contents of its client CA and CRL files, and whether a
@@ -45,7 +51,7 @@ pub(crate) struct Policy {
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientPolicy {
     pub mode: ClientAuth,
-    /// The content of the client CA bundle file named by `client_ca`.
+    /// The content of the client CA bundle file named by `client_ca`. It is empty while that or `client_crl` is invalid.
     pub ca: Vec<u8>,
     /// The content of the certificate revocation list file named by `client_crl`.
     pub crls: Option<Vec<u8>>,
@@ -53,17 +59,14 @@ pub struct ClientPolicy {
 
 impl Policy {
     /// Loads the client certificate policy from the CA and CRL files in `config`. Returns `previous` if their content
-    /// is unchanged.
+    /// is valid and unchanged.
     pub(crate) fn load(config: &TlsSettings, previous: Option<&Arc<Policy>>) -> Result<Arc<Policy>, String> {
         let ca_path = config.client_ca.as_deref().map(files::ca_path);
         let crl_path = config.client_crl.as_deref().map(files::ca_path);
         let crls = crl_path.as_deref().map(read).transpose()?;
         let ca = ca_path.as_deref().map(read).transpose()?;
-        let mode = match config.spec.client_auth {
-            flotilla_spec::ClientAuth::Require => ClientAuth::Required,
-            flotilla_spec::ClientAuth::Optional => ClientAuth::Optional,
-        };
-        let source = ca.map(|ca| Arc::new(ClientPolicy { mode, ca, crls }));
+        let previous = previous.filter(|_| ca.as_ref().is_none_or(|ca| !ca.is_empty()));
+        let source = ca.map(|ca| Arc::new(ClientPolicy { mode: mode(config), ca, crls }));
         match previous.filter(|previous| previous.source == source) {
             Some(previous) => Ok(Arc::clone(previous)),
             None => Policy::new(source, &ca_path.unwrap_or_default(), &crl_path.unwrap_or_default()),
@@ -76,23 +79,34 @@ impl Policy {
         ca_path: &Path,
         crl_path: &Path,
     ) -> Result<Arc<Policy>, String> {
-        static LAST_ID: AtomicU64 = AtomicU64::new(1);
-        let build = |source: &ClientPolicy| {
-            let crls = source.crls.as_deref().map(|content| parse_crls(crl_path, content)).transpose()?;
-            let bundle = Pem::parse(ca_path, &Secret::new(source.ca.clone()))?;
-            if crls.is_none() && !find_crls(&source.ca).is_ok_and(|found| found.is_empty()) {
-                // An app whose bundle has an unusable CRL was accepted by version 0.4, and must still start.
-                match parse_crls(ca_path, &source.ca)
-                    .and_then(|crls| client_verifier::build(&bundle, &crls, source.mode))
-                {
-                    Ok(verifier) => return Ok(verifier),
-                    Err(error) => tracing::error!(error, "failed to load the CRLs in `client_ca`"),
-                }
-            }
-            client_verifier::build(&bundle, &crls.unwrap_or_default(), source.mode)
+        let id = LAST_ID.fetch_add(1, Relaxed);
+        let Some(ClientPolicy { mode, ca, crls }) = source.as_deref() else {
+            return Ok(Arc::new(Policy { id, verifier: None, source, unusable: Vec::new() }));
         };
-        let verifier = source.as_deref().map(build).transpose()?;
-        Ok(Arc::new(Policy { id: LAST_ID.fetch_add(1, Relaxed), verifier, source }))
+        let Entries { usable: bundle, unusable } = CaBundle::parse(ca_path, ca)?;
+        // A CRL that cannot be used may revoke any client, so it is never skipped.
+        let crls = match crls {
+            Some(content) => parse_crls(crl_path, content)?,
+            None if find_crls(ca).is_ok_and(|found| found.is_empty()) => Vec::new(),
+            None => parse_crls(ca_path, ca)?,
+        };
+        let verifier = Some(client_verifier::build(bundle, &crls, *mode)?);
+        Ok(Arc::new(Policy { id, verifier, source, unusable }))
+    }
+
+    /// Builds the policy of a port whose CA or CRL file has become invalid, which accepts no certificate.
+    pub(super) fn without_cas(config: &TlsSettings) -> Result<Arc<Policy>, String> {
+        let mode = mode(config);
+        Ok(Arc::new(Policy {
+            id: LAST_ID.fetch_add(1, Relaxed),
+            verifier: Some(client_verifier::build(CaBundle::empty(), &[], mode)?),
+            source: Some(Arc::new(ClientPolicy { mode, ca: Vec::new(), crls: None })),
+            unusable: Vec::new(),
+        }))
+    }
+
+    pub(super) fn fault(&self) -> Option<String> {
+        Entries { usable: (), unusable: self.unusable.clone() }.fault()
     }
 
     /// Builds the policy of a handshake that requests a certificate for `policies`, which verify it at each request.
@@ -107,7 +121,7 @@ impl Policy {
             cas.clear();
         }
         let source = Some(Arc::new(ClientPolicy { mode: ClientAuth::Optional, ca, crls: None }));
-        Ok(Policy { id: 0, verifier: Some(client_verifier::deferred(cas)?), source })
+        Ok(Policy { id: 0, verifier: Some(client_verifier::deferred(cas)?), source, unusable: Vec::new() })
     }
 
     pub(crate) fn is_deferred(&self) -> bool {
@@ -144,6 +158,13 @@ impl Policy {
 pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
     client_verifier::validate_crls(parse_crls(path, &read(path)?)?)
         .map_err(|reason| format!("{}: {reason}", DisplayPath(path)))
+}
+
+fn mode(config: &TlsSettings) -> ClientAuth {
+    match config.spec.client_auth {
+        flotilla_spec::ClientAuth::Require => ClientAuth::Required,
+        flotilla_spec::ClientAuth::Optional => ClientAuth::Optional,
+    }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {

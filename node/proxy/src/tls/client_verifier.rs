@@ -27,7 +27,7 @@ use x509_parser::{
 
 use super::error;
 use crate::{
-    certificate::{chain, pem::Pem, provider, select::Validity},
+    certificate::{chain::CaBundle, provider, select::Validity},
     config::ClientAuth,
 };
 
@@ -36,10 +36,8 @@ type Verifier = Arc<dyn ClientCertVerifier>;
 
 /// Builds the verifier for client certificates issued by the CAs in `bundle`. If a CA has several CRLs, the first is
 /// used.
-pub(super) fn build(bundle: &Pem<'_>, crls: &[Crl], mode: ClientAuth) -> Result<Verifier, String> {
-    let anchors = chain::roots(bundle)?.roots;
-    let ders: Vec<_> = bundle.certificates()?.into_iter().map(|(_, der)| der).collect();
-    let cas = anchors.into_iter().zip(&ders).map(|(anchor, der)| Ca {
+pub(super) fn build(bundle: CaBundle, crls: &[Crl], mode: ClientAuth) -> Result<Verifier, String> {
+    let cas = bundle.store.roots.into_iter().zip(&bundle.certificates).map(|(anchor, der)| Ca {
         anchor,
         der,
         certificate: X509Certificate::from_der(der).ok().map(|(_, certificate)| certificate),

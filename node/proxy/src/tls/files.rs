@@ -181,10 +181,15 @@ fn watched_paths(source: &CertificateSource, paths: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns the state of every file and directory that a TLS configuration depends on, for change detection.
-pub(super) fn file_stamps(config: &TlsSettings) -> Vec<FileStamp> {
-    let mut paths: Vec<PathBuf> = config.client_ca.as_deref().map(ca_path).into_iter().collect();
-    paths.extend(config.client_crl.as_deref().map(ca_path));
+/// Returns the state of the client CA and CRL files, for change detection.
+pub(super) fn client_ca_stamps(config: &TlsSettings) -> Vec<FileStamp> {
+    let paths = [&config.client_ca, &config.client_crl].into_iter().flatten();
+    paths.map(|path| FileStamp::from_path(ca_path(path))).collect()
+}
+
+/// Returns the state of every file and directory that the certificates depend on, for change detection.
+pub(super) fn certificate_stamps(config: &TlsSettings) -> Vec<FileStamp> {
+    let mut paths = Vec::new();
     config.certificates.iter().for_each(|source| watched_paths(source, &mut paths));
     // If a certificate is missing now, its creation is still detected as a change of its directory.
     let mut stored = Vec::new();

@@ -11,13 +11,19 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use rustls::{ClientConfig, pki_types::ServerName};
+use rustls::{ClientConfig, RootCertStore, client::ResolvesClientCert, pki_types::ServerName};
 
 use super::{error, files, no_verification::NoVerification, resolver::Resolver};
 use crate::{
-    certificate::{chain, pem::Pem, provider},
-    config::{CertificateSource, UpstreamProtocol},
-    filesystem::watch::{ChangeDetector, FileStamp},
+    certificate::{
+        chain::{self, CaBundle},
+        provider,
+    },
+    config::UpstreamProtocol,
+    filesystem::{
+        trust::{self, Entries},
+        watch::{self, ChangeDetector, FileStamp},
+    },
     metrics,
     model::{PoolSettings, TlsSettings, UpstreamTlsSettings},
     net::address,
@@ -33,11 +39,10 @@ pub(crate) struct UpstreamTransport {
     tls: Option<ArcSwap<ClientConfig>>,
     /// The ALPN protocols offered in TLS handshakes with upstream endpoints.
     alpn: Vec<Vec<u8>>,
-    /// The metadata of the upstream TLS certificate, key and CA files when they were last loaded, used to detect
-    /// changes.
-    file_stamps: ChangeDetector,
-    /// The metadata of the upstream TLS files at the time when the current TLS config was built from them. A failed
-    /// reload leaves this unchanged, whereas it does update `file_stamps`, which is used to detect file changes.
+    changes: ChangeDetector,
+    /// Raised while the client certificate has failed to reload.
+    stale_identity: crate::Concern,
+    /// The metadata of the upstream TLS files at the time when the current TLS config was built from them.
     loaded_stamps: ArcSwap<Vec<FileStamp>>,
     /// The server name that an upstream endpoint's TLS certificate must match; `None` means the host name of the
     /// configured target.
@@ -89,7 +94,13 @@ impl UpstreamTransport {
         }
         let alpn = alpn(*protocol, is_http);
         let stamps = tls_config.as_ref().map(file_stamps).unwrap_or_default();
-        let tls = tls_config.as_ref().map(|tls| client_config(tls, &alpn)).transpose()?;
+        let changes = ChangeDetector::new(stamps.clone());
+        let load = |tls: &UpstreamTlsSettings| {
+            let cas = target_cas(tls)?;
+            changes.concern.set(cas.fault());
+            client_config(tls, cas.usable, Identity::load(tls)?, &alpn).map(Arc::new)
+        };
+        let tls = tls_config.as_ref().map(load).transpose()?;
         let name = tls_config.as_ref().and_then(|tls| tls.spec.server_name.as_ref());
         let server_name = name.map(|name| server_name(name)).transpose()?;
         Ok(Some(Arc::new(UpstreamTransport {
@@ -97,34 +108,37 @@ impl UpstreamTransport {
             protocol: *protocol,
             tls: tls.map(ArcSwap::new),
             alpn,
-            file_stamps: ChangeDetector::new(stamps.clone()),
+            changes,
+            stale_identity: crate::Concern::default(),
             loaded_stamps: ArcSwap::from_pointee(stamps),
             server_name,
             failure_logged: AtomicBool::new(false),
         })))
     }
 
-    /// Reloads the upstream TLS files if they have changed. If they are invalid, the old settings stay in use.
+    /// Reloads the upstream TLS files if they have changed. If the client certificate is invalid, the old one stays in use.
     pub(crate) fn refresh(&self) {
         let (Some(config), Some(tls)) = (&self.tls_config, &self.tls) else { return };
         let stamps = file_stamps(config);
-        if !self.file_stamps.detect_change(stamps.clone()) {
-            return;
-        }
-        match client_config(config, &self.alpn) {
+        let Some(cas) = self.changes.reload(stamps.clone(), || target_cas(config)) else { return };
+        let identity = Identity::load(config);
+        metrics::certificates_reloaded(if cas.is_ok() && identity.is_ok() { "ok" } else { "failed" });
+        self.changes.concern.set(
+            cas.as_ref().map_or_else(|error| Some(trust::invalid("CAs of targets", error)), Entries::fault),
+        );
+        self.stale_identity.set(identity.as_ref().err().map(|error| {
+            format!("failed to reload the certificate for targets; keeping the previous one: {error}")
+        }));
+        let cas = cas.map_or_else(|_| RootCertStore::empty(), |cas| cas.usable);
+        let identity = identity.unwrap_or_else(|_| Some(Arc::clone(&tls.load().client_auth_cert_resolver)));
+        match client_config(config, cas, identity, &self.alpn) {
             Ok(fresh) => {
-                tls.store(fresh);
+                tls.store(Arc::new(fresh));
                 self.loaded_stamps.store(Arc::new(stamps));
                 self.failure_logged.store(false, Relaxed);
-                metrics::certificates_reloaded("ok");
                 tracing::info!("upstream TLS certificates reloaded");
             }
-            Err(error) => {
-                metrics::certificates_reloaded("failed");
-                let message =
-                    format!("failed to reload upstream TLS certificates; keeping the previous ones: {error}");
-                self.file_stamps.concern.raise(&message);
-            }
+            Err(error) => tracing::error!(error, "failed to apply the upstream TLS files"),
         }
     }
 
@@ -179,17 +193,15 @@ fn server_name(name: &str) -> Result<ServerName<'static>, String> {
 
 fn file_stamps(tls: &UpstreamTlsSettings) -> Vec<FileStamp> {
     let certificates = tls.identity.iter().cloned().collect();
-    files::file_stamps(&TlsSettings {
-        certificates,
-        client_ca: Some(watched_ca_path(&tls.ca)),
-        ..TlsSettings::default()
-    })
+    let mut stamps = files::certificate_stamps(&TlsSettings { certificates, ..TlsSettings::default() });
+    stamps.push(FileStamp::from_path(watched_ca_path(&tls.ca)));
+    stamps
 }
 
 /// Returns the file to watch for changes of the trusted CAs. An empty `ca` stands for the system trust store.
 pub(crate) fn watched_ca_path(ca: &Path) -> PathBuf {
     // The system trust store of Debian and its derivatives; on other systems, changes are not detected.
-    if ca.as_os_str().is_empty() { "/etc/ssl/certs/ca-certificates.crt".into() } else { ca.to_owned() }
+    if ca.as_os_str().is_empty() { "/etc/ssl/certs/ca-certificates.crt".into() } else { files::ca_path(ca) }
 }
 
 fn alpn(protocol: UpstreamProtocol, is_http: bool) -> Vec<Vec<u8>> {
@@ -201,30 +213,48 @@ fn alpn(protocol: UpstreamProtocol, is_http: bool) -> Vec<Vec<u8>> {
     }
 }
 
-/// Returns a TLS client config that trusts the CAs in a PEM file, or the system trust store if the path is empty.
-pub(crate) fn client_config_for(ca: &Path) -> Result<Arc<ClientConfig>, String> {
-    let tls = UpstreamTlsSettings { ca: ca.to_owned(), ..Default::default() };
-    client_config(&tls, &alpn(UpstreamProtocol::Http1, true))
+/// Reads the CAs of a PEM file, or of the system trust store if the path is empty.
+pub(crate) fn server_cas(ca: &Path) -> Result<Entries<RootCertStore>, String> {
+    if ca.as_os_str().is_empty() {
+        return chain::system_roots().map(Entries::all);
+    }
+    let path = files::ca_path(ca);
+    let Entries { usable, unusable } = CaBundle::parse(&path, watch::read(&path)?.reveal())?;
+    Ok(Entries { usable: usable.store, unusable })
 }
 
-fn client_config(tls: &UpstreamTlsSettings, alpn: &[Vec<u8>]) -> Result<Arc<ClientConfig>, String> {
+fn target_cas(tls: &UpstreamTlsSettings) -> Result<Entries<RootCertStore>, String> {
+    match tls.spec.insecure_accept_any_certificate {
+        true => Ok(Entries::all(RootCertStore::empty())),
+        false => server_cas(&tls.ca),
+    }
+}
+
+/// Returns a TLS client config for HTTP/1.1 that trusts `cas`.
+pub(crate) fn client_config_for(cas: RootCertStore) -> Result<ClientConfig, String> {
+    client_config(&UpstreamTlsSettings::default(), cas, None, &alpn(UpstreamProtocol::Http1, true))
+}
+
+fn client_config(
+    tls: &UpstreamTlsSettings,
+    cas: RootCertStore,
+    identity: Option<Arc<dyn ResolvesClientCert>>,
+    alpn: &[Vec<u8>],
+) -> Result<ClientConfig, String> {
     let provider = provider();
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
-    let builder = match (tls.spec.insecure_accept_any_certificate, tls.ca.as_os_str().is_empty()) {
-        (true, _) => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
-        (false, true) => builder.with_root_certificates(chain::system_roots()?),
-        (false, false) => {
-            builder.with_root_certificates(chain::roots(&Pem::read(&files::ca_path(&tls.ca))?)?)
-        }
+    let builder = match tls.spec.insecure_accept_any_certificate {
+        true => builder.dangerous().with_custom_certificate_verifier(Arc::new(NoVerification(provider))),
+        false => builder.with_root_certificates(cas),
     };
-    let mut config = match &tls.identity {
+    let mut config = match identity {
         None => builder.with_no_client_auth(),
-        Some(source) => builder.with_client_cert_resolver(Arc::new(Identity::load(source)?)),
+        Some(identity) => builder.with_client_cert_resolver(identity),
     };
     config.alpn_protocols = alpn.to_vec();
-    Ok(Arc::new(config))
+    Ok(config)
 }
 
 /// The proxy's client certificate for upstream mTLS, presented to every server that requests one.
@@ -232,13 +262,14 @@ fn client_config(tls: &UpstreamTlsSettings, alpn: &[Vec<u8>]) -> Result<Arc<Clie
 struct Identity(Resolver);
 
 impl Identity {
-    fn load(source: &CertificateSource) -> Result<Identity, String> {
+    fn load(tls: &UpstreamTlsSettings) -> Result<Option<Arc<dyn ResolvesClientCert>>, String> {
+        let Some(source) = &tls.identity else { return Ok(None) };
         let config = TlsSettings { certificates: vec![source.clone()], ..TlsSettings::default() };
-        Resolver::load(&config, None).map(Identity)
+        Ok(Some(Arc::new(Identity(Resolver::load(&config, None)?))))
     }
 }
 
-impl rustls::client::ResolvesClientCert for Identity {
+impl ResolvesClientCert for Identity {
     fn resolve(&self, _: &[&[u8]], _: &[rustls::SignatureScheme]) -> Option<Arc<rustls::sign::CertifiedKey>> {
         self.0.find(None).iter().find_map(|entry| entry.key().cloned())
     }

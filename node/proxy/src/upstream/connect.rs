@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    access_log::{AttemptLog, is_grpc_error},
+    access_log::AttemptLog,
     config::UpstreamProtocol,
     limit::{memory::SHARE_FACTOR, semaphore::Lane},
     metrics::{AppMetrics, Outcome},
@@ -215,18 +215,6 @@ impl Drop for ResponseTimer {
 impl PickedEndpoint {
     fn endpoint(&self) -> &Endpoint {
         &self.view.set.endpoints[self.index as usize]
-    }
-
-    /// Records a server error of an auth service. It is a failure of this instance only if at least half of the others
-    /// have had none lately, because an error that a client provokes occurs at all of them.
-    #[cold]
-    fn record_auth_error(&self) -> Outcome {
-        self.endpoint().stats.iter().for_each(|stats| stats.record_server_error());
-        let set = &self.view.set;
-        let others = set.available.iter().filter(|index| **index != self.index);
-        let others = others.filter_map(|index| set.endpoints[*index as usize].stats.as_ref());
-        let sound = others.clone().filter(|stats| !stats.has_recent_server_error()).count();
-        if sound > 0 && 2 * sound >= others.count() { Outcome::Failed } else { Outcome::Error }
     }
 
     /// Returns the cancellation token that closes a session when the endpoint becomes unhealthy; `None` if sessions are
@@ -542,18 +530,11 @@ impl<'a> Attempts<'a> {
         if let Some(attempt_log) = self.attempt_log {
             attempt_log.record_status(&picked.in_flight.0.address, status);
         }
-        let outcome = match grpc_status {
-            // UNAVAILABLE, which corresponds to 503.
-            Some(14) => Outcome::Failed,
-            Some(code) if is_grpc_error(code) => Outcome::Error,
-            _ => Outcome::from_status(status),
-        };
-        let outcome = if outcome == Outcome::Error && self.pool.is_auth_service {
-            picked.record_auth_error()
-        } else {
-            outcome
-        };
-        self.report(services, picked, outcome)
+        self.report(
+            services,
+            picked,
+            super::outlier::outcome_of(status, grpc_status, &self.pool.config.outlier),
+        )
     }
 
     /// Reports the success or failure of an attempt at the picked endpoint. Call this once per attempt.

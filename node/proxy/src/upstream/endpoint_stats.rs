@@ -20,8 +20,6 @@ use crate::{metrics::Outcome, model::PoolSettings};
 /// How long after its last failed request an upstream endpoint still counts as failing. The state expires because an
 /// endpoint that gets no more requests cannot show that it has recovered.
 const FAILURE_VALIDITY: Duration = Duration::from_secs(30);
-/// How long a server error of one instance of an auth service excuses those of the others, in seconds.
-const ERROR_VALIDITY_SECONDS: u64 = 10;
 
 /// Counts of successful and failed requests to one upstream endpoint. They exist only if the pool uses outlier
 /// detection or a circuit breaker.
@@ -33,8 +31,6 @@ pub(crate) struct EndpointStats {
     created_at: Instant,
     /// When a request to the endpoint last failed, in seconds since these counters were created.
     last_failure_seconds: AtomicU64,
-    /// Until when the last server error of an auth service's instance is recent, on the same clock.
-    error_until_seconds: AtomicU64,
     /// Request and error counts of the endpoint, one entry per worker; empty without a circuit breaker.
     counts: Box<[WorkerCounts]>,
     /// Number of trial requests that the endpoint's half-open circuit breaker still allows.
@@ -67,7 +63,6 @@ impl EndpointStats {
                 consecutive_failures: AtomicU32::new(0),
                 created_at: Instant::now(),
                 last_failure_seconds: AtomicU64::new(0),
-                error_until_seconds: AtomicU64::new(0),
                 counts: (0..counts).map(|_| WorkerCounts::default()).collect(),
                 trial_permits: AtomicU32::new(0),
                 notify: Arc::clone(notify),
@@ -122,14 +117,6 @@ impl EndpointStats {
     pub(super) fn is_failing(&self) -> bool {
         let last_failure = Duration::from_secs(self.last_failure_seconds.load(Relaxed));
         self.has_reached_failure_limit() && self.created_at.elapsed() < last_failure + FAILURE_VALIDITY
-    }
-
-    pub(super) fn record_server_error(&self) {
-        self.error_until_seconds.store(self.created_at.elapsed().as_secs() + ERROR_VALIDITY_SECONDS, Relaxed);
-    }
-
-    pub(super) fn has_recent_server_error(&self) -> bool {
-        self.created_at.elapsed().as_secs() < self.error_until_seconds.load(Relaxed)
     }
 
     pub(crate) fn eject_at_next_failure(&self) {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::config::OutlierConfig;
+use crate::{config::OutlierConfig, metrics::Outcome};
 
 /// Maximum ejection time, however often the endpoint was ejected before.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
@@ -59,6 +59,24 @@ pub(super) fn may_eject(ejected: usize, total: usize, config: &OutlierConfig) ->
     ejected + 1 < total && (ejected + 1) * 100 <= total * config.max_ejected as usize
 }
 
+/// Classifies a response. A status says nothing about the endpoint's other requests, unless the spec lists it.
+#[inline]
+pub(super) fn outcome_of(status: u16, grpc_status: Option<u32>, config: &OutlierConfig) -> Outcome {
+    match grpc_status.and_then(http_status).unwrap_or(status) {
+        ..400 => Outcome::Success,
+        status if config.status.iter().any(|(from, to)| (*from..=*to).contains(&status)) => Outcome::Failed,
+        500.. => Outcome::Error,
+        _ => Outcome::Success,
+    }
+}
+
+/// Maps a gRPC error as google/rpc/code.proto does.
+fn http_status(grpc_status: u32) -> Option<u16> {
+    const BY_CODE: [u16; 16] =
+        [499, 500, 400, 504, 404, 409, 403, 429, 400, 409, 400, 501, 500, 503, 500, 401];
+    BY_CODE.get(grpc_status.checked_sub(1)? as usize).copied()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -106,6 +124,29 @@ mod tests {
             let out = (0..all).take_while(|&out| may_eject(out, all, &config)).count();
             assert_eq!(out, expected, "{max_ejected} % of {all}");
         }
+    }
+
+    #[test]
+    fn only_a_listed_status_is_a_failure() {
+        use Outcome::{Error, Failed, Success};
+        let listed = OutlierConfig { status: vec![(429, 429), (502, 504)], ..OutlierConfig::default() };
+        for (status, grpc_status, expected) in [
+            (200, None, [Success, Success]),
+            (404, None, [Success, Success]),
+            (429, None, [Success, Failed]),
+            (500, None, [Error, Error]),
+            (503, None, [Error, Failed]),
+            (503, Some(0), [Error, Failed]),
+            (200, Some(8), [Success, Failed]),
+            (200, Some(14), [Error, Failed]),
+            (200, Some(17), [Success, Success]),
+        ] {
+            let outcomes = [&OutlierConfig::default(), &listed].map(|it| outcome_of(status, grpc_status, it));
+            assert_eq!(outcomes, expected, "{status} {grpc_status:?}");
+        }
+        assert!(
+            (0..20).all(|code| (http_status(code) >= Some(500)) == crate::access_log::is_grpc_error(code))
+        );
     }
 
     #[test]

@@ -48,8 +48,6 @@ pub(crate) struct LocalPool {
     pub(crate) tracks_latency: bool,
     /// Whether the app records request outcomes per target.
     pub(crate) has_target_metrics: bool,
-    /// Whether this is an auth service. It has one resource, so a server error may be a fault of the endpoint.
-    pub(super) is_auth_service: bool,
     wants_key: bool,
     limits: Option<EndpointLimits>,
     view: RefCell<Rc<EndpointView>>,
@@ -129,8 +127,6 @@ impl LocalPool {
             config: Arc::clone(&pool.config),
             tracks_latency: balance.wants_latency(),
             has_target_metrics: config.metrics >= MetricsDetail::Target,
-            is_auth_service: config.summary.has_auth_service
-                && config.access_configs().flat_map(|access| access.pools()).any(|name| **name == *pool.name),
             wants_key: balance.wants_key(),
             balance,
             transport: pool.transport.clone(),

@@ -28,7 +28,7 @@ pub(super) use self::{
     failover::SharedChoice,
 };
 use super::{
-    NamedAddress, OnChange, PoolContext, Upstream, Weights,
+    NamedAddress, OnChange, PoolContext, TargetOverrides, Upstream,
     balance::Layout,
     breaker::{self, Circuit, Transition},
     discovery,
@@ -104,7 +104,7 @@ pub(super) struct PoolTask {
     /// The subset of endpoints that was last published to the workers for load balancing.
     published: Option<Selection>,
     /// Runtime overrides of the load balancing weights, which replace the configured weights of targets.
-    weights: Arc<Weights>,
+    overrides: Arc<TargetOverrides>,
     /// Messages about endpoint state changes since the last notification, for the app's log.
     log_messages: Vec<String>,
 }
@@ -192,7 +192,7 @@ impl PoolTask {
             rounds: Rounds::default(),
             choice: failover::OwnChoice::default(),
             published: None,
-            weights: Arc::default(),
+            overrides: Arc::default(),
             log_messages: Vec::new(),
         };
         if config.balance.is_failover || config.check.close_sessions {
@@ -345,7 +345,7 @@ impl PoolTask {
     /// Applies the load balancing weights that operators have set for upstream targets, in place of the configured
     /// weights.
     fn apply_weights(&mut self) {
-        self.weights = self.upstream.weights.load_full();
+        self.overrides = self.upstream.overrides.load_full();
         // This may end a drain, during which the server was probably restarted.
         for drained in self.upstream.set.load().endpoints.iter().filter(|endpoint| endpoint.weight == 0) {
             if let Some(state) = self.endpoints.get_mut(&drained.key()) {
@@ -353,7 +353,7 @@ impl PoolTask {
             }
         }
         for (target, config) in self.targets.iter_mut().zip(&self.config.targets) {
-            target.weight = self.weights.get(&config.address).copied().unwrap_or(config.weight);
+            target.weight = self.overrides.weight(&config.address).unwrap_or(config.weight);
             target.addresses.iter_mut().for_each(|one| one.weight = target.weight);
         }
         self.update_targets();
@@ -368,9 +368,9 @@ impl PoolTask {
         }
         let addresses = [&target_address.address].into_iter().chain(&target_address.twin);
         let overrides = addresses
-            .filter(|_| !self.weights.is_empty())
-            .filter_map(|one| self.weights.get(&one.address.to_string()));
-        overrides.min().copied().unwrap_or(target_address.weight)
+            .filter(|_| !self.overrides.is_empty())
+            .filter_map(|one| self.overrides.weight(&one.address.to_string()));
+        overrides.min().unwrap_or(target_address.weight)
     }
 
     /// Updates a pool's upstream endpoints to match the addresses that its targets currently resolve to. Endpoints that

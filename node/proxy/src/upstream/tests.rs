@@ -59,8 +59,9 @@ impl Fixture {
     }
 }
 
-fn weights(weights: &[(&str, u32)]) -> Arc<Weights> {
-    Arc::new(weights.iter().map(|&(target, weight)| (target.to_owned(), weight)).collect())
+fn weights(weights: &[(&str, u32)]) -> Arc<TargetOverrides> {
+    let weights = weights.iter().map(|&(target, weight)| (target.to_owned(), weight)).collect();
+    Arc::new(TargetOverrides { weights, ..TargetOverrides::default() })
 }
 
 fn available(upstream: &Upstream) -> Vec<SocketAddr> {
@@ -470,7 +471,7 @@ async fn a_drained_target_gets_no_traffic_and_backups_take_over() {
     pool.outlier.consecutive_failures = 0;
     let fixture = Fixture::start(&pool, None);
     let check = |set: &[(&str, u32)], expected: &[&str]| {
-        fixture.upstream.set_weights(&weights(set), &pool.clone().into(), POOL_CONTEXT, None);
+        fixture.upstream.set_overrides(&weights(set), &pool.clone().into(), POOL_CONTEXT, None);
         let available: Vec<String> = fixture.available().iter().map(ToString::to_string).collect();
         assert_eq!(available, expected, "{set:?}");
     };
@@ -491,10 +492,10 @@ async fn weight_overrides_apply_to_a_pool_with_health_checks() {
     let pool = pool(&addresses, CheckKind::Tcp);
     let mut fixture = Fixture::start(&pool, None);
     fixture.wait_until("available", |upstream| available(upstream).len() == 2).await;
-    fixture.upstream.set_weights(&weights(&[(&addresses[0], 0)]), &pool.clone().into(), POOL_CONTEXT, None);
+    fixture.upstream.set_overrides(&weights(&[(&addresses[0], 0)]), &pool.clone().into(), POOL_CONTEXT, None);
     fixture.wait_until("drained", |upstream| available(upstream).len() == 1).await;
     assert_eq!(fixture.available()[0].to_string(), addresses[1]);
-    fixture.upstream.set_weights(&Arc::default(), &pool.clone().into(), POOL_CONTEXT, None);
+    fixture.upstream.set_overrides(&Arc::default(), &pool.clone().into(), POOL_CONTEXT, None);
     fixture.wait_until("back", |upstream| available(upstream).len() == 2).await;
 }
 

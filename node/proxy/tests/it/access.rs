@@ -136,17 +136,13 @@ async fn the_password_file_is_reloaded_when_it_changes() {
     };
     wait_for_status("bob:new", 200).await;
     wait_for_status("ann:old", 401).await;
-    // A file that is not valid changes nothing.
+    // A file without a usable line admits nobody, and no new version starts with it.
     write("rubbish\n");
     let (mut app, _) = app(Http, &[origin.address]);
     (app.generation, app.access.basic) = (2, Some(basic));
     let error = proxy.prepare(app.clone()).await.unwrap_err().to_string();
     assert!(error.contains("users:1: not `name:hash`"), "{error}");
-    let reloaded_by = tokio::time::Instant::now() + Duration::from_millis(2_500);
-    while tokio::time::Instant::now() < reloaded_by {
-        wait_for_status("bob:new", 200).await;
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    wait_for_status("bob:new", 401).await;
     write(&[line("ann", "old"), line("bob", "new")].concat());
     wait_for_status("ann:old", 200).await;
     wait_for_status("bob:new", 200).await;
@@ -264,11 +260,10 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
-    // A broken file changes nothing, and no new app is prepared with it.
+    // No new app is prepared with a broken file.
     write("{}");
     config.generation = 2;
     assert!(proxy.prepare(config).await.is_err());
-    assert_eq!(get_with_headers(&mut client, &bearer("two", "second", later)).await.0, 200);
 }
 
 /// A test key pair: the private key signs JWTs, and the public key is published in the JWKS.

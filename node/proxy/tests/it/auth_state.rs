@@ -78,6 +78,61 @@ async fn the_last_entry_of_a_file_can_be_removed() {
 }
 
 #[tokio::test]
+async fn no_fault_of_a_file_keeps_a_removed_credential_valid() {
+    let (proxy, origin) = (proxy(), Origin::http("ok").await);
+    let check = async |kind: &str, entries: [String; 3], [removed, kept]: [String; 2]| {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(kind);
+        let (file, (mut config, listen)) = (path.clone(), app(Http, &[origin.address]));
+        config.app = kind.into();
+        match kind {
+            "jwks" => config.access.jwt = Some(jwt(file.display().to_string())),
+            "keys" => config.access.api_key = Some(ApiKeyConfig { file, header: "authorization".into() }),
+            _ => config.access.basic = Some(BasicConfig { file: Some(file), ..BasicConfig::default() }),
+        }
+        let write = |entries: &[String]| {
+            let set = format!(r#"{{"keys":[{}]}}"#, entries.join(","));
+            std::fs::write(&path, if kind == "jwks" { set } else { entries.join("\n") }).unwrap();
+        };
+        let is_reported = |text: &str| {
+            let all = flotilla_proxy::Concern::all();
+            all.iter().any(|it| it.contains(path.to_str().unwrap()) && it.contains(text))
+        };
+        write(&entries[..2]);
+        serve(&proxy, &config).await;
+        assert_eq!(status_for(listen, &removed).await, 200, "{kind}");
+        write(&entries[1..]);
+        wait_for_status(listen, &removed, 401).await;
+        assert_eq!(status_for(listen, &kept).await, 200, "{kind}");
+        assert!(is_reported(if kind == "jwks" { "key 2" } else { ":2: " }), "{kind}");
+        std::fs::remove_file(&path).unwrap();
+        wait_for_status(listen, &kept, 401).await;
+        eventually("the missing file is reported", || is_reported("No such file")).await;
+        write(&entries[1..]);
+        wait_for_status(listen, &kept, 200).await;
+        config.app = format!("{kind}-new").into();
+        config.ports = app(Http, &[origin.address]).0.ports;
+        serve(&proxy, &config).await;
+    };
+    let names = ["ann", "bobby"];
+    let with = |[one, other]: [String; 2], unusable: &str| [one, other, unusable.to_owned()];
+    let user = |name| format!("{name}:{}", bcrypt::hash("secret", 4).unwrap());
+    let login = |name| format!("Basic {}", STANDARD.encode(format!("{name}:secret")));
+    let key =
+        |name| json!({ "kty": "oct", "kid": name, "k": STANDARD.encode(name).replace('=', "") }).to_string();
+    let token = |name: &str| {
+        let header = Header { kid: Some(name.to_owned()), ..Header::default() };
+        let claims = json!({ "exp": jsonwebtoken::get_current_timestamp() + 600 });
+        format!("Bearer {}", encode(&header, &claims, &EncodingKey::from_secret(name.as_bytes())).unwrap())
+    };
+    tokio::join!(
+        check("users", with(names.map(user), "carl:$apr1$a$b"), names.map(login)),
+        check("keys", with(names.map(str::to_owned), "a b"), names.map(|key| format!("Bearer {key}"))),
+        check("jwks", with(names.map(key), r#"{"kty":"RSA"}"#), names.map(token)),
+    );
+}
+
+#[tokio::test]
 async fn fetched_keys_pass_to_the_successors_of_their_app_until_the_server_removes_them() {
     let body = Arc::new(Mutex::new(KEYS));
     let served = Arc::clone(&body);

@@ -809,14 +809,22 @@ fn trust_loopback(app: &mut AppConfig) {
     app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
 }
 
+/// Makes the app accept `Client-Cert` from the test's clients.
+fn accept_client_cert(app: &mut AppConfig) {
+    trust_loopback(app);
+    let set = vec![("client-cert".to_owned(), "{header.client-cert}".to_owned())];
+    let request_headers = EditConfig { set, ..EditConfig::default() };
+    app.routes.insert(0, RouteConfig { request_headers, ..route("asks", "/asks") });
+}
+
 #[tokio::test]
 async fn credentials_that_the_proxy_removes_still_keep_clients_apart() {
     let site = Cached::new(|app| {
-        trust_loopback(app);
         let remove =
             ["accept-language", "authorization", "client-cert", "cookie", "x-token"].map(Into::into).to_vec();
         let request_headers = EditConfig { remove, ..EditConfig::default() };
         app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+        accept_client_cert(app);
     })
     .await;
     let cases = [

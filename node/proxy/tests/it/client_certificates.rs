@@ -10,9 +10,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
     AppConfig, GroupConfig,
     certificate::select::Request,
-    config::{
-        CertificateSource, ClientAuth, EditConfig, PortConfig, Protocol, RouteConfig, TlsConfig, TlsVersion,
-    },
+    config::{CertificateSource, ClientAuth, EditConfig, Protocol, RouteConfig, TlsConfig, TlsVersion},
 };
 use flotilla_test_tls::Params;
 use tokio::{
@@ -255,6 +253,47 @@ async fn a_revocation_ends_the_connections_and_session_tickets_of_only_that_clie
 }
 
 #[tokio::test]
+async fn no_fault_of_a_file_keeps_a_removed_ca_or_a_revoked_client_valid() {
+    let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
+    let (partners, bob) = (TestCa::new().intermediate("partners"), pki.staff.issue("bob", &["bob.staff"]));
+    partners.issue("eve", &["eve.partners"]);
+    let ([ca, crl], staff) =
+        ([pki.staff_ca.1.clone(), pki.staff_ca.0.path().join("crl")], pki.staff.certificate().pem());
+    std::fs::write(&ca, staff.clone() + &partners.certificate().pem()).unwrap();
+    std::fs::write(&crl, pki.staff.crl(1, &[])).unwrap();
+    let rules = TlsConfig { client_crl: Some(crl.clone()), ..pki.requires_staff("admin") };
+    let CertificateSource::Named { directory, .. } = &rules.certificates[0] else { panic!("{rules:?}") };
+    serve(&proxy, &site("admin", listen, &origin, rules.clone())).await;
+    let clients = [
+        pki.client("ann"),
+        pki.client("bob"),
+        pki.servers.client().with_client_cert(&partners, "eve").connector(),
+    ];
+    let wait_for = async |expected: [bool; 3]| {
+        let deadline = tokio::time::Instant::now() + 3 * TIMEOUT;
+        for (client, is_admitted) in clients.iter().zip(expected) {
+            while status_of(client, listen, "admin.test", "admin.test").await != is_admitted.then_some(200) {
+                assert!(tokio::time::Instant::now() < deadline, "never {expected:?}");
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        }
+    };
+    wait_for([true; 3]).await;
+
+    // The server's own certificate stays in use.
+    std::fs::write(directory.join("admin.pem"), "damaged").unwrap();
+    std::fs::write(&ca, [&staff[..200], "\n", &staff].concat()).unwrap();
+    wait_for([true, true, false]).await;
+    let revoking = pki.staff.crl(2, &[bob]);
+    std::fs::write(&crl, [&revoking, &revoking[..60]].concat()).unwrap();
+    wait_for([false; 3]).await;
+    std::fs::write(&crl, revoking).unwrap();
+    wait_for([true, false, false]).await;
+    std::fs::remove_file(&ca).unwrap();
+    wait_for([false; 3]).await;
+}
+
+#[tokio::test]
 async fn each_crl_applies_to_the_ca_that_signed_it_even_in_a_ca_bundle() {
     let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     // The successor CA has the same subject as `staff`, but a different key.
@@ -433,27 +472,44 @@ async fn an_ipv6_address_is_a_host_in_any_spelling_and_has_its_own_certificate()
 }
 
 #[tokio::test]
-async fn a_plain_port_passes_client_cert_on_only_from_a_trusted_proxy_to_an_app_without_a_client_ca() {
-    let (pki, origin, proxy) = (Pki::new(), head_echo_origin().await, proxy());
-    for (name, is_trusted, is_passed_on) in
-        [("admin", true, false), ("optional", false, false), ("open", false, false), ("web", true, true)]
-    {
-        let tls = match name {
-            "admin" | "optional" => pki.requires_staff(name),
-            _ => pki.servers.tls(&[name]),
+async fn client_cert_is_passed_on_only_from_a_trusted_proxy_to_an_app_that_asks_for_it() {
+    let (pki, origin) = (Pki::new(), head_echo_origin().await);
+    let ask = |name: &str| format!("request_headers.set.{name} = '{{header.{name}}}'\n");
+    let both = ask("client-cert") + &ask("client-cert-chain");
+    let CertificateSource::Named { directory, .. } = pki.servers.named("web") else { unreachable!() };
+    let (cert, key, ca) = (directory.join("web.pem"), directory.join("web.key"), &pki.staff_ca.1);
+    let verifying = format!(
+        "tls = {{ certificate = {{ cert = {cert:?}, key = {key:?} }}, client_ca = {ca:?}, client_auth = 'optional' }}"
+    );
+    for (trusted, settings, tls, expected) in [
+        ("127.0.0.0/8", "", None, [None, None]),
+        ("127.0.0.0/8", &ask("client-cert"), None, [Some(":leaf:"), None]),
+        ("127.0.0.0/8", &both, None, [Some(":leaf:"), Some(":chain:")]),
+        ("10.0.0.0/8", &both, None, [None, None]),
+        ("127.0.0.0/8", &both, Some(&verifying), [None, None]),
+    ] {
+        let (proxy, plain) = (proxy(), free_addr());
+        let listener = |at: SocketAddr, more: &str| {
+            format!(
+                "[[app.listen]]\nprotocol = 'http'\naddress = '{}'\nport = {}\n{more}\n",
+                at.ip(),
+                at.port()
+            )
         };
-        let (mut app, plain) = (site(name, free_addr(), &origin, tls), free_addr());
-        let trusted_proxies = is_trusted.then(|| "127.0.0.0/8".parse().unwrap()).into_iter().collect();
-        app.ports.push(PortConfig { trusted_proxies, ..PortConfig::new(plain, Protocol::Http) });
-        serve(&proxy, &app).await;
+        let mut text =
+            format!("[[app]]\nname = 'web'\ntargets = ['{}']\ncheck = 'none'\n{settings}", origin.address);
+        text += &listener(plain, &format!("trusted_proxies = ['{trusted}']"));
+        text.extend(tls.map(|tls| listener(free_addr(), tls)));
+        serve_resolved(&proxy, &text, 1, &Default::default()).await;
         let mut stream = connect(plain).await;
-        let headers = "Client-Cert: :claimed:\r\nClient-Cert-Chain: :claimed:\r\n";
-        send(&mut stream, format!("GET / HTTP/1.1\r\nhost: {name}.test\r\n{headers}\r\n")).await;
+        let headers = "Client-Cert: :leaf:\r\nClient-Cert-Chain: :chain:\r\nclient_cert: alias\r\n";
+        send(&mut stream, format!("GET / HTTP/1.1\r\nhost: web.test\r\n{headers}\r\n")).await;
         let (head, forwarded) = read_response(&mut stream).await;
+        assert!(status(&head) == 200 && !forwarded.contains("alias"), "{head}{forwarded}");
         assert_eq!(
-            (status(&head), forwarded.contains("claimed")),
-            (200, is_passed_on),
-            "{name}: {forwarded}"
+            ["client-cert", "client-cert-chain"].map(|name| header_value(&forwarded, name)),
+            expected,
+            "{text}"
         );
     }
 }

@@ -168,6 +168,7 @@ async fn a_server_is_taken_out_at_whatever_stage_it_fails() {
     for (addresses, has_breaker) in ADDRESSES.into_iter().flat_map(|one| [(one, false), (one, true)]) {
         for (protocol, response) in [(Tcp, ""), (Http, ""), (Http, UNAVAILABLE), (Http, truncated)] {
             let scene = scene(protocol, addresses, reset_after(response), |app| {
+                pool_of(app).outlier.status = vec![(503, 503)];
                 if has_breaker {
                     let window = Duration::from_secs(1);
                     let breaker =

@@ -143,6 +143,20 @@ async fn the_router_the_service_and_the_target_agree_on_the_host() {
 }
 
 #[tokio::test]
+async fn a_service_that_asks_for_it_gets_the_client_cert_of_a_trusted_proxy() {
+    for (trusted, expected) in [("127.0.0.0/8", Some("client")), ("10.0.0.0/8", None)] {
+        let (origin, proxy) = (head_echo_origin().await, proxy());
+        let (mut app, listen) = app(Protocol::Http, &[origin.address]);
+        let mut service = Service::guard(&mut app).await;
+        app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
+        let table = service.as_table() + "\nrequest_headers.set.client-cert = '{header.client-cert}'";
+        serve_with_spec(&proxy, &app, &table).await;
+        exchange(listen, "client-cert").await;
+        assert_eq!(header_value(&service.requests.recv().await.unwrap(), "client-cert"), expected);
+    }
+}
+
+#[tokio::test]
 async fn a_second_check_gets_the_cookies_and_the_identity_from_the_first() {
     let (origin, proxy) = (head_echo_origin().await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
@@ -236,43 +250,20 @@ async fn a_response_that_varies_on_the_user_is_private_for_caches_in_front() {
 }
 
 #[tokio::test]
-async fn an_instance_of_the_service_that_responds_with_500_is_ejected() {
+async fn an_instance_of_the_service_that_responds_with_a_listed_status_is_ejected() {
     let instance = async |status: u16| {
         let response = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
         Origin::respond_once(response, AfterResponse::Close).await
     };
     let (origin, proxy, instances) =
         (head_echo_origin().await, proxy(), [instance(200).await, instance(500).await]);
-    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.pools.insert("auth".to_owned(), pool(&[instances[0].address, instances[1].address]));
-    let (pool, path) = ("auth".to_owned(), "/".to_owned());
-    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
-    serve(&proxy, &app).await;
+    let (app, listen) = app(Protocol::Http, &[origin.address]);
+    let targets = instances.each_ref().map(|instance| instance.address.to_string());
+    serve_with_spec(&proxy, &app, &format!("outlier.status = [500]\naccess.forward.targets = {targets:?}"))
+        .await;
     let (deadline, mut successes) = (tokio::time::Instant::now() + TIMEOUT, 0);
     while successes < 30 {
         assert!(tokio::time::Instant::now() < deadline, "the instance still gets requests");
         successes = if status(&exchange(listen, "").await.0) == 200 { successes + 1 } else { 0 };
     }
-}
-
-#[tokio::test]
-async fn errors_that_a_client_provokes_at_all_instances_eject_none() {
-    let instance = async |status: u16| {
-        let response = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
-        Origin::respond_once(response, AfterResponse::Close).await
-    };
-    let (origin, proxy, instances) =
-        (head_echo_origin().await, proxy(), [instance(500).await, instance(500).await]);
-    let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    let mut service = pool(&[instances[0].address, instances[1].address]);
-    service.balance.strategy = "round_robin".to_owned();
-    app.pools.insert("auth".to_owned(), service);
-    let (pool, path) = ("auth".to_owned(), "/".to_owned());
-    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
-    serve(&proxy, &app).await;
-    for _ in 0..100 {
-        assert!(status(&exchange(listen, "").await.0) >= 500);
-    }
-    let requests = instances.each_ref().map(Origin::accepted);
-    assert!(requests.iter().all(|requests| *requests >= 49), "{requests:?}");
 }

@@ -563,3 +563,30 @@ async fn limits_apply_to_the_client_that_a_trusted_sender_names_and_not_to_the_s
         assert_eq!(status(&exchange(listen, request.as_bytes()).await.unwrap()), expected, "{source}");
     }
 }
+
+#[tokio::test]
+async fn a_denied_client_gets_an_acme_challenge_and_nothing_else() {
+    let (ca, origin, proxy, secure) = (TestCa::new(), Origin::http("page").await, proxy(), free_addr());
+    ca.issue("web", &["web.test"]);
+    let certificate = ca.issue("challenge", &["web.test"]);
+    let (mut app, plain) = app(Protocol::Http, &[origin.address]);
+    app.ports.push(PortConfig { tls: Some(ca.tls(&["web"])), ..PortConfig::new(secure, Protocol::Http) });
+    app.access.allow = vec!["10.0.0.0/8".parse().unwrap()];
+    serve(&proxy, &app).await;
+    let challenges = flotilla_proxy::AcmeChallenges {
+        http: [("token".to_owned(), "proof".to_owned())].into(),
+        tls: [("web.test".to_owned(), (certificate.clone(), ca.identity("challenge").1))].into(),
+    };
+    proxy.set_acme_challenges(challenges).unwrap();
+    for path in ["/.well-known/acme-challenge/token", "/.well-known/acme-challenge/other", "/"] {
+        let mut client = connect(plain).await;
+        send(&mut client, format!("GET {path} HTTP/1.1\r\nhost: web.test\r\n\r\n")).await;
+        let body = read_to_end(&mut client).await.map(|response| response.ends_with(b"\r\n\r\nproof"));
+        assert_eq!(body.ok(), path.ends_with("token").then_some(true), "{path}");
+    }
+    for (protocol, expected) in [("acme-tls/1", Some(certificate)), ("http/1.1", None)] {
+        let stream = tls(&ca.client().alpn(&[protocol]).connector(), secure, "web.test").await;
+        assert_eq!(stream.ok().map(|stream| crate::tls_support::certificate(&stream).clone()), expected);
+    }
+    assert_eq!(origin.accepted(), 0);
+}

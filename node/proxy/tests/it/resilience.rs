@@ -83,7 +83,12 @@ async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() 
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
         let pool = app.pools.get_mut("default").unwrap();
         pool.check = CheckConfig { kind: CheckKind::Tcp, ..CheckConfig::default() };
-        pool.outlier = OutlierConfig { consecutive_failures: 3, ejection: timer, max_ejected: 50 };
+        pool.outlier = OutlierConfig {
+            consecutive_failures: 3,
+            ejection: timer,
+            max_ejected: 50,
+            status: vec![(503, 503)],
+        };
     })
     .await;
     // Once both endpoints have received requests, both have passed their first health check.
@@ -108,6 +113,19 @@ async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() 
         assert!(tokio::time::Instant::now() < deadline, "the endpoint was never restored");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+#[tokio::test]
+async fn a_status_that_is_not_listed_ejects_no_endpoint() {
+    let (bad, good) = (Arc::new(AtomicUsize::new(503)), Arc::new(AtomicUsize::new(200)));
+    let ((one, requests), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
+    let defaults =
+        |app: &mut AppConfig| app.pools.get_mut("default").unwrap().outlier = OutlierConfig::default();
+    let (_proxy, mut client) = serve_and_connect(&[&one, &other], defaults).await;
+    for _ in 0..200 {
+        request_status(&mut client, "GET").await;
+    }
+    assert_eq!(requests.load(SeqCst), 100);
 }
 
 #[tokio::test]
@@ -493,6 +511,7 @@ async fn a_target_that_rejects_grpc_calls_as_unavailable_is_ejected() {
     let (proxy, mut client) = serve_and_connect(&[&not_found, &unavailable], |app| {
         let pool = app.pools.get_mut("default").unwrap();
         (pool.protocol, pool.outlier.consecutive_failures) = (UpstreamProtocol::Http2, 2);
+        pool.outlier.status = vec![(503, 503)];
     })
     .await;
     for _ in 0..6 {

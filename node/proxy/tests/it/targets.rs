@@ -366,6 +366,7 @@ async fn unhealthy_targets_get_no_traffic_even_if_the_only_healthy_one_fails_req
         let kind = CheckKind::Http { path: "/check".into(), host: None, expect: vec![(200, 200)] };
         app.pools.get_mut("default").unwrap().check =
             CheckConfig { kind, timeout: TIMEOUT, ..CheckConfig::default() };
+        app.pools.get_mut("default").unwrap().outlier.status = vec![(503, 503)];
     })
     .await;
     let is_checked =
@@ -385,7 +386,10 @@ async fn unhealthy_targets_get_no_traffic_even_if_the_only_healthy_one_fails_req
 async fn outliers_are_ejected_without_a_health_check() {
     let bad = server("bad", 200, &Arc::new(AtomicBool::new(true))).await;
     let good = server("good", 200, &Arc::default()).await;
-    let site = Site::new(&[bad.address, good.address], |_| ()).await;
+    let site = Site::new(&[bad.address, good.address], |app| {
+        app.pools.get_mut("default").unwrap().outlier.status = vec![(503, 503)]
+    })
+    .await;
     let client = site.client(Version::Http1).await;
     for _ in 0..10 {
         client.get("/", &[]).await;

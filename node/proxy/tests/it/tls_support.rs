@@ -99,7 +99,7 @@ impl TestCa {
         Client { roots, versions: rustls::ALL_VERSIONS, alpn: Vec::new(), identity: None }
     }
 
-    fn identity(&self, name: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
+    pub(crate) fn identity(&self, name: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
         let path = self.directory.path().join(name);
         let chain = CertificateDer::from_pem_file(path.with_extension("pem")).unwrap();
         (vec![chain], PrivateKeyDer::from_pem_file(path.with_extension("key")).unwrap())

@@ -4,11 +4,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{
     BundleId, ContentCoding, Upload,
+    serde_impls::{one_or_list, one_or_more},
     table::{Table, days, secs},
 };
-
-/// A name that ends in a hash as Vite, webpack, esbuild and Parcel write it, or a directory in which a framework has only those.
-const HASHED: &str = r"([.-][\w-]{8}|[./_-][0-9a-f]{8,})(\.\w+)+$|/(_next/static|_nuxt|_app/immutable)/";
 
 /// Serves the file that the request's path names, after the route's `rewrite`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
@@ -41,9 +39,9 @@ pub struct Files {
     pub fall_through: bool,
     /// `true`: clients get 404, and only the `X-Accel-Redirect` of a target reaches the files.
     pub internal: bool,
-    /// Regex for the paths of hashed assets, which the bundles of neighbouring versions serve too.
-    #[setting(default = HASHED.to_owned())]
-    pub hashed: String,
+    /// Directories of the bundle, or regexes for paths, whose files the neighbouring versions serve too; one or a list.
+    #[setting(read = one_or_more, write = one_or_list, example = r#""/assets/""#)]
+    pub hashed: Vec<String>,
     /// How long those of a version are served after its end.
     #[setting(default = secs(3600), range = secs(0)..=days(30))]
     pub keep_hashed: Duration,
@@ -54,6 +52,16 @@ impl Files {
     pub fn indexes(&self) -> impl Iterator<Item = &str> {
         let default = (self.index.is_none() && !self.fall_through).then_some("index.html");
         self.index.iter().flatten().map(String::as_str).chain(default)
+    }
+
+    /// Returns each entry of `hashed` as a regex. One that starts and ends with a slash and has no operator is a directory.
+    pub fn hashed_patterns(&self) -> impl Iterator<Item = String> {
+        let is_directory = |text: &str| {
+            text.starts_with('/') && text.ends_with('/') && !text.contains(|it| r"\()[]{}|*+?^$".contains(it))
+        };
+        self.hashed
+            .iter()
+            .map(move |it| if is_directory(it) { format!("^{}", regex::escape(it)) } else { it.clone() })
     }
 
     /// Returns the root or the name of the bundle.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::table::{OFF, Table, days, millis, secs};
 
 /// Outlier detection: ejects targets that fail real sessions and requests. A failure is a connect error, a response
-/// timeout, a reset, or a 502, 503 or 504 response. Does not apply to targets with `check = "none"`.
+/// timeout, a reset, or a response with a listed `status`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Table)]
 pub struct Outlier {
     /// Consecutive failures that eject a target; 0 = off.
@@ -19,6 +19,9 @@ pub struct Outlier {
     /// Percentage of a pool's targets that may be ejected at the same time.
     #[setting(default = 50, range = 0..=100)]
     pub max_ejected: u32,
+    /// Status codes that count as failures too; a gRPC error counts as its HTTP status.
+    #[setting(since = 5, example = r#"["502-504"]"#)]
+    pub status: Vec<(u16, u16)>,
 }
 
 /// Circuit breaker settings: a target gets no traffic for a while after too many errors. Errors are every 5xx response

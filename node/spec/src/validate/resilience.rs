@@ -1,11 +1,11 @@
-//! Validates concurrency and rate limits, and retries.
+//! Validates concurrency and rate limits, outlier detection and retries.
 
 use super::{
     Findings,
     balance::{invalid_header_name, is_header_name},
 };
 use crate::{
-    Rate, RateKey, Retry, RetryOn, Timeouts,
+    Outlier, Rate, RateKey, Retry, RetryOn, Timeouts,
     diagnostic::{CONTRADICTION, OUT_OF_RANGE, WRONG_VALUE},
     table::Table as _,
     units::format_duration,
@@ -30,6 +30,15 @@ fn rate_limit(path: &str, rate: &Rate, findings: &mut Findings) {
     {
         let message = invalid_header_name(name);
         findings.add(&format!("{path}.key"), WRONG_VALUE, message);
+    }
+}
+
+pub(super) fn outlier(outlier: &Outlier, findings: &mut Findings) {
+    outlier.check_ranges("outlier", findings);
+    super::check::validate_statuses("outlier.status", &outlier.status, findings);
+    if let Some(index) = outlier.status.iter().position(|(from, _)| (100..400).contains(from)) {
+        let message = "a status code that counts as a failure must be from 400 to 599";
+        findings.add(&format!("outlier.status[{index}]"), OUT_OF_RANGE, message);
     }
 }
 

@@ -423,9 +423,15 @@ fn rollout() -> impl Strategy<Value = Rollout> {
 }
 
 fn outlier() -> impl Strategy<Value = Outlier> {
-    (any::<u32>(), duration(), any::<u32>()).prop_map(|(consecutive_failures, ejection, max_ejected)| {
-        Outlier { consecutive_failures, ejection, max_ejected }
-    })
+    let status = collection::vec(any::<(u16, u16)>(), 0..3);
+    (any::<u32>(), duration(), any::<u32>(), status).prop_map(
+        |(consecutive_failures, ejection, max_ejected, status)| Outlier {
+            consecutive_failures,
+            ejection,
+            max_ejected,
+            status,
+        },
+    )
 }
 
 fn breaker() -> impl Strategy<Value = Option<Breaker>> {

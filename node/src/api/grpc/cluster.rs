@@ -408,14 +408,14 @@ impl Cluster for Service {
         };
         let (authorized, secret) = (spawn_blocking(check).await?, Object::Secret(request.name.clone()));
         let name = request.name.clone();
-        let change =
+        let (change, warnings) =
             secrets::put_secret(caller.credentials.clone(), authorized.fleet.clone(), request).await?;
         if authorized.fleet.teams.team_of(&secret).is_none() {
             caller.revoke_early_grants(GrantKind::Secret, &name).await?;
         }
         check_applied(caller.propose(id, authorized.bind(change)).await?)?;
         let team = caller.fleet().teams.team_of(&secret).unwrap_or_default().to_owned();
-        Ok(Response::new(v1::PutSecretReply { team }))
+        Ok(Response::new(v1::PutSecretReply { team, warnings }))
     }
 
     async fn list_secrets(

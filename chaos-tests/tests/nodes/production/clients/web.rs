@@ -55,6 +55,11 @@ pub(super) async fn www(session: &mut Session, version: Version) -> Result<()> {
         if crate::production::site::has_0_5_settings() {
             expect_body(&http.get("/assets/site.css", &[]).await?, 200, b"body {}")?;
             expect_header(&http.get("/legal/", &[]).await?, "content-type", "text/html; charset=utf-8")?;
+            expect_body(
+                &http.get("/legal/assets/text-4f9c2a1b.css", &[]).await?,
+                200,
+                b"body { max-width: 40em }\n",
+            )?;
         }
         expect_body(&http.get("/broken", &[]).await?, 500, b"<h1>Back soon</h1>")?;
     }

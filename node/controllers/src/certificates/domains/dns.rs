@@ -1,4 +1,5 @@
-//! Checks that the DNS records of a domain lead to its app, so that a customer's mistake costs no failed validation.
+//! Checks that the DNS records of a domain lead to its app, so that a customer's mistake costs no failed first
+//! order, and a failed renewal has an explanation.
 
 use std::net::IpAddr;
 
@@ -6,6 +7,8 @@ use flotilla_proxy::upstream::DnsProbe;
 use flotilla_raft_store::{Dns, Domain, DomainChange};
 use flotilla_spec::DnsTarget;
 use futures_util::future::{join, join_all};
+
+use super::Policy;
 
 /// Begins a finding that is the operator's fault: the names of `points_to` do not resolve.
 pub(super) const OWN_FAULT: &str = "unknown: ";
@@ -74,15 +77,23 @@ fn describe(alias: Option<&String>, found: &[IpAddr], is_ours: impl Fn(&IpAddr) 
 
 impl Finding {
     /// Returns whether a certificate may be ordered, and the change if the record says something else.
-    pub(super) fn apply_to(self, host: &str, domain: &Domain) -> (bool, Option<DomainChange>) {
+    pub(super) fn apply_to(
+        self,
+        host: &str,
+        domain: &Domain,
+        policy: &Policy,
+    ) -> (bool, Option<DomainChange>) {
         let before = if let Dns::Differs { found, .. } = &domain.dns { Some(found.clone()) } else { None };
         let found = match self {
             Self::Matches => None,
-            // Only an answer stops renewals.
-            Self::Unknown(_) if domain.certificate.is_some() => before.clone(),
+            // Only an answer explains a failed renewal.
+            Self::Unknown(_) if policy.certificate(domain).is_some() => before.clone(),
             Self::Differs(found) | Self::Unknown(found) => Some(found),
         };
         let is_news = found != before || domain.dns == Dns::Unchecked;
-        (found.is_none(), is_news.then(|| DomainChange::Dns { host: host.to_owned(), found }))
+        (
+            found.is_none() || !policy.requires_dns(domain),
+            is_news.then(|| DomainChange::Dns { host: host.to_owned(), found }),
+        )
     }
 }

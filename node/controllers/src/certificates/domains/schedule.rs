@@ -13,7 +13,7 @@ use flotilla_raft_store::{Dns, Domain, DomainCertificate, Domains, Fleet, Origin
 use flotilla_spec::AppName;
 use imbl::ordmap::DiffItem;
 
-use super::{Policy, is_stuck};
+use super::{Policy, is_stuck, problem_of};
 use crate::certificates::{
     budget::{Ledger, OrderRequest, Ticket, Wait},
     later,
@@ -25,6 +25,8 @@ const DAY_MS: u64 = 24 * 3_600_000;
 const DNS_RECHECK_MS: (u64, u64) = (5_000, 3_600_000);
 /// A domain that a handshake added is removed if it still fails this much later. The next handshake adds it again.
 const ON_DEMAND_GIVE_UP: Duration = Duration::from_millis(DAY_MS);
+/// About a day of retries.
+const FAILURES_BEFORE_SLOWDOWN: u32 = 9;
 const DNS_CHECKS_MAX: usize = 64;
 const WINDOW_POLLS_MAX: usize = 8;
 /// Keeps a log entry below 512 KiB.
@@ -58,8 +60,15 @@ enum Queue {
     Reissue,
 }
 
-/// An app, and whether its domains were added on demand.
-type Lane = (AppName, bool);
+type Lane = (AppName, LaneKind);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum LaneKind {
+    Added,
+    OnDemand,
+    /// Renewals that have failed while DNS leads elsewhere. They must not take the budget of those that can succeed.
+    Left,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Due {
@@ -330,7 +339,7 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
     }
     match domain.dns {
         Dns::Unchecked if policy.checks_dns() => return newest_first(Queue::Dns),
-        Dns::Differs { since, .. } if policy.checks_dns() => {
+        Dns::Differs { since, .. } if policy.requires_dns(domain) => {
             return periodic(Queue::Dns, next_dns_check(since, now.fleet));
         }
         Dns::Unchecked | Dns::Differs { .. } | Dns::Matches => {}
@@ -355,19 +364,23 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
         return daily;
     }
     let own = certificate.filter(|it| directories.contains(&it.issuer.directory));
+    let kind = if domain.is_on_demand { LaneKind::OnDemand } else { LaneKind::Added };
+    let first = Queue::First((domain.app.clone(), kind));
     let (queue, at) = match certificate {
         _ if order.is_some_and(|order| order.open.is_some()) => (Queue::Resume, now.fleet),
         // A request must not let one team take the budget of the others.
         _ if is_requested && certificate.is_none_or(|it| renewal_due(host, origin, it, now) > now.fleet) => {
-            (Queue::First((domain.app.clone(), domain.is_on_demand)), now.fleet)
+            (first, now.fleet)
         }
-        None => (Queue::First((domain.app.clone(), domain.is_on_demand)), now.fleet),
+        None => (first, now.fleet),
+        Some(_) if left_at(domain).is_some() => (Queue::First((domain.app.clone(), LaneKind::Left)), renewal),
         Some(_) if own.is_none() && renewal > now.fleet => (Queue::Reissue, now.fleet),
         Some(_) if own.is_some_and(|it| it.renewal.is_some()) => (Queue::ScheduledRenewal, renewal),
         Some(_) => (Queue::Renewal, renewal),
     };
-    let at = at.max(order.map(|order| order.not_before).unwrap_or_default());
+    let at = at.max(not_before(domain, now));
     let rank = match certificate {
+        Some(_) if matches!(queue, Queue::First((_, LaneKind::Left))) => at.0,
         Some(_) if matches!(queue, Queue::First(_)) => 0,
         Some(certificate) => certificate.not_after.0,
         None => domain.added_at.0,
@@ -378,7 +391,25 @@ fn next(host: &str, domain: &Domain, policy: &Policy, directories: &[String], no
     });
     // The slots of a day and of its fractions must not coincide, or one of the two jobs would never run.
     let daily = Due { at: next_slot(&host[1..], DAY_MS, now.fleet), ..daily };
-    poll.into_iter().fold(daily.min(Due { at, queue, rank }), Due::min)
+    let recheck = left_at(domain).filter(|_| policy.checks_dns());
+    let recheck = recheck.map(|since| periodic(Queue::Dns, next_dns_check(since, now.fleet)));
+    poll.into_iter().chain(recheck).fold(daily.min(Due { at, queue, rank }), Due::min)
+}
+
+/// Since when the records lead elsewhere, if the last order has failed too.
+fn left_at(domain: &Domain) -> Option<Timestamp> {
+    let Dns::Differs { since, .. } = domain.dns else { return None };
+    problem_of(domain).and(Some(since))
+}
+
+/// The earliest time of the next order, on the cluster's monotonic clock. After a day, or once it has expired, a domain that
+/// has left is tried the less often the further it is from its expiry: a few dozen orders instead of four a day for ever.
+pub(super) fn not_before(domain: &Domain, now: ClockReadings) -> Timestamp {
+    let Some(order) = &domain.order else { return Timestamp::default() };
+    let wall = (order.not_before.0 + now.wall.0).saturating_sub(now.fleet.0);
+    let expiry = left_at(domain).and(domain.certificate.as_ref()).map(|it| it.not_after.0);
+    let expiry = expiry.filter(|expiry| order.failures >= FAILURES_BEFORE_SLOWDOWN || *expiry < wall);
+    Timestamp(order.not_before.0 + expiry.map_or(0, |expiry| wall.abs_diff(expiry) / 4))
 }
 
 /// On the cluster's monotonic clock.

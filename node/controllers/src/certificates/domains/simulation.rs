@@ -1,5 +1,5 @@
 //! Runs the schedule, the ledger and the real state machine for months, against a model of a CA with Let's Encrypt's
-//! limits. No active domain may expire while the CA works.
+//! limits. No domain that the CA can validate may expire while the CA works, whatever its DNS records are.
 //!
 //! `DOMAINS=100000 ORDERS=300 DAYS=120` runs it at full size, and `SEED` chooses the elections.
 
@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use flotilla_api::health::Severity;
 use flotilla_raft_store::{
     Blob, Change, Command, DomainCertificate, DomainChange, Extension, Fleet, Issuer, IssuerChain,
     RenewalWindow, Timestamp,
@@ -14,9 +15,10 @@ use flotilla_raft_store::{
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use super::{
-    Policy, State,
+    Policy, Progress, State,
     dns::Finding,
     schedule::{Job, Schedule},
+    status::Survey,
 };
 use crate::{
     certificates::{
@@ -54,6 +56,8 @@ struct World {
     full_at: [u64; 2],
     interval: u64,
     moved_away: BTreeSet<Arc<str>>,
+    /// Their records differ too, but the CDN passes challenges on.
+    behind_cdn: BTreeSet<Arc<str>>,
     issued: [u64; 2],
     rate_limited: u64,
     polls: u64,
@@ -91,6 +95,7 @@ impl World {
             full_at: [0; 2],
             interval,
             moved_away,
+            behind_cdn: BTreeSet::new(),
             issued: [0; 2],
             rate_limited: 0,
             polls: 0,
@@ -115,13 +120,15 @@ impl World {
     }
 
     fn check_dns(&mut self, host: &str) -> bool {
-        let finding = match self.moved_away.contains(host) {
+        let finding = match self.moved_away.contains(host) || self.behind_cdn.contains(host) {
             true => Finding::Differs("A 192.0.2.1".to_owned()),
             // Our resolver fails for a whole day of each week.
             false if self.now / DAY % 7 == 5 => Finding::Unknown("timed out".to_owned()),
             false => Finding::Matches,
         };
-        let (may_order, change) = finding.apply_to(host, self.fleet.domains().get(host).unwrap());
+        let domain = self.fleet.domains().get(host).unwrap();
+        let (may_order, change) =
+            finding.apply_to(host, domain, &Policy::of(&self.fleet, &domain.app).unwrap());
         change.into_iter().for_each(|change| self.apply(change));
         may_order
     }
@@ -143,6 +150,7 @@ impl World {
             .filter(|it| it.issuer.directory == DIRECTORIES[ca])
             .and_then(|it| it.renewal);
         let is_exempt = window.is_some_and(|window| window.start.0 <= now);
+        let mut is_created = false;
         let full_at = self.full_at[ca].max(now) + self.interval;
         let failure = if self.is_down(authority) {
             Failure { cause: Cause::Temporary, message: "connection refused".to_owned(), retry_after: None }
@@ -156,8 +164,12 @@ impl World {
             }
         } else {
             self.full_at[ca] = if is_exempt { self.full_at[ca] } else { full_at };
-            self.issue(host, ca);
-            return Attempt::Ordered;
+            if !self.moved_away.contains(host) {
+                self.issue(host, ca);
+                return Attempt::Ordered;
+            }
+            is_created = true;
+            Failure { cause: Cause::Rejected, message: "invalid response".to_owned(), retry_after: None }
         };
         let (order, one_of_two) =
             (domain.order.clone().unwrap_or_default(), self.scenario.has_fallback.then_some(authority));
@@ -165,7 +177,7 @@ impl World {
         let (host, problem, not_before) =
             (host.to_owned(), failure.message.clone(), later(Timestamp(now), retry.after));
         self.apply(DomainChange::FailOrder { host, problem, not_before, ends: retry.ends_order });
-        Attempt::Refused(failure)
+        if is_created { Attempt::Interrupted(failure) } else { Attempt::Refused(failure) }
     }
 
     fn issue(&mut self, host: &str, ca: usize) {
@@ -237,7 +249,15 @@ fn run(scenario: Scenario) -> World {
         let (day, is_midnight) = (world.now / DAY, world.now.is_multiple_of(DAY));
         if is_midnight && day % 7 == 1 {
             world.add("signups", vec![format!("signup-{day}.test")]);
+        }
+        // Each costs a few dozen orders, of the eight that the CA allows in a day.
+        if is_midnight && day % 35 == 1 {
             world.moved_away.insert(format!("www.customer-{day}.test").into());
+        }
+        if is_midnight && day % 7 == 3 && day > 7 {
+            let active = world.fleet.domains().iter().filter(|(_, domain)| domain.certificate.is_some());
+            let host = active.map(|(host, _)| host.clone()).nth(day as usize / 7);
+            world.behind_cdn.extend(host);
         }
         if is_midnight && day == 2 {
             assert_eq!(world.state("signup-1.test"), State::Active, "it waited behind the import");
@@ -256,13 +276,12 @@ fn run(scenario: Scenario) -> World {
         world.now += STEP;
     }
     for (host, domain) in world.fleet.domains().iter().filter(|(host, _)| !host.starts_with("signup")) {
-        let has_left = world.moved_away.contains(host);
-        assert_eq!(world.state(host), if has_left { State::WaitingForDns } else { State::Active }, "{host}");
-        let left_on =
-            host.trim_matches(|character: char| !character.is_ascii_digit()).parse::<u64>().unwrap();
-        let renewed_on = domain.certificate.as_ref().map_or(0, |it| it.not_before.0 / DAY);
-        // While the resolver fails, only the last answer counts.
-        assert!(!has_left || renewed_on <= left_on, "{host} was renewed after it had moved away");
+        let expected = match &domain.certificate {
+            None if world.moved_away.contains(host) => State::WaitingForDns,
+            Some(it) if world.moved_away.contains(host) && it.not_after.0 <= world.now => State::Failing,
+            None | Some(_) => State::Active,
+        };
+        assert_eq!(world.state(host), expected, "{host}");
     }
     eprintln!("issued {:?}, rate limited {}, polls {}", world.issued, world.rate_limited, world.polls);
     world
@@ -305,4 +324,39 @@ fn after_a_change_of_ca_renewals_still_come_before_a_backlog() {
         assert_eq!(world.state("early.test"), State::Active, "day {}", world.now / DAY);
         world.now += HOUR;
     }
+}
+
+#[test]
+fn a_domain_that_has_left_is_reported_and_costs_few_orders_until_it_returns() {
+    let mut world = World::new(USUAL, 300);
+    world.add("signups", vec!["left.test".to_owned()]);
+    world.issue("left.test", 0);
+    world.moved_away.insert("left.test".into());
+    let (mut schedule, mut ledger) = (Schedule::default(), Ledger::new(Default::default()));
+    for (day, state, severity) in [
+        (28, State::Active, None),
+        (33, State::Active, Some(Severity::Warning)),
+        (42, State::Active, Some(Severity::Critical)),
+        (365, State::Failing, Some(Severity::Critical)),
+    ] {
+        while world.now < day * DAY {
+            world.work(&mut schedule, &mut ledger);
+            world.now += HOUR;
+        }
+        let survey = Survey::new(&world.fleet, &Progress::default(), Timestamp(world.now), |_| true);
+        let described =
+            survey.describe("left.test", world.fleet.domains().get("left.test").unwrap()).unwrap();
+        assert_eq!(described.state, state.name(), "day {day}");
+        assert_eq!(described.reason.contains("found A 192.0.2.1"), severity.is_some(), "day {day}");
+        let severities = Vec::from_iter(survey.problems().into_iter().map(|problem| problem.severity));
+        assert_eq!(severities, Vec::from_iter(severity.map(Severity::name)), "day {day}");
+    }
+    let failures = world.fleet.domains().get("left.test").unwrap().order.as_ref().unwrap().failures;
+    assert!((20..60).contains(&failures), "{failures}");
+    world.moved_away.clear();
+    for _ in 0..7 {
+        world.work(&mut schedule, &mut ledger);
+        world.now += HOUR;
+    }
+    assert_eq!(world.state("left.test"), State::Active);
 }

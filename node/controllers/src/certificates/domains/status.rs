@@ -15,7 +15,7 @@ use super::{
     AskFaults, OrderQueue, Policy, Progress, State,
     dns::OWN_FAULT,
     problem_of,
-    schedule::{next_dns_check, renewal_due},
+    schedule::{next_dns_check, not_before, renewal_due},
 };
 use crate::certificates::plan::ClockReadings;
 
@@ -85,13 +85,13 @@ impl<'a> Survey<'a> {
         let paused = paused_name(&self.fleet.issuance().budgets, host, self.now.fleet);
         let paused = paused.filter(|_| state == State::Ordering && !is_open(domain));
         let records = policy.map(|policy| records(host, &policy.targets)).unwrap_or_default();
-        let next_try = match (&domain.dns, &domain.order, certificate.zip(policy.and_then(|it| it.origin))) {
-            (Dns::Differs { since, .. }, ..) if state == State::WaitingForDns => {
+        let next_try = match (&domain.dns, certificate.zip(policy.and_then(|it| it.origin))) {
+            (Dns::Differs { since, .. }, _) if state == State::WaitingForDns => {
                 Some(next_dns_check(*since, self.now.fleet))
             }
             _ if policy.is_some_and(|it| it.origin.is_none()) => None,
-            (_, Some(order), _) if problem_of(domain).is_some() => Some(order.not_before.max(self.now.fleet)),
-            (_, _, Some((certificate, origin))) if state == State::Active => {
+            _ if problem_of(domain).is_some() => Some(not_before(domain, self.now).max(self.now.fleet)),
+            (_, Some((certificate, origin))) if state == State::Active => {
                 Some(renewal_due(host, origin, certificate, self.now))
             }
             _ => paused.map(|(_, until)| until),
@@ -115,12 +115,10 @@ impl<'a> Survey<'a> {
         })
     }
 
-    /// Returns at most one problem of each severity for an app. Wrong DNS records are the customer's, unless most are.
+    /// Returns at most one problem of each kind for an app. Wrong DNS records alone are the customer's.
     pub fn problems(&self) -> Vec<HealthProblem> {
-        const MOVED: &str = "whose DNS no longer leads to `points_to`, so most are not renewed";
-        let (mut tallies, mut active) = (BTreeMap::<_, Tally<'_>>::new(), BTreeMap::<_, usize>::new());
+        let mut tallies = BTreeMap::<_, Tally<'_>>::new();
         for (host, domain, state) in self.visible() {
-            *active.entry(&domain.app).or_default() += usize::from(state == State::Active);
             let found = found_of(domain).filter(|_| state == State::WaitingForDns);
             let policy = self.policy(host, domain);
             let policy = policy.as_deref();
@@ -131,9 +129,6 @@ impl<'a> Survey<'a> {
                 (None, _) => (Severity::Warning, "not served, because it is not restored yet"),
                 _ if found.is_some_and(|it| it.starts_with(OWN_FAULT)) => {
                     (Severity::Warning, "that cannot be checked")
-                }
-                _ if found.is_some() && certificate.is_some_and(|it| self.now.wall < it.not_after) => {
-                    (Severity::Warning, MOVED)
                 }
                 (Some(policy), _) if state == State::WaitingForDns || policy.origin.is_none() => continue,
                 _ if is_late => (Severity::Critical, "with a certificate that has expired or is about to"),
@@ -146,7 +141,6 @@ impl<'a> Survey<'a> {
             let found = found.map(|found| found.trim_start_matches(OWN_FAULT));
             tally.example.get_or_insert((host, found.or(problem_of(domain)).unwrap_or_default()));
         }
-        tallies.retain(|(app, _, what), tally| *what != MOVED || tally.count > active[app].max(1));
         let problem =
             |((app, severity, what), Tally { count, example }): ((&AppName, _, &str), Tally<'_>)| {
                 let ((host, error), plural) =
@@ -196,20 +190,20 @@ impl<'a> Survey<'a> {
     ) -> String {
         let Some(policy) = policy else { return format!("app {} is not restored yet", domain.app) };
         let OrderQueue { orders, duration, pause } = &self.queue;
+        let first = records.first().map(|it| format!("{} {}", it.r#type, it.value));
+        let expected = first.unwrap_or_else(|| "an address in `points_to`".to_owned());
+        let explained = |problem: &str| match found.is_empty() || !policy.checks_dns() {
+            true => problem.to_owned(),
+            false => format!("{problem}; in DNS, expected {expected}; found {found}"),
+        };
         match (state, problem_of(domain)) {
-            (State::WaitingForDns, _) => {
-                let first = records.first().map(|it| format!("{} {}", it.r#type, it.value));
-                let expected = first.unwrap_or_else(|| "an address in `points_to`".to_owned());
-                format!(
-                    "expected {expected}; {}",
-                    if found.is_empty() { "not checked yet".to_owned() } else { format!("found {found}") }
-                )
-            }
+            (State::WaitingForDns, _) if found.is_empty() => format!("expected {expected}; not checked yet"),
+            (State::WaitingForDns, _) => format!("expected {expected}; found {found}"),
             (State::Active, Some(problem)) if policy.origin.is_some() => {
-                format!("the renewal failed: {problem}")
+                format!("the renewal failed: {}", explained(problem))
             }
             (State::Active, _) => String::new(),
-            (State::Failing, problem) => problem.unwrap_or_default().to_owned(),
+            (State::Failing, problem) => explained(problem.unwrap_or_default()),
             (State::Ordering, _) if policy.origin == Some(Origin::Internal) => {
                 "the internal CA is about to sign it".to_owned()
             }

@@ -93,7 +93,7 @@ async fn check_dns(client: &AcmeClient, host: &str) -> anyhow::Result<bool> {
     drop(fleet);
     let finding = dns::check(&DnsProbe::new(servers.unwrap_or_default()).await, host, &policy.targets).await;
     let Some(domain) = client.replica.fleet().domains().get(host).cloned() else { return Ok(false) };
-    let (may_order, change) = finding.apply_to(host, &domain);
+    let (may_order, change) = finding.apply_to(host, &domain, &policy);
     if let Some(change) = change {
         propose_change(&client.replica, change.into()).await?;
     }

@@ -134,6 +134,21 @@ fn a_crl_in_the_file_of_the_ca_is_applied() {
 }
 
 #[test]
+fn a_damaged_ca_is_skipped_but_a_damaged_crl_is_not() {
+    let (staff, other) = (root("staff"), root("other"));
+    let policy = |ca: String| {
+        let source = ClientPolicy { mode: ClientAuth::Required, ca: ca.into(), crls: None };
+        Policy::new(Some(Arc::new(source)), Path::new("ca"), Path::new(""))
+    };
+    let partial = policy(staff.pem() + &other.pem()[..200]).unwrap();
+    check("the intact CA", partial.verify(&[client(1, &staff)]), "");
+    check("the damaged CA", partial.verify(&[client(1, &other)]), "UnknownIssuer");
+    assert!(partial.unusable[0].starts_with(&format!("ca: line {}: ", staff.pem().lines().count() + 1)));
+    check("no intact CA", policy(other.pem()[..200].to_owned()), "no END line");
+    check("a CRL", policy(staff.pem() + &staff.crl(1, &[2])[..60]), "malformed or truncated");
+}
+
+#[test]
 fn no_way_of_joining_files_loses_a_crl() {
     let forms: [fn(&str) -> Vec<u8>; 6] = [
         |pem| pem.into(),

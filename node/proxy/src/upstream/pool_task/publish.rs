@@ -124,6 +124,7 @@ impl PoolTask {
                     removal: endpoint_state.removal.clone(),
                     is_half_open: endpoint_state.circuit.state.is_half_open(),
                     keeps_sessions: self.config.sticky_cookie.is_some()
+                        && !(weight == 0 && self.is_drained(target, target_address))
                         && !(has_ready_primary && (target.is_backup || is_outranked && !is_terminating))
                         && endpoint_state.is_usable()
                         && !endpoint_state.circuit.state.is_open()
@@ -143,6 +144,11 @@ impl PoolTask {
         (endpoints, selection)
     }
 
+    fn is_drained(&self, target: &Target, one: &TargetAddress) -> bool {
+        let mut addresses = [&one.address].into_iter().chain(&one.twin);
+        addresses.any(|it| crate::upstream::is_named(&self.overrides.drained, &target.label, &it.address))
+    }
+
     /// Chooses the entry that applies to each address, which several targets may list: a primary before a backup, and
     /// then the lowest weight, so that a drain takes effect. A configured weight of 0 claims nothing.
     pub(super) fn listings(&self) -> HashMap<&NamedAddress, &TargetAddress> {
@@ -150,7 +156,7 @@ impl PoolTask {
             self.targets.iter().flat_map(|target| target.addresses.iter().map(move |one| (target, one)));
         let mut all = Vec::from_iter(all);
         all.sort_by_key(|(target, one)| {
-            let is_unused = one.weight == 0 && !self.weights.contains_key(&*target.label);
+            let is_unused = one.weight == 0 && self.overrides.weight(&target.label).is_none();
             (is_unused, target.is_backup, one.priority, one.weight)
         });
         all.into_iter().rev().map(|(_, one)| (&one.address, one)).collect()
@@ -204,7 +210,7 @@ impl PoolTask {
     pub(super) fn is_available(&self, target_address: &TargetAddress) -> bool {
         let endpoint_state = &self.endpoints[&target_address.address];
         // An endpoint that an operator has drained must not keep lower-ranked endpoints from being used.
-        let is_drained = !self.weights.is_empty() && self.weight(target_address) == 0;
+        let is_drained = !self.overrides.is_empty() && self.weight(target_address) == 0;
         !is_drained && endpoint_state.is_usable() && !endpoint_state.circuit.state.is_open()
     }
 

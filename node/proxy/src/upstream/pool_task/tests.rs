@@ -71,9 +71,8 @@ async fn no_order_of_changes_and_passed_checks_moves_clients_to_a_lower_rank() {
         (0..27).map(listing).filter(|all| all.iter().any(|one| one.1 == 0)).collect();
     for (target, drained) in TARGETS.into_iter().flat_map(|one| [(one, None), (one, Some(8))]) {
         let task = &mut with_backup(target);
-        task.upstream
-            .weights
-            .store(Arc::new(drained.iter().map(|port| (address(*port).to_string(), 0)).collect()));
+        let addresses = drained.iter().map(|port| address(*port).to_string()).collect();
+        task.upstream.overrides.store(Arc::new(TargetOverrides { drained: addresses, ..Default::default() }));
         let step = |task: &mut PoolTask, listed: &[(u16, u16)], passing: &[u16]| {
             let listed = [listed, drained.map(|port| (port, 0)).as_slice()].concat();
             step(task, &listed, &[passing, drained.as_slice()].concat())
@@ -163,6 +162,22 @@ async fn a_backup_keeps_its_sticky_sessions_only_while_no_primary_is_available()
         task.publish();
         let kept = Vec::from_iter(task.upstream.set.load().endpoints.iter().map(|one| one.keeps_sessions));
         assert_eq!(kept, [primary.is_ok(), primary.is_err()]);
+    }
+}
+
+#[tokio::test]
+async fn a_drain_ends_sticky_sessions_and_a_weight_of_zero_does_not() {
+    for (target, name) in [(TARGETS[0], TARGETS[0]), (TARGETS[0], "127.0.0.1:1")] {
+        let task = &mut with_backup(target);
+        let cookie = flotilla_spec::StickyCookie::new("srv");
+        task.config.sticky_cookie = Some(StickyCookieConfig { cookie, key: StickyKey::default() });
+        let unweighted = TargetOverrides { weights: [(name.to_owned(), 0)].into(), ..Default::default() };
+        let drained = TargetOverrides { drained: [name.to_owned()].into(), ..Default::default() };
+        for (overrides, keeps_sessions) in [(unweighted, true), (drained, false)] {
+            task.upstream.overrides.store(Arc::new(overrides));
+            assert!(!step(task, &[(1, 0)], &[1]).contains(&1));
+            assert_eq!(task.upstream.set.load().endpoints[0].keeps_sessions, keeps_sessions, "{name}");
+        }
     }
 }
 

@@ -32,7 +32,7 @@ impl Cached {
 
 #[tokio::test]
 async fn a_file_without_a_positive_lifetime_is_neither_served_nor_validated_for_another_user() {
-    let site = Cached::new(trust_loopback).await;
+    let site = Cached::new(accept_client_cert).await;
     let range = [BOB, "range: bytes=0-1\r\n"].concat();
     for (number, careless) in CARELESS.into_iter().enumerate() {
         let gets =

@@ -1,5 +1,7 @@
 //! Validates the `files` action of a route, and the pools that may redirect to one.
 
+use std::time::Duration;
+
 use super::{Findings, validate_regex};
 use crate::{
     Access, AppSpec, Files, HeaderEdits, Match, Override, Route, Upload,
@@ -8,6 +10,7 @@ use crate::{
     template::Placeholder,
 };
 
+const MAX_HASHED: usize = 16;
 const MAX_INDEX_FILES: usize = 8;
 const MAX_TYPES: usize = 200;
 const MAX_PATH_BYTES: usize = 1024;
@@ -48,7 +51,10 @@ fn validate_table(path: &str, files: &Files, findings: &mut Findings) {
     let (Files { types, spa, not_found, precompressed, .. }, index) =
         (files, Vec::from_iter(files.indexes()));
     validate_source(path, files, findings);
-    validate_regex(&format!("{path}.hashed"), &files.hashed, findings);
+    findings.check_range(&format!("{path}.hashed"), files.hashed.len(), 0..=MAX_HASHED);
+    for pattern in files.hashed_patterns().take(MAX_HASHED) {
+        validate_regex(&format!("{path}.hashed"), &pattern, findings);
+    }
     files.check_ranges(path, findings);
     let is_visible = |name: &str| is_segment(name) && !name.starts_with('.') && name.len() <= 255;
     findings.check_range(&format!("{path}.index"), index.len(), 0..=MAX_INDEX_FILES);
@@ -113,6 +119,14 @@ fn validate_source(path: &str, files: &Files, findings: &mut Findings) {
             .help("write it from `/`, without `.` and `..`, such as `/srv/www`"),
         (Some(_), None) if (&files.hashed, files.keep_hashed) != (&default.hashed, default.keep_hashed) => {
             findings.add(path, CONTRADICTION, "`hashed` and `keep_hashed` apply only to `upload`");
+        }
+        (None, Some(_))
+            if files.hashed.is_empty()
+                && ![Duration::ZERO, default.keep_hashed].contains(&files.keep_hashed) =>
+        {
+            findings
+                .add(&format!("{path}.keep_hashed"), MISSING, "`keep_hashed` needs `hashed`")
+                .help("name the directory of the assets, such as `hashed = \"/assets/\"`");
         }
         (None, Some(Upload::Directory(_))) => findings
             .add(
