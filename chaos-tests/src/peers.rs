@@ -1,6 +1,12 @@
 //! Finds the external programs that tests need. If one is missing, the test prints a notice and is skipped.
 
-use std::{env, fs, os::unix::fs::MetadataExt as _, path::PathBuf, process::Command};
+use std::{
+    env, fs,
+    net::Ipv4Addr,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 /// Returns the path of the program `name`. If it is not installed, prints that the test is skipped and returns `None`.
 /// With `FLOTILLA_REQUIRE=all` the test fails instead, so that CI cannot pass by skipping it.
@@ -50,14 +56,70 @@ pub fn initdb() -> Option<PathBuf> {
 
 /// Returns the line that loads nginx's stream module, or nothing if it is built in. Distributions ship it apart.
 pub fn nginx_stream_module() -> String {
-    let Some(nginx) = program("nginx") else { return String::new() };
-    let options = String::from_utf8(Command::new(nginx).arg("-V").output().unwrap().stderr).unwrap();
-    let modules = options.split_whitespace().find_map(|option| option.strip_prefix("--modules-path="));
-    modules
+    program("nginx").map_or_else(String::new, |nginx| stream_module_of(&nginx))
+}
+
+fn build_options(nginx: &Path) -> String {
+    String::from_utf8(Command::new(nginx).arg("-V").output().unwrap().stderr).unwrap()
+}
+
+fn stream_module_of(nginx: &Path) -> String {
+    let options = build_options(nginx);
+    let option = |name: &str| options.split_whitespace().find_map(|option| option.strip_prefix(name));
+    option("--modules-path=")
         .filter(|_| options.contains("--with-stream=dynamic"))
-        .map(|modules| format!("{modules}/ngx_stream_module.so"))
-        .filter(|module| fs::exists(module).unwrap_or(false))
-        .map_or_else(String::new, |module| format!("load_module {module};\n"))
+        .map(|modules| {
+            Path::new(option("--prefix=").unwrap_or("/")).join(modules).join("ngx_stream_module.so")
+        })
+        .filter(|module| module.exists())
+        .map_or_else(String::new, |module| format!("load_module {};\n", module.display()))
+}
+
+/// Asserts that the distribution's and the current version of `haproxy`, `nginx` or `envoy` accept a configuration without
+/// a warning. `nginx -t` binds the ports, so it gets the address `bind`.
+pub fn assert_accepted(balancer: &str, text: &str, bind: Ipv4Addr) {
+    // No distribution packages Envoy, so the installed one is current.
+    let current = (balancer != "envoy").then(|| format!("{balancer}-current"));
+    for program in [balancer].into_iter().chain(current.as_deref()).filter_map(program) {
+        let (directory, mut command) = (tempfile::tempdir().unwrap(), Command::new(&program));
+        let (name, text) = match balancer {
+            "haproxy" => {
+                command.args(["-c", "-dW", "-f"]);
+                ("haproxy.cfg", text.to_owned())
+            }
+            "nginx" => {
+                // Not every system has the group of the default user, and only root may name another.
+                let is_root = fs::metadata(directory.path()).unwrap().uid() == 0;
+                let user = if is_root { "user root;" } else { "" };
+                let settings =
+                    format!("{user} pid {}/pid; error_log stderr warn;", directory.path().display());
+                command.args(["-t", "-e", "stderr", "-g", &settings, "-c"]);
+                let lines = text.lines().filter(|line| !line.starts_with("load_module "));
+                let mut text =
+                    Vec::from_iter(lines).join("\n").replace("listen ", &format!("listen {bind}:"));
+                // The current build leaves this optional module out, so only the distribution's checks its use.
+                if !build_options(&program).contains("stream_ssl_preread_module") {
+                    text =
+                        text.replace("ssl_preread on;", "").replace("$ssl_preread_server_name", "$hostname");
+                }
+                ("nginx.conf", stream_module_of(&program) + &text)
+            }
+            _ => {
+                command.args(["--mode", "validate", "--log-level", "warn", "-c"]);
+                (if text.starts_with('{') { "envoy.json" } else { "envoy.yaml" }, text.to_owned())
+            }
+        };
+        let file = directory.path().join(name);
+        fs::write(&file, &text).unwrap();
+        let output = command.arg(file).output().unwrap();
+        let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        // Envoy warns of both ways to name the cluster of a UDP listener: the other one is deprecated.
+        let mut lines = report
+            .lines()
+            .filter(|line| !line.contains("UdpProxyConfig.matcher' is marked as work-in-progress"));
+        let is_accepted = output.status.success() && !lines.any(|line| line.to_lowercase().contains("[warn"));
+        assert!(is_accepted, "{}: {report}\n{text}", program.display());
+    }
 }
 
 /// Whether the test runs as root. If not, the test is reported as skipped, as [`program`] does when an external program

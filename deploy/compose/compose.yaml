@@ -43,7 +43,7 @@ services:
     restart: unless-stopped
     stop_grace_period: 60s
   haproxy:
-    image: docker.io/library/haproxy:3.0
+    image: docker.io/library/haproxy:3.4
     volumes: ["./haproxy.cfg:/usr/local/etc/haproxy/haproxy.cfg:ro"]
     ports: ["8080:8080"]
     depends_on: [n1, n2, n3]

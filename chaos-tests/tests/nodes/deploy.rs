@@ -87,34 +87,28 @@ fn the_alerts_pass_their_tests_and_link_to_sections_of_the_manual() {
 }
 
 #[test]
-fn haproxy_accepts_its_examples() {
-    let Some(haproxy) = peers::program("haproxy") else { return };
-    for file in ["load-balancer/haproxy.cfg", "compose/haproxy.cfg", "production/balancer/haproxy.cfg"] {
-        assert_succeeds(Command::new(&haproxy).arg("-c").arg("-f").arg(deploy_path(file)));
-    }
-}
-
-#[test]
-fn nginx_accepts_its_example() {
-    let Some(nginx) = peers::program("nginx") else { return };
-    let directory = tempfile::tempdir().unwrap();
-    // Only root can write to the default paths of Debian's nginx.
-    let settings = format!("pid {}/pid; error_log stderr;", directory.path().display());
-    assert_succeeds(
-        Command::new(nginx)
-            .arg("-t")
-            .arg("-g")
-            .arg(settings)
-            .arg("-c")
-            .arg(deploy_path("load-balancer/nginx.conf")),
-    );
-}
-
-#[test]
-fn envoy_accepts_its_examples() {
-    let Some(envoy) = peers::program("envoy") else { return };
-    for file in ["load-balancer/envoy.yaml", "load-balancer/envoy-xds.yaml"] {
-        assert_succeeds(Command::new(&envoy).args(["--mode", "validate", "-c"]).arg(deploy_path(file)));
+fn old_and_current_load_balancers_accept_their_examples_without_warnings() {
+    let read = |file| fs::read_to_string(deploy_path(file)).unwrap();
+    let tutorial = read("../docs/tutorial.md");
+    for (balancer, text) in [
+        ("haproxy", read("load-balancer/haproxy.cfg")),
+        ("haproxy", read("production/balancer/haproxy.cfg")),
+        // The names of containers resolve only in their network.
+        (
+            "haproxy",
+            ["n1", "n2", "n3"].iter().fold(read("compose/haproxy.cfg"), |text, name| {
+                text.replace(&format!(" {name}:8080"), " 127.0.0.1:8080")
+            }),
+        ),
+        (
+            "haproxy",
+            tutorial.split("```").find_map(|block| block.strip_prefix("haproxy")).unwrap().to_owned(),
+        ),
+        ("nginx", read("load-balancer/nginx.conf")),
+        ("envoy", read("load-balancer/envoy.yaml")),
+        ("envoy", read("load-balancer/envoy-xds.yaml")),
+    ] {
+        peers::assert_accepted(balancer, &text, [127, 0, 8, 8].into());
     }
 }
 

@@ -94,7 +94,7 @@ async fn haproxy_drains_a_node_whose_agent_check_reports_drain() {
         .collect();
     let config = format!(
         "global\n    stats socket ipv4@{runtime} level admin\ndefaults\n    mode tcp\n    timeout connect 2s\n    \
-         timeout client 1m\n    timeout server 1m\n    retries 2\n    option redispatch 1\nfrontend web\n    bind \
+         timeout client 1m\n    timeout server 1m\n    retries 2\n    option redispatch 1\nfrontend web_in\n    bind \
          {frontend}\n    default_backend web\nbackend web\n{}\n",
         servers.join("\n")
     );

@@ -19,31 +19,6 @@ use flotilla_chaos_tests::{
 use super::support::{Process, fleet_with_web};
 use crate::PROGRAM;
 
-/// Runs a load balancer's own check of a configuration, if the program is installed.
-fn assert_accepted(fleet: &TestFleet, format: &str, text: &str) {
-    let Some(program) = peers::program(format) else { return };
-    let mut command = Command::new(program);
-    match format {
-        "haproxy" => command.args(["-c", "-f", &fleet.file("checked.cfg", text)]),
-        "nginx" => {
-            let settings = format!("pid {}; error_log stderr;", fleet.directory().join("pid").display());
-            // `nginx -t` binds the ports, which other tests may want.
-            let text = text.replace("listen ", &format!("listen {}:", fleet.spare_address(9)));
-            command.args([
-                "-t",
-                "-g",
-                &settings,
-                "-c",
-                &fleet.file("checked.conf", &(peers::nginx_stream_module() + &text)),
-            ])
-        }
-        _ => command.args(["--mode", "validate", "-c", &fleet.file("checked.json", text)]),
-    };
-    let output = command.output().unwrap();
-    let errors = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{format}: {}\n{text}", String::from_utf8_lossy(&errors));
-}
-
 /// Returns a valid app that shares some of its ports with other apps, and has others alone.
 fn random_app(random: &Random, number: u16, target: &origin::Http) -> String {
     let name = format!(
@@ -106,7 +81,7 @@ async fn the_exports_of_generated_apps_are_accepted_by_their_load_balancers() {
                 let text = export.assert_exit(0).stdout;
                 // HAProxy rejects a file without a listener, which is all that there is for UDP.
                 if format != "haproxy" || text.contains("\nfrontend ") {
-                    assert_accepted(&fleet, format, &text);
+                    peers::assert_accepted(format, &text, fleet.spare_address(9));
                 }
             }
         }
@@ -126,7 +101,7 @@ async fn exported_configs_are_accepted_by_their_load_balancers() {
         (file, text)
     };
     for format in ["haproxy", "nginx", "envoy"] {
-        assert_accepted(&fleet, format, &export(format, "exported").await.1);
+        peers::assert_accepted(format, &export(format, "exported").await.1, fleet.spare_address(9));
     }
     let services: serde_json::Value = serde_json::from_str(&export("json", "services.json").await.1).unwrap();
     assert_eq!(services["items"][0]["endpoints"][2]["state"], "ready", "{services:#}");

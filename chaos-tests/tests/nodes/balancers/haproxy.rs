@@ -46,7 +46,7 @@ defaults
     timeout server 1m
     retries 2
     option redispatch 1
-frontend web
+frontend web_in
     bind {frontend}
     default_backend web
 backend web
@@ -59,7 +59,11 @@ backend web
 }
 
 pub(crate) fn start(fleet: &TestFleet, slots: usize) -> Option<Haproxy> {
-    let haproxy = peers::program("haproxy")?;
+    start_program("haproxy", fleet, slots)
+}
+
+fn start_program(name: &str, fleet: &TestFleet, slots: usize) -> Option<Haproxy> {
+    let haproxy = peers::program(name)?;
     let (config, frontend, runtime) = config(fleet, slots);
     let file = fleet.file("haproxy.cfg", &config);
     // Master-worker mode, so that HAProxy can be reloaded.
@@ -104,12 +108,22 @@ pub(super) const ALL_READY: [&str; 3] = ["n1 ready", "n2 ready", "n3 ready"];
 
 #[tokio::test]
 async fn haproxy_tracks_the_nodes_with_template_slots_and_dynamic_servers() {
-    if peers::program("haproxy").is_none() {
+    assert_tracks_the_nodes("haproxy").await;
+}
+
+#[tokio::test]
+#[ignore = "long scenario"]
+async fn the_current_haproxy_tracks_the_nodes_too() {
+    assert_tracks_the_nodes("haproxy-current").await;
+}
+
+async fn assert_tracks_the_nodes(program: &str) {
+    if peers::program(program).is_none() {
         return;
     }
     let (mut fleet, _echo) = fleet_with_web().await;
     // Two slots for three nodes: the third is added at run time.
-    let haproxy = start(&fleet, 2).unwrap();
+    let haproxy = start_program(program, &fleet, 2).unwrap();
     add(&fleet, &haproxy).await;
     wait_for_balancer(&fleet, "edge", "in sync", &ALL_READY).await;
     let state = haproxy.runtime_command("show servers state web").await.unwrap();

@@ -71,8 +71,11 @@ pub(super) fn backends<'a>(services: impl Iterator<Item = &'a Service>) -> Strin
 }
 
 fn frontend(Frontend { port, has_sni, routes, default }: &Frontend<'_>) -> String {
-    let mut text =
-        format!("\nfrontend {}\n    bind :{}\n    default_backend {}\n", port.name, port.port, default.name);
+    // From version 3.3 on, HAProxy rejects a frontend with the name of a backend.
+    let mut text = format!(
+        "\nfrontend {}_in\n    bind :{}\n    default_backend {}\n",
+        port.name, port.port, default.name
+    );
     let (await_host, host) =
         if *has_sni { (AWAIT_SNI, "req.ssl_sni") } else { (AWAIT_HEAD, "req.hdr(host),field(1,:),rtrim(.)") };
     if !routes.is_empty() {

@@ -73,7 +73,7 @@ fn a_complete_file_checks_every_node_and_depends_on_neither_their_state_nor_the_
     assert_has(
         &whole(&scenario, Program::Haproxy).text,
         "
-frontend tcp_8080
+frontend tcp_8080_in
     bind :8080
     default_backend tcp_8080
 
