@@ -600,7 +600,7 @@ pub(crate) fn restrictions(channel: Channel) -> RestrictionsClient<Channel> {
 }
 
 pub(crate) fn cluster(channel: Channel) -> Cluster {
-    ClusterClient::new(channel)
+    ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
 pub(crate) fn certificates(channel: Channel) -> Certificates {

@@ -44,7 +44,7 @@ pub(crate) enum ClusterCommand {
     #[command(
         subcommand,
         after_help = "Examples:
-  flotilla cluster recovery-key create fra.key"
+  flotilla cluster recovery-key show"
     )]
     RecoveryKey(recovery_key::RecoveryKeyCommand),
     Recover(recover::Args),

@@ -384,7 +384,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
         "E0530",
         "the recovery key is missing, wrong or cannot be used",
         "A backup restores secrets, certificates and users into a new cluster only with the recovery key that was set when \
-         it was made; `flotilla cluster verify FILE` names that key. Nothing was changed. If the key is lost, `flotilla \
+         it was made; `flotilla cluster verify FILE` names that key. The command that created it wrote it to \
+         ~/.config/flotilla/recovery-keys. Nothing was changed. If the key is lost, `flotilla \
          cluster restore --without-keys` restores everything else. Recovery keys need a secured (mTLS) cluster.",
     ),
     explanation(

@@ -37,7 +37,7 @@ pub use disk::{
 pub use fleet::*;
 pub use log::{LogEnd, LogStore};
 pub use null_store::{NullLogStore, NullStateMachine};
-pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask};
+pub use propose::{ProposeError, ProposeOptions, Proposer, ProposerTask, check_size};
 pub use schema_version::{FormatLevel, TooNew, field_levels};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};
 

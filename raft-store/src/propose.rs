@@ -98,10 +98,7 @@ impl Proposer {
     /// Proposes a command, and returns its result once it has been applied on this node. Dropping the future while the
     /// command is still queued cancels it.
     pub async fn propose(&self, command: Command) -> Result<ApplyResult, ProposeError> {
-        let (command, bytes) = with_encoded_len(command);
-        if bytes > COMMAND_BYTES_MAX {
-            return Err(ProposeError::TooLarge { bytes, max: COMMAND_BYTES_MAX });
-        }
+        let (command, bytes) = check_size(command)?;
         let (result_tx, result_rx) = oneshot::channel();
         self.waiting.try_send(PendingCommand { command, bytes, result_tx }).map_err(|err| match err {
             mpsc::error::TrySendError::Full(_) => ProposeError::Busy,
@@ -234,6 +231,16 @@ fn with_encoded_len(command: Command) -> (Command, usize) {
     let mut batch = Batch(vec![command]);
     let bytes = codec::encode_batch(&batch).len();
     (batch.0.pop().expect("the batch has one command"), bytes)
+}
+
+/// Returns the command with its encoded size, unless that is too large for a log entry.
+pub fn check_size(command: Command) -> Result<(Command, usize), ProposeError> {
+    match with_encoded_len(command) {
+        (_, bytes) if bytes > COMMAND_BYTES_MAX => {
+            Err(ProposeError::TooLarge { bytes, max: COMMAND_BYTES_MAX })
+        }
+        fitting => Ok(fitting),
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,13 @@
 //! Tests that a backup and its recovery key restore a cluster after the loss of all nodes.
 
-use std::{collections::BTreeSet, fs, net::TcpListener, path::Path, process::Command};
+use std::{
+    collections::BTreeSet,
+    fs,
+    net::TcpListener,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use flotilla_chaos_tests::{
     client::{get_with_host, whoami},
@@ -58,7 +65,6 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
     let mut fleet = TestFleet::start(PROGRAM, 2).await;
     let Some(acme) = AcmeServer::start(&fleet, 0).await else { return };
     acme.install_ca(&fleet).await;
-    fleet.cli(["cluster", "backup", "keyless"]).await.assert_exit(0).assert_contains("no recovery key");
     run(&fleet, "cluster recovery-key create old.key").await;
     fleet
         .cli(["cluster", "recovery-key", "create", "old.key"])
@@ -120,7 +126,6 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
         ("backup --dry-run", "needs the recovery key"),
         ("backup --yes --recovery-key old.key", "wrong recovery key"),
         ("backup --yes --recovery-key absent", "failed to read"),
-        ("keyless --yes --recovery-key fra.key", "made without a recovery key"),
     ] {
         fleet
             .cli(format!("cluster restore {arguments}").split(' '))
@@ -328,13 +333,12 @@ async fn a_node_that_starts_before_its_peers_keeps_running_beside_a_restored_cop
 /// Kills all nodes of a new cluster, and restores its backup on the first one.
 async fn restore_at_the_first_address(nodes: usize) -> TestFleet {
     let mut fleet = TestFleet::start(PROGRAM, nodes).await;
-    run(&fleet, "cluster recovery-key create fra.key").await;
     run(&fleet, "cluster backup backup").await;
     (0..nodes).rev().for_each(|node| fleet.node_mut(node).kill());
     fleet.node_mut(0).wipe();
     fleet.node_mut(0).start().await;
     run(&fleet, "cluster init --name successor").await;
-    run(&fleet, "cluster restore backup --recovery-key fra.key --yes").await;
+    run(&fleet, "cluster restore backup --yes").await;
     fleet
 }
 
@@ -347,7 +351,7 @@ fn pem(hex: &str) -> String {
 }
 
 #[tokio::test]
-async fn ports_are_restored_without_a_recovery_key_and_a_port_in_use_is_reported() {
+async fn ports_are_restored_and_a_port_in_use_is_reported() {
     let mut fleet = TestFleet::start(PROGRAM, 1).await;
     let origins = ["zulu", "mike", "alfa"].map(|name| (name, origin::Echo::start(name)));
     for (name, origin) in &origins {
@@ -374,6 +378,71 @@ async fn ports_are_restored_without_a_recovery_key_and_a_port_in_use_is_reported
         .assert_contains("flotilla cert import bought");
 }
 
+/// Returns the files in which the CLI has stored recovery keys.
+fn stored_keys(fleet: &TestFleet) -> Vec<PathBuf> {
+    let files = fs::read_dir(fleet.directory().join(".config/flotilla/recovery-keys"));
+    files.into_iter().flatten().map(|file| file.unwrap().path()).collect()
+}
+
+#[tokio::test]
+async fn a_default_backup_restores_secrets_with_the_key_that_init_has_left() {
+    let mut fleet = TestFleet::start(PROGRAM, 1).await;
+    let [key] = &stored_keys(&fleet)[..] else { panic!("`cluster init` leaves one key") };
+    assert_eq!(fs::metadata(key).unwrap().permissions().mode() & 0o777, 0o600);
+    let (recipient, secret) = (run(&fleet, "cluster recovery-key show").await, fleet.file("secret", "one"));
+    run(&fleet, &format!("secret put db -f {secret}")).await;
+    run(&fleet, "cluster backup backup").await;
+    fleet.cli(["cluster", "verify", "backup"]).await.assert_exit(0).assert_contains("decrypts the backup");
+
+    replace_cluster(&mut fleet).await;
+    assert_eq!(stored_keys(&fleet).len(), 2, "the new cluster's key replaces no other");
+    let away = fleet.directory().join("away");
+    fs::rename(key, &away).unwrap();
+    fleet.cli(["cluster", "restore", "backup", "--yes"]).await.assert_exit(2).assert_contains("E0530");
+    fs::rename(away, key.with_file_name("any name")).unwrap();
+    run(&fleet, "cluster restore backup --yes").await;
+    assert!(run(&fleet, "secret list").await.contains("db"));
+    assert_eq!(run(&fleet, "cluster recovery-key show").await, recipient);
+}
+
+#[tokio::test]
+async fn a_cluster_without_a_recovery_key_gets_one_with_its_next_backup_or_gets_no_backup() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings::default()).await;
+    // A file in its place keeps the directory from being created.
+    let blocker = fleet.directory().join(".config/flotilla/recovery-keys");
+    fs::create_dir_all(blocker.parent().unwrap()).unwrap();
+    fs::write(&blocker, "").unwrap();
+    fleet.init(0).await;
+    fleet.cli(["cluster", "recovery-key", "show"]).await.assert_exit(6);
+    fleet.cli(["cluster", "backup", "backup"]).await.assert_exit(2).assert_contains("E0530");
+    assert!(!fleet.directory().join("backup").exists());
+    let token = run(&fleet, "cluster user add cron --role admin --uses 9").await;
+    let download = || {
+        let mut curl = Command::new("curl");
+        curl.args([
+            "--silent",
+            "--output",
+            "/dev/null",
+            "--write-out",
+            "%{http_code}",
+            "--oauth2-bearer",
+            token.trim(),
+        ]);
+        let output =
+            curl.arg(format!("http://{}/v1/backup", fleet.node(0).admin_address())).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert_eq!(download(), "409");
+
+    fs::remove_file(blocker).unwrap();
+    let first = fleet.cli(["cluster", "backup", "backup", "--quiet"]).await.assert_exit(0);
+    first.assert_contains(stored_keys(&fleet)[0].to_str().unwrap());
+    fleet.cli(["cluster", "verify", "backup"]).await.assert_exit(0).assert_contains("decrypts the backup");
+    assert_eq!(fleet.cli(["cluster", "backup", "backup"]).await.assert_exit(0).stderr, "");
+    assert_eq!(download(), "200");
+}
+
 #[tokio::test]
 async fn keys_are_interchangeable_with_the_age_tool() {
     let (Some(age), Some(keygen)) = (peers::program("age"), peers::program("age-keygen")) else { return };
@@ -385,7 +454,6 @@ async fn keys_are_interchangeable_with_the_age_tool() {
         output.stdout
     };
     let recipient_of = |file: &str| String::from_utf8(tool(&keygen, &format!("-y {file}"))).unwrap();
-    fleet.cli(["cluster", "recovery-key", "show"]).await.assert_exit(6);
     run(&fleet, "cluster recovery-key create ours.key").await;
     assert_eq!(run(&fleet, "cluster recovery-key show").await, recipient_of("ours.key"));
 

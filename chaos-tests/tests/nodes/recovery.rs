@@ -327,7 +327,7 @@ async fn a_leader_that_has_lost_its_quorum_gives_a_backup_only_with_allow_stale(
     fleet.node_mut((leader + 1) % 3).kill();
     fleet.node_mut((leader + 2) % 3).kill();
     // As an older CLI does, which would write the file without checking it.
-    let refusal = ClusterClient::new(channel).backup(BackupRequest {}).await.unwrap_err();
+    let refusal = ClusterClient::new(channel).backup(BackupRequest::default()).await.unwrap_err();
     assert!(refusal.message().contains("leader"), "{refusal}");
 
     let file = fleet.file("backup", "a good backup");

@@ -3,11 +3,15 @@
 use std::io::{self, IsTerminal as _, Write as _};
 
 use flotilla_api::v1::BackupRequest;
+use tempfile::NamedTempFile;
 use tokio::time::timeout;
 
-use super::backup_file;
+use super::{
+    backup_file::{self, BackupFile},
+    recovery_key::{self, NewKey},
+};
 use crate::{
-    client::cluster,
+    client::{Client, cluster},
     exit::{Exit, Failure},
     globals::GlobalArgs,
     style::Style,
@@ -16,8 +20,8 @@ use crate::{
 /// Write the state of the cluster to a file: apps, bundles, ports, balancers, users, and encrypted secrets and certificates
 ///
 /// Any node that has a leader can create the backup. The file has a checksum, and replaces an existing file only once it is complete. It
-/// contains the specs unredacted, so only its owner can read it. A new cluster can decrypt the secrets and private keys
-/// in it only if a recovery key was set beforehand: see `cluster recovery-key`.
+/// contains the specs unredacted, so only its owner can read it. Its secrets and private keys are encrypted for the recovery key; a
+/// cluster that has none gets one now.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla cluster backup /var/backups/fra.flotilla
@@ -40,28 +44,19 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let client = globals.client();
     // This only chooses a node that has a leader. The backup reports its own errors.
     client.find_leader().await?;
-    let fetch = async |channel| {
-        // Older nodes always send a stale backup, so the file is checked below.
-        let mut request = tonic::Request::new(BackupRequest {});
-        request.metadata_mut().insert(flotilla_api::ALLOW_STALE_KEY, 1.into());
-        cluster(channel).backup(request).await
-    };
-    let mut parts = client.read(fetch).await?;
-    let interrupted = |reason: &str| {
-        let message = format!("the backup failed, and nothing was written: {reason}");
-        Failure::new(Exit::Unreachable, message).help("try again, on this node or any other")
-    };
-    let mut file = backup_file::create(&args.file)?;
-    loop {
-        match timeout(globals.request_timeout(), parts.message()).await {
-            Ok(Ok(Some(part))) => file.write_all(&part.data).map_err(backup_file::write_error(&args.file))?,
-            Ok(Ok(None)) => break,
-            Ok(Err(status)) => return Err(interrupted(status.message())),
-            Err(_) => return Err(interrupted("timed out waiting for data from the node")),
+    let (mut file, mut received) = download(&args, globals, &client, BackupRequest::default()).await?;
+    let head = &received.backup.head;
+    if backup_file::lacks_keys(head) && (!head.unled || args.allow_stale) {
+        let mut request = BackupRequest::default();
+        if head.unled {
+            let key = NewKey::write(&head.cluster_name, None)?;
+            key.announce(globals);
+            request.stale_recipient = key.recipient.to_string();
+        } else {
+            recovery_key::ensure(&head.cluster_name, globals, &client).await?;
         }
+        (file, received) = download(&args, globals, &client, request).await?;
     }
-    let received = backup_file::verify(file.reopen()?)?;
-    let received = received.map_err(|reason| interrupted(&format!("the received data {reason}")))?;
     let backup = &received.backup;
     if backup.head.unled && !args.allow_stale {
         let message = format!(
@@ -77,6 +72,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         return Err(Failure::new(Exit::Failed, message).code("E0531").help(
             "`flotilla status` names the app: apply it again, or write to a new file with --allow-stale",
         ));
+    }
+    if backup_file::lacks_keys(&backup.head) && !args.allow_stale {
+        return Err(Failure::new(Exit::Failed, "nothing was written: the node did not use the recovery key")
+            .code("E0530")
+            .help("try again"));
     }
     if let Some(copy) = backup_file::preserve_foreign(&args.file, &backup.head)? {
         globals
@@ -102,4 +102,34 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     }
     globals.output.emit("Backup", || backup_file::as_json(&received), text)?;
     Ok(Exit::Done)
+}
+
+async fn download(
+    args: &Args,
+    globals: &GlobalArgs,
+    client: &Client,
+    request: BackupRequest,
+) -> Result<(NamedTempFile, BackupFile), Failure> {
+    let fetch = async |channel| {
+        // The caller checks whether the file is complete.
+        let mut request = tonic::Request::new(request.clone());
+        request.metadata_mut().insert(flotilla_api::ALLOW_STALE_KEY, 1.into());
+        cluster(channel).backup(request).await
+    };
+    let mut parts = client.read(fetch).await?;
+    let interrupted = |reason: &str| {
+        let message = format!("the backup failed, and nothing was written: {reason}");
+        Failure::new(Exit::Unreachable, message).help("try again, on this node or any other")
+    };
+    let mut file = backup_file::create(&args.file)?;
+    loop {
+        match timeout(globals.request_timeout(), parts.message()).await {
+            Ok(Ok(Some(part))) => file.write_all(&part.data).map_err(backup_file::write_error(&args.file))?,
+            Ok(Ok(None)) => break,
+            Ok(Err(status)) => return Err(interrupted(status.message())),
+            Err(_) => return Err(interrupted("timed out waiting for data from the node")),
+        }
+    }
+    let received = backup_file::verify(file.reopen()?)?;
+    Ok((file, received.map_err(|reason| interrupted(&format!("the received data {reason}")))?))
 }

@@ -201,19 +201,21 @@ pub(super) fn describe(head: &BackupHead) -> String {
     )
 }
 
-/// Returns one line that states whether the backup can restore the cluster's secrets, certificates and users.
+/// Whether the backup is of a secured cluster that had no recovery key.
+pub(super) fn lacks_keys(head: &BackupHead) -> bool {
+    head.encrypted_key.is_empty() && !head.open
+}
+
+/// Returns one line that states what the backup needs to restore the cluster's secrets, certificates and users.
 pub(super) fn describe_keys(head: &BackupHead, style: Style) -> String {
-    if !head.encrypted_key.is_empty() {
-        return format!("  restores keys and users with the recovery key {}", head.recovery_recipient);
+    if lacks_keys(head) {
+        let mark = style.yellow("!");
+        return format!("{mark} no recovery key: only the cluster that wrote it can restore its secrets");
     }
-    if head.open {
-        return "  no keys to restore: the cluster is insecure".to_owned();
+    match head.encrypted_key.is_empty() {
+        true => "  no keys to restore: the cluster is insecure".to_owned(),
+        false => format!("  restores keys and users with the recovery key {}", head.recovery_recipient),
     }
-    format!(
-        "{} no recovery key: this file cannot restore secrets, certificates or users into a new cluster; see \
-         `flotilla cluster recovery-key create`",
-        style.yellow("!")
-    )
 }
 
 pub(super) fn as_json(BackupFile { backup, listed, .. }: &BackupFile) -> Value {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use flotilla_api::v1::{ClusterStatusReply, ClusterStatusRequest, InitReply, InitRequest};
 use serde_json::json;
 
+use super::recovery_key;
 use crate::{
     client::{
         Client, cluster, fleet,
@@ -18,7 +19,7 @@ use crate::{
 /// Create a cluster, with the node at --addr as its first member
 ///
 /// The cluster is secured (mTLS) by default: nodes and users need certificates. Yours is saved in ~/.config/flotilla
-/// and used automatically. For ten minutes, the nodes in the first node's `[join]` addresses may join without an
+/// and used automatically, and so is the recovery key that backups need. For ten minutes, the nodes in the first node's `[join]` addresses may join without an
 /// invitation.
 ///
 /// The command may run concurrently on several nodes that list each other in `[join]`: one of them creates the cluster,
@@ -92,6 +93,11 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
             failure.message
         )),
         None => {}
+    }
+    if is_secured {
+        // Only this node is sure to be of the new cluster.
+        let founder = Client::new(&[client.first_address().to_owned()]);
+        recovery_key::ensure_or_postpone(&args.name, globals, &founder).await;
     }
     if !reply.invited.is_empty() {
         let window = humanize::duration(args.join_window);

@@ -1,10 +1,10 @@
-//! The `flotilla cluster recovery-key …` commands, which manage the key that lets a backup restore encrypted data. Also
-//! reads the recovery key files for the `restore` and `verify` commands.
+//! The key that lets a backup restore encrypted data: creates it, keeps it beside the user's contexts, and finds it for
+//! `restore` and `verify`. Also the `flotilla cluster recovery-key …` commands.
 
 use std::{
     fs::{self, File},
     io::{self, Read as _, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -19,7 +19,7 @@ use flotilla_api::{
 use serde_json::json;
 
 use crate::{
-    client::{Client, cluster},
+    client::{Client, cluster, store},
     exit::{Exit, Failure},
     globals::GlobalArgs,
 };
@@ -30,15 +30,16 @@ const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RecoveryKeyCommand {
-    /// Generate a recovery key, write it to a file, and store its public key in the cluster
+    /// Replace the recovery key with a new one
     ///
-    /// The file is an age identity. Keep it off the nodes and apart from the backups: together they contain every secret
-    /// of the cluster. Backups that were made earlier still need the key that was set then.
+    /// The private key is written as an age identity, and the cluster stores its public key. Keep a copy off the nodes and
+    /// apart from the backups: together they contain every secret of the cluster. Earlier backups still need the earlier key.
     #[command(after_help = "Examples:
+  flotilla cluster recovery-key create
   flotilla cluster recovery-key create fra.key")]
     Create {
-        /// File to write the private key to, with mode 0600; it must not exist
-        file: PathBuf,
+        /// File to write the private key to, with mode 0600; it must not exist [default: one in ~/.config/flotilla/recovery-keys]
+        file: Option<PathBuf>,
     },
     /// Use an existing age key as the recovery key
     #[command(after_help = "Examples:
@@ -58,7 +59,13 @@ Exits with 6 if no recovery key is set.")]
 pub(crate) async fn run(command: RecoveryKeyCommand, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.client();
     match command {
-        RecoveryKeyCommand::Create { file } => create(&file, globals, &client).await?,
+        RecoveryKeyCommand::Create { file } => {
+            let (previous, name) = (current(&client).await?, client.cluster_status().await?.name);
+            let key = NewKey::write(&name, file)?;
+            key.install(previous.as_deref(), globals, &client).await?;
+            report(&key.recipient, previous, globals)?;
+            key.announce(globals);
+        }
         RecoveryKeyCommand::Set { recipient } => {
             // Do not echo or send the argument before this check: it may be the private key.
             let recipient: Recipient = recipient.trim().parse().map_err(|_| {
@@ -72,9 +79,9 @@ pub(crate) async fn run(command: RecoveryKeyCommand, globals: &GlobalArgs) -> Re
         }
         RecoveryKeyCommand::Show => {
             let recipient = current(&client).await?.ok_or_else(|| {
-                Failure::new(Exit::NotFound, "no recovery key is set, so backups cannot restore keys")
+                Failure::new(Exit::NotFound, "the cluster has no recovery key yet")
                     .code(ERROR_CODE)
-                    .help("create one with `flotilla cluster recovery-key create FILE`")
+                    .help("the next `flotilla cluster backup` creates one")
             })?;
             globals.output.emit(
                 "RecoveryKey",
@@ -93,32 +100,115 @@ pub(super) async fn current(client: &Client) -> Result<Option<String>, Failure> 
     Ok(Some(client.read(call).await?.recipient).filter(|recipient| !recipient.is_empty()))
 }
 
-async fn create(path: &Path, globals: &GlobalArgs, client: &Client) -> Result<(), Failure> {
-    let previous = current(client).await?;
-    let identity = Identity::generate();
-    // Write the file first: the cluster must never encrypt to a key that is not stored anywhere.
-    write_identity(path, &identity).map_err(|error| {
-        let failure = Failure::usage(format!("failed to create {}: {error}", path.display())).code(ERROR_CODE);
-        match error.kind() {
-            io::ErrorKind::AlreadyExists => failure.help(
-                "a key file is never overwritten; to use the key in it, run `flotilla cluster recovery-key set`",
-            ),
-            _ => failure,
-        }
-    })?;
-    let recipient = identity.to_public();
-    if let Err(failure) = set(&recipient, globals, client).await {
+/// Gives the secured cluster `name` a recovery key unless it has one.
+pub(super) async fn ensure(name: &str, globals: &GlobalArgs, client: &Client) -> Result<(), Failure> {
+    if current(client).await?.is_some() {
+        return Ok(());
+    }
+    let key = NewKey::write(name, None)?;
+    key.install(None, globals, client).await?;
+    key.announce(globals);
+    Ok(())
+}
+
+/// Like [`ensure`], for a command that has already secured the cluster. After a failure the first backup creates the key,
+/// or fails.
+pub(super) async fn ensure_or_postpone(name: &str, globals: &GlobalArgs, client: &Client) {
+    if let Err(failure) = ensure(name, globals, client).await {
+        globals
+            .output
+            .note(format!("No recovery key yet ({}): the first backup creates it", failure.message));
+    }
+}
+
+/// A key that is in its file. The cluster must never encrypt to one that is stored nowhere.
+pub(super) struct NewKey {
+    pub(super) recipient: Recipient,
+    path: PathBuf,
+}
+
+impl NewKey {
+    /// Generates a key for the cluster `name`, in `file` or else in the user's [`directory`].
+    pub(super) fn write(name: &str, file: Option<PathBuf>) -> Result<Self, Failure> {
+        let fail = |message: String| Failure::usage(message).code(ERROR_CODE);
+        let elsewhere = "choose a file with `flotilla cluster recovery-key create FILE`";
+        let identity = Identity::generate();
+        let (recipient, is_chosen) = (identity.to_public(), file.is_some());
+        let path =
+            file.or_else(|| Some(directory()?.join(file_name(name, &recipient)))).ok_or_else(|| {
+                fail("cannot store a recovery key: neither HOME nor XDG_CONFIG_HOME is set".to_owned())
+                    .help(elsewhere)
+            })?;
+        let created = match path.parent().filter(|_| !is_chosen) {
+            Some(directory) => fs::DirBuilder::new().recursive(true).mode(0o700).create(directory),
+            None => Ok(()),
+        };
+        created.and_then(|()| write_identity(&path, &identity)).map_err(|error| {
+            let failure = fail(format!("failed to create the recovery key {}: {error}", path.display()));
+            match error.kind() {
+                io::ErrorKind::AlreadyExists if is_chosen => failure.help(
+                    "a key file is never overwritten; to use the key in it, run `flotilla cluster recovery-key set`",
+                ),
+                _ => failure.help(elsewhere),
+            }
+        })?;
+        Ok(Self { recipient, path })
+    }
+
+    /// Makes it the cluster's recovery key, in place of `previous`.
+    async fn install(
+        &self,
+        previous: Option<&str>,
+        globals: &GlobalArgs,
+        client: &Client,
+    ) -> Result<(), Failure> {
+        let Err(failure) = set(&self.recipient, globals, client).await else { return Ok(()) };
         let is_rejected = failure.exit == Exit::Failed && failure.code.is_some();
-        if is_rejected && current(client).await.is_ok_and(|now| now == previous) {
-            fs::remove_file(path)?;
+        if is_rejected && current(client).await.is_ok_and(|now| now.as_deref() == previous) {
+            fs::remove_file(&self.path)?;
             return Err(failure);
         }
-        let retry = format!("flotilla cluster recovery-key set {recipient}");
-        return Err(failure.help(format!("keep {}, and finish with `{retry}`", path.display())));
+        let retry = format!("flotilla cluster recovery-key set {}", self.recipient);
+        Err(failure.help(format!("keep {}, and finish with `{retry}`", self.path.display())))
     }
-    report(&recipient, previous, globals)?;
-    globals.output.note(format!("Keep {} off the nodes and apart from the backups.", path.display()));
-    Ok(())
+
+    /// Also with `--quiet`, so that cron mails it.
+    pub(super) fn announce(&self, globals: &GlobalArgs) {
+        globals.output.eprint(&format!(
+            "The recovery key is in {}\nKeep a copy off the nodes and apart from the backups: they restore secrets only with it",
+            self.path.display()
+        ));
+    }
+}
+
+/// Where new keys are written, and where those of backups are looked for.
+fn directory() -> Option<PathBuf> {
+    Some(store::directory()?.with_file_name("recovery-keys"))
+}
+
+/// Clusters may have equal names, so a part of the public key follows.
+fn file_name(cluster: &str, recipient: &Recipient) -> String {
+    let is_plain = |char: &char| char.is_ascii_alphanumeric() || "-_".contains(*char);
+    let cluster = String::from_iter(cluster.chars().filter(is_plain).take(64));
+    format!("{cluster}-{:.16}.key", recipient.to_string())
+}
+
+/// Returns the file in the user's [`directory`] that has the private key of `recipient`, whatever its name.
+pub(super) fn find(recipient: &str) -> Option<PathBuf> {
+    let has_key = |path: &PathBuf| {
+        path.is_file()
+            && read_identities(path)
+                .is_ok_and(|all| all.iter().any(|it| it.to_public().to_string() == recipient))
+    };
+    fs::read_dir(directory()?).ok()?.flatten().map(|entry| entry.path()).find(has_key)
+}
+
+fn read_identities(path: &Path) -> io::Result<Vec<Identity>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    let text =
+        flotilla_spec::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
+    Ok(text.lines().filter_map(|line| line.trim().parse().ok()).collect())
 }
 
 async fn set(recipient: &Recipient, globals: &GlobalArgs, client: &Client) -> Result<(), Failure> {
@@ -136,9 +226,7 @@ fn report(recipient: &Recipient, previous: Option<String>, globals: &GlobalArgs)
         is_changed,
         "RecoveryKey",
         || json!({ "recipient": recipient, "previous": previous }),
-        |style| {
-            format!("{} new backups can restore keys with the recovery key {recipient}", style.green("✓"))
-        },
+        |style| format!("{} new backups use the recovery key {recipient}", style.green("✓")),
     )?;
     if let Some(previous) = previous {
         globals.output.eprint(&format!("! earlier backups still need the previous key, {previous}"));
@@ -165,13 +253,8 @@ pub(super) fn decrypt(backup: &Backup, path: &Path) -> Result<BackupKey, Failure
         return Err(fail("the backup was made without a recovery key, so it cannot restore keys".to_owned())
             .help("leave out --recovery-key to restore everything else"));
     }
-    let mut bytes = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
+    let identities = read_identities(path)
         .map_err(|error| fail(format!("failed to read the recovery key {name}: {error}")))?;
-    let text =
-        flotilla_spec::decode_text(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
-    let identities: Vec<Identity> = text.lines().filter_map(|line| line.trim().parse().ok()).collect();
     if identities.is_empty() {
         return Err(fail(format!("{name} contains no age identity (a line AGE-SECRET-KEY-1…)"))
             .help("a key file with a passphrase must be decrypted first: --recovery-key <(age -d FILE)"));

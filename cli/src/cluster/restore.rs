@@ -5,6 +5,7 @@ use std::{
     io::{self, IsTerminal as _},
     os::unix::fs::FileExt as _,
     path::PathBuf,
+    time::Duration,
 };
 
 use flotilla_api::{
@@ -31,10 +32,12 @@ use crate::{
 
 /// Maximum number of names printed in each list of the plan that `cluster restore` shows.
 const LISTED_NAMES_MAX: usize = 20;
+/// How much longer a restore may take by default for each further MiB of the backup.
+const TIME_PER_PART: Duration = Duration::from_secs(20);
 
 /// Restore a backup: apps with their ports and history, balancers, secrets, certificates and users
 ///
-/// The cluster at --addr may be the one that wrote the file or a new one; a new one needs --recovery-key for secrets,
+/// The cluster at --addr may be the one that wrote the file or a new one; a new one needs the recovery key for secrets,
 /// certificates and users. Each app that differs is rolled out, so traffic continues. All nodes are kept, and so are
 /// apps that are not in the file. The command reports what it cannot restore, and is safe to repeat. In another
 /// cluster, balancers are inactive until `flotilla balancer activate`.
@@ -50,7 +53,7 @@ pub(crate) struct Args {
     /// File written by `cluster backup`, or - for stdin
     #[arg(value_name = "FILE|-")]
     file: String,
-    /// File with the recovery key, an age identity; it is used on this machine and never sent
+    /// File with the recovery key, which is never sent [default: the matching one in ~/.config/flotilla/recovery-keys]
     #[arg(long, value_name = "KEYFILE")]
     recovery_key: Option<PathBuf>,
     /// Restore everything that does not need the recovery key, for when the key is lost
@@ -74,21 +77,27 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
     let file = backup_file::read(&args.file)?;
     file.warn_of_missing(&globals.output);
     let BackupFile { backup, bytes, bundles, file, .. } = file;
-    let key = args.recovery_key.as_deref().map(|path| recovery_key::decrypt(&backup, path)).transpose()?;
-    let key = key.map(|key| key.to_bytes()).unwrap_or_default();
-    let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
+    let found = || recovery_key::find(&backup.head.recovery_recipient).filter(|_| !args.without_keys);
+    let key = args.recovery_key.clone().or_else(found).map(|path| recovery_key::decrypt(&backup, &path));
+    let mut key = key.transpose()?.map(|key| key.to_bytes()).unwrap_or_default();
     let mut client = globals.client();
-    if !key.is_empty() {
-        // This fails on an insecure cluster, to which the data key would be sent in plaintext.
-        recovery_key::current(&client).await?;
+    // The data key must not be sent to an insecure cluster, in plaintext.
+    if !key.is_empty()
+        && let Err(failure) = recovery_key::current(&client).await
+    {
+        if args.recovery_key.is_some() || failure.code.as_deref() != Some("E0530") {
+            return Err(failure);
+        }
+        key.clear();
     }
+    let parts = |dry_run| backup::parts_with_key(&bytes, dry_run, key.clone());
     let plan = send(globals, &client, &args, parts(true)).await?;
     if plan.needs_recovery_key && !args.without_keys {
         let recipient = &backup.head.recovery_recipient;
         let message = format!("the backup needs the recovery key {recipient}; nothing was changed");
         return Err(Failure::usage(message)
             .code("E0530")
-            .help("pass its file with --recovery-key KEYFILE")
+            .help("pass your copy with --recovery-key KEYFILE; the cluster must be secured")
             .help("if the key is lost, --without-keys restores all but secrets, certificates and users"));
     }
     let text = |style| format!("{}\n{}", plan_heading(&plan, &args), plan_text(&plan, style));
@@ -160,7 +169,9 @@ async fn send(
         let is_trial = backup::is_trial(response.metadata());
         Ok(response.map(|reply| (reply, is_trial)))
     };
-    let (reply, is_trial) = client.write(globals.request_timeout(), restore).await?;
+    let limit =
+        globals.request_timeout() + TIME_PER_PART * u32::try_from(parts.len() - 1).unwrap_or(u32::MAX);
+    let (reply, is_trial) = client.write(limit.min(globals.rollout_timeout()), restore).await?;
     if parts.first().is_some_and(|first| !first.backup_key.is_empty()) && !reply.used_recovery_key {
         let message = "a restore with a recovery key needs version 0.3 on all nodes";
         return Err(Failure::new(Exit::Failed, message).code("E0530"));

@@ -6,6 +6,7 @@ use flotilla_api::v1::{SecureReply, SecureRequest, secure_request::Step};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::recovery_key;
 use crate::{
     client::{
         Client, cluster,
@@ -22,7 +23,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 ///
 /// Every node gets a certificate and connects to the others over TLS. Once all nodes are reachable that way, the
 /// cluster is secured (mTLS): from then on, users and programs on other machines also need certificates. Yours is saved
-/// in ~/.config/flotilla. Until that last step no client is rejected, and --undo cancels the process.
+/// in ~/.config/flotilla, with the recovery key that backups need. Until that last step no client is rejected, and --undo cancels the process.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla --addr 10.0.0.1 cluster secure
@@ -77,6 +78,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         let waiting = send_step(&client, globals, Step::Close, Vec::new()).await?.waiting;
         if waiting.is_empty() {
             save_context(false)?;
+            recovery_key::ensure_or_postpone(&begin_reply.cluster_name, globals, &globals.client()).await;
             return report(globals, "closed", true);
         }
         if Instant::now() > deadline {

@@ -25,7 +25,7 @@ pub(crate) struct Args {
     /// File written by `cluster backup`, or - for stdin
     #[arg(value_name = "FILE|-")]
     file: String,
-    /// Also check that this recovery key decrypts the backup
+    /// File with the recovery key that must decrypt the backup [default: the matching one in ~/.config/flotilla/recovery-keys]
     #[arg(long, value_name = "KEYFILE")]
     recovery_key: Option<PathBuf>,
 }
@@ -35,9 +35,15 @@ pub(crate) fn run(args: &Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let file = backup_file::read(&args.file)?;
     file.warn_of_missing(&globals.output);
     let backup = &file.backup;
-    if let Some(path) = &args.recovery_key {
-        recovery_key::decrypt(backup, path)?;
+    if let Some(path) =
+        args.recovery_key.clone().or_else(|| recovery_key::find(&backup.head.recovery_recipient))
+    {
+        recovery_key::decrypt(backup, &path)?;
         globals.output.note(format!("✓ {} decrypts the backup", path.display()));
+    } else if !backup.head.encrypted_key.is_empty() {
+        globals
+            .output
+            .note("The recovery key is not on this machine; --recovery-key KEYFILE checks your copy");
     }
     let row = |app: &BackupApp| {
         vec![

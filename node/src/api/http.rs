@@ -337,7 +337,13 @@ impl HttpApi {
         let name = "attachment; filename=\"fleet.backup\"";
         let headers =
             [(header::CONTENT_TYPE, "application/octet-stream"), (header::CONTENT_DISPOSITION, name)];
-        Ok((headers, Body::from_stream(data.take_until(self.stop.clone().cancelled_owned()))).into_response())
+        // A download that a stop or a reload ends must not look complete.
+        let stop = self.stop.clone();
+        let cut = futures_util::stream::once(async move { stop.is_cancelled() }).filter_map(|is_cut| {
+            std::future::ready(is_cut.then(|| Err(Status::unavailable("the node is stopping"))))
+        });
+        let data = data.take_until(self.stop.clone().cancelled_owned()).chain(cut);
+        Ok((headers, Body::from_stream(data)).into_response())
     }
 }
 

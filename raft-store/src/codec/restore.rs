@@ -6,6 +6,8 @@ use flotilla_spec::AppName;
 use super::{
     DecodeError,
     command::{read_balancer, write_balancer},
+    corrupt,
+    fleet::{read_history, write_history},
     read_app_name, read_port, required,
 };
 use crate::{DeferredBalancer, PortsByNode, RestoreChange};
@@ -13,11 +15,11 @@ use crate::{DeferredBalancer, PortsByNode, RestoreChange};
 pub(super) mod wire {
     use prost::{Message, Oneof};
 
-    use super::super::command::wire::Balancer;
+    use super::super::{command::wire::Balancer, fleet::wire::HistoryEntry};
 
     #[derive(Clone, PartialEq, Message)]
     pub(crate) struct Restore {
-        #[prost(oneof = "Step", tags = "1, 2")]
+        #[prost(oneof = "Step", tags = "1, 2, 3")]
         pub(crate) step: Option<Step>,
     }
 
@@ -27,6 +29,8 @@ pub(super) mod wire {
         ReservePorts(Reservations),
         #[prost(message, tag = "2")]
         DeferBalancer(DeferredBalancer),
+        #[prost(message, tag = "3")]
+        PrependVersion(HistoryEntry),
     }
 
     #[derive(Clone, PartialEq, Message)]
@@ -69,6 +73,7 @@ pub(super) fn write_change(change: &RestoreChange) -> wire::Restore {
         RestoreChange::DeferBalancer { name, deferred } => {
             wire::Step::DeferBalancer(write_deferred(name, deferred))
         }
+        RestoreChange::PrependVersion { entry } => wire::Step::PrependVersion(write_history(entry)),
     };
     wire::Restore { step: Some(step) }
 }
@@ -82,6 +87,9 @@ pub(super) fn read_change(restore: wire::Restore) -> Result<RestoreChange, Decod
             let (name, deferred) = read_deferred(deferred)?;
             RestoreChange::DeferBalancer { name, deferred }
         }
+        wire::Step::PrependVersion(entry) => RestoreChange::PrependVersion {
+            entry: read_history(entry, |_| Err(corrupt("restored history entry has no spec")))?,
+        },
     })
 }
 

@@ -81,6 +81,10 @@ impl Change {
             Self::PurgeCache(_) => base.since(V0_3, "the HTTP cache"),
             Self::Module { .. } => base.since(V0_2, "filters"),
             Self::Tell { .. } => base.since(V0_2, "sync events"),
+            Self::Restore(RestoreChange::PrependVersion { entry }) => base
+                .since(crate::FormatLevel::V0_6, "restoring a history of over 2 MiB")
+                .stores(std::iter::once(entry.spec.as_ref()))
+                .app(&entry.spec.name),
             Self::Restore(_) => base.since(V0_3, "port reservations and deferred balancers"),
             Self::Team(_) => base.since(V0_3, "teams"),
             Self::PutBalancer { .. } | Self::RemoveBalancer { .. } | Self::TakeControl { .. } => base,
@@ -267,6 +271,9 @@ impl Fleet {
                 format!("reserve the ports of {}", names.join(", "))
             }
             Change::Restore(RestoreChange::DeferBalancer { name, .. }) => format!("restore balancer {name}"),
+            Change::Restore(RestoreChange::PrependVersion { entry }) => {
+                format!("restore version {} of {}", entry.version, entry.spec.name)
+            }
             Change::DeleteApp { app, .. } => format!("delete {app}"),
             Change::Rollback { app, to, .. } => match to {
                 Some(version) => format!("roll {app} back to version {version}"),

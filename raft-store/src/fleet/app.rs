@@ -177,6 +177,20 @@ impl Fleet {
         self.apply_proposals(at, proposals)
     }
 
+    pub(super) fn prepend_version(&mut self, entry: &HistoryEntry) -> Result<(), Rejection> {
+        let name = &entry.spec.name;
+        let mut app = App::clone(self.live_app(name)?);
+        let oldest = app.history.front().map_or(app.version, |oldest| oldest.version);
+        check_restored_history(name, oldest, std::slice::from_ref(entry))?;
+        self.check_modules(&entry.spec)?;
+        if app.history.len() >= HISTORY_MAX {
+            return Err(stale("the history of the app is full"));
+        }
+        app.history.push_front(entry.clone());
+        self.apps.insert(name.clone(), Arc::new(app));
+        Ok(())
+    }
+
     pub(super) fn roll_back_app(
         &mut self,
         at: LogPosition,

@@ -10,8 +10,8 @@ use flotilla_spec::AppName;
 use imbl::{OrdMap, OrdSet};
 
 use super::{
-    APPS_MAX, ApplyResult, BALANCERS_MAX, Balancer, BalancerKind, Desired, Fleet, GenerationId, LogPosition,
-    NodeId, assignment::stale,
+    APPS_MAX, ApplyResult, BALANCERS_MAX, Balancer, BalancerKind, Desired, Fleet, GenerationId, HistoryEntry,
+    LogPosition, NodeId, assignment::stale,
 };
 use crate::{Rejection, Reply};
 
@@ -20,9 +20,8 @@ use crate::{Rejection, Reply};
 /// host of the app, and has no effect on allocation.
 pub type PortsByNode = BTreeMap<String, Vec<u16>>;
 
-/// A Raft command that is used only when restoring a backup. It either reserves the ports that apps had in the backup,
-/// or stores an external load balancer's settings until the node that manages that balancer has joined the cluster.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A Raft command that is used only when restoring a backup.
+#[derive(Clone, Debug, PartialEq)]
 pub enum RestoreChange {
     /// Reserves the ports that apps in a backup had been allocated dynamically (`port = 0`), so that they get them back
     /// after the restore. Replaces those apps' earlier reservations.
@@ -30,6 +29,8 @@ pub enum RestoreChange {
     /// Stores the settings of an external load balancer, restored from a backup, that refer to a node that has not
     /// joined the cluster yet. The settings take effect when that node joins.
     DeferBalancer { name: String, deferred: DeferredBalancer },
+    /// Puts a version in front of its app's history, for a history that does not fit into one command.
+    PrependVersion { entry: HistoryEntry },
 }
 
 /// The settings of an external load balancer that was restored from a backup. They refer to a node that has not joined
@@ -185,6 +186,7 @@ impl Fleet {
                 // The node may have joined since the restore was planned.
                 self.add_deferred_balancers(at);
             }
+            RestoreChange::PrependVersion { entry } => self.prepend_version(entry)?,
         }
         Ok(Reply::Done)
     }

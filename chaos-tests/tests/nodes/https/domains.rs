@@ -327,10 +327,9 @@ async fn a_team_has_only_its_own_domains_and_a_restore_brings_them_back() {
         .await
         .assert_exit(0);
     let root = export_root_ca(&fleet).await;
-    run(&fleet, "cluster recovery-key create fra.key").await.assert_exit(0);
     run(&fleet, "cluster backup backup").await.assert_exit(0);
     replace_cluster(&mut fleet).await;
-    run(&fleet, "cluster restore backup --yes --recovery-key fra.key").await.assert_exit(0);
+    run(&fleet, "cluster restore backup --yes").await.assert_exit(0);
     wait_for_https_on_all_nodes(&fleet, TLS_PORT, "a.blue.test", &root, SOON).await;
     let after = run(&fleet, "domain list -o json").await.json()["items"].clone();
     let kept = |items: &Value| {

@@ -120,12 +120,11 @@ async fn measure(program: &str, size: usize) {
     add_one(fleet.node(successor).admin_address(), "last.test").await;
     eprintln!("after the leader's death, the next domain is active in {:.1?}", started.elapsed());
 
-    fleet.cli(["cluster", "recovery-key", "create", "key"]).await.assert_exit(0);
     fleet.cli(["cluster", "backup", "backup"]).await.assert_exit(0);
     fleet.node_mut(leader).start().await;
     replace_cluster(&mut fleet).await;
     let started = Instant::now();
-    fleet.cli("cluster restore backup --yes --recovery-key key".split(' ')).await.assert_exit(0);
+    fleet.cli("cluster restore backup --yes".split(' ')).await.assert_exit(0);
     wait_for_https(fleet.node(0).port(TLS_PORT), "more0.test", &root, PATIENCE).await;
     eprintln!("a new cluster has restored them after {:.1?}", started.elapsed());
 }

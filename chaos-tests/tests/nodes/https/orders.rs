@@ -204,12 +204,16 @@ async fn a_restored_backup_serves_https_with_external_account_binding() {
         .assert_exit(0);
     let backup = new.directory().join("backup").display().to_string();
     old.cli(["cluster", "backup", &backup]).await.assert_exit(0);
+    // The recovery key is lost with it.
     drop(old);
-    new.cli(["cluster", "restore", &backup, "--dry-run"])
+    new.cli(["cluster", "restore", &backup, "--without-keys", "--dry-run"])
         .await
         .assert_exit(1)
         .assert_contains("flotilla secret put eab");
     put_secrets(&new).await;
-    new.cli(["cluster", "restore", &backup, "--yes"]).await.assert_exit(0).assert_contains("[acme]");
+    new.cli(["cluster", "restore", &backup, "--without-keys", "--yes"])
+        .await
+        .assert_exit(0)
+        .assert_contains("[acme]");
     wait_for_https_on_all_nodes(&new, 9443, "shop.example", &acme.root(), ISSUANCE_TIMEOUT).await;
 }

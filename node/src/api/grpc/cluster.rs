@@ -179,24 +179,35 @@ impl Cluster for Service {
     ) -> Result<Response<Self::BackupStream>, Status> {
         let replica = self.shared.replica()?;
         let leader = forward::leader(&replica, &request);
-        let is_leader = matches!(leader, Ok(Leader::Me)) && replica.confirm_leadership().await;
+        // One late heartbeat must not fail a nightly backup.
+        let is_leader = matches!(leader, Ok(Leader::Me))
+            && (replica.confirm_leadership().await || replica.confirm_leadership().await);
         let principal = request.extensions().get::<Principal>().cloned();
         let allows_stale = request.metadata().contains_key(flotilla_api::ALLOW_STALE_KEY);
+        let stale_recipient = Some(request.get_ref().stale_recipient.clone()).filter(|it| !it.is_empty());
         if let Ok(Leader::Other(channel)) = leader {
             let response = forward::until_leader_changes(
                 &replica,
                 ClusterClient::new(channel).backup(forward::mark(request)),
             )
             .await;
-            if let Ok(file) = response {
-                return Ok(Response::new(Box::pin(file.into_inner())));
+            match response {
+                Ok(file) => return Ok(Response::new(Box::pin(file.into_inner()))),
+                Err(refusal) if refusal.code() == tonic::Code::FailedPrecondition && !allows_stale => {
+                    return Err(refusal);
+                }
+                Err(_) => {}
             }
         }
         if !is_leader && !allows_stale {
             return Err(ApiError::NoLeader.into());
         }
         forward::check_joined(&replica)?;
-        let file = restore::backup(replica, self.shared.bundles.clone(), is_leader).await?;
+        let source = match is_leader {
+            true => restore::Source::Leader { must_be_complete: !allows_stale },
+            false => restore::Source::Stale { recipient: stale_recipient },
+        };
+        let file = restore::backup(replica, self.shared.bundles.clone(), source).await?;
         self.shared.audit(principal.as_ref(), "back up the cluster".to_owned());
         Ok(Response::new(Box::pin(file)))
     }
@@ -214,7 +225,9 @@ impl Cluster for Service {
             caller.principal.map(|principal| parts.extensions_mut().insert(principal));
             return forward::until_leader_changes(
                 &replica,
-                ClusterClient::new(channel).restore(forward::mark(parts)),
+                ClusterClient::new(channel)
+                    .max_decoding_message_size(super::APPLY_BYTES_MAX)
+                    .restore(forward::mark(parts)),
             )
             .await;
         }

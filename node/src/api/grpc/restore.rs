@@ -82,12 +82,19 @@ impl Upload {
     }
 }
 
-/// Encodes this node's applied cluster state as a backup file, with its bundles. `is_leader` indicates that this node is the leader, in
-/// which case the state includes every write that the cluster has acknowledged.
+/// The node that writes a backup.
+pub(super) enum Source {
+    /// Its state has every acknowledged write. A client that does not inspect the file gets a complete one, or an error.
+    Leader { must_be_complete: bool },
+    /// `recipient` stands in for a recovery key that the cluster lacks.
+    Stale { recipient: Option<String> },
+}
+
+/// Encodes this node's applied cluster state as a backup file, with its bundles.
 pub(super) async fn backup(
     replica: Arc<Replica>,
     bundles: Arc<Bundles>,
-    is_leader: bool,
+    source: Source,
 ) -> Result<impl Stream<Item = Result<v1::BackupPart, Status>> + use<>, Status> {
     // Without its store a node has only the part of the state that it serves, which is all that a single node has left.
     if let Some(reason) =
@@ -98,6 +105,17 @@ pub(super) async fn backup(
     }
     let fleet = replica.fleet();
     let node = fleet.node_name(replica.me());
+    let (is_leader, must_be_complete, stand_in) = match source {
+        Source::Leader { must_be_complete } => (true, must_be_complete, None),
+        Source::Stale { recipient } => (false, false, recipient),
+    };
+    // An insecure cluster has no keys.
+    let recipient = recovery::recipient(&fleet).ok().map(|stored| stored.map(str::to_owned).or(stand_in));
+    if must_be_complete && recipient == Some(None) {
+        let message = "the cluster has no recovery key, so a backup could not restore its secrets";
+        let help = "run `flotilla cluster recovery-key create` once";
+        return Err(status(Code::FailedPrecondition, message, "E0530", help));
+    }
     let named = fleet.clone();
     let (named, live) =
         run_blocking(move || Ok((bundles::referenced(&named), bundles::live(&named)))).await?;
@@ -111,18 +129,30 @@ pub(super) async fn backup(
             list.missing.push(id.to_string());
         }
     }
+    if must_be_complete && list.lacks_current {
+        let message = "no reachable node has an intact copy of a bundle that an app serves";
+        let help = "`flotilla status` names the app: apply it again";
+        return Err(status(Code::FailedPrecondition, message, "E0531", help));
+    }
     let source = replica.clone();
     let included = included.into_iter().map(move |id| bundles.read_anywhere(source.clone(), id));
     let file = run_blocking(move || {
         let (mut head, body) = (head(&fleet, node, is_leader), codec::encode_fleet(&fleet));
-        if let Some(recipient) = fleet.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone()) {
+        if let Some(recipient) = recipient.flatten() {
             head.encrypted_key = recovery::encrypt_data_key(&replica.credentials, &fleet, &recipient, &body)
                 .map_err(|error| {
                     Status::internal(format!("failed to encrypt the data key to the recovery key: {error:#}"))
                 })?;
             head.recovery_recipient = recipient;
         }
-        Ok(backup::write_with_bundles(&head, &list, &body))
+        let file = backup::write_with_bundles(&head, &list, &body);
+        if file.len() as u64 > backup::BYTES_MAX {
+            let (size, max) = (file.len() >> 20, backup::BYTES_MAX >> 20);
+            let message =
+                format!("the state takes {size} MiB, but a backup holds at most {max} MiB besides bundles");
+            return Err(Status::failed_precondition(message));
+        }
+        Ok(file)
     })
     .await?;
     let parts = (0..file.len()).step_by(backup::PART_BYTES);

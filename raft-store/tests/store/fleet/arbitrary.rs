@@ -347,6 +347,9 @@ pub(crate) fn arbitrary_change() -> impl Strategy<Value = Change> {
         }),
         4 => vec(apply(), 0..3).prop_map(|apps| Change::ApplyApps { apps }),
         1 => vec(restore, 0..2).prop_map(|apps| Change::RestoreApps { apps }),
+        1 => arbitrary_spec().prop_map(|spec| {
+            Change::Restore(RestoreChange::PrependVersion { entry: history_of(&spec, 1).remove(0) })
+        }),
         1 => (arbitrary_app(), arbitrary_member(), vec(20_000..20_004_u16, 0..3)).prop_map(|(app, member, ports)| {
             Change::Restore(RestoreChange::ReservePorts { apps: [(app, [(member.name, ports)].into())].into() })
         }),

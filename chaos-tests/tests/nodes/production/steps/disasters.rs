@@ -1,13 +1,10 @@
 //! Test steps that recover the cluster after it has lost a majority of its nodes, or all of them.
 
-use std::path::Path;
-
 use super::rollouts::{as_deployer, check_teams};
 use crate::production::{
     clients,
     deployment::{Deployment, Role, flotilla, try_flotilla, wait_until},
     oracle,
-    site::WORK,
 };
 
 /// Test step: kills two of three nodes and recovers the cluster on the third. The killed nodes then rejoin, one with
@@ -25,12 +22,9 @@ pub(super) async fn recover(deployment: &mut Deployment) {
     deployment.start_empty_node(without_disk).await;
 }
 
-/// Test step: wipes the disks of all nodes, and checks that a backup and the recovery key restore the same
+/// Test step: wipes the disks of all nodes, and checks that a default backup restores the same
 /// certificates, secrets and ports.
 pub(super) async fn restore(deployment: &mut Deployment) {
-    if !Path::new(WORK).join("recovery.key").exists() {
-        flotilla("cluster recovery-key create recovery.key").await;
-    }
     flotilla("cluster backup fra.flotilla").await;
     flotilla("cluster verify fra.flotilla").await;
     let teams_before = flotilla("team list -o json").await.json();
@@ -48,7 +42,7 @@ pub(super) async fn restore(deployment: &mut Deployment) {
         if status.json()["votersLive"] == 3 { Ok(()) } else { Err(status) }
     })
     .await;
-    flotilla("--addr 10.0.0.11 cluster restore fra.flotilla --recovery-key recovery.key --yes").await;
+    flotilla("--addr 10.0.0.11 cluster restore fra.flotilla --yes").await;
     as_deployer("app plan -f apps/api.toml").await;
     assert_eq!(flotilla("team list -o json").await.json(), teams_before);
     check_teams().await;

@@ -6,7 +6,10 @@ use flotilla_proxy::certificate::CertificateInfo;
 use flotilla_raft_store::{Fleet, HistoryEntry, Object, Owner, Role};
 use flotilla_spec::{AppName, AppSpec, Certificate, Resource, certificate_names};
 
-use super::{Denial, bundles::check_bundles, check_grants, conflicts::Conflicts, pattern::matches};
+use super::{
+    Denial, bundles::check_bundles, check_grants, conflicts::Conflicts, grants::missing_grants,
+    pattern::matches,
+};
 use crate::{
     hosts::ListenerHost,
     security::{Caller, Principal, oidc_users::is_oidc_user},
@@ -104,21 +107,30 @@ impl Scope {
     /// granted to that team, regardless of who applies its spec.
     pub fn check_specs(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
         specs.iter().try_for_each(|spec| self.check_app(fleet, &spec.name, Some(spec)))?;
-        self.check_resources(fleet, specs, check_bundles, |conflicts| conflicts.with_reserved(&self.apps))
+        self.check_resources(fleet, specs)
     }
 
-    /// Like [`Self::check_specs`], for the app's own team. A restored app is exempt from quotas and reservations.
-    pub fn check_restore(&self, fleet: &Fleet, spec: &AppSpec) -> Result<(), Denial> {
-        self.check_resources(fleet, &[spec], |_, _, _| Ok(()), |conflicts| conflicts)
+    /// Like [`Self::check_specs`], for the app's own team. A restored app is exempt from quotas and reservations, and from
+    /// the violations with which it served in `backup`.
+    pub fn check_restore(&self, fleet: &Fleet, backup: &Fleet, spec: &AppSpec) -> Result<(), Denial> {
+        let Some(team) = self.team() else { return Ok(()) };
+        let was_owner = backup.teams.team_of_app(&spec.name) == Some(team);
+        let mut missing = missing_grants(fleet, team, spec);
+        if was_owner && !missing.is_empty() {
+            missing = &missing - &missing_grants(backup, team, spec);
+        }
+        Denial::if_missing(team, &Object::App(spec.name.clone()), &missing)?;
+        let is_own =
+            |other: &AppSpec| other.name == spec.name || fleet.teams.team_of_app(&other.name) == Some(team);
+        let mut denials = Conflicts::new(fleet, Some(team), &[spec], is_own).of_spec(spec);
+        if was_owner && !denials.is_empty() {
+            let tolerated = Conflicts::of_team(backup, team).ignoring_existing_use().of_spec(spec);
+            denials.retain(|denial| !tolerated.contains(denial));
+        }
+        denials.into_iter().next().map_or(Ok(()), |(_, denial)| Err(denial))
     }
 
-    fn check_resources(
-        &self,
-        fleet: &Fleet,
-        specs: &[&AppSpec],
-        check_quota: impl Fn(&Fleet, &str, &[&AppSpec]) -> Result<(), Denial>,
-        add_reserved: impl Fn(Conflicts<'_>) -> Conflicts<'_>,
-    ) -> Result<(), Denial> {
+    fn check_resources(&self, fleet: &Fleet, specs: &[&AppSpec]) -> Result<(), Denial> {
         let team_of = |spec: &AppSpec| match fleet.apps.contains_key(&spec.name) {
             true => fleet.teams.team_of_app(&spec.name),
             false => self.team(),
@@ -134,12 +146,12 @@ impl Scope {
             match team {
                 Some(team) => {
                     team_specs.iter().try_for_each(|spec| check_grants(fleet, team, spec))?;
-                    check_quota(fleet, team, &team_specs)?;
+                    check_bundles(fleet, team, &team_specs)?;
                 }
                 None if self.apps.is_empty() => continue,
                 None => {}
             }
-            let conflicts = add_reserved(Conflicts::new(fleet, team, specs, is_own));
+            let conflicts = Conflicts::new(fleet, team, specs, is_own).with_reserved(&self.apps);
             if let Some((_, denial)) = team_specs.iter().flat_map(|spec| conflicts.of_spec(spec)).next() {
                 return Err(denial);
             }

@@ -2,7 +2,7 @@
 //!
 //! The planner applies its changes to a copy of the fleet state to find their outcome. Members, their ids and objects
 //! created since the backup are left unchanged, so a backup can be restored into another cluster, even one that has
-//! only one node so far. Items that cannot be restored yet are reported, and repeating the restore later picks them up.
+//! only one node so far. Specs are not validated again: what the cluster has served comes back as it was. Items that cannot be restored yet are reported, and repeating the restore later picks them up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,8 +10,9 @@ use std::{
 };
 
 use flotilla_raft_store::{
-    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, FormatLevel, GenerationId, HistoryEntry,
-    NodeId, Outcome, Reply, RestoreApp, RolloutState, ScaledBy, TargetOverride, TargetSetting, Timestamp,
+    App, AppChanged, ApplyApp, Availability, Change, Command, Fleet, FormatLevel, GenerationId, HISTORY_MAX,
+    HistoryEntry, NodeId, Outcome, Reply, RestoreApp, RestoreChange, RolloutState, ScaledBy, TargetOverride,
+    TargetSetting, Timestamp, check_size,
 };
 use flotilla_spec::{AppName, AppSpec, Replicas};
 
@@ -30,6 +31,8 @@ mod users;
 /// Approximate maximum size, in bytes, of each Raft command that restores part of a backup. The limit ensures that the
 /// command fits into one Raft log entry.
 const CHANGE_BYTES: usize = 512 << 10;
+/// How much of one app's specs goes into the command that creates it. Older versions get a command each.
+const APP_BYTES: usize = 2 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -81,10 +84,17 @@ pub(super) fn version_of<'a>(backup: &'a Fleet, app: &'a App) -> RestoredVersion
         outcome: Some(entry.outcome.unwrap_or(RolloutState::Superseded)),
         ..entry.clone()
     });
+    let mut history = Vec::from_iter(past);
+    if history.len() >= HISTORY_MAX {
+        // The restored version takes a place. The last two that completed are what a rollback needs.
+        let has_completed = |index: &usize| history[*index].outcome == Some(RolloutState::Completed);
+        let kept = Vec::from_iter((0..history.len()).rev().filter(has_completed).take(2));
+        history.remove((0..history.len()).take_while(|index| kept.contains(index)).count());
+    }
     RestoredVersion {
         spec: served.map_or(&app.spec, |served| &served.spec),
         number: if newest_served { app.version } else { app.version + 1 },
-        history: past.collect(),
+        history,
     }
 }
 
@@ -140,6 +150,9 @@ pub(super) fn plan(
     planner.restore(wanted);
     planner.restore_domains(fleet, before_apps, sites);
     planner.expedite();
+    if with_history {
+        planner.restore_older_versions();
+    }
     planner.report_exports(fleet);
     planner.restore_balancers();
     planner.report_ports();
@@ -190,6 +203,12 @@ impl RestorePlanner<'_> {
             if self.fleet.apps.contains_key(&spec.name) {
                 history.clear();
             }
+            let mut bytes = spec.to_json().len();
+            let oversized = history.iter().rposition(|entry| {
+                bytes += entry.spec.to_json().len();
+                bytes > APP_BYTES
+            });
+            history.drain(..oversized.map_or(0, |index| index + 1));
             let mut scaled = AppSpec::clone(spec);
             if let Some(replicas) = manual_scale(app) {
                 (scaled.placement.replicas, scaled.placement.autoscale) = (replicas, None);
@@ -259,6 +278,27 @@ impl RestorePlanner<'_> {
         Ok(())
     }
 
+    /// Completes each history that begins with a version of the backup, also after an interrupted restore.
+    fn restore_older_versions(&mut self) {
+        for app in live_apps(self.backup) {
+            let (name, RestoredVersion { spec, number, history }) =
+                (&app.spec.name, version_of(self.backup, app));
+            let Some(current) = self.fleet.live_app(name).ok().cloned() else { continue };
+            let Some(oldest) = current.history.front() else { continue };
+            let saved = history.iter().map(|entry| (entry.version, &entry.spec)).chain([(number, spec)]);
+            let Some(older) = saved.clone().position(|saved| saved == (oldest.version, &oldest.spec)) else {
+                continue;
+            };
+            let room = HISTORY_MAX.saturating_sub(current.history.len());
+            for entry in history[..older].iter().rev().take(room).cloned() {
+                if let Err(reason) = self.attempt(Change::Restore(RestoreChange::PrependVersion { entry })) {
+                    self.add_missing(&format!("the history of app {name}"), reason);
+                    break;
+                }
+            }
+        }
+    }
+
     /// Speeds up the rollouts of apps that are restored from a backup. Like a rollback, such a rollout waits only for
     /// nodes to become ready, and skips canary steps and manual approval.
     fn expedite(&mut self) {
@@ -321,6 +361,8 @@ impl RestorePlanner<'_> {
     /// change is accepted, adds it to the restore plan.
     fn attempt(&mut self, change: Change) -> Result<Reply, String> {
         let command = Command { request: None, time: self.now.fleet, change };
+        // A command that is too large would otherwise pass the dry run, and stop the rest of the restore.
+        let (command, _) = check_size(command).map_err(|error| error.to_string())?;
         self.fleet.check_supported(&command.change).map_err(|error| error.to_string())?;
         let mut after = self.fleet.clone();
         let reply = after.apply(self.fleet.index + 1, &command).map_err(|error| error.to_string())?;

@@ -25,13 +25,14 @@ impl RestorePlanner<'_> {
         self.restore_fallback_account();
     }
 
-    /// Copies the public recovery key from a backup into the restored cluster. Each backup contains the cluster's data
-    /// encryption key, encrypted to the recovery key. If the restored cluster had no recovery key, the private keys in
-    /// its future backups could not be decrypted.
+    /// A new cluster, which has no apps yet, adopts the backup's recovery key in place of the one from `cluster init`: that
+    /// is the key which has just proved to survive a disaster.
     fn restore_recovery_key(&mut self) {
-        let is_unset = self.fleet.trust.as_ref().is_some_and(|trust| trust.recovery_recipient.is_none());
-        let recipient = self.backup.trust.as_ref().and_then(|trust| trust.recovery_recipient.clone());
-        if let Some(recipient) = recipient.filter(|_| is_unset && self.keyring.has_backup_key()) {
+        let [current, saved] =
+            [&self.fleet, self.backup].map(|fleet| fleet.trust.as_ref()?.recovery_recipient.clone());
+        let is_new = self.fleet.apps.is_empty() && !super::is_same_cluster(&self.fleet, self.backup);
+        let adopts = self.keyring.has_backup_key() && (current.is_none() || is_new) && current != saved;
+        if let Some(recipient) = saved.filter(|_| adopts) {
             self.restore_item(
                 "recovery key".to_owned(),
                 Change::Trust(TrustChange::SetRecoveryKey { recipient }),

@@ -112,7 +112,7 @@ impl RestorePlanner<'_> {
             && !self.fleet.apps[&spec.name].history.iter().any(|entry| *entry.spec == *spec)
     }
 
-    /// Checks that an app restored from a backup stays within its team's permissions, as `app apply` would. Also
+    /// Checks that an app restored from a backup stays within its team's permissions, as far as it did then. Also
     /// rejects the app if its own name, or that of a secret or certificate that it uses, has passed to another owner.
     pub(super) fn authorize(&self, spec: &AppSpec) -> Result<(), String> {
         let (fleet, saved, team) = (&self.fleet, &self.backup.teams, self.team_of(spec));
@@ -122,7 +122,7 @@ impl RestorePlanner<'_> {
                 "an app of this name now belongs to {owner}; delete it, or give it to its former owner"
             ));
         }
-        let checked = Scope::of_team(team).check_restore(fleet, spec).and_then(|()| {
+        let checked = Scope::of_team(team).check_restore(fleet, self.backup, spec).and_then(|()| {
             check_new_owners(fleet, spec, |object, owner| saved.team_of(object) == Some(owner.team.as_str()))
         });
         checked.map_err(|denial| format!("{}; {}", denial.message, denial.help))

@@ -1,5 +1,5 @@
 use flotilla_raft_store::{
-    Balancer, BalancerKind, DeferredBalancer, Haproxy, Member, RestoreChange, Step, Transition,
+    Balancer, BalancerKind, DeferredBalancer, Haproxy, Member, RestoreChange, Step, TeamChange, Transition,
     WallClockOffset, codec,
 };
 
@@ -135,6 +135,35 @@ fn a_restore_into_a_new_cluster_restores_everything_with_its_versions() {
     // Restoring again changes nothing.
     let again = new.plan(&old.0.fleet);
     assert!(again.changes.is_empty() || again.apps.iter().all(|app| app.outcome == Outcome::Unchanged));
+}
+
+#[test]
+fn the_largest_history_is_restored_whole_wherever_the_restore_is_interrupted() {
+    let mut old = TestCluster::new();
+    (0..12).for_each(|version| old.deploy("web", "80", &format!("{version}{}", "x".repeat(400_000))));
+    let versions = |cluster: &TestCluster| {
+        let history = cluster.0.fleet.apps[&app("web")].history.iter();
+        Vec::from_iter(history.map(|entry| (entry.version, entry.spec.clone())))
+    };
+    let plan = TestCluster::new().plan(&old.0.fleet);
+    assert_eq!(plan.missing, []);
+    for done in [0, plan.changes.len() / 2, plan.changes.len()] {
+        let mut new = TestCluster::new();
+        plan.changes[..done].iter().for_each(|change| drop(new.0.apply(change.clone()).unwrap()));
+        assert_eq!(new.restore(&old.0.fleet).missing, []);
+        assert!(versions(&new) == versions(&old), "after {done} changes");
+    }
+}
+
+#[test]
+fn a_stored_spec_that_an_apply_would_refuse_is_restored() {
+    let (mut old, mut new) = (TestCluster::new(), TestCluster::new());
+    let refused = spec("web", "80", r#","rollout":{"steps":[50,10]}"#);
+    assert!(!flotilla_spec::validate(&refused).is_empty());
+    old.0.apply(Change::ApplyApps { apps: vec![apply(refused.clone())] }).unwrap();
+    let saved = codec::decode_fleet(&codec::encode_fleet(&old.0.fleet)).unwrap();
+    assert_eq!(new.restore(&saved).missing, []);
+    assert_eq!(*new.0.fleet.apps[&app("web")].spec, refused);
 }
 
 #[test]
@@ -364,7 +393,7 @@ fn a_trial_restore_sends_no_access_logs_to_other_machines() {
 }
 
 #[test]
-fn a_restore_recreates_teams_and_enforces_their_grants() {
+fn a_restore_recreates_teams_and_enforces_the_revocations_since_the_backup() {
     use crate::security::teams::fixture::{TestFleet as Teams, USES, spec};
     for (kind, fields) in USES {
         for owner in ["shop", "bank", "nobody"] {
@@ -372,16 +401,19 @@ fn a_restore_recreates_teams_and_enforces_their_grants() {
             saved.deploy(Some("shop"), spec("web", fields(owner)));
             let mut cluster = TestCluster(Teams::with_teams().0);
             cluster.0.take_control(LOCAL_NODE);
+            // It served like this, even if it lacked a grant.
             let plan = cluster.restore(&saved.0.fleet);
-            let expected = (owner == "shop").then_some("shop");
-            assert_eq!(
-                cluster.0.fleet.teams.team_of_app(&app("web")),
-                expected,
-                "{kind} of {owner}: {:?}",
-                plan.missing
-            );
-            assert_eq!(cluster.0.fleet.apps.len(), usize::from(owner == "shop"), "{kind} of {owner}");
+            let team = cluster.0.fleet.teams.team_of_app(&app("web"));
+            assert_eq!(team, Some("shop"), "{kind} of {owner}: {:?}", plan.missing);
         }
+        let mut saved = Teams::with_teams();
+        saved.deploy(Some("shop"), spec("web", fields("shop")));
+        let mut cluster = TestCluster(Teams::without_teams().0);
+        cluster.0.take_control(LOCAL_NODE);
+        let (name, (grant, revoke, quotas)) = ("shop".to_owned(), Default::default());
+        cluster.0.apply(Change::Team(TeamChange::Update { name, grant, revoke, quotas })).unwrap();
+        cluster.restore(&saved.0.fleet);
+        assert!(cluster.0.fleet.apps.is_empty(), "{kind}: the grants have been revoked since");
     }
     let (saved, mut cluster) = (Teams::with_teams().0.fleet, TestCluster(Teams::without_teams().0));
     cluster.restore(&saved);

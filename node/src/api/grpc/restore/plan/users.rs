@@ -27,9 +27,10 @@ impl RestorePlanner<'_> {
             return;
         }
         if !self.keyring.has_backup_key() {
-            self.plan.has_undecrypted = true;
+            // The admin who restores the backup has lost nothing.
+            self.plan.has_undecrypted |= saved.users.keys().any(|name| !current.users.contains_key(name));
             let reason =
-                "they are restored only with a recovery key; add them with `flotilla cluster user add`";
+                "they are restored only with the recovery key; add them with `flotilla cluster user add`";
             return self.warn(WHAT, reason.to_owned());
         }
         let chain = match self.keyring.cross_sign(&current, saved) {
