@@ -57,7 +57,7 @@ fi
 
 %files
 %dir /etc/flotilla
-%config(noreplace) /etc/flotilla/node.toml
+%attr(0640,root,flotilla) %config(noreplace) /etc/flotilla/node.toml
 /usr/bin/flotilla
 /usr/lib/systemd/system/flotilla.service
 /usr/share/bash-completion/completions/flotilla

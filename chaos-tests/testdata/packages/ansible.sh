@@ -29,7 +29,7 @@ END
 
 # play RELEASE [ARGUMENTS]
 play() {
-  LC_ALL=C.UTF-8 ANSIBLE_HOME=$dir/ansible ANSIBLE_NOCOLOR=1 ANSIBLE_PIPELINING=1 ANSIBLE_SSH_EXECUTABLE=$dir/ssh \
+  LC_ALL=C.UTF-8 XDG_CONFIG_HOME=$dir/config ANSIBLE_HOME=$dir/ansible ANSIBLE_NOCOLOR=1 ANSIBLE_PIPELINING=1 ANSIBLE_SSH_EXECUTABLE=$dir/ssh \
     ANSIBLE_SSH_ARGS='' ANSIBLE_SSH_TRANSFER_METHOD=piped ANSIBLE_TIMEOUT=120 ANSIBLE_INTERNAL_POLL_INTERVAL=0.05 \
     ANSIBLE_MODULE_COMPRESSION=ZIP_STORED \
     ansible-playbook -i "$repository/deploy/ansible/inventory.yaml" -i "$dir/packages.yaml" \
@@ -45,6 +45,12 @@ await has_three_voters
 apply_app 2 10.0.0.12
 mains=$(each main_pid)
 nodes=$(each node_pid)
+modes() { on "$1" stat --format %a /etc/flotilla/node.toml /var/lib/flotilla; }
+[ "$(each modes | xargs)" = "640 700 640 700 640 700" ]
+
+echo "== The control machine has the recovery key."
+grep "$(on 2 flotilla --addr 10.0.0.12 cluster recovery-key show)" "$dir"/config/flotilla/recovery-keys/*.key
+[ "$(stat --format %a "$dir"/config/flotilla/recovery-keys/*.key)" = 600 ]
 
 echo "== The second run changes nothing, even with other peers."
 play 1 -e '{"flotilla_peers": ["n1", "n2", "n3"]}'

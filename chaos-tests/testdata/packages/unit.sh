@@ -7,8 +7,6 @@ on 1 sh -c 'dpkg --install /test/flotilla_1_*.deb'
 on 1 tee -a /etc/flotilla/node.toml <<'END'
 [admin]
 listen = "127.0.0.1:7401"
-[traffic]
-reload_drain = "1h"
 [limits]
 workers = 1
 memory_budget_bytes = "400MiB"
@@ -16,6 +14,7 @@ memory_budget_bytes = "400MiB"
 directory = "/var/log/flotilla"
 END
 on 1 systemctl restart flotilla
+[ "$(on 1 stat --format %a /etc/flotilla/node.toml /var/lib/flotilla | xargs)" = "640 700" ]
 on 1 flotilla cluster init --name unit
 apply_app 1
 on 1 flotilla app apply -f - <<'END'

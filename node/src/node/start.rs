@@ -142,6 +142,7 @@ impl Node {
             join::discard_copied_identity(&config.data_dir, &config.name, &config.cluster_advertise)?;
             restrictions::file::remove(&config.data_dir);
         }
+        data_dir::make_private(&config.data_dir);
         match security::stateless_reset_secret(&config.data_dir) {
             Ok(secret) => self.shared.proxy.set_reset_secret(secret),
             // A node that cannot store its key can still serve.

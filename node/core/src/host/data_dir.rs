@@ -1,9 +1,10 @@
-//! Checks at startup that the data directory is writable, before a Raft store exists in it. Without this check, a
-//! joining node would fail to create its store only after the cluster had admitted it, and would then retry forever.
+//! Keeps the data directory private, and checks at startup that it is writable, before a Raft store exists in it. Without
+//! this check, a joining node would fail to create its store only after the cluster had admitted it, and would then retry forever.
 
-use std::{fs, io, path::Path, time::Duration};
+use std::{fs, io, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use anyhow::Context as _;
+use tracing::warn;
 
 const PROBE_FILE: &str = "writable";
 /// For two syncs.
@@ -18,6 +19,23 @@ pub fn prepare(dir: &Path) -> anyhow::Result<()> {
         Err(io::ErrorKind::NotFound) => format!("failed to create {}", describe(dir)),
         Ok(_) | Err(_) => format!("failed to write to {}", describe(dir)),
     })
+}
+
+/// Gives the data directory mode 0700, because specs may contain credentials. A node that cannot still serves, as on a
+/// read-only disk or a volume of another owner.
+pub fn make_private(dir: &Path) {
+    const STICKY: u32 = 0o1000;
+    let restrict = || match fs::metadata(dir)?.permissions().mode() {
+        mode if mode & 0o077 == 0 => Ok(()),
+        // Other programs need `/tmp` and `/`.
+        mode if mode & STICKY != 0 || dir.canonicalize()?.parent().is_none() => {
+            Err(io::Error::other("it is shared with other programs; use a directory below it"))
+        }
+        mode => fs::set_permissions(dir, fs::Permissions::from_mode(mode & !0o077)),
+    };
+    if let Err(error) = super::blocking::in_place(restrict) {
+        warn!(%error, directory = %dir.display(), "failed to give the data directory mode 0700");
+    }
 }
 
 /// Whether a write neither succeeds nor fails in time.
@@ -49,6 +67,16 @@ pub fn describe(dir: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_owner_keeps_access_except_to_a_shared_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        for (before, after) in [(0o755, 0o700), (0o750, 0o700), (0o700, 0o700), (0o1777, 0o1777)] {
+            fs::set_permissions(&dir, fs::Permissions::from_mode(before)).unwrap();
+            make_private(dir.path());
+            assert_eq!(fs::metadata(&dir).unwrap().permissions().mode() & 0o7777, after, "{before:o}");
+        }
+    }
 
     #[test]
     fn the_error_for_an_unusable_directory_includes_its_path_and_setting() {

@@ -45,7 +45,7 @@
     state: directory
     mode: "0755"
 
-# Another list of peers would hot-restart every node, and so end its long sessions. A member learns them from the cluster.
+# Another list of peers would hot-restart every node. A member learns them from the cluster.
 - name: Read the [join] addresses that an earlier run has written
   ansible.builtin.command: sed -n '/^addresses = \[$/,/^]$/p' /etc/flotilla/node.toml
   register: flotilla_written_peers
@@ -53,12 +53,21 @@
   changed_when: false
   failed_when: false
 
+# As the package would. Only this user may read node.toml, which can contain tokens.
+- name: Create the user
+  ansible.builtin.shell: |
+    getent passwd flotilla >/dev/null && exit
+    useradd --system --user-group --home-dir /var/lib/flotilla --shell /usr/sbin/nologin flotilla && echo created
+  register: flotilla_user
+  changed_when: flotilla_user.stdout == 'created'
+
 # The file comes first, because the package starts the node.
 - name: Write node.toml
   ansible.builtin.template:
     src: node.toml.j2
     dest: /etc/flotilla/node.toml
-    mode: "0644"
+    group: flotilla
+    mode: "0640"
     backup: true
   register: flotilla_config
 
@@ -78,6 +87,9 @@
     - name: Create or join the cluster
       ansible.builtin.include_tasks: join.yaml
       when: "'E0502' in flotilla_membership.stderr"
+
+    - name: Keep the recovery keys
+      ansible.builtin.import_tasks: recovery_keys.yaml
 
     - name: Wait until the cluster is healthy, and the node reports the installed version
       ansible.builtin.command: "{{ flotilla_status_command }}"
