@@ -160,7 +160,20 @@ pub(crate) fn app_json(app: &AppHealth) -> Value {
 }
 
 pub(crate) fn node_json(node: &NodeHealth) -> Value {
-    json!({ "name": node.name, "state": node.state, "reason": node.reason })
+    let old_processes = node.old_processes.iter().map(|old| {
+        json!({
+            "pid": old.pid,
+            "version": old.version,
+            "connections": old.connections,
+            "replaced": (old.replaced_ms > 0).then(|| rfc3339(old.replaced_ms)),
+        })
+    });
+    json!({
+        "name": node.name,
+        "state": node.state,
+        "reason": node.reason,
+        "oldProcesses": Value::from_iter(old_processes),
+    })
 }
 
 #[cfg(test)]

@@ -5,11 +5,7 @@
 //! node is still a Raft member. A failed store is closed and reopened while traffic continues. The control plane has
 //! its own runtime and threads, so neither a slow disk nor an election delays traffic.
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, atomic::AtomicU64},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
@@ -59,7 +55,7 @@ use crate::{
         replica::{self, FIRST_NODE, Replica},
         watchdog,
     },
-    restrictions::{self, Restrictions, draining_activity},
+    restrictions::{self, Restrictions},
     security::{self, BootstrapAdmin, BootstrapResult, Credentials, DecryptedSecrets},
     telemetry::{
         log_queue::FlushOnDrop,
@@ -392,13 +388,13 @@ impl Node {
         };
         let (mut updater, mut suspended) =
             (self.paused_app_updater(), self.shared.restrictions.suspended.subscribe());
-        let mut before = Arc::clone(&served.borrow().fleet);
+        let mut before = served.borrow().clone();
         loop {
-            let LastKnownGood { identity, fleet } = served.borrow_and_update().clone();
-            updater.follow(&before, &fleet, identity.node).await;
-            updater.update(&fleet, identity.node, &self.shared.restrictions.paused_apps()).await;
-            self.shared.restrictions.set_applied(fleet.clone());
-            before = fleet;
+            let now = served.borrow_and_update().clone();
+            updater.follow(&before, &now).await;
+            updater.update(&now.fleet, now.identity.node, &self.shared.restrictions.paused_apps()).await;
+            self.shared.restrictions.set_applied(now.fleet.clone());
+            before = now;
             // Cancel-safe: watch channels lose nothing. Their senders are owned by `self`.
             tokio::select! {
                 _ = served.changed() => {}
@@ -633,14 +629,15 @@ impl Node {
 
         let running = serving.running.clone();
         tasks.spawn("bundles", self.shared.bundles.clone().run(replica.clone(), serving.desired.subscribe()));
-        tasks.spawn("serving", serving.publish_applied(replica.clone()));
-        // Until they are counted, a drain must not take the old processes of a reload for empty.
-        let old_connections = Arc::new(AtomicU64::new(self.upgrades.is_successor().into()));
+        let (listed, old_processes) = watch::channel((!self.upgrades.is_successor()).then(Vec::new));
         if self.upgrades.is_successor() {
-            let count =
-                draining_activity::count_connections(config.data_dir.clone(), old_connections.clone());
-            tasks.spawn("old processes", count);
+            let (data_dir, served) = (config.data_dir.clone(), serving.desired.subscribe());
+            tasks.spawn(
+                "old processes",
+                upgrade::old_processes::watch(data_dir, self.upgrades.supervisor, served, listed),
+            );
         }
+        tasks.spawn("serving", serving.publish_applied(replica.clone()));
         tasks.spawn(
             "report",
             agent::report(
@@ -649,7 +646,7 @@ impl Node {
                 balancers.clone(),
                 running,
                 proxy.clone(),
-                old_connections,
+                old_processes,
                 stopping,
             ),
         );

@@ -1,6 +1,6 @@
 //! Tests `balance = "failover"` across upgrades and moves.
 
-use std::{fs, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use flotilla_chaos_tests::{
     client::get_with_host,
@@ -43,10 +43,8 @@ async fn sessions_in_a_replaced_process_follow_later_applies_and_drains() {
         ping(sessions.last_mut().unwrap()).await;
     }
     let file = fleet.directory().join(fleet.node(0).name()).join("node.toml");
-    let settings = fs::read_to_string(&file).unwrap().replace("[traffic]", "[traffic]\nreload_drain = '1h'");
-    fs::write(&file, settings).unwrap();
     fleet.cli(["node", "upgrade", "-f", file.to_str().unwrap()]).await.assert_exit(0);
-    // Without failover, the old process stops following after this time.
+    // By then the old process has unloaded what it does not need.
     sleep(2 * DRAIN).await;
     for session in &mut sessions {
         ping(session).await;

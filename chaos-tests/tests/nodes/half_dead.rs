@@ -22,7 +22,7 @@ use flotilla_chaos_tests::{
 use flotilla_test_tls::Params;
 use nix::{
     sys::signal::{
-        Signal::{SIGHUP, SIGKILL, SIGTERM, SIGUSR1, SIGUSR2},
+        Signal::{SIGKILL, SIGTERM, SIGUSR1, SIGUSR2},
         kill,
     },
     unistd::Pid,
@@ -116,22 +116,19 @@ pub(crate) async fn reload(fleet: &TestFleet) -> Output {
     run(fleet, &[0], &format!("node upgrade -f {}", settings(fleet).display())).await.assert_exit(0)
 }
 
-/// Sets `reload_drain` to an hour, reloads, and returns the id of the process that then serves.
-async fn reload_with_long_drain(fleet: &TestFleet) -> Pid {
-    if !fs::read_to_string(settings(fleet)).unwrap().contains("reload_drain") {
-        edit_settings(fleet, "[traffic]", "[traffic]\nreload_drain = '1h'");
-    }
+/// Reloads, and returns the id of the process that then serves.
+pub(crate) async fn reload_to_pid(fleet: &TestFleet) -> Pid {
     let output = reload(fleet).await.stdout;
     let pid = output.split_once("(process ").and_then(|(_, rest)| rest.split_once(')')).expect(&output).0;
     Pid::from_raw(pid.parse().unwrap())
 }
 
-async fn wait_until_closed(mut session: TcpStream) {
+pub(crate) async fn wait_until_closed(mut session: TcpStream) {
     drop(timeout(2 * SOON, session.read_to_end(&mut Vec::new())).await.expect("the deadline closes it"));
 }
 
 /// Opens a session in the process that serves. An old one still accepts for a moment after a reload.
-async fn open_session(fleet: &TestFleet) -> TcpStream {
+pub(crate) async fn open_session(fleet: &TestFleet) -> TcpStream {
     eventually("one process listens", SOON, async || {
         let address = fleet.node(0).port(8080).to_string();
         let sockets = Command::new("ss").args(["-Hltnp", "src", &address]).output().unwrap().stdout;
@@ -192,7 +189,7 @@ async fn the_main_process_ends_with_the_one_that_serves_while_an_older_one_drain
             reload(&fleet).await;
         }
         let _session = open_session(&fleet).await;
-        let serving = reload_with_long_drain(&fleet).await;
+        let serving = reload_to_pid(&fleet).await;
         fleet.file("0.log", "");
         kill(serving, signal).unwrap();
         assert_eq!(fleet.node_mut(0).wait_for_exit().await.code(), Some(code), "{reloads_before} {signal}");
@@ -207,7 +204,7 @@ async fn a_stop_is_graceful_during_a_reload_and_with_signals_to_every_process() 
     fleet.init(0).await;
     fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
     let old = open_session(&fleet).await;
-    let serving = reload_with_long_drain(&fleet).await;
+    let serving = reload_to_pid(&fleet).await;
     let new = open_session(&fleet).await;
     let signal_all = || {
         for signal in [SIGUSR1, SIGUSR2, SIGTERM] {
@@ -238,14 +235,14 @@ async fn a_stop_is_graceful_during_a_reload_and_with_signals_to_every_process() 
 async fn a_draining_process_keeps_its_sessions_when_a_newer_one_that_drains_is_killed() {
     let (fleet, origin) = (TestFleet::start(PROGRAM, 1).await, Echo::start("web"));
     fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
-    reload_with_long_drain(&fleet).await;
+    reload_to_pid(&fleet).await;
     let mut kept = open_session(&fleet).await;
-    let killed = reload_with_long_drain(&fleet).await;
+    let killed = reload_to_pid(&fleet).await;
     let _lost = open_session(&fleet).await;
-    reload_with_long_drain(&fleet).await;
+    reload_to_pid(&fleet).await;
     kill(killed, SIGKILL).unwrap();
     eventually("its parent notices", SOON, async || kill(killed, None).err().ok_or("a zombie")).await;
-    reload_with_long_drain(&fleet).await;
+    reload_to_pid(&fleet).await;
     kept.write_all(b"!").await.unwrap();
     while kept.read_u8().await.unwrap() != b'!' {}
 }
@@ -277,13 +274,13 @@ async fn a_deletion_and_a_drain_close_the_sessions_of_an_old_process_at_their_de
     let app = spec::app("web", "8080", &[origin.address()], "");
     fleet.apply(&app).await.assert_exit(0);
     let session = open_session(&fleet).await;
-    reload_with_long_drain(&fleet).await;
+    reload_to_pid(&fleet).await;
     run(&fleet, &[0], "app delete web --yes --wait=closed").await.assert_exit(0);
     wait_until_closed(session).await;
 
     fleet.apply(&app).await.assert_exit(0);
     let session = open_session(&fleet).await;
-    reload_with_long_drain(&fleet).await;
+    reload_to_pid(&fleet).await;
     let drain = format!("node drain {} --quiet-for 1s --deadline 8s", fleet.node(0).name());
     run(&fleet, &[1], &drain).await.assert_contains("force-closed");
     wait_until_closed(session).await;
@@ -383,32 +380,6 @@ async fn a_stalled_worker_fails_readiness_and_the_watchdog_until_it_runs_again()
 
 #[tokio::test]
 #[ignore = "long scenario"]
-async fn sessions_have_their_own_deadline_in_a_reload_but_not_in_a_stop() {
-    let (mut fleet, origin) = (TestFleet::empty(PROGRAM), Echo::start("web"));
-    fleet.add(NodeSettings { drain: "1s".to_owned(), ..NodeSettings::default() }).await;
-    fleet.init(0).await;
-    fleet.apply(&spec::app("web", "8080", &[origin.address()], "")).await.assert_exit(0);
-    let mut long = open_session(&fleet).await;
-    edit_settings(&fleet, "[traffic]", "[traffic]\nreload_drain = '1h'");
-    reload(&fleet).await.assert_contains("for up to 1h");
-
-    // The signal goes to the first process, which still drains.
-    let short = open_session(&fleet).await;
-    edit_settings(&fleet, "reload_drain = '1h'", "reload_drain = '3s'");
-    fleet.node(0).signal(SIGHUP);
-    wait_until_closed(short).await;
-
-    // The default also comes from the new file.
-    edit_settings(&fleet, "reload_drain = '3s'", "");
-    edit_settings(&fleet, "\ndrain = \"1s\"", "\ndrain = '2s'");
-    reload(&fleet).await.assert_contains("for up to 2s");
-    long.write_all(b"!").await.unwrap();
-    while long.read_u8().await.unwrap() != b'!' {}
-    assert!(fleet.node_mut(0).stop().await.success());
-}
-
-#[tokio::test]
-#[ignore = "long scenario"]
 async fn a_reload_moves_tcp_and_udp_ports_between_one_address_and_the_wildcard() {
     if !network::enter_namespace("ip link set lo up") {
         return;
@@ -423,7 +394,6 @@ async fn a_reload_moves_tcp_and_udp_ports_between_one_address_and_the_wildcard()
         "check = 'none'",
     );
     fleet.apply(&(web(&origin) + &logs)).await.assert_exit(0);
-    edit_settings(&fleet, "[traffic]", "[traffic]\nreload_drain = '1h'");
     let (node, elsewhere) = (fleet.node(0), SocketAddr::from((Ipv4Addr::new(127, 0, 0, 2), 8080)));
     let one = format!("\naddress = \"{}\"", node.port(8080).ip());
     let (all, mut buffer) = ("\naddress = '0.0.0.0'", [0; 64]);

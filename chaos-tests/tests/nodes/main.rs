@@ -63,6 +63,7 @@ mod propagation;
 mod recovery;
 mod rejoin;
 mod released;
+mod reloads;
 mod restrictions;
 mod rollouts;
 mod scale;

@@ -305,7 +305,7 @@ mod tests {
         check(&with(silent), &[("W0720", "no diagnostics from n3: it does not answer")]);
         let mut down = with(silent);
         down.health.nodes =
-            vec![NodeHealth { name: "n3".into(), state: "drained".into(), reason: String::new() }];
+            vec![NodeHealth { name: "n3".into(), state: "drained".into(), ..NodeHealth::default() }];
         check(&down, &[]);
         down.health.nodes[0].state = "down".into();
         down.health.problems =

@@ -13,9 +13,9 @@ use crate::{
 /// Hot-restart the local node with a new binary, without closing any port
 ///
 /// The new process inherits the listening sockets and prepares all apps that are being served. Only then does it take
-/// over, while the old process drains its sessions, and closes those that outlast `[traffic] reload_drain`. If anything
-/// fails before that, the old process keeps running and this command reports the error. The node config file is
-/// reloaded; a change of `workers` needs a full restart.
+/// over, and the old process keeps its open sessions until they end. If anything fails before that, the old process
+/// keeps running and this command reports the error. The node config file is reloaded; a change of `workers` needs a
+/// full restart.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node upgrade                        # after replacing the binary or node.toml

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use flotilla_api::{
     health::Severity,
-    v1::{AppHealth, BalancerStatus, Certificate, NodeHealth, Rollout},
+    v1::{AppHealth, BalancerStatus, Certificate, NodeHealth, OldProcess, Rollout},
 };
 
 use super::FleetStatus;
@@ -36,7 +36,7 @@ pub(super) fn region_row(status: &FleetStatus) -> Vec<TableCell> {
 pub(super) fn screen(status: &FleetStatus, output: &Output) -> String {
     let sections = [
         headline(status, output) + &health::render_problems(&status.health.problems, output),
-        nodes(status, output),
+        nodes(status, output) + &old_processes(status, output),
         apps(status, output),
         rollouts(&status.rollouts, output)
             + &status
@@ -90,6 +90,31 @@ fn nodes(status: &FleetStatus, output: &Output) -> String {
     };
     let columns = ["NODE", "STATE", "ROLE", "ZONE", "VERSION", "APPS", "CONNS"];
     section("Nodes", &summary, &columns, nodes.into_iter().map(row).collect(), output)
+}
+
+fn old_processes(status: &FleetStatus, output: &Output) -> String {
+    let all =
+        status.health.nodes.iter().flat_map(|node| node.old_processes.iter().map(move |old| (node, old)));
+    let row = |(node, old): (&NodeHealth, &OldProcess)| {
+        let replaced = match old.replaced_ms {
+            0 => "-".to_owned(),
+            at => format!("{} ago", age(status.cluster.now_ms.saturating_sub(at))),
+        };
+        vec![
+            text(&node.name),
+            number(old.pid.to_string()),
+            text(&old.version),
+            text(replaced),
+            number(old.connections.to_string()),
+        ]
+    };
+    let rows: Vec<_> = all.map(row).collect();
+    if rows.is_empty() {
+        return String::new();
+    }
+    let (summary, columns) =
+        (format!("{} with open sessions", rows.len()), ["NODE", "PID", "VERSION", "REPLACED", "CONNS"]);
+    format!("\n{}", section("Old processes", &summary, &columns, rows, output))
 }
 
 /// Counts the apps by state, and lists those that are not healthy, the worst first.

@@ -128,9 +128,6 @@ pub struct TrafficSection {
     /// How long a stopping node waits for open connections to drain. Default: 30 seconds.
     #[serde(with = "duration")]
     pub drain: Option<Duration>,
-    /// How long open sessions may stay in the old process after a reload. Default: `drain`.
-    #[serde(with = "duration")]
-    pub reload_drain: Option<Duration>,
     /// How long the slowest load balancer needs to notice that the node is ready, or no longer is. Default: 5 seconds.
     #[serde(with = "duration")]
     pub balancer_delay: Option<Duration>,
@@ -312,7 +309,6 @@ pub struct Config {
     pub is_traffic_advertise_derived: bool,
     pub nginx: Option<NginxConfig>,
     pub drain: Duration,
-    pub reload_drain: Option<Duration>,
     pub balancer_delay: Duration,
     pub port_pool: (u16, u16),
     pub reserved_ports: Vec<u16>,
@@ -453,7 +449,6 @@ impl ConfigFile {
                 pid: nginx.pid.unwrap_or_else(|| PathBuf::from("/run/nginx.pid")),
             }),
             drain: self.traffic.drain.unwrap_or(Duration::from_secs(30)),
-            reload_drain: self.traffic.reload_drain,
             balancer_delay: self.traffic.balancer_delay.unwrap_or(Duration::from_secs(5)),
             port_pool: problems.value_or(port_pool, (20_000, 29_999)),
             reserved_ports: self.ports.reserved.unwrap_or_else(|| vec![22]),

@@ -202,6 +202,8 @@ pub(crate) struct PortBinding {
     pub(crate) is_removed: AtomicBool,
     /// Whether HTTP clients are signalled to reconnect; see [`crate::proxy::Proxy::drain_connections_of`].
     pub(crate) is_draining: AtomicBool,
+    /// Whether open connections get no further request; see [`crate::proxy::Proxy::retire_apps`].
+    pub(crate) is_retired: AtomicBool,
 }
 
 /// The apps that share one listening port.
@@ -262,6 +264,7 @@ impl PortBinding {
             heavy_hitters: OnceLock::new(),
             is_removed: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
+            is_retired: AtomicBool::new(false),
         }
     }
 }

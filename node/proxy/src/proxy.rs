@@ -722,10 +722,10 @@ impl Proxy {
         self.0.shared.overload.footprint()
     }
 
-    /// Whether this proxy fits into its memory budget beside the [`Proxy::memory_footprint`] of the one that it replaces,
-    /// or the siblings of that hold too little to wait for.
-    pub fn has_room_beside(&self, footprint: (u64, u64)) -> bool {
-        self.0.shared.overload.has_room_beside(footprint)
+    /// Whether this proxy fits into its memory budget beside the one that it replaces, which has `predecessor` bytes outside
+    /// its requests and cache, and the processes `older`; or those hold too little to make a difference.
+    pub fn has_room_beside(&self, predecessor: u64, older: &[u32]) -> bool {
+        self.0.shared.overload.has_room_beside(predecessor, older)
     }
 
     /// Whether the memory budget leaves anything for requests beside what this process uses now.
@@ -875,8 +875,8 @@ impl Proxy {
     }
 
     /// Like [`Proxy::shutdown`], but closes HTTP connections that have been idle for `idle`, not for half of `deadline`.
-    /// It suits a process that has been replaced, whose end nothing waits for: access log lines also wait until `deadline`
-    /// for a destination that is unavailable.
+    /// It suits a process that has been replaced, whose end nothing waits for: access log lines also wait up to a
+    /// minute for a destination that is unavailable.
     pub async fn shutdown_with_idle_timeout(self, deadline: Duration, idle: Duration) {
         self.stop(deadline, idle, deadline).await;
     }
@@ -1037,6 +1037,8 @@ impl Inner {
         let end = start + deadline;
         let idle = u64::try_from(idle.as_millis()).unwrap_or(u64::MAX).max(1);
         self.shared.shutdown_idle_millis.store(idle, Relaxed);
+        self.shared.overload.is_stopping.store(true, Relaxed);
+        self.caches.limit_capacity(0);
         self.close_all_ports();
         self.command_all(|| WorkerCommand::Stop);
         self.wait_until_empty(end).await;
@@ -1057,10 +1059,13 @@ impl Inner {
     }
 
     async fn wait_until_empty(self: &Arc<Self>, end: Instant) {
+        let start = Instant::now();
         while Instant::now() < end
             && (self.shared.admission.open_connections() > 0 || self.state().has_ports())
         {
-            tokio::time::sleep(SHUTDOWN_POLL).await;
+            // A replaced process may wait for days.
+            let pause = (start.elapsed() / 1_000).clamp(SHUTDOWN_POLL, Duration::from_secs(1));
+            tokio::time::sleep(pause).await;
             // A concurrent call on another thread may have opened a port after the others were closed.
             self.close_all_ports();
         }

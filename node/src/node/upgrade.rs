@@ -5,15 +5,14 @@
 //! 2. When it is ready, this process briefly leaves the cluster: its tasks stop and its store closes. Traffic continues.
 //! 3. The new process receives every listening socket, opens the store, joins Raft, and serves. Both processes accept
 //!    connections now.
-//! 4. This process drains its sessions and exits. Until then it enforces the new process's client CAs and CRLs
-//!    (`client_ca_sync`), and applies new versions of paused apps (`state_sync`).
+//! 4. This process follows the fleet through the new one until its last session has ended, and exits (`replaced`). It
+//!    ends earlier only if it cannot follow, or a later reload needs its memory (`old_processes`).
 //!
 //! Any failure before step 4 kills the new process, and this process reopens its store. So only one of the two ever has
 //! the store, and only one is a member. Upgrade requests arrive through `control_socket`.
 
 use std::{
     collections::BTreeSet,
-    convert::Infallible,
     ffi::OsString,
     io,
     os::{fd::OwnedFd, unix::net::UnixStream},
@@ -25,25 +24,23 @@ use std::{
 
 use anyhow::Context as _;
 use flotilla_proxy::InheritedPort;
-use flotilla_raft_store::{Fleet, LastKnownGood, codec::encode_fleet};
+use flotilla_raft_store::{LastKnownGood, codec::encode_fleet};
 use futures_util::future::join_all;
 use nix::unistd::Pid;
 use tokio::{
-    signal::unix::{SignalKind, signal},
-    sync::{mpsc, oneshot},
+    sync::{mpsc, oneshot, watch},
     time::{Instant, timeout, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error, info, warn};
+use tracing::{error, info, warn};
 
 use self::{
     new_process::OldProcess,
     protocol::{ChildMessage, Handoff, Hello, IpcChannel},
-    supervisor::StopSignals,
 };
 use super::Node;
 use crate::{
-    agent::{recheck, replaced::SessionDeadlines},
+    agent::recheck,
     api::context::NodeContext,
     balancer::check_history::SavedChecks,
     cluster::{
@@ -51,14 +48,15 @@ use crate::{
         ticket_keys::KeySet,
     },
     host::{data_dir, sockets},
-    restrictions::draining_activity,
 };
 
 pub(super) mod client_ca_sync;
 pub(crate) mod control_socket;
 pub(crate) mod executable_path;
 pub(super) mod new_process;
+pub(super) mod old_processes;
 mod protocol;
+mod replaced;
 pub(super) mod state_sync;
 pub(crate) mod supervisor;
 
@@ -67,13 +65,7 @@ pub(crate) mod supervisor;
 pub(crate) const TAKE_OVER_FLAG: &str = "--take-over";
 
 pub(super) const NEEDS_RESTART: &str = "`[limits] workers` has changed, and takes effect only at a restart";
-const NO_ROOM: &str = "the processes of earlier reloads still drain their sessions, and leave too little memory for \
-                       another; wait for them, restart the node, or raise `[limits] memory_budget_bytes`";
 
-/// How often an old process fetches the cluster state while no app is paused.
-const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// The same, while it may have idle connections.
-const IDLE_FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the new process of a binary upgrade may take to confirm that it can take over.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the new process of a binary upgrade may take to prepare the config generations that the old process serves.
@@ -119,13 +111,12 @@ pub(super) struct NewProcess {
     channel: IpcChannel,
     program: PathBuf,
     version: String,
-    reload_drain: Option<Duration>,
     needs_restart: bool,
     is_0_5_or_later: bool,
     /// Makes the thread that sends the shared data of filters do so at once. It then drops the message.
     filter_data: SyncSender<oneshot::Sender<()>>,
-    /// What this process served when it handed over.
-    served: Option<LastKnownGood>,
+    /// What this process served when it handed over. The tasks that outlast the handover still subscribe to it.
+    served: Option<watch::Sender<LastKnownGood>>,
 }
 
 impl UpgradeState {
@@ -242,11 +233,10 @@ impl Node {
                 let sessions = self.shared.proxy.connections();
                 let pid = new_process.process.id();
                 info!(version = new_process.version, pid, sessions, "the new process has taken over");
-                let NewProcess { version, reload_drain, needs_restart, .. } = &new_process;
-                let deadline = humantime::format_duration(reload_drain.unwrap_or(self.shared.config.drain));
+                let NewProcess { version, needs_restart, .. } = &new_process;
                 let note = if *needs_restart { format!("; {NEEDS_RESTART}") } else { String::new() };
                 request.respond(Ok(format!(
-                    "node {} runs {version} (process {pid}); {sessions} sessions are draining in the old process, for up to {deadline}{note}",
+                    "node {} runs {version} (process {pid}); the old process keeps its {sessions} sessions until they end{note}",
                     self.shared.config.name
                 )));
                 Ok(Some(new_process))
@@ -311,7 +301,6 @@ impl Node {
             channel,
             program,
             version: String::new(),
-            reload_drain: None,
             needs_restart: false,
             is_0_5_or_later: false,
             filter_data,
@@ -326,10 +315,6 @@ impl Node {
             let fleet = served.as_ref().map(|served| encode_fleet(&served.fleet)).unwrap_or_default();
             let hello = Hello { fleet_bytes: fleet.len(), has_filter_data: input.is_some(), ..hello };
             let new_process = new_process.handshake(&hello, &fleet)?;
-            // A newer process checks this against its own budget.
-            if !new_process.is_0_5_or_later && !shared.proxy.has_room_beside(hello.memory_footprint) {
-                return Err(new_process.abort(NO_ROOM));
-            }
             let deadline = Instant::now() + PREPARE_TIMEOUT;
             new_process.prepare(input.as_slice(), |unready| {
                 runtime.block_on(failing_here(&shared, served.as_ref(), unready, deadline))
@@ -353,7 +338,9 @@ impl Node {
         new_process.flush_filter_data().await;
         self.shared.limits.resign();
         self.transfer_leadership().await;
-        let served = self.stop_tasks().await;
+        let desired = self.stop_tasks().await;
+        // The state on disk may be older, because the task that writes it has had no time to finish.
+        let served = desired.as_ref().map(|desired| desired.borrow().clone());
         let closed = self.close_store().await;
         let result = match closed.and_then(|()| Ok(self.shared.proxy.hand_off_sockets()?)) {
             Ok(apps) => {
@@ -373,7 +360,7 @@ impl Node {
         match result {
             Ok(new_process) => {
                 info!(handover_time = ?started.elapsed(), "the new process is now the cluster member");
-                Ok(Ok(NewProcess { served, ..new_process }))
+                Ok(Ok(NewProcess { served: desired, ..new_process }))
             }
             Err(reason) => {
                 warn!(error = reason, "the new process failed to take over; resuming cluster membership");
@@ -388,7 +375,7 @@ impl Node {
 
     /// Stops this node's control plane tasks for a binary upgrade, so that it no longer applies changes, sends reports
     /// or makes decisions. Traffic continues unchanged. Returns the cluster state that the node serves.
-    async fn stop_tasks(&mut self) -> Option<LastKnownGood> {
+    async fn stop_tasks(&mut self) -> Option<watch::Sender<LastKnownGood>> {
         self.opening.shutdown().await;
         self.postponed_rejoin.shutdown().await;
         self.stop.cancel();
@@ -401,140 +388,12 @@ impl Node {
         }
         self.member_tasks = None;
         self.stop = CancellationToken::new();
-        // The state on disk may be older, because the task that writes it has had no time to finish.
-        self.serving.send_replace(None).map(|serving| serving.desired.borrow().clone())
+        self.serving.send_replace(None).map(|serving| serving.desired)
     }
 
     async fn close_store(&mut self) -> anyhow::Result<()> {
         let Some(replica) = self.publish(None) else { return Ok(()) };
         replica.close().await
-    }
-
-    /// Drains this process's sessions after a binary upgrade, while the new process accepts all new sessions. Stop
-    /// signals are also forwarded to the new process.
-    ///
-    /// If this is the node's original process, it must keep running afterwards as the supervisor of the newer
-    /// processes. `signals` is then returned for the supervisor to listen on. Any other process gets `None`.
-    pub(super) async fn drain_after_upgrade(
-        self,
-        new_process: &NewProcess,
-        mut signals: StopSignals,
-    ) -> anyhow::Result<Option<StopSignals>> {
-        let is_supervisor = !self.upgrades.is_successor();
-        if is_supervisor {
-            supervisor::become_subreaper().context("failed to become a child subreaper")?;
-        }
-        let drain = self.shared.config.drain;
-        let deadline = new_process.reload_drain.unwrap_or(drain);
-        let finished =
-            self.shared.proxy.clone().shutdown_with_idle_timeout(deadline, drain.min(deadline) / 2);
-        let (mut hangup, mut stopped_at) = (signal(SignalKind::hangup())?, None::<Instant>);
-        let policies = client_ca_sync::follow(&self.shared.config.data_dir, &self.shared.proxy);
-        let restrictions = self.follow_restrictions(new_process.served.clone());
-        let activity = draining_activity::serve(&self.shared.config.data_dir, &self.shared.proxy);
-        let apps = self.follow_apps(new_process.served.clone(), Instant::now() + drain);
-        tokio::pin!(finished, policies, restrictions, activity, apps);
-        let (mut relay, mut successors) = (
-            supervisor::SignalRelay::default(),
-            supervisor::Successors::new(self.upgrades.supervisor, Some(&new_process.process)),
-        );
-        while relay.count() < 2 && stopped_at.is_none_or(|at| at.elapsed() < drain) {
-            // The service manager restarts the node only when this process has ended.
-            successors.reap()?;
-            if successors.have_all_stopped() {
-                stopped_at.get_or_insert_with(Instant::now);
-            }
-            // Cancel-safe: no signal is lost, and the other futures are pinned outside.
-            tokio::select! {
-                () = &mut finished => break,
-                never = &mut policies => match never {},
-                never = &mut restrictions => match never {},
-                never = &mut activity => match never {},
-                never = &mut apps => match never {},
-                signal = signals.recv() => {
-                    relay.receive(signal);
-                    stopped_at.get_or_insert_with(Instant::now);
-                }
-                _ = hangup.recv() => supervisor::request_reload()?,
-                () = tokio::time::sleep(supervisor::REAP_INTERVAL) => {}
-            }
-            relay.flush().context("failed to forward a signal")?;
-        }
-        match relay.count() {
-            0 | 1 => info!(open = self.shared.proxy.connections(), "the drain has ended"),
-            _ => warn!("received a second signal; aborting open sessions"),
-        }
-        new_process.flush_filter_data().await;
-        self.trace_export.finish().await;
-        if relay.count() > 0 {
-            return supervisor::wait_for_children(signals, relay).await.map(|()| None);
-        }
-        successors.reap()?;
-        Ok(is_supervisor.then_some(signals))
-    }
-
-    /// Keeps the apps of a replaced process current `until` its idle connections, which may send another request, are closed.
-    /// The sessions of a failover pool must follow its choice to the end.
-    async fn follow_apps(&self, mut served: Option<LastKnownGood>, until: Instant) -> Infallible {
-        let mut updater = self.paused_app_updater();
-        let has_failover = |fleet: &Fleet| {
-            fleet.apps.values().any(|app| app.spec.pools().any(|pool| pool.balance.is_failover))
-        };
-        let at_reload = served.as_ref().map(|served| served.fleet.clone()).unwrap_or_default();
-        let mut domains = at_reload.domains().checksum();
-        while let Some(LastKnownGood { identity, fleet }) = &mut served {
-            let has_idle_connections = Instant::now() < until;
-            if !has_idle_connections && !has_failover(fleet) {
-                break;
-            }
-            if let Ok(Some(newer)) = state_sync::fetch(&self.shared.config.data_dir, fleet.index).await {
-                updater.follow(fleet, &newer, identity.node).await;
-                *fleet = newer.into();
-            }
-            if has_idle_connections
-                && let Ok(Some((checksum, apps))) =
-                    state_sync::fetch_domains(&self.shared.config.data_dir, domains).await
-            {
-                updater.reroute_domains(&at_reload, apps);
-                domains = checksum;
-            }
-            tokio::time::sleep(if has_idle_connections { IDLE_FOLLOW_INTERVAL } else { FOLLOW_INTERVAL })
-                .await;
-        }
-        std::future::pending().await
-    }
-
-    /// Keeps applying client bans, app pauses, maintenance mode and the deadlines of sessions in a process that a binary upgrade has
-    /// replaced, while that process drains its connections. The updates come from the new process. A paused app is
-    /// first switched to its latest configuration, so that its queued requests use that configuration when it resumes.
-    async fn follow_restrictions(&self, served: Option<LastKnownGood>) -> Infallible {
-        let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
-        let (mut updater, mut fleet) = (self.paused_app_updater(), Fleet::default());
-        let mut deadlines = served.map(|served| SessionDeadlines::new(self.shared.proxy.clone(), served));
-        let mut fetched_at = Instant::now();
-        let follow_state = async || {
-            let paused = restrictions.paused_apps();
-            if paused.is_empty() && fetched_at.elapsed() < FOLLOW_INTERVAL {
-                return;
-            }
-            fetched_at = Instant::now();
-            match state_sync::fetch(&config.data_dir, fleet.index).await {
-                Ok(Some(newer)) => {
-                    fleet = newer;
-                    if let Some(deadlines) = &mut deadlines {
-                        deadlines.follow(&fleet);
-                    }
-                }
-                Ok(None) => {}
-                Err(error) => debug!(error = format!("{error:#}"), "failed to fetch the cluster state"),
-            }
-            // The state has only this node's assignments.
-            if let Some(&me) = fleet.assignments.keys().next() {
-                updater.update(&fleet, me, &paused).await;
-                restrictions.set_applied(fleet.clone().into());
-            }
-        };
-        crate::restrictions::file::follow(restrictions, &config.data_dir, follow_state).await
     }
 }
 
@@ -562,11 +421,10 @@ impl NewProcess {
             .and_then(|()| self.channel.send(hello))
             .and_then(|()| self.channel.send_bytes(fleet))
             .and_then(|()| self.channel.receive::<ChildMessage>());
-        let Ok(ChildMessage::Understands { version, reload_drain, workers, reads_auth_state }) = handshake
-        else {
+        let Ok(ChildMessage::Understands { version, workers, reads_auth_state, .. }) = handshake else {
             return Err(self.reject(handshake, "responded"));
         };
-        (self.version, self.reload_drain, self.is_0_5_or_later) = (version, reload_drain, reads_auth_state);
+        (self.version, self.is_0_5_or_later) = (version, reads_auth_state);
         self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
         Ok(self)
     }

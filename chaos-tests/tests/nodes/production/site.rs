@@ -100,9 +100,6 @@ impl Site {
 
         sh(&format!("cp -r {:?} {WORK}; cp {filter:?} {WORK}/apps; mkdir -p {WORK}/secrets", shipped()))
             .await;
-        for node in 1..=4 {
-            edit(&format!("nodes/n{node}.toml"), r#"reload_drain = "1h""#, r#"reload_drain = "25s""#);
-        }
         if site.previous.is_some() || site.released.is_some() {
             sh(&format!("sed -i '/needs 0.[56] on every node/d' {WORK}/apps/*.toml {WORK}/setup.sh")).await;
         }

@@ -152,36 +152,6 @@ async fn a_reload_fails_if_a_probe_passes_only_in_the_old_process_however_slowly
     upgrade(&fleet, 0, None).await.assert_exit(1).assert_contains("not ready after 60 s");
 }
 
-#[tokio::test]
-#[ignore = "long scenario"]
-async fn a_downgrade_is_refused_while_draining_processes_fill_the_memory_budget() {
-    let (mut fleet, echo) = (TestFleet::empty(PROGRAM), Echo::start("echo"));
-    let extra_config = "[limits]\nmemory_budget_bytes = \"128MiB\"".to_owned();
-    fleet.add(NodeSettings { extra_config, drain: "1h".to_owned(), ..NodeSettings::default() }).await;
-    fleet.init(0).await;
-    fleet.apply(&spec::app("raw", "9000", &[echo.address()], "")).await.assert_exit(0);
-    let handshake = r#"echo '{"understands":{"version":"0.4.0"}}' >&0; exec sleep 5"#;
-    let released = fleet.file("released", &format!("#!/bin/sh\n{handshake}\n"));
-    fs::set_permissions(&released, fs::Permissions::from_mode(0o755)).unwrap();
-    // Each session keeps its process running.
-    let mut sessions = Vec::new();
-    while sessions.len() < 16 {
-        let mut session = TcpStream::connect(fleet.node(0).port(9000)).await.unwrap();
-        assert_echo(&mut session, b"open").await;
-        sessions.push(session);
-        let output = upgrade(&fleet, 0, None).await;
-        if output.code == Some(0) {
-            continue;
-        }
-        output.assert_contains("too little memory");
-        // A draining process may have freed just enough meanwhile.
-        if upgrade(&fleet, 0, Some(&released)).await.assert_exit(1).stderr.contains("too little memory") {
-            return;
-        }
-    }
-    panic!("no downgrade was refused for lack of memory");
-}
-
 /// Receives the next `sd_notify` message that the node under test sends to systemd.
 async fn recv_notification(systemd: &UnixDatagram) -> String {
     let mut text = [0; 64];

@@ -58,10 +58,15 @@ fn node_health(node: &Node, has_leader: bool) -> NodeHealth {
         "ready" => ("healthy", ""),
         other => (other, ""),
     };
-    NodeHealth { name: node.name.clone(), state: state.to_owned(), reason: reason.to_owned() }
+    NodeHealth {
+        name: node.name.clone(),
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+        ..NodeHealth::default()
+    }
 }
 
-fn node_problem(NodeHealth { name, state, reason }: &NodeHealth) -> Option<HealthProblem> {
+fn node_problem(NodeHealth { name, state, reason, .. }: &NodeHealth) -> Option<HealthProblem> {
     let (kind, message) = match state.as_str() {
         "down" => (ProblemKind::NodeDown, format!("node {name} is down: {reason}")),
         "degraded" if reason.is_empty() => {

@@ -111,6 +111,7 @@ impl LoadMeter {
             concerns: flotilla_proxy::Concern::all(),
             unanswered: BTreeMap::new(),
             accepted: BTreeMap::new(),
+            old_processes: Vec::new(),
             quiet_for: now.duration_since(self.quiet_since),
             cpu_percent: self.cpu_percent,
             failover_choices: proxy.failover_choices(),

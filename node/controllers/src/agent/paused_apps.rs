@@ -10,7 +10,7 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_proxy::{NodeSettings, Proxy};
-use flotilla_raft_store::{Fleet, GenerationId, NodeId, Traffic};
+use flotilla_raft_store::{Fleet, GenerationId, LastKnownGood, NodeId, Traffic};
 use flotilla_spec::AppName;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info};
@@ -36,7 +36,7 @@ const WARM_UP_INTERVAL: Duration = Duration::from_millis(10);
 /// new targets when it resumes.
 pub struct PausedAppUpdater {
     proxy: Proxy,
-    settings: NodeSettings,
+    pub(super) settings: NodeSettings,
     secrets: Arc<DecryptedSecrets>,
     lending: Lending,
     /// The new configuration versions of paused apps that this process has already tried to activate. Each version is
@@ -62,7 +62,8 @@ impl PausedAppUpdater {
             let Some(generation) = fleet.apps.get(app).and_then(|app| app.serving) else { continue };
             let key = (app.clone(), generation);
             let loaded = self.proxy.status_of([app.as_str()]);
-            if loaded.iter().all(|loaded| loaded.generation != generation.0 || loaded.percent < 100)
+            if !loaded.is_empty()
+                && loaded.iter().all(|loaded| loaded.generation != generation.0 || loaded.percent < 100)
                 && !self.attempted.contains(&key)
             {
                 self.attempted.push(key);
@@ -77,13 +78,20 @@ impl PausedAppUpdater {
     }
 
     /// Applies what has changed since `before`: secrets, drains, weights, lenders and versions.
-    pub async fn follow(&mut self, before: &Fleet, fleet: &Fleet, me: NodeId) {
+    pub async fn follow(
+        &mut self,
+        before: &LastKnownGood,
+        LastKnownGood { identity, fleet }: &LastKnownGood,
+    ) {
+        let me = identity.node;
         self.secrets.update(fleet);
         self.lending.publish(fleet, me, &self.settings, &self.proxy);
         let (this, mut switches) = (&*self, Vec::new());
-        for app in fleet.apps.keys() {
+        let loaded = self.proxy.apps();
+        for (app, _) in loaded.iter().filter_map(|app| fleet.apps.get_key_value(&AppName::parse(app).ok()?)) {
             apply_target_weights(&self.proxy, fleet, app);
-            if let Some((old, new)) = before.traffic(me, app).zip(fleet.traffic(me, app))
+            if let Some((old, new)) =
+                before.fleet.traffic(before.identity.node, app).zip(fleet.traffic(me, app))
                 && let Some(generation) = next_generation(old, new)
             {
                 switches.push(async move {

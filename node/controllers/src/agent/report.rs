@@ -1,15 +1,8 @@
 //! Sends this node's status reports to the leader, with the state of the apps that it runs.
 
-use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use flotilla_api::v1::CanvassRequest;
+use flotilla_api::v1::{CanvassRequest, OldProcess};
 use flotilla_proxy::{GenerationStats, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
 use flotilla_spec::AppName;
@@ -48,13 +41,14 @@ const MARK_REQUESTS_MIN: u64 = 200;
 const SEARCHED_PEERS_MAX: usize = 8;
 
 /// Sends this node's status report to the leader at every heartbeat interval, and immediately after a change.
+/// `old_processes` is `None` until those of a reload have been counted.
 pub async fn report(
     replica: Arc<Replica>,
     reports: Arc<Reports>,
     balancers: Arc<Balancers>,
     mut running: watch::Receiver<RunningState>,
     proxy: Proxy,
-    connections_in_old_processes: Arc<AtomicU64>,
+    old_processes: watch::Receiver<Option<Vec<OldProcess>>>,
     stopping: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut metrics = replica.raft.metrics();
@@ -78,6 +72,7 @@ pub async fn report(
             is_stalled: load.is_stalled && !stopping.is_cancelled(),
             unanswered,
             accepted,
+            old_processes: old_processes.borrow().clone().unwrap_or_default(),
             ..load
         })
     };
@@ -101,11 +96,14 @@ pub async fn report(
             sequence += 1;
             let reported_for = first_report.get_or_insert_with(|| (leader, Instant::now())).1.elapsed();
             let previous = last_ack.take().filter(|last_ack| last_ack.acked_by == leader);
+            // Until they are counted, a drain must not take the old processes for empty.
+            let old_connections =
+                old_processes.borrow().as_ref().map_or(1, |all| all.iter().map(|old| old.connections).sum());
             let report = Report {
                 sequence,
                 incarnation,
                 applied,
-                connections: proxy.connections() + connections_in_old_processes.load(Relaxed),
+                connections: proxy.connections() + old_connections,
                 store_bytes,
                 load: load.clone(),
                 stopping: stopping.is_cancelled(),

@@ -66,7 +66,13 @@ pub fn node_health(fleet: &Fleet, observed: Option<&ObservedState>, node: NodeId
             Some(Availability::Draining | Availability::Left) | None => ("drained", ""),
         },
     };
-    v1::NodeHealth { name: fleet.node_name(node), state: state.to_owned(), reason: reason.to_owned() }
+    let report = observed.and_then(|observed| observed.recent_report(node));
+    v1::NodeHealth {
+        name: fleet.node_name(node),
+        state: state.to_owned(),
+        reason: reason.to_owned(),
+        old_processes: report.map(|report| report.load.old_processes.clone()).unwrap_or_default(),
+    }
 }
 
 /// Returns one health problem for each faulty node, and one for the Raft quorum if no single faulty node explains the

@@ -310,6 +310,7 @@ pub struct NodeLoad {
     pub accepted: BTreeMap<GenerationKey, u64>,
     /// See [`flotilla_proxy::Proxy::failover_choices`].
     pub failover_choices: Vec<u64>,
+    pub old_processes: Vec<flotilla_api::v1::OldProcess>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -1,11 +1,11 @@
 //! Shutdown handling in the proxy's control state: ports are closed, while open connections are still served.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use tokio::time::Instant;
 
 use super::{
-    Compiled, Compiler, ControlState, Effect, PrepareError, port_keys, port_owners::PortStage,
+    Compiled, Compiler, ControlState, Effect, Phase, PrepareError, port_keys, port_owners::PortStage,
     update_closing_set,
 };
 use crate::generation::state::ActiveConfig;
@@ -29,6 +29,25 @@ impl ControlState {
                 Effect::Close { key: *key, listener_id: port.listener.id }
             })
             .collect()
+    }
+
+    /// See [`crate::proxy::Proxy::retire_apps`].
+    pub(crate) fn retire_apps(&mut self, is_stale: impl Fn(&str) -> bool, is_held: impl Fn(&str) -> bool) {
+        let Self { apps, closed_ports, dirty, .. } = self;
+        closed_ports.retain(|name, ports| {
+            let is_in_use = is_held(name)
+                || ports.iter().any(|(_, binding)| binding.connection_limit.count() > 0)
+                || apps.get(name).is_some_and(|app| {
+                    app.generations.values().any(|entry| entry.generation.users.count() > 0)
+                });
+            let is_retired = !is_in_use || is_stale(name) && !is_held(name);
+            ports.iter().for_each(|(_, binding)| binding.is_retired.store(is_retired, Relaxed));
+            if !is_in_use && let Some(app) = apps.get_mut(name) {
+                app.generations.values_mut().for_each(|entry| entry.phase = Phase::Removing);
+                dirty.insert(Arc::clone(name));
+            }
+            is_in_use
+        });
     }
 
     pub(crate) fn prepare_remaining(

@@ -28,6 +28,10 @@ impl<C: Downstream> Connection<C> {
             }
             None => self.select_app_by_host(request)?,
         };
+        if self.listener.binding.shared.is_retired.load(Relaxed) {
+            // Either makes the client repeat the request on a new connection (RFC 9112 §9.3.1, RFC 9110 §15.5.20).
+            return Err(if C::IS_FRAMED { FixedResponse::MISDIRECTED.into() } else { CloseAction::Linger });
+        }
         if self.listener.tls.as_ref().is_some_and(|client| {
             !client.is_admitted(&self.listener.binding.shared, &worker_config.shared, &self.deadline.timer)
         }) {

@@ -26,4 +26,12 @@ impl Proxy {
         self.0.state().drain_removed_ports(is_removed, Instant::now());
         self.0.control_wakeup.notify_one();
     }
+
+    /// During a long shutdown, unloads the apps that have no client left, which ends their health checks. A further request
+    /// for one of them, or for an app that `is_stale`, closes its connection instead. Sessions and held requests continue.
+    pub fn retire_apps(&self, is_stale: impl Fn(&str) -> bool) {
+        let mut state = self.0.state();
+        state.retire_apps(is_stale, |app| self.0.shared.suspensions.held(app) > 0);
+        self.0.reconcile(state);
+    }
 }

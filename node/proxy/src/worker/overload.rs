@@ -63,6 +63,8 @@ pub(crate) struct Overload {
     /// The ids of the other processes that share the budget.
     siblings: ArcSwap<Vec<u32>>,
     claims: OnceLock<Option<Claims>>,
+    /// Whether the proxy shuts down. It then bypasses its cache, and its memory no longer grows.
+    pub(crate) is_stopping: AtomicBool,
     pub(crate) admission: Weak<Admission>,
 }
 
@@ -80,6 +82,7 @@ impl Overload {
             unreserved: AtomicU64::new(0),
             siblings: ArcSwap::default(),
             claims: OnceLock::new(),
+            is_stopping: AtomicBool::new(false),
             admission: Weak::new(),
         }
     }
@@ -105,7 +108,8 @@ impl Overload {
         });
         self.requests.set_available((budget / 100 * TRAFFIC_PERCENT).saturating_sub(other));
         self.requests.set_ceiling((budget / 100 * HIGH_WATERMARK_PERCENT).saturating_sub(other));
-        caches.limit_capacity(cache_limit(self.requests.free()));
+        let is_stopping = self.is_stopping.load(Relaxed);
+        caches.limit_capacity(if is_stopping { 0 } else { cache_limit(self.requests.free()) });
         let was_shedding = self.is_shedding();
         let now_shedding = should_shed(was_shedding, used, budget);
         self.is_shedding.store(now_shedding, Relaxed);
@@ -117,14 +121,15 @@ impl Overload {
             (true, false) => tracing::info!(used, budget, "memory pressure ended: accepting new connections"),
             (false, false) | (true, true) => {}
         }
-        if siblings.is_empty() { sample_interval(used, budget) } else { SAMPLE_INTERVAL_MIN }
+        if siblings.is_empty() || is_stopping { sample_interval(used, budget) } else { SAMPLE_INTERVAL_MIN }
     }
 
     pub(crate) fn footprint(&self) -> (u64, u64) {
         (self.unreserved.load(Relaxed), self.siblings.load().iter().filter_map(|id| memory_used(id, 0)).sum())
     }
 
-    pub(crate) fn has_room_beside(&self, (predecessor, siblings): (u64, u64)) -> bool {
+    pub(crate) fn has_room_beside(&self, predecessor: u64, older: &[u32]) -> bool {
+        let siblings = older.iter().filter_map(|id| memory_used(id, 0)).sum();
         self.budget.is_none_or(|budget| successor_fits(predecessor, siblings, budget))
     }
 
@@ -222,7 +227,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reload_waits_for_old_processes_only_if_they_take_the_memory_that_it_needs() {
+    fn a_reload_ends_old_processes_only_if_they_take_the_memory_that_it_needs() {
         for (own, siblings, fits) in [(170, 340, true), (170, 510, false), (600, 10, true), (600, 200, false)]
         {
             assert_eq!(successor_fits(own, siblings, 1_000), fits, "{own} {siblings}");

@@ -28,8 +28,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use super::{
-    NO_ROOM, PREPARE_TIMEOUT,
+    PREPARE_TIMEOUT, old_processes,
     protocol::{ChildMessage, Handoff, Hello, IpcChannel},
+    replaced::FOREVER,
 };
 use crate::{
     agent::{Agent, CrashJournal},
@@ -78,7 +79,7 @@ impl OldProcess {
         }
         this.channel.send(&ChildMessage::Understands {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            reload_drain: config.reload_drain.or(Some(config.drain)),
+            reload_drain: Some(FOREVER),
             workers: Some(config.workers),
             reads_auth_state: true,
         })?;
@@ -129,11 +130,10 @@ impl OldProcess {
             )),
         };
         check_budget()?;
-        if !proxy.has_room_beside(self.hello.memory_footprint) {
-            bail!(NO_ROOM);
-        }
         let initial = self.fleet.take();
         if let Some(fleet) = &initial {
+            let fits = |older: &[u32]| proxy.has_room_beside(self.hello.memory_footprint.0, older);
+            old_processes::make_room(&config.data_dir, Pid::from_raw(self.hello.keeper), fleet, fits).await;
             warm_up(&mut self.hello, &mut self.channel, fleet, context).await?;
             check_budget()?;
             proxy

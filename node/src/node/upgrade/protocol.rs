@@ -73,8 +73,9 @@ pub(super) enum ChildMessage {
     /// starting to load the app configurations that the old process serves.
     Understands {
         version: String,
-        /// The new settings that concern the old process. Versions before 0.5 send neither.
+        /// When an old process of version 0.5 closes its sessions. Later ones keep them, and ignore this.
         reload_drain: Option<Duration>,
+        /// The number in the new settings. Versions before 0.5 do not send it.
         workers: Option<usize>,
         /// Whether the new process reads [`Handoff::auth_bytes`] and [`Hello::has_filter_data`]. Versions before 0.5 do not.
         #[serde(default)]

@@ -27,9 +27,12 @@ use tokio::{
 };
 use tracing::{debug, warn};
 
-use crate::host::{
-    blocking::in_place,
-    local_socket::{address, check_peer_uid, listen},
+use crate::{
+    agent::replaced,
+    host::{
+        blocking::in_place,
+        local_socket::{address, check_peer_uid, listen},
+    },
 };
 
 const SOCKET: &str = "served-state";
@@ -116,14 +119,11 @@ async fn respond(
     stream.write_all(&encode(&served, known)).await
 }
 
-fn encode_state(LastKnownGood { identity, fleet }: &LastKnownGood, known_index: u64) -> Vec<u8> {
-    if fleet.index == known_index {
+fn encode_state(served: &LastKnownGood, known_index: u64) -> Vec<u8> {
+    if served.fleet.index == known_index {
         return Vec::new();
     }
-    let mut view = in_place(|| fleet.node_view(identity.node));
-    // Their certificates are large, and this transfer is repeated after every change.
-    *view.domains_mut() = Default::default();
-    in_place(|| encode_fleet(&view))
+    in_place(|| encode_fleet(&replaced::view(served)))
 }
 
 fn encode_domains(served: &LastKnownGood, known_checksum: u64) -> Vec<u8> {

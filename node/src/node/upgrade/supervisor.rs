@@ -263,7 +263,7 @@ fn is_successor(pid: Pid) -> bool {
 }
 
 /// In clock ticks since the boot.
-fn start_time(pid: Pid) -> Option<u64> {
+pub(super) fn start_time(pid: Pid) -> Option<u64> {
     // Field 22 in proc_pid_stat(5). The second is the program's name, which may contain anything.
     fs::read_to_string(format!("/proc/{pid}/stat"))
         .ok()?

@@ -49,6 +49,7 @@ pub fn load_to_pb(load: &NodeLoad) -> v1::NodeLoad {
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring.clone(),
         concerns: load.concerns.clone(),
+        old_processes: load.old_processes.clone(),
         unanswered,
         accepted,
     }
@@ -77,6 +78,7 @@ pub fn load(load: v1::NodeLoad) -> Result<NodeLoad, MalformedMessage> {
         has_inexact_limits: load.has_inexact_limits,
         expiring: load.expiring,
         concerns: load.concerns,
+        old_processes: load.old_processes,
         unanswered: unanswered?,
         accepted: accepted?,
     })
@@ -499,6 +501,7 @@ mod tests {
             overloaded: true,
             is_stalled: true,
             panics: 7,
+            old_processes: vec![v1::OldProcess { pid: 3, connections: 1, ..Default::default() }],
             failover_choices: vec![u64::MAX],
             unanswered: [(generation_key("web", 8).unwrap(), 9)].into(),
             accepted: [(generation_key("web", 8).unwrap(), 0)].into(),

@@ -61,6 +61,7 @@ pub(super) async fn local(shared: &NodeContext, request: &PeerActivityRequest) -
     // A target that was stopped moments ago still counts as available, until it has failed several checks.
     let mut unchecked = draining_activity::recheck(&shared.proxy, &request.app, checked_within_ms, held);
     let query = draining_activity::Query {
+        exit: false,
         app: request.app.clone(),
         abort,
         targets: BTreeSet::new(),

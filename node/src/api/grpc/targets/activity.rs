@@ -85,7 +85,7 @@ async fn local(
     }
     let usage = shared.proxy.target_usage(app, &targets).await;
     let health = if *check { shared.proxy.check_targets_in(app, pool, &targets).await } else { Ok(()) };
-    let query = draining_activity::Query { app: app.clone(), abort: false, targets, checked_within_ms: 0 };
+    let query = draining_activity::Query { app: app.clone(), targets, ..Default::default() };
     let draining = draining_activity::query_all(&shared.config.data_dir, &query).await;
     let in_flight = usage.in_flight + draining.iter().map(|old| old.requests + old.sessions).sum::<u64>();
     (usage.is_app_served || in_flight > 0).then(|| TargetActivityOnNode {

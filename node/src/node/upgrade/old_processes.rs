@@ -1,0 +1,135 @@
+//! Lists the processes that reloads have replaced, and ends them early where that cannot be avoided: the oldest when a
+//! reload needs their room, and those that cannot read the cluster state any more.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use flotilla_api::v1::OldProcess;
+use flotilla_raft_store::{Fleet, LastKnownGood};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tracing::warn;
+
+use super::supervisor;
+use crate::restrictions::draining_activity::{self, PROCESSES_MAX, Query, Socket};
+
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a process may take to close its sessions before it is killed.
+const END_TIMEOUT: Duration = Duration::from_secs(5);
+/// The only release whose processes report no version.
+const UNVERSIONED: &str = "0.5";
+
+/// Ends the oldest processes until the remaining ones `fit`, and the one that serves now can join them.
+pub(super) async fn make_room(data_dir: &Path, supervisor: Pid, fleet: &Fleet, fit: impl Fn(&[u32]) -> bool) {
+    let sockets = oldest_first(data_dir).await;
+    let pids = Vec::from_iter(sockets.iter().map(|socket| socket.pid));
+    for socket in &sockets[..surplus(&pids, fit)] {
+        warn!(pid = socket.pid, "ending the oldest process and its sessions: this reload needs its memory");
+        end(data_dir, *socket, supervisor, fleet).await;
+    }
+}
+
+/// Keeps `listed` current.
+pub(in crate::node) async fn watch(
+    data_dir: PathBuf,
+    supervisor: Pid,
+    served: watch::Receiver<LastKnownGood>,
+    listed: watch::Sender<Option<Vec<OldProcess>>>,
+) -> anyhow::Result<()> {
+    // The process that has just been replaced has yet to open its socket.
+    let complete_at = Instant::now() + LIST_INTERVAL;
+    loop {
+        let mut all = Vec::new();
+        for socket in oldest_first(&data_dir).await {
+            let Ok(reply) = socket.query(&data_dir, &Query::default()).await else { continue };
+            let version = reply.version.unwrap_or_else(|| UNVERSIONED.to_owned());
+            let fleet = served.borrow().fleet.clone();
+            if fleet.is_readable_by(&version) {
+                let (connections, replaced_ms) = (reply.connections, reply.replaced_ms);
+                all.push(OldProcess { pid: socket.pid, version, connections, replaced_ms });
+            } else {
+                warn!(
+                    pid = socket.pid,
+                    version,
+                    "ending an old process and its sessions: it cannot read the fleet's format level"
+                );
+                end(&data_dir, socket, supervisor, &fleet).await;
+            }
+        }
+        let is_complete = Instant::now() >= complete_at;
+        if is_complete || all.iter().any(|old| old.connections > 0) {
+            listed.send_replace(Some(all));
+        }
+        sleep(if is_complete { LIST_INTERVAL } else { POLL_INTERVAL }).await;
+    }
+}
+
+/// Returns how many of `pids`, oldest first, have to end.
+fn surplus(pids: &[u32], fit: impl Fn(&[u32]) -> bool) -> usize {
+    let may_stay = |rest: &[u32]| rest.len() < PROCESSES_MAX && fit(rest);
+    (0..pids.len()).find(|ended| may_stay(&pids[*ended..])).unwrap_or(pids.len())
+}
+
+async fn oldest_first(data_dir: &Path) -> Vec<Socket> {
+    let mut sockets = draining_activity::sockets(data_dir).await;
+    sockets.sort_by_cached_key(|socket| supervisor::start_time(Pid::from_raw(socket.pid.cast_signed())));
+    sockets
+}
+
+/// A stop signal would not do, because a process passes it on to its successors.
+async fn end(data_dir: &Path, socket: Socket, supervisor: Pid, fleet: &Fleet) {
+    let ended = async {
+        let reply = socket.query(data_dir, &Query { exit: true, ..Query::default() }).await;
+        // Version 0.5 can only abort one app at a time, and exits when it has no session left.
+        if reply.is_ok_and(|reply| reply.version.is_none()) {
+            for app in fleet.apps.keys() {
+                let abort = Query { app: app.to_string(), abort: true, ..Query::default() };
+                drop(socket.query(data_dir, &abort).await);
+            }
+        }
+        while socket.is_open(data_dir).await {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    let pid = Pid::from_raw(socket.pid.cast_signed());
+    // The node would end with its supervisor.
+    if timeout(END_TIMEOUT, ended).await.is_err() && pid != supervisor && socket.is_open(data_dir).await {
+        warn!(%pid, "killing an old process that does not exit");
+        let _already_exited = kill(pid, Signal::SIGKILL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_oldest_end_and_no_more_than_the_reload_needs() {
+        let full = [1; PROCESSES_MAX];
+        // Each id stands for the memory of its process.
+        for (pids, budget, expected) in [
+            (&[][..], 0, 0),
+            (&[5, 3, 2], 10, 0),
+            (&[5, 3, 2], 9, 1),
+            (&[1, 1, 8], 8, 2),
+            (&[5, 3, 2], 1, 3),
+            (&full[1..], 100, 0),
+            (&full, 100, 1),
+        ] {
+            assert_eq!(
+                surplus(pids, |rest| rest.iter().sum::<u32>() <= budget),
+                expected,
+                "{pids:?} {budget}"
+            );
+        }
+    }
+}
