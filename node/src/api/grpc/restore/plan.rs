@@ -203,9 +203,9 @@ impl RestorePlanner<'_> {
             if self.fleet.apps.contains_key(&spec.name) {
                 history.clear();
             }
-            let mut bytes = spec.to_json().len();
+            let mut bytes = spec.to_stored().len();
             let oversized = history.iter().rposition(|entry| {
-                bytes += entry.spec.to_json().len();
+                bytes += entry.spec.to_stored().len();
                 bytes > APP_BYTES
             });
             history.drain(..oversized.map_or(0, |index| index + 1));
