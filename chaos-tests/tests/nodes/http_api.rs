@@ -141,10 +141,13 @@ async fn api_clients_change_and_watch_a_fleet_through_any_node() {
     let at = fleet.node(follower).admin_address();
 
     // The spec uses the same short forms as a file. Plan it first, then apply it.
-    let apps = json!({ "apps": [{ "spec": spec("web", web.address()), "ifVersion": 0 }] });
+    let mut apps = json!({ "apps": [{ "spec": spec("web", web.address()), "ifVersion": 0 }] });
+    apps["apps"][0]["spec"]["error_page"] = json!([{ "body": "{host} is down" }]);
     assert_eq!(send_json(at, "POST", "/v1/plan", &apps)["apps"][0]["outcome"], "created");
     assert_eq!(get(at, "/v1/apps")["apps"], json!([]));
-    assert_eq!(send_json(at, "PUT", "/v1/apps", &apps)["apps"][0]["outcome"], "created");
+    let applied = send_json(at, "PUT", "/v1/apps", &apps);
+    assert_eq!(applied["apps"][0]["outcome"], "created");
+    assert!(applied["warnings"][0].as_str().unwrap().contains("not expanded in a body"), "{applied}");
 
     // The stream ends with the rollout, and a client that reconnects gets 204.
     let mut rollout = SseStream::open(at, "/v1/rollouts/web", None);

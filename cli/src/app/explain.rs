@@ -183,9 +183,10 @@ fn render(app: &AppSpec, explanation: &Explanation, style: Style) -> String {
             .flatten()
             .filter(|(field, _)| unmet.iter().any(|kind| field.starts_with(kind)));
         let unmet: Vec<_> = unmet.map(|(field, value)| format!("{field} = {value}")).collect();
-        style.dim(&match unmet.is_empty() && route.files.is_some() {
-            true => format!("{name} matches only a GET or HEAD whose file exists"),
-            false => format!("{name} does not match: {}", unmet.join(", ")),
+        style.dim(&match (unmet.is_empty(), route.falls_through()) {
+            (true, true) => format!("{name} matches only a GET or HEAD whose file exists"),
+            (true, false) => format!("{name} leaves this request to a later route"),
+            (false, _) => format!("{name} does not match: {}", unmet.join(", ")),
         })
     });
     let matched = explanation

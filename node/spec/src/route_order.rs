@@ -115,7 +115,7 @@ impl AppSpec {
 }
 
 impl Route {
-    pub(crate) fn falls_through(&self) -> bool {
+    pub fn falls_through(&self) -> bool {
         self.files.as_ref().is_some_and(|files| files.fall_through)
     }
 

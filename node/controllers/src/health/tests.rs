@@ -170,6 +170,15 @@ const N3_DOWN: &str = "node_down: node n3 is down: it does not report to the lea
 const AT_RISK: &str = "only 2 of 3 voters are left, so one more failure blocks all changes";
 
 #[test]
+fn a_stored_spec_with_an_open_guard_is_a_problem() {
+    let mut scenario = Scenario::new();
+    scenario.serve("c", r#""http:82""#, r#","access":{"jwt":{"jwks":"/keys"}}"#, &NODES);
+    let problem = "warning app_unguarded: app c: the spec needs a correction in `access.jwt`: without `audience`, a \
+                   token for any other application would pass";
+    scenario.check("degraded | healthy healthy healthy | healthy healthy healthy", &[problem]);
+}
+
+#[test]
 fn a_dead_node_is_one_problem_and_its_last_report_is_ignored() {
     Scenario::new().check("healthy | healthy healthy healthy | healthy healthy", &[]);
     let mut scenario = Scenario::new().refuse(&NODES[2..], SHARED).kill(NODES[2]);

@@ -397,3 +397,20 @@ impl<'a> Placer<'a> {
         Ok(placed)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use flotilla_spec::{Target, validate};
+
+    use super::*;
+
+    #[test]
+    fn an_edit_of_a_stored_spec_fails_only_for_errors_of_its_own() {
+        let json = br#"{"name":"web","listen":["http:80"],"targets":["a:1"],"timeouts":{"tcp_idle":"1s"}}"#;
+        let stored = AppSpec::from_stored(json).unwrap();
+        let with = |target| AppSpec { targets: vec![Target::new(target, 1)], ..stored.clone() };
+        assert!(check(with("b:1"), &[]).is_err());
+        assert!(check(with("b:1"), &validate(&stored)).is_ok());
+        assert!(check(with("no port"), &validate(&stored)).is_err());
+    }
+}
