@@ -336,8 +336,8 @@ fn a_domain_that_has_left_is_reported_and_costs_few_orders_until_it_returns() {
     for (day, state, severity) in [
         (28, State::Active, None),
         (33, State::Active, Some(Severity::Warning)),
-        (42, State::Active, Some(Severity::Critical)),
-        (365, State::Failing, Some(Severity::Critical)),
+        (42, State::Active, Some(Severity::Warning)),
+        (365, State::Failing, Some(Severity::Warning)),
     ] {
         while world.now < day * DAY {
             world.work(&mut schedule, &mut ledger);

@@ -131,6 +131,10 @@ impl<'a> Survey<'a> {
                     (Severity::Warning, "that cannot be checked")
                 }
                 (Some(policy), _) if state == State::WaitingForDns || policy.origin.is_none() => continue,
+                // Customers leave every day, which must wake nobody.
+                (_, Some(_)) if certificate.is_some() && found_of(domain).is_some() => {
+                    (Severity::Warning, "whose renewal fails while DNS leads elsewhere")
+                }
                 _ if is_late => (Severity::Critical, "with a certificate that has expired or is about to"),
                 (_, Some(_)) if state == State::Active => (Severity::Warning, "whose renewal fails"),
                 (_, Some(_)) => (Severity::Info, "whose first order fails"),
