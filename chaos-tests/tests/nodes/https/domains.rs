@@ -204,7 +204,8 @@ async fn behind_a_balancer_dns_gates_only_the_first_order_of_a_domain() {
     ca.set_address("early.test", Some(&elsewhere));
     run(&fleet, "domain retry early.test --renew").await.assert_exit(0);
     wait_for_output(&fleet, "domain describe early.test", &format!("found A {elsewhere}")).await;
-    wait_for_output(&fleet, "status", "whose renewal fails while DNS leads elsewhere, such as early.test").await;
+    wait_for_output(&fleet, "status", "whose renewal fails while DNS leads elsewhere, such as early.test")
+        .await;
     // A node stands for a CDN, which passes the challenge on.
     let cdn = fleet.node((leader + 1) % 3).port(TLS_PORT).ip().to_string();
     ca.set_address("late.test", Some(&cdn));

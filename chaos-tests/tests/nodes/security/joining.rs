@@ -211,7 +211,15 @@ async fn nodes_rejoin_by_their_keys_with_an_old_disk_and_after_a_recovery() {
     copy(&old, &data);
     fleet.node_mut(2).start().await;
     fleet.node(2).wait_for_log("rejoined as a new member").await;
-    wait_for_members(&fleet, 3).await;
+    // A node can only recover the cluster from a state that has reached it.
+    eventually("the third node votes, and has the whole state", SOON, async || {
+        let output = fleet.cli_at(2, ["cluster", "status", "-o", "json"]).await;
+        let status = serde_json::from_str::<serde_json::Value>(&output.stdout).unwrap_or_default();
+        let mut nodes = status["nodes"].as_array().into_iter().flatten();
+        let is_settled = status["votersLive"] == 3 && nodes.all(|node| node["applied"] == status["commit"]);
+        if is_settled { Ok(()) } else { Err(output) }
+    })
+    .await;
 
     // A majority of the voters is lost, and returns after the third node has recovered the cluster.
     fleet.node_mut(0).kill();
