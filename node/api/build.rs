@@ -5,14 +5,11 @@ use std::{collections::BTreeSet, env, fs, path::PathBuf};
 use prost::Message as _;
 use tonic_prost_build::FileDescriptorSet;
 
-/// The services that version 0.4 lacks. A new method needs one of these, because the released server traits cannot grow.
-const SINCE_0_5: [&str; 5] = ["Dashboard", "Bundles", "PeerBundles", "Domains", "PeerDomains"];
-
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::new();
     for directory in ["proto/flotilla/v1", "proto/envoy"] {
         let paths = fs::read_dir(directory)?.map(|entry| entry.map(|entry| entry.path()));
-        // Sorted, because the order of the files is that of `Method`.
+        // Sorted, because the order of the files is that of `RpcMethod`.
         files.extend(paths.collect::<Result<BTreeSet<_>, _>>()?);
     }
     files.retain(|file| file.extension().is_some_and(|extension| extension == "proto"));
@@ -20,12 +17,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("methods.rs"), methods(&descriptors))?;
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
-    tonic_prost_build::configure()
-        .skip_debug([".flotilla.v1.TicketKey"])
-        // Version 0.4 offered these for `Rotation`. prost omits them around a repeated message.
-        .type_attribute(".flotilla.v1.Rotation", "#[derive(Eq, Hash)]")
-        .type_attribute(".flotilla.v1.Checks", "#[derive(Eq, Hash)]")
-        .compile_fds(descriptors)?;
+    tonic_prost_build::configure().skip_debug([".flotilla.v1.TicketKey"]).compile_fds(descriptors)?;
     let generated = out.join("flotilla.v1.rs");
     fs::write(&generated, erase_unary_calls(&fs::read_to_string(&generated)?))?;
     println!("cargo:rerun-if-changed=proto");
@@ -58,34 +50,22 @@ fn erase_unary_calls(code: &str) -> String {
 }
 
 /// Generates an enum of all RPC methods of the `flotilla.v1` services, so that a `match` on it must cover every method.
-/// The released enum is exhaustive too, and so keeps the services of version 0.4.
 fn methods(descriptors: &FileDescriptorSet) -> String {
     let files = descriptors.file.iter().filter(|file| file.package() == "flotilla.v1");
-    let all: Vec<(&str, &str)> = files
+    let calls: Vec<(&str, &str)> = files
         .flat_map(|file| &file.service)
         .flat_map(|service| service.method.iter().map(move |method| (service.name(), method.name())))
         .collect();
-    let released = Vec::from_iter(all.iter().copied().filter(|(service, _)| !SINCE_0_5.contains(service)));
     format!(
-        "#[doc(hidden)]\n{}/// An RPC method of version 0.4.\n{}\
-         impl From<Method> for RpcMethod {{\nfn from(method: Method) -> Self {{\nmatch method {{\n{}}}\n}}\n}}\n",
-        method_enum("RpcMethod", &all),
-        method_enum("Method", &released),
-        lines(&released, |service, method| format!("Method::{service}{method} => Self::{service}{method},")),
-    )
-}
-
-fn method_enum(name: &str, calls: &[(&str, &str)]) -> String {
-    format!(
-        "#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]\npub enum {name} {{\n{}}}\n\
-         impl {name} {{\npub const ALL: &'static [Self] = &[\n{}];\n\
+        "#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]\npub enum RpcMethod {{\n{}}}\n\
+         impl RpcMethod {{\npub const ALL: &'static [Self] = &[\n{}];\n\
          /// Returns the HTTP/2 request path, such as `/flotilla.v1.Fleet/ListApps`.\n\
          pub fn path(self) -> &'static str {{\nmatch self {{\n{}}}\n}}\n\
          /// Looks up a method by its request path.\n\
          pub fn from_path(path: &str) -> Option<Self> {{\nSelf::ALL.iter().copied().find(|method| method.path() == path)\n}}\n}}\n",
-        lines(calls, |service, method| format!("{service}{method},")),
-        lines(calls, |service, method| format!("Self::{service}{method},")),
-        lines(calls, |service, method| format!(
+        lines(&calls, |service, method| format!("{service}{method},")),
+        lines(&calls, |service, method| format!("Self::{service}{method},")),
+        lines(&calls, |service, method| format!(
             "Self::{service}{method} => \"/flotilla.v1.{service}/{method}\","
         )),
     )

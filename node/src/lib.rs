@@ -20,7 +20,6 @@ pub mod config;
 
 mod api;
 
-mod compat;
 mod explain;
 mod node;
 mod standalone;
@@ -34,7 +33,6 @@ pub use api::diagnostics::{
     Finding,
     preflight::{HostInfo, check_host},
 };
-pub use compat::root::*;
 pub use explain::{check_compiles, explain};
 #[doc(hidden)]
 #[cfg(feature = "test-hooks")]

@@ -19,8 +19,6 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{ApplyResult, Batch, Fleet, ModulePart};
 
-pub use crate::compat::codec::*;
-
 mod command;
 mod domain;
 mod fleet;

@@ -42,5 +42,3 @@ pub use schema_version::{FormatLevel, TooNew, field_levels};
 pub use state_machine::{SnapshotBuilder, State as AppliedState, StateMachine};
 
 mod compat;
-pub use compat::root::*;
-pub use compat::schema_version::{FIELDS, SchemaVersion};

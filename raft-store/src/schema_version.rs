@@ -21,7 +21,7 @@ use serde_json::Value;
 use crate::{
     ApplyResult, Change, Fleet,
     command::properties::Properties,
-    compat::{schema_version::FIELDS, spec_values},
+    compat::{spec_fields::FIELDS, spec_values},
 };
 
 /// A version of the format of Raft log entries and app specs. There is one for each release that extended the format.
@@ -69,10 +69,11 @@ impl FormatLevel {
 /// Returns the app spec fields that were added after Flotilla 0.1, in the form of the released list.
 #[doc(hidden)]
 pub fn field_levels() -> impl Iterator<Item = (&'static str, Option<&'static str>, FormatLevel)> {
-    let released =
-        FIELDS.iter().map(|&(path, value, version)| (path, value, FormatLevel::from_number(version.into())));
     let later = flotilla_spec::field_levels().iter();
-    released.chain(later.map(|(path, level)| (path.as_str(), None, FormatLevel::from_number(*level))))
+    FIELDS
+        .iter()
+        .copied()
+        .chain(later.map(|(path, level)| (path.as_str(), None, FormatLevel::from_number(*level))))
 }
 
 /// The minimum Raft log schema version that a command needs, and the name of the feature that requires this version.

@@ -10,8 +10,6 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
 use crate::{ApplyResult, Batch, NodeId, codec};
 
-pub use crate::compat::types::*;
-
 openraft::declare_raft_types!(
     /// The openraft type configuration. A Raft log entry holds a `Batch` of commands. A snapshot is an open file at
     /// offset 0, so that it is sent and received in chunks and is never held in memory twice.

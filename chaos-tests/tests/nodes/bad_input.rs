@@ -203,7 +203,7 @@ async fn send_random_rpcs(address: SocketAddr, rng: &mut Xorshift) -> Result<(),
     let mut connections = JoinSet::new();
     connections.spawn(connection);
     let mut client = client.ready().await?;
-    for method in flotilla_api::Method::ALL {
+    for method in flotilla_api::RpcMethod::ALL {
         let message = rng.message(4);
         let mut framed = vec![0];
         framed.extend(u32::try_from(message.len())?.to_be_bytes());

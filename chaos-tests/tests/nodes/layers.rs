@@ -8,7 +8,7 @@ use std::{
 use crate::architecture::{root, sources};
 
 /// Rust modules that are exempt from the test that each module imports only its own or lower layers: they exist for
-/// tests, benchmarks and deprecated names.
+/// tests, benchmarks and released versions.
 const UNLAYERED: &str = "bench_support compat failpoints fuzz lib simulated";
 
 #[test]

@@ -3,7 +3,6 @@
 
 mod client;
 mod data;
-mod library;
 mod log;
 mod mixed;
 mod public_interface;

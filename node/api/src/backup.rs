@@ -12,8 +12,6 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::v1::{BackupBundles, BackupHead, RestoreRequest};
 
-pub use crate::compat::backup::*;
-
 pub mod age;
 
 const MAGIC: &[u8; 8] = b"flotback";

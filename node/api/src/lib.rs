@@ -10,7 +10,6 @@ mod unary;
 pub use token::{InvalidToken, Token};
 
 mod compat;
-pub use compat::root::*;
 
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 

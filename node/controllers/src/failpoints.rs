@@ -3,8 +3,6 @@
 
 use std::{collections::BTreeMap, sync::OnceLock};
 
-pub use crate::compat::failpoints::*;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failpoint {
     /// Failpoint reached when a config generation is about to be compiled. The failpoint callback runs on the compiling

@@ -25,8 +25,6 @@ pub mod withdrawal;
 
 pub mod health;
 
-mod compat;
-
 // For tests.
 #[cfg(feature = "test-hooks")]
 pub mod failpoints;

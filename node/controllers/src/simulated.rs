@@ -54,8 +54,6 @@ mod ideal_agent;
 use fake_proxy::FakeProxy;
 pub use ideal_agent::IdealAgent;
 
-pub use crate::compat::simulated::*;
-
 /// Exposes the protocol by which nodes share fleet-wide rate and concurrency limits. A simulation only has to supply
 /// its transport.
 pub mod limits {

@@ -24,6 +24,3 @@ pub use instance::{Crash, Instance};
 pub use shared::Shared;
 pub use state::{Call, CallResponse, Change, HttpContext, LocalReply, PluginOptions, Setup, Verdict};
 pub use stores::Stores;
-
-mod compat;
-pub use compat::root::*;

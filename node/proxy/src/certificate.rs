@@ -15,8 +15,6 @@ use x509_parser::{
 
 use crate::{certificate::pem::Pem, filesystem::watch::strip_bom, secret::Secret};
 
-pub use crate::compat::certificate::*;
-
 pub(crate) mod chain;
 pub(crate) mod pem;
 pub mod select;

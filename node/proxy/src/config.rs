@@ -47,8 +47,6 @@ pub use route::{
 };
 pub use sticky::{StickyCookieConfig, StickyKey};
 
-pub use crate::compat::config::*;
-
 /// The proxy configuration of one generation (version) of an app.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct AppConfig {

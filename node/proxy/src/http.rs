@@ -60,8 +60,6 @@ mod body_copy;
 mod compress;
 mod splice;
 
-pub use crate::compat::http::*;
-
 // For tests.
 #[cfg(test)]
 mod differential;

@@ -62,7 +62,6 @@ pub mod http;
 mod accept;
 mod event_loop;
 
-mod compat;
 mod control;
 pub mod explain;
 pub mod files;
@@ -123,5 +122,3 @@ pub use upstream::{
     discovery::{DiscoveredEndpoint, Endpoints, Source, Sources},
     grpc_health::grpc_health,
 };
-
-pub use compat::root::*;

@@ -69,8 +69,6 @@ pub(crate) use resolve::{Resolver, connect_within};
 pub use resolve::{connect, connect_from, resolve_host};
 pub(crate) use weighted_index::{scale, scale_to};
 
-pub use crate::compat::upstream::*;
-
 /// What the pools of one proxy share, so that a name is resolved and an endpoint is checked once for all of them.
 #[derive(Clone)]
 pub(crate) struct PoolServices {

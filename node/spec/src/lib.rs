@@ -81,6 +81,3 @@ pub use units::{parse_duration, parse_size};
 pub use validate::{Violation, open_guards, validate};
 pub use warnings::warnings;
 pub use wasm::{MODULE_BYTES_MAX, MODULE_PART_BYTES_MAX, ModuleDigest, check_module};
-
-mod compat;
-pub use compat::{root::*, tls_mismatch};

@@ -181,13 +181,12 @@ impl Node {
         let LocalState { identity, rejoin, last_known_good, last_known_good_file } = state;
         self.last_known_good_file = Some(last_known_good_file);
         // Bound first: a node whose own ports are taken must not take traffic and then exit.
-        let (listener, is_open) = sockets::listen(config.cluster_listen).await.with_context(|| {
+        let (listener, is_open) = sockets::listen(config.cluster_listen).with_context(|| {
             format!("failed to listen on {} for the cluster ([cluster] listen)", config.cluster_listen)
         })?;
-        let (admin_listener, admin_is_open) =
-            sockets::listen(config.admin_listen).await.with_context(|| {
-                format!("failed to listen on {} for admin ([admin] listen)", config.admin_listen)
-            })?;
+        let (admin_listener, admin_is_open) = sockets::listen(config.admin_listen).with_context(|| {
+            format!("failed to listen on {} for admin ([admin] listen)", config.admin_listen)
+        })?;
 
         let is_hot_restart = is_upgrade && last_known_good.is_some();
         if let Some(last_known_good) = last_known_good {

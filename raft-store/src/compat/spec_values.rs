@@ -1,7 +1,8 @@
 //! The values of spec fields that members of version 0.1 or 0.2 do not support, or would store differently.
 
 use flotilla_spec::{
-    AppSpec, Balance, CheckKind, HeaderEdits, MaxParallel, Pool, Protocol, Reference, Resource, Route,
+    AppSpec, Balance, CheckKind, HeaderEdits, Listen, MaxParallel, Pool, Protocol, Reference, Resource,
+    Route, Tls,
 };
 
 use crate::{
@@ -97,4 +98,18 @@ fn value_of_0_3(spec: &AppSpec) -> Option<&'static str> {
     ]
     .into_iter()
     .find_map(|(is_used, feature)| is_used.then_some(feature))
+}
+
+/// Checks whether two listeners can share a port on nodes older than version 0.3, which support only one TLS
+/// configuration per port. Returns the reason if they cannot.
+pub(crate) fn tls_mismatch(one: &Listen, other: &Listen) -> Option<&'static str> {
+    let settings = |tls: &Tls| Tls {
+        certificate: Vec::new(),
+        http3: false,
+        acme: false,
+        internal: false,
+        ..tls.clone()
+    };
+    let is_same = one.tls.as_ref().map(settings) == other.tls.as_ref().map(settings);
+    (!is_same).then_some("their TLS settings differ in more than the certificates")
 }

@@ -316,7 +316,7 @@ impl Fleet {
         let is_strict = self.supported_level() < FormatLevel::V0_3;
         let differ = |other: &Listen| {
             flotilla_spec::settings_mismatch(listen, other)
-                .or_else(|| flotilla_spec::tls_mismatch(listen, other).filter(|_| is_strict))
+                .or_else(|| crate::compat::spec_values::tls_mismatch(listen, other).filter(|_| is_strict))
         };
         // The rollouts of one apply end independently, and can leave versions side by side that no apply would admit.
         // Any further node must be able to run them too.

@@ -118,7 +118,7 @@ async fn serve(
         BalancerKind::TcpCheck { closes_on_drain, .. } => {
             listen_while_healthy(&state, settings.apps.first()?, *closes_on_drain, address).await
         }
-        BalancerKind::Envoy { .. } => match sockets::listen(address).await {
+        BalancerKind::Envoy { .. } => match sockets::listen(address) {
             Ok((listener, is_open)) => {
                 let serving = envoy::serve::run(listener, state, name.clone());
                 is_open.hold_during(serving).await.map_err(std::io::Error::other)
@@ -141,7 +141,7 @@ async fn listen_while_healthy(
     let subject = Subject::App(app.clone());
     loop {
         state.local.wait_for(&subject, |health| should_listen(health, closes_on_drain)).await;
-        let (listener, _is_open) = sockets::listen(address).await?;
+        let (listener, _is_open) = sockets::listen(address)?;
         info!(%app, %address, "check port is open");
         let closed = state.local.wait_for(&subject, |health| !should_listen(health, closes_on_drain));
         tokio::pin!(closed);
@@ -171,7 +171,7 @@ async fn serve_agent_checks(
     settings: &Arc<Balancer>,
     address: SocketAddr,
 ) -> std::io::Result<()> {
-    let (listener, _is_open) = sockets::listen(address).await?;
+    let (listener, _is_open) = sockets::listen(address)?;
     let permits = Arc::new(Semaphore::new(CHECKS_MAX));
     let mut checks = JoinSet::new();
     loop {

@@ -19,14 +19,7 @@ pub(super) fn request_to_pb(envelope: Option<v1::Envelope>, request: Request) ->
         Body::LeasesChanged => Some(BodyPb::LeasesChanged(true)),
         Body::Copy(BucketCopy { id, interval, max_keys, debts }) => {
             let (keys, debt_ns) = debts.into_iter().unzip();
-            Some(BodyPb::Copy(v1::LimitsCopy {
-                id,
-                interval_ns: interval,
-                max_keys,
-                keys,
-                debt_ns,
-                reduced_ns: 0,
-            }))
+            Some(BodyPb::Copy(v1::LimitsCopy { id, interval_ns: interval, max_keys, keys, debt_ns }))
         }
         Body::Report(NodeReport { sequence, reachable, is_leaving, since_reply, usage }) => {
             Some(BodyPb::Report(v1::LimitsReport {
@@ -45,20 +38,12 @@ pub(super) fn request_to_pb(envelope: Option<v1::Envelope>, request: Request) ->
 
 pub(super) fn request_from_pb(from: NodeId, request: v1::LimitsRequest) -> Request {
     let body = match request.body {
-        // Version 0.3 recalls only escrows that were requested.
-        None | Some(BodyPb::Recall(_)) => Body::Probe,
+        None => Body::Probe,
         Some(BodyPb::PermitsInUse(in_use)) => {
             Body::PermitsInUse(in_use.leases.into_iter().map(lease_from_pb).collect())
         }
         Some(BodyPb::LeasesChanged(_)) => Body::LeasesChanged,
-        Some(BodyPb::Copy(v1::LimitsCopy {
-            id,
-            interval_ns: interval,
-            max_keys,
-            keys,
-            debt_ns,
-            reduced_ns: _,
-        })) => {
+        Some(BodyPb::Copy(v1::LimitsCopy { id, interval_ns: interval, max_keys, keys, debt_ns })) => {
             Body::Copy(BucketCopy { id, interval, max_keys, debts: keys.into_iter().zip(debt_ns).collect() })
         }
         Some(BodyPb::Report(v1::LimitsReport {
@@ -87,9 +72,9 @@ pub(super) fn response_to_pb(response: Response) -> v1::LimitsResponse {
     let Candidate { process, followers, has_state, is_leaving } = response.candidate;
     let needs_full_report = response.reply.is_none();
     let Reply { rates, grants } = response.reply.unwrap_or_default();
-    let rate = |RateReply { share: Share { in_contact, nodes }, is_reduced, keys, escrow: _ }| {
+    let rate = |RateReply { share: Share { in_contact, nodes }, keys }| {
         let (debt_ns, is_allowed) = keys.iter().map(|key| (key.debt, key.is_allowed)).unzip();
-        v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced, escrow: None }
+        v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed }
     };
     v1::LimitsResponse {
         incarnation: process.incarnation,
@@ -97,7 +82,6 @@ pub(super) fn response_to_pb(response: Response) -> v1::LimitsResponse {
         has_state,
         is_leaving,
         needs_full_report,
-        recall: None,
         rates: rates.into_iter().map(rate).collect(),
         grants: grants
             .into_iter()
@@ -115,19 +99,15 @@ pub(super) fn response_from_pb(from: NodeId, response: v1::LimitsResponse) -> Re
         needs_full_report,
         rates,
         grants,
-        recall: _,
     } = response;
-    let rate =
-        |v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed, is_reduced, escrow: _ }| RateReply {
-            escrow: None,
-            share: Share { in_contact, nodes },
-            is_reduced,
-            keys: debt_ns
-                .into_iter()
-                .zip(is_allowed)
-                .map(|(debt, is_allowed)| KeyReply { debt, is_allowed })
-                .collect(),
-        };
+    let rate = |v1::RateLimitReply { in_contact, nodes, debt_ns, is_allowed }| RateReply {
+        share: Share { in_contact, nodes },
+        keys: debt_ns
+            .into_iter()
+            .zip(is_allowed)
+            .map(|(debt, is_allowed)| KeyReply { debt, is_allowed })
+            .collect(),
+    };
     Response {
         candidate: Candidate {
             process: Process { node: from, incarnation },
@@ -155,9 +135,7 @@ fn rate_to_pb(RateReport { id, app, quota, max_keys, keys, .. }: RateReport) -> 
         keys: keys.iter().map(|key| key.key).collect(),
         allowed: keys.iter().map(|key| key.allowed).collect(),
         min_debt_ms: keys.iter().map(|key| key.min_debt_millis).collect(),
-        was_lowered: false,
         age_ms: keys.iter().map(|key| key.age_millis).collect(),
-        escrow: None,
     }
 }
 
@@ -188,8 +166,6 @@ fn rate_from_pb(rate: v1::RateLimitReport) -> RateReport {
                 age_millis,
             })
             .collect(),
-        was_lowered: false,
-        escrow: None,
     }
 }
 

@@ -52,8 +52,7 @@ impl Drop for SocketGuard {
 }
 
 /// Listens on `address`, reusing the socket inherited from the old process in a hot restart if there is one.
-#[allow(clippy::unused_async, reason = "programs for version 0.4 await it")]
-pub async fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
+pub fn listen(address: SocketAddr) -> io::Result<(TcpListener, SocketGuard)> {
     let inherited = sockets().inherited.remove(&address);
     let listener = match inherited {
         Some(socket) => {

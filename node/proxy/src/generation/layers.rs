@@ -19,8 +19,6 @@ use bytes::Bytes;
 use http::{Request, Response};
 use tower::{BoxError, Layer, Service, ServiceExt, util::UnsyncBoxService};
 
-pub use crate::compat::layers::*;
-
 /// The body of an HTTP response that passes through a middleware layer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LayerBody {

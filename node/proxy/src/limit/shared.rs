@@ -29,7 +29,6 @@ pub(crate) mod rate;
 pub use message::{Grant, KeyReply, KeyReport, LeaseReport, RateReply, RateReport, Reply, Report, Share};
 
 pub use super::buckets::{Arrival, Buckets, Jitter, Quota};
-pub use crate::compat::shared_limits::*;
 use lease::Leases;
 use rate::{ReportedRate, SharedBuckets};
 

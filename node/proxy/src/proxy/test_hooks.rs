@@ -45,16 +45,4 @@ impl Proxy {
         self.0.command(worker, WorkerCommand::ArmFailpoint { name, done });
         let _dropped_when_armed = armed.await;
     }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `inject_closed_listener`")]
-    pub fn deafen(&self, address: IpAddr, port: u16, worker: usize) {
-        self.inject_closed_listener(address, port, worker)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(since = "0.3.0", note = "renamed to `inject_wrong_generation`")]
-    pub fn mislead(&self, address: IpAddr, port: u16, app: &str, generation: u64) -> bool {
-        self.inject_wrong_generation(address, port, app, generation)
-    }
 }

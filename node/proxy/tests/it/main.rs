@@ -70,7 +70,6 @@ mod panics;
 mod pipeline;
 mod probes_and_drift;
 mod recipes;
-mod released;
 mod request_limit;
 mod resilience;
 mod resolv_conf;

@@ -119,7 +119,7 @@ impl Rates {
             }
             KeyReply { debt: after.saturating_sub(arrival.now), is_allowed: charged.is_some() }
         });
-        let reply = RateReply { share, is_reduced: false, keys: keys.collect(), escrow: None };
+        let reply = RateReply { share, keys: keys.collect() };
         self.limits.insert(table, limit);
         reply
     }
@@ -275,8 +275,6 @@ mod tests {
             quota: Quota { interval: interval * SECOND, burst: interval * burst * SECOND },
             max_keys: 100,
             keys: vec![KeyReport { key: 7, allowed: 0, min_debt_millis: 0, age_millis: 0 }; 20],
-            escrow: None,
-            was_lowered: false,
         };
         let reply = rates.charge(
             &report,

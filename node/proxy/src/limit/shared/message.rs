@@ -5,7 +5,6 @@
 use std::sync::Arc;
 
 use super::Quota;
-use crate::compat::shared_limits::{EscrowRequest, Recall};
 
 /// The message that a proxy sends to the node that aggregates fleet-wide limits: its recent use of rate limits, and how
 /// many permits of concurrency limits it needs.
@@ -24,10 +23,6 @@ pub struct RateReport {
     pub quota: Quota,
     pub max_keys: u32,
     pub keys: Vec<KeyReport>,
-    /// Always `None`.
-    pub escrow: Option<EscrowRequest>,
-    /// Always false.
-    pub was_lowered: bool,
 }
 
 /// A proxy's report of the requests that it has allowed for one key of a fleet-wide rate limit since its previous
@@ -85,13 +80,9 @@ pub struct Reply {
 pub struct RateReply {
     /// Less than the whole only in a minority of the nodes, where every request waits for a decision.
     pub share: Share,
-    /// Whether the debts may be too high, so that no client is banned. Only an aggregator of version 0.3 sets it.
-    pub is_reduced: bool,
     /// The current token bucket state of each key in the proxy's usage report for a fleet-wide rate limit, in the same
     /// order as in the report.
     pub keys: Vec<KeyReply>,
-    /// Ignored.
-    pub escrow: Option<Recall>,
 }
 
 /// The state of one key of a fleet-wide rate limit, as returned by the aggregator (the node that sums the usage of all

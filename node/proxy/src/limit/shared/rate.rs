@@ -275,7 +275,7 @@ impl SharedBuckets {
         }
         keys.iter_mut().for_each(|key| key.age_millis = millis(age));
         let (id, app, max_keys) = (self.id, Arc::clone(&self.app), self.max_keys);
-        let report = RateReport { id, app, quota, max_keys, keys, escrow: None, was_lowered: false };
+        let report = RateReport { id, app, quota, max_keys, keys };
         (!reported.is_empty()).then(|| (report, ReportedRate { buckets: Arc::clone(self), keys: reported }))
     }
 
@@ -451,7 +451,7 @@ impl ReportedRate {
                 debt: if is_allowed { Ok(debt) } else { Err(wait) },
                 quota,
                 has_evicted: false,
-                may_ban: wait > 0 && !reply.is_reduced,
+                may_ban: wait > 0,
             };
             let mut shard = lock(&buckets.shards[shard_index(key)]);
             match request.map(|request| request.send(decision)) {
