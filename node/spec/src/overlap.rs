@@ -91,21 +91,27 @@ impl<'a> Requests<'a> {
                     other.iter().all(|path| own.iter().any(|own| own.covers(path)))
                 }
                 (Paths::Literal(own), Paths::Regex(pattern)) => pattern.starts.iter().all(|start| {
-                    own.iter().any(|own| {
-                        own.is_prefix && (own.text == "/" || start.starts_with(own.text.as_bytes()))
-                    })
+                    own.iter()
+                        .any(|own| own.is_root() || own.is_prefix && start.starts_with(own.text.as_bytes()))
                 }),
                 (Paths::Regex(_), Paths::Literal(_) | Paths::Regex(_)) => own.path_regex == other.path_regex,
             }
     }
 
+    /// Whether these paths lie strictly inside those of `outer`. If that has none, its other conditions are all that sets
+    /// its requests apart, so these must meet them too.
+    pub(crate) fn lie_inside(&self, outer: &Self) -> bool {
+        let is_everywhere = matches!(outer.paths(), Paths::Literal(all) if all.iter().any(Literal::is_root));
+        self.has_paths_inside(outer) && (!is_everywhere || outer.covers(self))
+    }
+
     /// Whether these paths are literal, and each that `outer` matches lies strictly inside those of `outer`.
-    pub(crate) fn has_paths_inside(&self, outer: &Self) -> bool {
+    fn has_paths_inside(&self, outer: &Self) -> bool {
         let (Paths::Literal(own), outer) = (self.paths(), outer.paths()) else { return false };
         own.iter().filter(|path| outer.overlap(path)).all(|path| match outer {
             Paths::Literal(outer) => {
                 outer.iter().any(|outer| outer.contains(path))
-                    && !outer.iter().any(|outer| path.contains(outer))
+                    && !outer.iter().any(|outer| path.contains(outer) || path.names(outer))
             }
             Paths::Regex(pattern) if path.is_prefix => {
                 let parent = path.text.trim_end_matches('/').rfind('/').map(|at| &path.text[..=at]);
@@ -190,7 +196,16 @@ impl Literal {
         Self { is_prefix: true, ..Self::exact(&format!("{}/", prefix.strip_suffix('/').unwrap_or(prefix))) }
     }
 
-    /// Whether it does in some spelling of the two.
+    fn is_root(&self) -> bool {
+        self.is_prefix && self.text == "/"
+    }
+
+    /// Whether this is the very path that was written as `prefix`, with or without a slash at its end.
+    fn names(&self, prefix: &Self) -> bool {
+        !prefix.is_root() && Self::prefix(&self.text).decoded == prefix.decoded
+    }
+
+    /// Whether it contains `other` in some spelling of the two.
     fn contains(&self, other: &Self) -> bool {
         self.includes(other, &self.decoded, &other.decoded)
     }

@@ -48,7 +48,7 @@ impl AppSpec {
                     && !other.exempt_from.contains(&route.name)
                     && first.overlaps(later)
                     && is_open()
-                    && !first.has_paths_inside(later)
+                    && !first.lie_inside(later)
                 {
                     let is_certain = self.guard(other).is_none()
                         && (first.covers(later) && !other.falls_through() || is_chosen_by_clients(other));

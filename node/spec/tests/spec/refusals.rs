@@ -43,9 +43,13 @@ fn an_earlier_route_takes_guarded_requests_only_as_a_stated_exception() {
         ("files = { root = '/srv', fall_through = true }", admin, BYPASS),
         ("match.query.a = '1', respond.status = 200", admin, BYPASS),
         ("match.query.a = '1', access.allow = ['0.0.0.0/0']", admin, BYPASS),
+        ("match.path = '/admin'", admin, BYPASS),
+        ("match.path = '/admin/'", admin, BYPASS),
+        ("match.path_prefix = '/api'", "match.host = ['a.test'],", BYPASS),
+        ("match.path_prefix = '/api'", "match.methods = ['DELETE'],", BYPASS),
         // A literal path strictly inside.
+        ("match = { path = '/up', host = ['a.test'] }", "match.host = ['*.test'],", ""),
         ("match.path_prefix = ['/admin/public', '/other']", admin, ""),
-        ("match.path = '/admin'", admin, ""),
         ("match.path = '/'", "", ""),
         ("match.path_regex = '^/admin/(up|ready)$'", admin, ""),
         ("match.path_prefix = '/admin/public'", "match.path_regex = '(?i)^/admin',", ""),
@@ -73,6 +77,7 @@ fn a_refusal_is_a_guard_against_routes_that_reach_beyond_it() {
     for (earlier, refused, expected) in [
         ("match.headers.x-beta = '1'", "match.path_prefix = '/admin',", BYPASS),
         ("match.path_prefix = '/api'", "match.path_prefix = '/api/admin',", BYPASS),
+        ("match.path_prefix = '/api'", "match.headers.user-agent = 'bot',", BYPASS),
         ("match = { path_prefix = '/admin', headers.key = 'secret:a' }", "match.path_prefix = '/admin',", ""),
         ("match.host = ['a.test'], connect = true", "", ""),
     ] {

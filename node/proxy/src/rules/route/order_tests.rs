@@ -96,6 +96,11 @@ proptest! {
                     // The exception leaves some of the guarded paths.
                     let is_left = |(own, wide): (Option<usize>, Option<usize>)| own.is_none() && wide.is_some();
                     prop_assert!(only_path(other).into_iter().zip(only_path(guarded)).any(is_left));
+                    // A guard for all paths leaves requests only to a route that has none of its own beside them.
+                    if only_path(guarded).iter().all(Option::is_some) {
+                        let is_beside = |(own, wide): (Option<usize>, &Option<usize>)| own.is_some() && wide.is_none();
+                        prop_assert!(!with(vec![other.clone()]).into_iter().zip(&matched).any(is_beside));
+                    }
                 }
             }
         }
