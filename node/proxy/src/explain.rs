@@ -28,7 +28,7 @@ use crate::{
         access::AccessRules,
         connection_info::TlsSession,
         cors,
-        direct_response::{LocalResponse, Redirect},
+        direct_response::{HttpsRedirect, LocalResponse},
         error::ProxyError,
         error_page,
         fixed_response::FixedResponse,
@@ -180,7 +180,7 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
     let (policies, _) = Policies::compile(config, &PolicyState::default(), None, &Arc::default(), None)
         .map_err(ExplainError::Config)?;
     let access_rules = request.client.and_then(|_| AccessRules::compile(config, &mut None, &Arc::default()));
-    let redirect = port.redirect_https().map(Redirect::to_https);
+    let redirect = HttpsRedirect::of(port, config);
     let rules = Rules {
         config,
         router: &router,

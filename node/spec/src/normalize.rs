@@ -23,11 +23,6 @@ pub(crate) fn normalize_spec(spec: &mut AppSpec) {
         pool.check.iter_mut().for_each(|check| normalize_check(check, is_udp));
     }
     spec.listen.iter_mut().flat_map(|listen| &mut listen.hosts).for_each(normalize_claim);
-    // A TLS listener inherits the app's `client_ca`, so one that has none is meant to be open. The mark tells it from one
-    // that was stored without having inherited it.
-    for index in spec.open_listeners() {
-        spec.listen[index].public = spec.listen[index].tls.is_some();
-    }
     expand_same_port_targets(spec);
     let access = spec.route.iter_mut().map(|route| &mut route.access).chain([&mut spec.access]);
     let auth_targets = access.flat_map(|access| {

@@ -2,7 +2,6 @@
 
 use std::{
     net::IpAddr,
-    path::Path,
     sync::{
         Arc, OnceLock, Weak,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -11,8 +10,6 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_http::head::Head;
-
-use flotilla_spec::ClientAuth;
 
 use super::listener_filters::ListenerFilters;
 use crate::{
@@ -24,7 +21,7 @@ use crate::{
     net::port_key::PortKey,
     rules::{
         access::AccessRules,
-        direct_response::Redirect,
+        direct_response::HttpsRedirect,
         headers::ClientInfo,
         phases::Rules,
         policy::Policies,
@@ -148,7 +145,7 @@ pub(crate) struct ActiveConfig {
     /// Access rules for client addresses; `None` = all clients may connect.
     pub(crate) access_rules: Option<Arc<AccessRules>>,
     /// The HTTPS redirect that all requests on the port receive instead of being served, if one is configured.
-    pub(crate) redirect: Option<Arc<Redirect>>,
+    pub(crate) redirect: Option<Arc<HttpsRedirect>>,
     /// Whether the port is closing. It still accepts all traffic, but signals HTTP clients to reconnect elsewhere.
     pub(crate) closing: bool,
     /// Set if the app has removed this listener from its configuration but the port is still open. Until the port
@@ -256,9 +253,9 @@ impl ActiveConfig {
         let port = last.config.ports.iter().find(|port| PortKey::from_config(port) == key);
         let takes_sessions = port.is_some_and(|port| successor.fails_over_for(port, last));
         let generation = if takes_requests || takes_sessions { successor } else { last };
-        let own = port.and_then(required_client_ca);
+        let own = port.and_then(PortSettings::required_client_ca);
         let is_as_open = |port: &PortSettings| {
-            port.redirect_https().is_none() && required_client_ca(port).is_none_or(|ca| Some(ca) == own)
+            port.redirect_https().is_none() && port.required_client_ca().is_none_or(|ca| Some(ca) == own)
         };
         let is_enforceable = self.redirect.is_some()
             || (!successor.verifies_client_certificates || ports.iter().any(is_as_open))
@@ -365,12 +362,6 @@ impl ActiveConfig {
     }
 }
 
-/// Returns the CA file and the CRL file against which every client of a port must authenticate, if any.
-fn required_client_ca(port: &PortSettings) -> Option<(&Path, Option<&Path>)> {
-    let tls = port.tls.as_ref().filter(|tls| tls.spec.client_auth == ClientAuth::Require)?;
-    Some((tls.client_ca.as_deref()?, tls.client_crl.as_deref()))
-}
-
 impl ActiveConfig {
     /// Builds the active configuration for one port of a config generation. `index` is the port's position in the app's
     /// list of ports.
@@ -384,7 +375,7 @@ impl ActiveConfig {
             max_connections: port.listen.max_connections as usize,
             listener_filters: generation.listener_filters[index].clone(),
             access_rules: generation.access_rules.clone(),
-            redirect: port.redirect_https().map(|port| Arc::new(Redirect::to_https(port))),
+            redirect: HttpsRedirect::of(port, &generation.config).map(Arc::new),
             closing: false,
             removed: None,
             split: None,

@@ -1,6 +1,11 @@
 //! The ports of an app, and the TLS that they terminate.
 
-use std::{mem::take, net::SocketAddr, path::PathBuf, time::Duration};
+use std::{
+    mem::take,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use flotilla_spec::{self as spec, AppSpec, Listen, RedirectHttps, TlsVersion};
 
@@ -77,6 +82,12 @@ impl PortSettings {
 
     pub(crate) fn address(&self) -> SocketAddr {
         SocketAddr::new(self.listen.address, self.listen.port)
+    }
+
+    /// Returns the CA file and the CRL file against which every client must authenticate, if any.
+    pub(crate) fn required_client_ca(&self) -> Option<(&Path, Option<&Path>)> {
+        let tls = self.tls.as_ref().filter(|tls| tls.spec.client_auth == spec::ClientAuth::Require)?;
+        Some((tls.client_ca.as_deref()?, tls.client_crl.as_deref()))
     }
 
     /// The HTTPS port to which every request is redirected.

@@ -16,6 +16,7 @@ use super::{
 use crate::{
     config::{RedirectConfig, RespondConfig},
     filesystem::SecretValue,
+    model::{AppSettings, PortSettings},
 };
 
 /// A configured fixed response or redirect.
@@ -45,6 +46,13 @@ pub(crate) struct Redirect {
     config: RedirectConfig,
     /// The redirect's configured path, if it has placeholders.
     path: Option<Template>,
+}
+
+/// The redirect of a plain port to the same URL with `https`.
+pub(crate) struct HttpsRedirect {
+    redirect: Redirect,
+    /// Whether it is all that keeps clients without a certificate from the app.
+    is_guard: bool,
 }
 
 impl DirectResponse {
@@ -146,18 +154,27 @@ fn is_redirect_path(path: &str) -> bool {
     is_path(&format!("{slash}{}", path.replacen('#', "?", 1)))
 }
 
-impl Redirect {
-    /// A redirect to the same URL with `https`. 308 preserves the method and the body (RFC 9110 §15.4.9).
-    pub(crate) fn to_https(port: u16) -> Redirect {
+impl HttpsRedirect {
+    pub(crate) fn of(port: &PortSettings, app: &AppSettings) -> Option<HttpsRedirect> {
+        // 308 preserves the method and the body (RFC 9110 §15.4.9).
         let config = RedirectConfig {
             status: 308,
             scheme: Some("https".to_owned()),
-            port: Some(port),
+            port: Some(port.redirect_https()?),
             ..RedirectConfig::default()
         };
-        Redirect { config, path: None }
+        let is_guard = !port.listen.public && app.ports.iter().any(|it| it.required_client_ca().is_some());
+        Some(HttpsRedirect { redirect: Redirect { config, path: None }, is_guard })
     }
 
+    /// A client that has reached a proxy in front over HTTPS would be redirected for ever, and so passes any but a guard.
+    #[inline]
+    pub(crate) fn for_client(&self, client_info: &ClientInfo) -> Option<&Redirect> {
+        (self.is_guard || !client_info.is_secure()).then_some(&self.redirect)
+    }
+}
+
+impl Redirect {
     /// Header injection is not possible: the host and the target were validated when the request was parsed, and other
     /// values are encoded. The path begins with `/`, so none of them is a part of the host.
     pub(crate) fn response_for(&self, request: &Head, input: TemplateInput<'_>) -> ProxyError {

@@ -16,7 +16,7 @@ use http::Method;
 use super::{
     access::AccessRules,
     cors,
-    direct_response::Redirect,
+    direct_response::HttpsRedirect,
     error::ProxyError,
     headers::{self, BadRequest, ClientInfo, RequestOptions, loop_detection},
     path::{self, OriginalPath},
@@ -45,7 +45,7 @@ pub(crate) struct Rules<'a> {
     /// The IP allow and deny lists that apply before a request is routed.
     pub(crate) access_rules: Option<&'a AccessRules>,
     /// The HTTPS redirect that all requests on the port receive, if one is configured.
-    pub(crate) redirect: Option<&'a Redirect>,
+    pub(crate) redirect: Option<&'a HttpsRedirect>,
     pub(crate) client_ip_header: Option<&'a str>,
     /// Whether the IP allow and deny lists of the matched route's policy are skipped, as for the node's own probes.
     pub(crate) skips_route_address_rules: bool,
@@ -141,9 +141,8 @@ pub(crate) fn check_before_routing(
     if rules.access_rules.is_some_and(|access_rules| !access_rules.allows(client_info.ip)) {
         return Err(ProxyError::AddressDenied);
     }
-    // Redirect before authentication requests a password or a token, which must not travel unencrypted. A client that
-    // reached a proxy in front over HTTPS is not redirected, since that would cause a redirect loop.
-    match rules.redirect.filter(|_| !client_info.is_secure()) {
+    // Redirect before authentication requests a password or a token, which must not travel unencrypted.
+    match rules.redirect.and_then(|redirect| redirect.for_client(client_info)) {
         Some(redirect) => Err(redirect.response_for(request, TemplateInput::new(client_info))),
         None => Ok(()),
     }

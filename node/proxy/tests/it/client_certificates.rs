@@ -471,6 +471,10 @@ async fn an_ipv6_address_is_a_host_in_any_spelling_and_has_its_own_certificate()
     assert_ne!(request(&mut stream, "[::2]:443", "").await.unwrap().0, 200);
 }
 
+fn listener(at: SocketAddr, more: &str) -> String {
+    format!("[[app.listen]]\nprotocol = 'http'\naddress = '{}'\nport = {}\n{more}\n", at.ip(), at.port())
+}
+
 #[tokio::test]
 async fn client_cert_is_passed_on_only_from_a_trusted_proxy_to_an_app_that_asks_for_it() {
     let (pki, origin) = (Pki::new(), head_echo_origin().await);
@@ -489,13 +493,6 @@ async fn client_cert_is_passed_on_only_from_a_trusted_proxy_to_an_app_that_asks_
         ("127.0.0.0/8", &both, Some(&verifying), [None, None]),
     ] {
         let (proxy, plain) = (proxy(), free_addr());
-        let listener = |at: SocketAddr, more: &str| {
-            format!(
-                "[[app.listen]]\nprotocol = 'http'\naddress = '{}'\nport = {}\n{more}\n",
-                at.ip(),
-                at.port()
-            )
-        };
         let mut text =
             format!("[[app]]\nname = 'web'\ntargets = ['{}']\ncheck = 'none'\n{settings}", origin.address);
         text += &listener(plain, &format!("trusted_proxies = ['{trusted}']"));
@@ -511,6 +508,33 @@ async fn client_cert_is_passed_on_only_from_a_trusted_proxy_to_an_app_that_asks_
             expected,
             "{text}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_forwarded_scheme_does_not_stand_in_for_a_certificate() {
+    let (pki, origin) = (Pki::new(), head_echo_origin().await);
+    let CertificateSource::Named { directory, .. } = pki.servers.named("web") else { unreachable!() };
+    let (cert, key, ca) = (directory.join("web.pem"), directory.join("web.key"), &pki.staff_ca.1);
+    for (client_auth, is_public, expected) in
+        [("require", false, 308), ("require", true, 200), ("optional", false, 200)]
+    {
+        let (proxy, plain) = (proxy(), free_addr());
+        let text = format!(
+            "[[app]]\nname = 'web'\ntargets = ['{}']\ncheck = 'none'\nredirect_https = true\n{}{}",
+            origin.address,
+            listener(plain, &format!("trusted_proxies = ['127.0.0.0/8']\npublic = {is_public}")),
+            listener(
+                free_addr(),
+                &format!(
+                    "tls = {{ certificate = {{ cert = {cert:?}, key = {key:?} }}, client_ca = {ca:?}, client_auth = '{client_auth}' }}"
+                )
+            ),
+        );
+        serve_resolved(&proxy, &text, 1, &Default::default()).await;
+        let mut stream = connect(plain).await;
+        send(&mut stream, "GET / HTTP/1.1\r\nhost: web.test\r\nx-forwarded-proto: https\r\n\r\n").await;
+        assert_eq!(status(&read_response(&mut stream).await.0), expected, "{text}");
     }
 }
 

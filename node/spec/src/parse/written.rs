@@ -43,6 +43,12 @@ pub(super) fn apply_listener_defaults(spec: &mut AppSpec, app: &Node) {
     if redirect != RedirectHttps::Off && spec.listen.iter().all(|listen| listen.redirect_https != redirect) {
         spec.redirect_https = redirect;
     }
+    // A TLS listener can lack the app's `client_ca` only by declining it.
+    if spec.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) {
+        for index in spec.open_listeners() {
+            spec.listen[index].public = spec.listen[index].tls.is_some();
+        }
+    }
     spec.tls = spec.tls.take().and_then(|tls| unused_tls(&tls, spec));
 }
 

@@ -60,7 +60,7 @@ pub struct Listen {
     /// The only header in which trusted_proxies report the client's address, or proxy_protocol.
     #[setting(since = 4, example = r#""cf-connecting-ip""#)]
     pub client_ip_header: Option<String>,
-    /// `true`: clients need no certificate here, although another port requires one; a TLS port without client_ca implies it.
+    /// `true`: clients need no certificate here, although another port requires one; declining the app's client_ca implies it.
     #[setting(since = 5)]
     pub public: bool,
 }

@@ -131,7 +131,8 @@ fn client_certificates_are_required_on_every_port_that_does_not_say_otherwise() 
     check("'http:80', 'https:443'", ca, open);
     check("9000, 'tls:9443'", ca, open);
     check(&format!("{own}, 'http:80'"), "", open);
-    check(&format!("{own}, 'https:444'"), "", "");
+    check(&format!("{own}, 'https:444'"), "", open);
+    check(&format!("{own}, {{ port = 444, tls = {{}}, public = true }}"), "", "");
     check("'http:80', 'https:443'", &format!("{ca}\nredirect_https = true"), "");
     check("'http:80', 'https:443'", &format!("{ca}\ntls.client_auth = 'optional'"), "");
     check("{ port = 80, protocol = 'http', public = true }, 'https:443'", ca, "");
