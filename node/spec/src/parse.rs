@@ -319,6 +319,9 @@ fn validate_acme(document: &Node, acme: &Acme, other: Option<&Acme>) -> Option<F
 
 fn decode_apps(text: &str, document: &mut Node) -> Result<(Vec<AppSpec>, Option<Acme>), Vec<Finding>> {
     for app in app_tables(document) {
+        if let Some(finding) = written::empty_allow_list(app) {
+            return Err(vec![finding]);
+        }
         inherit::merge_tables(app).map_err(|inherit::TooLarge| {
             let message =
                 "the spec is too large once its routes and pools have inherited the app's tables".to_owned();

@@ -154,7 +154,7 @@ pub struct AppSpec {
     /// `true`: an HTTP/1 client that closes its sending side cancels its request.
     #[setting(on = Http, since = 4)]
     pub cancel_on_half_close: bool,
-    /// Also applies to respond and redirect; deny takes precedence; empty allow = all clients.
+    /// Also applies to respond and redirect; deny takes precedence; no allow = all clients.
     #[setting(table, on = All)]
     pub access: Access,
     /// Cross-origin requests; the proxy responds to preflight requests; off without this table.

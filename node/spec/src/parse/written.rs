@@ -6,7 +6,9 @@ use std::mem::take;
 use serde_json::json;
 
 use crate::{
-    AppSpec, CheckKind, Protocol, RedirectHttps, Tls, Violation, diagnostic::CONTRADICTION, document::Node,
+    AppSpec, CheckKind, Protocol, RedirectHttps, Tls, Violation,
+    diagnostic::{CONTRADICTION, Finding, MISSING},
+    document::{Node, Value},
     validate::missing_client_ca,
 };
 
@@ -96,6 +98,21 @@ pub(super) fn violations(spec: &AppSpec, app: &Node) -> Vec<Violation> {
         }
     }
     found
+}
+
+/// An empty `allow` reads as if it admitted nobody, but is the same as none.
+pub(super) fn empty_allow_list(app: &Node) -> Option<Finding> {
+    let routes = app.get("route").map(Node::items).unwrap_or_default();
+    let mut lists = routes.iter().chain([app]).filter_map(|table| table.get("access")?.get("allow"));
+    let empty = lists.find(|list| list.value == Value::List(Vec::new()))?;
+    Some(Finding {
+        span: empty.span.clone(),
+        code: MISSING,
+        message: "`allow` is empty, and would admit every client".to_owned(),
+        help: Some(
+            "list a network, or remove `allow`; a route with `respond.status = 403` admits nobody".to_owned(),
+        ),
+    })
 }
 
 fn written<'a>(table: &'a Node, key: &str) -> Option<&'a Node> {

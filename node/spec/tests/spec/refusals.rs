@@ -141,6 +141,14 @@ fn client_certificates_are_required_on_every_port_that_does_not_say_otherwise() 
 }
 
 #[test]
+fn an_allow_list_names_somebody() {
+    for more in ["access.allow = []", "route = [{ match.path = '/a', access.allow = [] }]"] {
+        check("'http:80'", more, "`allow` is empty");
+    }
+    assert!(AppSpec::from_json(br#"{"name":"web","listen":[80],"access":{"allow":[]}}"#).is_err());
+}
+
+#[test]
 fn a_login_says_whom_it_admits() {
     let jwt = |more| format!("access.jwt = {{ jwks = 'https://id.example/keys' {more} }}");
     let oidc = |more| {
