@@ -125,6 +125,11 @@ async fn a_token_serves_any_number_of_runners_until_it_is_revoked_or_expires() {
     assert_output(job("honest", &other), 0, "");
     admin(&format!("cluster token revoke {id}")).await;
     assert_output(job("runner-0", &leaked), 1, "revoked");
+    let audit = admin("audit").await.stdout;
+    let mut ids = audit.split("create token ").skip(1).filter_map(|rest| rest.split(' ').next());
+    let spent = ids.find(|other| *other != id).unwrap();
+    let revoked = fleet.cli(["cluster", "token", "revoke", spent]).await;
+    revoked.assert_exit(1).assert_contains("cluster user remove ci");
     assert_output(job("honest", &other), 0, "");
     let brief = fleet
         .file("brief.token", &admin("cluster user add ci --role deployer --uses 9 --ttl 8s").await.stdout);

@@ -71,14 +71,18 @@ pub fn issue_token(
     })
 }
 
-/// Returns the change that revokes a token. Only one that may have issued a certificate needs format level 5.
-pub fn revoke_token(fleet: &Fleet, name: String) -> Change {
+/// Returns the change that revokes a token. Only one whose certificates end with it needs format level 5.
+pub fn revoke_token(fleet: &Fleet, name: String) -> Result<Change, Status> {
     let fleet = fleet.migrated();
-    let token = fleet.trust.as_ref().and_then(|trust| trust.invitations.get(&name));
-    Change::Trust(match token.is_some_and(|token| token.keys.is_some() || token.uses == 0) {
-        true => TrustChange::RevokeToken { name },
-        false => TrustChange::Uninvite { name },
-    })
+    match fleet.trust.as_ref().and_then(|trust| trust.invitations.get(&name)) {
+        Some(Invitation { keys: Some(_), .. }) => Ok(Change::Trust(TrustChange::RevokeToken { name })),
+        Some(Invitation { uses: 0, guest: Invitee::User { name: user, .. }, .. }) => {
+            let message = format!("{name} has been used, and revoking it would not end the access of {user}");
+            let help = format!("run: flotilla cluster user remove {user}");
+            Err(status(tonic::Code::FailedPrecondition, &message, "E0610", &help))
+        }
+        Some(_) | None => Ok(Change::Trust(TrustChange::Uninvite { name })),
+    }
 }
 
 /// Checks that `user` can be stored and get a token. These are two changes, so neither may fail after the other.

@@ -328,7 +328,7 @@ impl Cluster for Service {
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, revoke_token);
-        let change = users::revoke_token(&caller.fleet(), request.id);
+        let change = users::revoke_token(&caller.fleet(), request.id)?;
         check_applied(caller.propose(request_id(request.request), change).await?)?;
         Ok(Response::new(v1::RevokeTokenReply {}))
     }
