@@ -72,7 +72,7 @@ pub(crate) struct GlobalArgs {
 
 impl RawGlobalArgs {
     pub(crate) fn resolve(&self) -> GlobalArgs {
-        let requested = self.context.clone().filter(|name| !name.is_empty());
+        let requested = self.context.clone();
         let multiple = requested.as_deref().filter(|name| *name == "all" || name.contains(','));
         let is_multiple = multiple.is_some();
         let (regions, missing) =

@@ -88,8 +88,14 @@ async fn a_token_may_be_a_variable_or_utf_16_and_is_not_spent_without_a_writable
     let chosen = as_user_with_env(&fleet, "ci", [other_variable], "--context test whoami");
     assert_output(chosen, 0, "the token in the environment is not used, because a context was chosen");
     // Neither an invalid token nor that of a removed user gets the rights of the first job.
-    let invalid = as_user_with_env(&fleet, "ci", [("FLOTILLA_TOKEN", Path::new("garbage"))], "whoami");
-    assert_output(invalid, 2, "invalid token");
+    for (name, value, code, expected) in [
+        ("FLOTILLA_TOKEN", "garbage", 2, "invalid token"),
+        ("FLOTILLA_TOKEN", "", 2, "invalid token"),
+        ("FLOTILLA_TOKEN_FILE", "", 2, "is set, but empty"),
+        ("FLOTILLA_CONTEXT", "", 6, "there is no context"),
+    ] {
+        assert_output(as_user_with_env(&fleet, "ci", [(name, Path::new(value))], "whoami"), code, expected);
+    }
     fleet.cli(["cluster", "user", "remove", "other"]).await.assert_exit(0);
     assert_output(as_user_with_env(&fleet, "ci", [other_variable], "whoami"), 1, "E0602");
 

@@ -23,10 +23,11 @@ use crate::{
 pub(crate) fn from_environment() -> Result<Option<Token>, Failure> {
     // The file may be a pipe, which can be read only once.
     static TOKEN: OnceLock<Result<Option<Token>, Failure>> = OnceLock::new();
-    let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
-    let load = || match (variable(TOKEN_FILE_ENV), variable(TOKEN_ENV)) {
-        (Some(file), _) => read(&file).map(Some),
-        (None, Some(text)) => parse(TOKEN_ENV, text.as_bytes()).map(Some),
+    // A pipeline sets a missing secret to the empty text, and must not fall back to another's credentials.
+    let load = || match (env::var(TOKEN_FILE_ENV).ok(), env::var(TOKEN_ENV).ok()) {
+        (Some(file), _) if !file.is_empty() => read(&file).map(Some),
+        (_, Some(text)) => parse(TOKEN_ENV, text.as_bytes()).map(Some),
+        (Some(_), None) => Err(Failure::usage(format!("{TOKEN_FILE_ENV} is set, but empty"))),
         (None, None) => Ok(None),
     };
     TOKEN.get_or_init(load).clone()
