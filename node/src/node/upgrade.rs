@@ -98,7 +98,6 @@ pub(super) struct UpgradeState {
     incoming: mpsc::Receiver<UpgradeEvent>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "an upgrade has two events")]
 pub(super) enum UpgradeEvent {
     Requested(control_socket::UpgradeRequest),
     /// The new process of a binary upgrade is ready to take over, or has failed with this error.
