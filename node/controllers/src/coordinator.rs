@@ -188,6 +188,8 @@ struct Coordinator {
     resynced_at: Instant,
     /// Raft log index at which this leader took over coordinating the cluster's rollouts; `None` if it has not yet.
     in_control_since: Option<u64>,
+    /// When this leader first saw each member that has joined since.
+    joined_at: BTreeMap<NodeId, Instant>,
     /// The earliest time for the next round of rollout planning; `None` unless the last one was slow.
     paused_until: Option<Instant>,
     /// Until when no round of rollout planning is needed unless its inputs change; `None` if work is in progress.
@@ -233,6 +235,7 @@ impl Coordinator {
             resynced_at: now,
             cleanup_deferred_since: None,
             in_control_since: None,
+            joined_at: BTreeMap::new(),
             paused_until: None,
             idle_until: None,
         }
@@ -257,6 +260,11 @@ impl Coordinator {
         observed.balancers = context.balancers.borrow().clone();
         self.windows.suspended = context.suspended.borrow().clone();
         observed.lost_after = Some(context.lost_after);
+        // The id of a member is the index of the log entry that has added it.
+        let joined = fleet.members.keys().copied().filter(|node| node.0 > since);
+        observed.newcomers = joined
+            .filter(|node| self.joined_at.entry(*node).or_insert(started).elapsed() < context.lost_after)
+            .collect();
         let now = replica.now();
         let (mut plan, upkeep) = self.plan(&fleet, &mut observed, now);
         self.paused_until = blocking::pause_after(started);

@@ -165,4 +165,14 @@ mod tests {
         assert_eq!(transitions(&log.fleet, &observed(None), N2.0 - 1), []);
         check(&mut log, None, Some((Presence::Down, "it has not reported since node n1 became the leader")));
     }
+
+    #[test]
+    fn a_new_member_is_not_lost_before_it_could_report() {
+        let (node, minute) = (NodeId(2), Duration::from_secs(60));
+        let mut observed =
+            ObservedState { leader_for: 9 * minute, lost_after: Some(minute), ..observed(None) };
+        assert!(observed.is_lost(node));
+        observed.newcomers.insert(node);
+        assert!(!observed.is_lost(node));
+    }
 }

@@ -67,6 +67,8 @@ pub struct ObservedState {
     pub lost_after: Option<Duration>,
     /// How long nodes had been absent when this node became the leader.
     pub absent_before: Arc<BTreeMap<NodeId, Duration>>,
+    /// The members that joined less than `lost_after` ago. Their first report may still be on its way.
+    pub newcomers: BTreeSet<NodeId>,
     /// For each app and node, the traffic statistics of the old and the new configuration version, counted since the
     /// rollout began to monitor the new version on that node.
     pub windows: BTreeMap<(AppName, NodeId), BakeWindow>,
@@ -456,7 +458,9 @@ impl ObservedState {
     }
 
     pub fn is_lost(&self, node: NodeId) -> bool {
-        self.grace_period_elapsed() && self.lost_after.is_some_and(|after| self.down_for(node) >= after)
+        self.grace_period_elapsed()
+            && !self.newcomers.contains(&node)
+            && self.lost_after.is_some_and(|after| self.down_for(node) >= after)
     }
 
     /// Whether nodes that send no status reports to the leader count as down. False shortly after an election, when

@@ -323,6 +323,7 @@ impl Reports {
             report_timeout: self.liveness.timeout,
             lost_after: None,
             absent_before: self.absent_before.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            newcomers: Default::default(),
             windows: BTreeMap::new(),
             balancers: Arc::default(),
         }
