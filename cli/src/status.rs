@@ -92,16 +92,17 @@ async fn fetch(globals: &GlobalArgs) -> Result<FleetStatus, Failure> {
     // A link that has passed the short reply of the leader may lose a longer one.
     let is_current = |health: &HealthReply, _: &HealthReply| health.source == "leader" || cluster.leader == 0;
     let mut health = client.prefer(async || health::fetch(&client).await, is_current).await?;
-    let (rollouts, certificates, balancers, domains) = tokio::join!(
+    let (rollouts, certificates, balancers, domains) = Box::pin(futures_util::future::join4(
         client.read(async |channel| fleet(channel).list_rollouts(ListRolloutsRequest::default()).await),
-        client.read(async |channel| certificates(channel)
-            .list_certificates(ListCertificatesRequest::default())
-            .await),
+        client.read(async |channel| {
+            certificates(channel).list_certificates(ListCertificatesRequest::default()).await
+        }),
         client.read(async |channel| fleet(channel).list_balancers(ListBalancersRequest {}).await),
-        client.read(async |channel| domain::domains(channel)
-            .summarize_domains(SummarizeDomainsRequest::default())
-            .await),
-    );
+        client.read(async |channel| {
+            domain::domains(channel).summarize_domains(SummarizeDomainsRequest::default()).await
+        }),
+    ))
+    .await;
     let mut rollouts = rollouts?.rollouts;
     health::add_context_to_hints(&mut health.problems, globals);
     rollouts.retain(|rollout| !rollout.finished || rollout.state == "paused");

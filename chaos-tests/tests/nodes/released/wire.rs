@@ -177,7 +177,7 @@ async fn members_of_0_1_elect_a_current_node_and_receive_no_unsupported_entries(
         if all_received { Ok(()) } else { Err("no new record of n1".to_owned()) }
     })
     .await;
-    let app = |extra: &str| spec::app("more", "9100", &["127.0.0.1:3001"], extra);
+    let app = |extra: &str| spec::app("more", "\"http:9100\"", &["127.0.0.1:3001"], extra);
     let apply = async |spec: String| {
         let file = fleet.file("more.toml", &spec);
         fleet.cli_at(0, ["app", "apply", "--no-wait", "-f", &file]).await

@@ -173,8 +173,11 @@ fn a_stored_table_keeps_its_meaning_but_not_a_cache_key_that_shares_responses() 
     assert_eq!(applied_again.route[0].cache_rules.key, spec.cache_rules.key);
 }
 
-/// For each table, fields that never rule each other out, with two values that are not the default.
-const FIELDS: &[(&str, &[(&str, [&str; 2])])] = &[
+/// A key, and two values that are not its default.
+type Field = (&'static str, [&'static str; 2]);
+
+/// For each table, fields that never rule each other out.
+const FIELDS: &[(&str, &[Field])] = &[
     (
         "tls",
         &[

@@ -256,7 +256,7 @@ fn run(scenario: Scenario) -> World {
         }
         if is_midnight && day % 7 == 3 && day > 7 {
             let active = world.fleet.domains().iter().filter(|(_, domain)| domain.certificate.is_some());
-            let host = active.map(|(host, _)| host.clone()).nth(day as usize / 7);
+            let host = active.map(|(host, _)| host.clone()).nth(usize::try_from(day / 7).unwrap());
             world.behind_cdn.extend(host);
         }
         if is_midnight && day == 2 {
