@@ -153,6 +153,7 @@ async fn the_runbook_recovers_from_each_kind_of_loss() {
     runbook.run_section("rollouts.md", "Deploy a change", &mut fleet).await;
     wait_until_served(&fleet, 9000, "web").await;
     runbook.run_section("backup.md", "Make a backup", &mut fleet).await;
+    runbook.run_in_shell(&fleet, "cat ~/.config/flotilla/recovery-keys/* > fra.key");
 
     // An operator applies a wrong spec and deletes an app by mistake.
     fleet.apply(&app("web", "9000", &wrong)).await.assert_exit(0);
