@@ -63,7 +63,7 @@ pub(crate) fn bytes(bytes: u64) -> String {
 
 /// Formats a Unix timestamp in milliseconds as a date and time in `zone`.
 pub(crate) fn local_time(ms: u64, zone: &TimeZone) -> String {
-    timestamp(ms).to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
+    timestamp(ms).to_zoned_datetime(zone.clone()).strftime("%Y-%m-%d %H:%M:%S").to_string()
 }
 
 /// Formats a Unix timestamp in milliseconds as RFC 3339, in UTC.

@@ -5,7 +5,7 @@
 //! node is still a Raft member. A failed store is closed and reopened while traffic continues. The control plane has
 //! its own runtime and threads, so neither a slow disk nor an election delays traffic.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
@@ -381,10 +381,10 @@ impl Node {
     }
 
     /// Keeps the apps of a stopping node current, for held requests and the next request on an idle connection.
-    async fn update_apps_while_stopping(&self) -> Infallible {
+    async fn update_apps_while_stopping(&self) -> ! {
         let Some(mut served) = self.serving.borrow().as_ref().map(|serving| serving.desired.subscribe())
         else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await
         };
         let (mut updater, mut suspended) =
             (self.paused_app_updater(), self.shared.restrictions.suspended.subscribe());

@@ -475,8 +475,7 @@ impl Fleet {
     ) {
         let mut message = self.worded_for_members(message);
         if message.len() > EVENT_BYTES_MAX {
-            let end = (0..=EVENT_BYTES_MAX - '…'.len_utf8()).rev().find(|end| message.is_char_boundary(*end));
-            message.truncate(end.unwrap_or(0));
+            message.truncate(message.floor_char_boundary(EVENT_BYTES_MAX - '…'.len_utf8()));
             message.push('…');
         }
         if self.events.len() >= EVENTS_MAX {

@@ -67,6 +67,7 @@ impl LogStore {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     async fn read(&self, indexes: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
         let first_retained = self.view().purged.map_or(0, |purged| purged.index + 1);
         let indexes = indexes.start.max(first_retained)..indexes.end;
@@ -98,6 +99,7 @@ impl LogStore {
     /// Waits until a Raft log entry may be appended at index `first`. If the entries directly before that index have
     /// been purged, waits until a snapshot on disk covers the purged entries. Fails if appending would leave a gap in
     /// the log.
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     async fn wait_until_appendable(&self, first: u64) -> Result<(), StorageError> {
         let LogView { purged, last, .. } = self.view();
         if last.is_some_and(|last| last.index + 1 == first) || (last, purged) == (None, None) {

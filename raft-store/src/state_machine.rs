@@ -198,6 +198,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 impl SnapshotBuilder {
     /// Waits until the disk has space for a Raft snapshot. Waiting is better than trying anyway, because openraft shuts
     /// down if building a snapshot fails, but tolerates any delay.
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     async fn wait_for_free_space(&self) -> Result<(), StorageError> {
         let store = self.disk.writer.state();
         if store.status.has_space_for(AMPLE_FREE_SPACE_BYTES) {
@@ -267,6 +268,7 @@ fn install(snapshots: &Snapshots, expected_meta: &SnapshotMeta, file: File) -> R
 
 impl Disk {
     /// Runs a disk operation on a blocking thread. Any failure stops Raft, so it also marks the whole store as failed.
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     async fn blocking<T: Send + 'static>(
         &self,
         verb: ErrorVerb,

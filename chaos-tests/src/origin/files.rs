@@ -1,7 +1,6 @@
 //! Serves the files in a directory tree, with an HTML index for each directory so that `wget -r` finds them all.
 
 use std::{
-    convert::Infallible,
     fmt::Write as _,
     fs, io,
     net::SocketAddr,
@@ -44,7 +43,7 @@ fn sessions(root: Arc<Path>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> + S
         let root = root.clone();
         Box::pin(async move {
             let service = service_fn(async |request: Request<Incoming>| {
-                Ok::<_, Infallible>(respond(&root, request.uri().path()))
+                Ok::<_, !>(respond(&root, request.uri().path()))
             });
             // Errors are ignored: the client counts failed connections.
             let mut http = http1::Builder::new();

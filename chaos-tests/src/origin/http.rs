@@ -12,7 +12,6 @@
 //! After [`Http::fail_with`], the server responds with that status to everything except upgrades.
 
 use std::{
-    convert::Infallible,
     io,
     net::SocketAddr,
     pin::Pin,
@@ -123,7 +122,7 @@ fn sessions(state: Arc<State>) -> impl Fn(TcpStream) -> BoxFuture<'static, ()> +
     }
 }
 
-type BoxResponse = Response<BoxBody<Bytes, Infallible>>;
+type BoxResponse = Response<BoxBody<Bytes, !>>;
 
 async fn handle_request(
     mut request: Request<Incoming>,
@@ -217,12 +216,9 @@ struct PatternBody {
 
 impl Body for PatternBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        _: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         if self.remaining == 0 {
             return Poll::Ready(None);
         }

@@ -33,7 +33,7 @@ async fn origin(fails: bool) -> SocketAddr {
     #[allow(clippy::disallowed_methods, reason = "it serves until the runtime of the test ends")]
     let _server = tokio::spawn(async move {
         let mut sessions = JoinSet::new();
-        for number in 0_u64.. {
+        for number in 0..u64::MAX {
             let (mut stream, _) = listener.accept().await.unwrap();
             sessions.spawn(async move {
                 let mut head = [0; 1024];

@@ -96,7 +96,7 @@ impl Fixture {
 /// Returns a mock Docker Engine API's response to a request for `path`. The mock has no event stream, so the node polls
 /// it for containers.
 fn respond(containers: &BTreeMap<&str, Value>, path: &str) -> http::Result<http::Response<String>> {
-    let id = path.strip_prefix("/containers/").and_then(|rest| rest.strip_suffix("/json"));
+    let id = path.strip_circumfix("/containers/", "/json");
     let (status, body) = match id.and_then(|id| containers.get(id)) {
         Some(Value::Null) => (500, json!({ "message": "failed" })),
         Some(details) => (200, details.clone()),

@@ -62,8 +62,7 @@ fn a_reload_by_systemd_starts_the_same_binary_as_a_restart() {
 #[test]
 fn the_systemd_stop_timeout_exceeds_the_drain_timeout() {
     let unit = fs::read_to_string(deploy_path("flotilla.service")).unwrap();
-    let seconds =
-        unit.lines().find_map(|line| line.strip_prefix("TimeoutStopSec=")?.strip_suffix('s')).unwrap();
+    let seconds = unit.lines().find_map(|line| line.strip_circumfix("TimeoutStopSec=", 's')).unwrap();
     let stop_timeout = Duration::from_secs(seconds.parse().unwrap());
     for node in node_configs() {
         assert!(stop_timeout > node.drain, "{} drains for {:?}", node.name, node.drain);

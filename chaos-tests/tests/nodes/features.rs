@@ -3,7 +3,6 @@
 //! connections.
 
 use std::{
-    convert::Infallible,
     net::SocketAddr,
     path::{Path, PathBuf},
     sync::{
@@ -92,7 +91,7 @@ struct UnixOrigin {
     _tasks: JoinSet<()>,
 }
 
-type Body = BoxBody<Bytes, Infallible>;
+type Body = BoxBody<Bytes, !>;
 
 impl UnixOrigin {
     fn start(path: &Path) -> UnixOrigin {
@@ -111,7 +110,7 @@ impl UnixOrigin {
                     let service = service_fn(|request: Request<hyper::body::Incoming>| {
                         count.fetch_add(1, SeqCst);
                         let response = Self::respond(request.uri().path(), held.clone());
-                        async { Ok::<_, Infallible>(response) }
+                        async { Ok::<_, !>(response) }
                     });
                     // Ignore errors: a node that stops aborts the connection.
                     let _result = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
@@ -383,7 +382,7 @@ impl Fixture {
         // 2100-01-01.
         let claims = serde_json::json!({ "iss": "id", "aud": "api", "exp": 4_102_444_800_u64 });
         let header = Header { kid: Some("one".to_owned()), ..Header::default() };
-        let token = encode(&header, &claims, &EncodingKey::from_secret(SECRET)).unwrap();
+        let token = encode(&header, &claims, &EncodingKey::from_secret(SECRET).unwrap()).unwrap();
         Fixture {
             h1: ca.connector("http/1.1"),
             h2: ca.connector("h2"),

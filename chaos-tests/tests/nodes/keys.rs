@@ -359,7 +359,7 @@ async fn a_fleet_neither_stores_nor_outputs_secrets() {
     let hash = bcrypt::hash("a password that nobody else has", 4).unwrap();
     let symmetric = b"a key that only the issuer of tokens and we have";
     let claims = serde_json::json!({ "exp": jsonwebtoken::get_current_timestamp() + 600 });
-    let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(symmetric)).unwrap();
+    let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(symmetric).unwrap()).unwrap();
     let basic = STANDARD.encode("ann:a password that nobody else has");
     let encoded = URL_SAFE_NO_PAD.encode(symmetric);
     for secret in [&hash[7..], "a password that nobody else has", &encoded, &token, &basic] {

@@ -122,7 +122,7 @@ impl Site {
 
 fn token(group: &str) -> String {
     let claims = json!({ "sub": "ann", "realm": { "groups": [group] }, "exp": u32::MAX });
-    encode(&Header::default(), &claims, &EncodingKey::from_secret(JWT_SECRET)).unwrap()
+    encode(&Header::default(), &claims, &EncodingKey::from_secret(JWT_SECRET).unwrap()).unwrap()
 }
 
 #[tokio::test]

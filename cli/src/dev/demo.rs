@@ -1,7 +1,6 @@
 //! The demo app: three targets that respond with their names, and two versions of its spec.
 
 use std::{
-    convert::Infallible,
     fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
@@ -119,7 +118,7 @@ async fn accept(listener: TcpListener, name: String) {
         connections.spawn(async move {
             let reply = service_fn(|request| {
                 let reply = handle_request(&request, &name);
-                async { Ok::<_, Infallible>(reply) }
+                async { Ok::<_, !>(reply) }
             });
             // An error here means that the client disconnected, which can be ignored.
             drop(http1::Builder::new().serve_connection(TokioIo::new(stream), reply).await);

@@ -8,6 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use digest_io::IoWrapper;
 use flotilla_spec::BundleId;
 use sha2::{Digest as _, Sha256};
 
@@ -124,9 +125,9 @@ impl Walk {
 }
 
 fn hash(path: &Path, length: u64) -> io::Result<[u8; 32]> {
-    let mut hasher = Sha256::new();
+    let mut hasher = IoWrapper(Sha256::new());
     match io::copy(&mut File::open(path)?.take(length + 1), &mut hasher)? == length {
-        true => Ok(hasher.finalize().into()),
+        true => Ok(hasher.0.finalize().into()),
         false => Err(io::Error::other("it is being written")),
     }
 }

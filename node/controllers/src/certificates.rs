@@ -122,7 +122,7 @@ pub fn import<T>(
 /// Returns the name under which a certificate is stored. IPv6 addresses are canonicalized and lose their brackets;
 /// other names are unchanged.
 fn canonical_name(name: &str) -> String {
-    let bare = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name);
+    let bare = name.strip_circumfix('[', ']').unwrap_or(name);
     bare.parse::<Ipv6Addr>().map_or_else(|_| name.to_owned(), |address| address.to_canonical().to_string())
 }
 

@@ -109,7 +109,7 @@ fn poll_oneoff<S: HttpContext>(
     let size = i32::try_from(count.cast_unsigned() as usize * SUBSCRIPTION_BYTES).unwrap_or(-1);
     let Ok(subscriptions) = read(&caller, MemoryRange(subscriptions, size)) else { return FAULT };
     let mut fired = Vec::new();
-    for subscription in subscriptions.chunks_exact(SUBSCRIPTION_BYTES) {
+    for subscription in subscriptions.as_chunks::<SUBSCRIPTION_BYTES>().0 {
         let (userdata, kind) = (&subscription[..8], subscription[8]);
         let errno = if kind == EVENT_CLOCK { SUCCESS } else { BAD_DESCRIPTOR };
         let mut event = [0; EVENT_BYTES];
@@ -152,10 +152,9 @@ fn fd_write<S: HttpContext>(
     let gathered = (|| {
         let mut text = Vec::new();
         let list = read(&caller, MemoryRange(iovecs, count.checked_mul(8).unwrap_or(-1)))?;
-        for iovec in list.chunks_exact(8) {
-            let number =
-                |at: usize| i32::from_le_bytes([iovec[at], iovec[at + 1], iovec[at + 2], iovec[at + 3]]);
-            text.extend_from_slice(read(&caller, MemoryRange(number(0), number(4)))?);
+        for iovec in list.as_chunks().0.as_chunks().0 {
+            let [start, length] = iovec.map(i32::from_le_bytes);
+            text.extend_from_slice(read(&caller, MemoryRange(start, length))?);
         }
         Ok::<_, crate::abi::Status>(text)
     })();

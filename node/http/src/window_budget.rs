@@ -70,8 +70,8 @@ impl Reservation {
         let wanted = wanted.min(self.max);
         if let Some(budget) = self.budget.as_ref().filter(|_| wanted != self.bytes) {
             let held = self.bytes;
-            let update = |free: u64| Some((free + held).saturating_sub(wanted));
-            let (Ok(free) | Err(free)) = budget.free.fetch_update(Relaxed, Relaxed, update);
+            let update = |free: u64| (free + held).saturating_sub(wanted);
+            let free = budget.free.update(Relaxed, Relaxed, update);
             self.bytes = wanted.min(free + held);
         }
         self.bytes

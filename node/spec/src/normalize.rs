@@ -134,7 +134,7 @@ pub(crate) fn to_ascii_host(name: &str) -> Cow<'_, str> {
 /// Normalizes an IPv6 address, with or without brackets, to its form in the `Host` header: RFC 5952 in brackets. An
 /// IPv4-mapped address becomes the IPv4 address. Returns `None` if the text is not an IPv6 address.
 pub(crate) fn ipv6_host(text: &str) -> Option<String> {
-    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    let bare = text.strip_circumfix('[', ']').unwrap_or(text);
     Some(match bare.parse::<Ipv6Addr>().ok()?.to_canonical() {
         IpAddr::V4(address) => address.to_string(),
         IpAddr::V6(address) => format!("[{address}]"),

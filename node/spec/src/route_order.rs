@@ -84,9 +84,8 @@ impl AppSpec {
 
     /// Whether the requests of `route` pass every rule of `guarded`.
     fn has_guard_of(&self, route: &Route, guarded: &Route) -> bool {
-        let tables = || {
-            [Some(&route.access), Some(&self.access).filter(|_| route.access.inherit)].into_iter().flatten()
-        };
+        let tables =
+            || [Some(&route.access), route.access.inherit.then_some(&self.access)].into_iter().flatten();
         let Access { allow, deny, basic, jwt, forward, ext_authz, signer, api_key, oidc, inherit: _ } =
             &guarded.access;
         let is_narrower = |own: &Access| {

@@ -94,7 +94,7 @@ pub(crate) fn parse_port(text: &str) -> Result<u16, String> {
 
 /// Parses an IP address to bind to. Host names are rejected, because they may resolve to several addresses.
 pub(crate) fn parse_address(text: &str) -> Result<IpAddr, String> {
-    let inner = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+    let inner = text.strip_circumfix('[', ']').unwrap_or(text);
     match (inner.parse(), inner.parse::<SocketAddr>()) {
         (Ok(address), _) => Ok(address),
         (Err(_), _) if text == "*" => Ok(IpAddr::from([0u16; 8])),

@@ -32,9 +32,9 @@ fn sample_entry() -> Entry {
 
 fn flip_bits(bytes: &[u8], mutations: &[u8]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
-    for mutation in mutations.chunks_exact(3) {
-        let offset = usize::from(u16::from_be_bytes([mutation[0], mutation[1]])) % bytes.len();
-        bytes[offset] ^= mutation[2];
+    for &[high, low, bits] in mutations.as_chunks().0 {
+        let offset = usize::from(u16::from_be_bytes([high, low])) % bytes.len();
+        bytes[offset] ^= bits;
     }
     bytes
 }

@@ -46,8 +46,7 @@ impl Fleet {
 
 fn truncate_text(mut text: String) -> String {
     if text.len() > EVENT_BYTES_MAX {
-        let end = (0..=EVENT_BYTES_MAX - '…'.len_utf8()).rev().find(|end| text.is_char_boundary(*end));
-        text.truncate(end.unwrap_or(0));
+        text.truncate(text.floor_char_boundary(EVENT_BYTES_MAX - '…'.len_utf8()));
         text.push('…');
     }
     text

@@ -127,7 +127,7 @@ impl<'a> TokenHistory<'a> {
 }
 
 fn issued_by_0_2(what: &str) -> Option<&str> {
-    what.strip_prefix("give ")?.strip_suffix(" a certificate")
+    what.strip_circumfix("give ", " a certificate")
 }
 
 fn fingerprint(key: &KeyDigest) -> String {

@@ -140,7 +140,7 @@ fn child_writes_until_it_is_killed() {
         }
         print_line("writing");
         print_line(&format!("cut {next}"));
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             let end = next + 1 + round % 5;
             append(&mut opened.log, next..end).await;
             print_line(&format!("entry {}", end - 1));

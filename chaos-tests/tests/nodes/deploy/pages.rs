@@ -262,7 +262,7 @@ fn the_readme_and_the_index_link_to_every_page() {
     }
 }
 
-/// Returns the numbers that directly follow `prefix` in `text`, such as `1.88` for the prefix `Rust `.
+/// Returns the numbers that directly follow `prefix` in `text`, such as `1.100` for the prefix `Rust `.
 fn versions_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
     text.split(prefix)
         .skip(1)

@@ -1,7 +1,7 @@
 //! A test harness that runs a proxy with WebAssembly filters between a client and upstream targets, and records a
 //! transcript of what each side receives.
 
-use std::{convert::Infallible, fmt::Write as _, fs, net::SocketAddr, path::Path, time::Duration};
+use std::{fmt::Write as _, fs, net::SocketAddr, path::Path, time::Duration};
 
 use bytes::Bytes;
 use flotilla_chaos_tests::{filters, peers, poll::eventually, process::SOON};
@@ -206,7 +206,7 @@ async fn send(address: SocketAddr, spec: &TestRequest) -> hyper::Result<TestResp
     }
     let chunks =
         spec.chunks.clone().into_iter().map(|chunk| Ok(Frame::data(Bytes::from_static(chunk.as_bytes()))));
-    let body: BoxBody<Bytes, Infallible> = match spec.chunks.is_empty() {
+    let body: BoxBody<Bytes, !> = match spec.chunks.is_empty() {
         true => Empty::new().boxed(),
         false => StreamBody::new(stream::iter(chunks)).boxed(),
     };

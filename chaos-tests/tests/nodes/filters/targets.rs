@@ -1,7 +1,6 @@
 //! Upstream servers for the WebAssembly filter tests. They record the requests that they receive.
 
 use std::{
-    convert::Infallible,
     fmt::Write as _,
     net::SocketAddr,
     sync::{Arc, Mutex},
@@ -82,7 +81,7 @@ async fn respond(
     name: &str,
     request: Request<Incoming>,
     request_log: &RequestLog,
-) -> hyper::Result<Response<BoxBody<Bytes, Infallible>>> {
+) -> hyper::Result<Response<BoxBody<Bytes, !>>> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     let body = String::from_utf8_lossy(&body);

@@ -82,8 +82,12 @@ pub(super) fn create(directory: &Path) -> Keys {
         with_certificate: client_config(roots.clone(), Some(&client)),
         without_certificate: client_config(roots.clone(), None),
         old_client: old.unwrap().with_root_certificates(roots).with_no_client_auth(),
-        token: jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(&token_key))
-            .unwrap(),
+        token: jsonwebtoken::encode(
+            &Header::default(),
+            &claims,
+            &EncodingKey::from_secret(&token_key).unwrap(),
+        )
+        .unwrap(),
     }
 }
 

@@ -47,7 +47,7 @@ impl AriServer {
             .unwrap();
         let mut directory: Value = serde_json::from_slice(&directory.stdout).unwrap();
         directory["renewalInfo"] = format!("https://{address}:{PORT}/renewal").into();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let certificate = CertificateDer::from_pem_file(files.join("cert.pem")).unwrap();
         let key = PrivateKeyDer::from_pem_file(files.join("key.pem")).unwrap();
         let tls = ServerConfig::builder_with_provider(provider)

@@ -78,7 +78,7 @@ async fn check_login_beside_jwt(site: &Site) {
     );
     site.fleet.apply(&site.app("wiki", 8080, &tables)).await.assert_exit(0);
     let claims = json!({ "sub": "gateway", "exp": u32::MAX });
-    let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(&[b'a'; 33])).unwrap();
+    let token = encode(&Header::default(), &claims, &EncodingKey::from_secret(&[b'a'; 33]).unwrap()).unwrap();
     let credentials = [("x-token", &*token), ("authorization", "Basic YW5uOnB3")];
     let page = site.log_in(0, "ann").await.get(FIELDS, &credentials).await;
     assert_eq!(received(&page, "authorization"), ["User ann"]);

@@ -131,7 +131,8 @@ async fn check_logout_tokens(site: &Site) -> UserAgent {
         String::new(),
         format!("{message}.{}", of_eve.rsplit_once('.').unwrap().1),
         format!("{}.{payload}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#)),
-        jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(b"guess")).unwrap(),
+        jsonwebtoken::encode(&Header::default(), &claims, &EncodingKey::from_secret(b"guess").unwrap())
+            .unwrap(),
     ] {
         assert_eq!(post(&forged).await, 400, "{forged}");
     }

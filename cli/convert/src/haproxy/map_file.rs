@@ -11,7 +11,7 @@ pub(super) fn backends(
     let unsupported = || {
         "a computed backend name is supported only with a map file; write a route for each backend".to_owned()
     };
-    let sample = format.strip_prefix("%[").and_then(|rest| rest.strip_suffix(']')).ok_or_else(unsupported)?;
+    let sample = format.strip_circumfix("%[", ']').ok_or_else(unsupported)?;
     let mut parts = acl::split_sample(sample);
     let (converter, arguments) = acl::call(parts.pop().unwrap_or_default());
     let method =

@@ -12,7 +12,7 @@ pub(super) fn set_path(format: &str) -> Option<Table> {
             ),
         );
     }
-    let Some(sample) = format.strip_prefix("%[").and_then(|rest| rest.strip_suffix(']')) else {
+    let Some(sample) = format.strip_circumfix("%[", ']') else {
         return regex_rewrite("^.*$", path_text(format)?);
     };
     let ["path", converter] = acl::split_sample(sample)[..] else { return None };

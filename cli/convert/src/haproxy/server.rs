@@ -161,7 +161,7 @@ impl<'a> Server<'a> {
     /// Returns the fields of `upstream.tls`, for the traffic or for a check.
     pub(super) fn tls(&self, cx: &mut Context<'_>) -> Table {
         let mut tls = Table::new();
-        let fixed_sni = self.get("sni").and_then(|sni| sni.strip_prefix("str(")?.strip_suffix(')'));
+        let fixed_sni = self.get("sni").and_then(|sni| sni.strip_circumfix("str(", ')'));
         let name = self.get("verifyhost").or(fixed_sni);
         tls.set_if_some("server_name", name);
         let verify = self.get("verify").or_else(|| cx.global("ssl-server-verify").map(|line| line.word(1)));

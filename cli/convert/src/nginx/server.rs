@@ -208,7 +208,7 @@ impl<'a> Listener<'a> {
 
 /// Whether `hosts` can have the name.
 pub(super) fn is_host(name: &str) -> bool {
-    let address = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+    let address = name.strip_circumfix('[', ']');
     is_host_name(name.strip_prefix("*.").unwrap_or(name))
         || address.is_some_and(|it| it.parse::<Ipv6Addr>().is_ok())
 }

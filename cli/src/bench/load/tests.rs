@@ -27,7 +27,7 @@ where
     let mut server = JoinSet::new();
     server.spawn(async move {
         let mut sessions = JoinSet::new();
-        for number in 0.. {
+        for number in 0..usize::MAX {
             let (stream, _) = listener.accept().await.unwrap();
             sessions.spawn(handler(stream, number));
         }

@@ -119,7 +119,7 @@ impl Agent {
             plan::set_failure_times(&mut report.targets, &old_targets, clock::now().0);
             reports.push((key.1, report));
         }
-        let previous = Some(&state.generations).filter(|_| state.applied > 0);
+        let previous = (state.applied > 0).then_some(&state.generations);
         self.standing.update((fleet, self.me), app, previous, &mut reports, Instant::now());
         self.moving.remove(app);
         self.moving.extend(super::drain::rollout_elsewhere(fleet, self.me, app).map(|_| app.clone()));

@@ -342,7 +342,7 @@ async fn send(
         balancers.local.record_failover_choices(reports.failover_choices());
         balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
         let blockers = balancers.stop_blockers_of(leader, wants_to_stop && !stopping);
-        balancers.stop_blockers.send_replace(Some(blockers).filter(|_| accepted && wants_to_stop));
+        balancers.stop_blockers.send_replace((accepted && wants_to_stop).then_some(blockers));
         return Ok(accepted.then_some(ReportAck { accepts_deltas: true }));
     }
     let request = convert::report_to_pb(&report, replica.peers.envelope(leader));

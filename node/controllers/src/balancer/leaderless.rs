@@ -97,7 +97,7 @@ pub(super) fn presume(state: &Balancers) -> Option<Presumed> {
     let (snapshot, applied) = (state.local.snapshot(), state.replica.fleet());
     let (status, LastKnownGood { identity, fleet: served }) = (snapshot.status()?, &snapshot.served);
     let is_applied = applied.index >= served.index && applied.cluster.id == served.cluster.id;
-    let store = Some(&*applied).filter(|_| is_applied && state.replica.store_error.is_none());
+    let store = (is_applied && state.replica.store_error.is_none()).then_some(&*applied);
     Some(Presumed::new(store, served, identity.node, status))
 }
 

@@ -144,8 +144,7 @@ fn upstreams_of(text: &str) -> impl Iterator<Item = &str> + Clone {
 fn used_names<'a>(dump: &str, own: &Path, names: impl Iterator<Item = &'a str>) -> BTreeSet<String> {
     let (mut is_own, mut words) = (false, BTreeSet::new());
     for line in dump.lines() {
-        if let Some(file) = line.strip_prefix("# configuration file ").and_then(|file| file.strip_suffix(':'))
-        {
+        if let Some(file) = line.strip_circumfix("# configuration file ", ':') {
             // nginx shows the path as it was included.
             is_own = Path::new(file).file_name() == own.file_name();
         }

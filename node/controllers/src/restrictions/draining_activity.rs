@@ -5,7 +5,7 @@
 //! sockets. A query and its reply are one JSON value each. The processes may be of different versions, so unknown
 //! fields are ignored.
 
-use std::{collections::BTreeSet, convert::Infallible, io, path::Path, time::Duration};
+use std::{collections::BTreeSet, io, path::Path, time::Duration};
 
 use flotilla_proxy::{Activity, GenerationStatus, Phase, PortState, Proxy};
 use futures_util::future::join_all;
@@ -129,11 +129,11 @@ pub async fn query_all(data_dir: &Path, query: &Query) -> Vec<Reply> {
 
 /// Runs in the old process after a binary upgrade, and responds to the new process's queries about the sessions that
 /// are still draining, until the future is dropped. Cancels `exit` at a [`Query::exit`].
-pub async fn serve(data_dir: &Path, proxy: &Proxy, exit: &CancellationToken) -> Infallible {
+pub async fn serve(data_dir: &Path, proxy: &Proxy, exit: &CancellationToken) -> ! {
     let replaced_ms = clock::now().0;
     let Some(listener) = (0..PROCESSES_MAX).find_map(|slot| listen(data_dir, &socket_name(slot)).ok()) else {
         warn!("failed to listen for the serving process: `app pause` will not wait for draining sessions");
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     loop {
         let Ok((stream, _)) = listener.accept().await else {

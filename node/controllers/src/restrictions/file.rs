@@ -5,7 +5,6 @@
 //! was stopped.
 
 use std::{
-    convert::Infallible,
     fs, io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
@@ -153,11 +152,7 @@ fn snapshot(Transaction { map, now, .. }: &mut Transaction<'_>) -> (SavedRestric
 /// resumes.
 ///
 /// `before_change` is called periodically, and also between reading an update and applying it.
-pub async fn follow(
-    restrictions: &Arc<Restrictions>,
-    dir: &Path,
-    mut before_change: impl AsyncFnMut(),
-) -> Infallible {
+pub async fn follow(restrictions: &Arc<Restrictions>, dir: &Path, mut before_change: impl AsyncFnMut()) -> ! {
     let mut loaded = None;
     loop {
         let dir = dir.to_owned();

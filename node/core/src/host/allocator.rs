@@ -19,9 +19,5 @@ pub fn disable_huge_pages() {
 /// Returns the memory that this thread has freed to the kernel. On its own, mimalloc does so only when the thread
 /// allocates again, which a worker with only idle connections does not.
 pub fn release_memory() {
-    // SAFETY: `mi_collect` may be called at any time by any thread, and touches only the heap of that thread.
-    #[expect(unsafe_code, reason = "a C function without a safe binding")]
-    unsafe {
-        libmimalloc_sys::mi_collect(false);
-    }
+    mimalloc::collect(false);
 }

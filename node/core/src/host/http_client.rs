@@ -116,7 +116,7 @@ impl Roots {
 /// Sends one HTTP/1.1 request, and reads a response body of at most `bytes_max`.
 pub async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    request: Request<impl Body<Data = Bytes, Error = std::convert::Infallible> + Send + 'static>,
+    request: Request<impl Body<Data = Bytes, Error = !> + Send + 'static>,
     bytes_max: usize,
 ) -> anyhow::Result<Response<Bytes>> {
     let (head, body) = one_shot::send(stream, request).await?.into_parts();

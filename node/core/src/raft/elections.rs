@@ -197,6 +197,7 @@ impl Replica {
 
     /// Handles a RequestVote RPC. `transfer_term` is the term of the leader that is transferring leadership to the
     /// candidate; 0 = no transfer.
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     pub async fn vote(
         &self,
         candidate: NodeId,

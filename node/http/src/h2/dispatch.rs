@@ -134,8 +134,7 @@ impl FrameDecoder {
 
     fn recv_settings(&mut self, frame: &Frame<'_>, mux: &mut Mux) -> Result<(), H2Error> {
         if !frame.has_flag(ACK) {
-            for setting in frame.payload.chunks_exact(6) {
-                let [a, b, value @ ..] = *setting.first_chunk::<6>().expect("it has six bytes");
+            for &[a, b, value @ ..] in frame.payload.as_chunks::<6>().0 {
                 mux.apply_setting(u16::from_be_bytes([a, b]), u32::from_be_bytes(value))?;
             }
             mux.send_settings_ack();

@@ -150,7 +150,7 @@ pub(super) fn write_prefix(record: Record<'_>, config: &LogSettings, out: &mut V
 /// Formats the header that syslog(3) sends. Its timestamp is in local time (RFC 3164 §4.1.2).
 fn local_syslog_header(unix_micros: u64, zone: TimeZone) -> String {
     let time = i64::try_from(unix_micros).ok().and_then(|micros| Timestamp::from_microsecond(micros).ok());
-    let time = time.unwrap_or_default().to_zoned(zone);
+    let time = time.unwrap_or_default().to_zoned_datetime(zone);
     format!("<{PRIORITY}>{} flotilla: ", time.strftime("%b %e %H:%M:%S"))
 }
 

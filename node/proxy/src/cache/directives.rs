@@ -75,7 +75,7 @@ impl Directives {
             return;
         }
         // RFC 9111 §4.2.1: the first of several values is used, and an invalid one makes the response stale.
-        let unquoted = value.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(value);
+        let unquoted = value.strip_circumfix(b"\"", b"\"").unwrap_or(value);
         let set = |seconds: &mut Option<u64>| *seconds = seconds.or(parse_seconds(unquoted).or(Some(0)));
         match &name.to_ascii_lowercase()[..] {
             b"max-age" => set(&mut self.max_age),

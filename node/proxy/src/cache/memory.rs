@@ -51,7 +51,7 @@ impl Reservation {
     pub(super) fn grow_to(&mut self, bytes: u64) -> bool {
         let (more, limit) = (bytes.saturating_sub(self.bytes), self.budget.limit());
         let add = |used: u64| Some(used + more).filter(|used| more == 0 || *used <= limit);
-        let has_grown = self.budget.used.fetch_update(Relaxed, Relaxed, add).is_ok();
+        let has_grown = self.budget.used.try_update(Relaxed, Relaxed, add).is_ok();
         self.bytes += if has_grown { more } else { 0 };
         has_grown
     }

@@ -173,18 +173,13 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// Converts text with a byte-order mark, which some editors write, to UTF-8 without one. Other text is returned
 /// unchanged.
 pub(crate) fn strip_bom(mut bytes: Vec<u8>) -> Vec<u8> {
-    let from_utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        let chars = char::decode_utf16(units).map(|decoded| decoded.unwrap_or(char::REPLACEMENT_CHARACTER));
-        chars.collect::<String>().into_bytes()
-    };
     match bytes[..] {
         [0xef, 0xbb, 0xbf, ..] => {
             bytes.drain(..3);
             bytes
         }
-        [0xff, 0xfe, ..] => from_utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => from_utf16(u16::from_be_bytes),
+        [0xff, 0xfe, ..] => String::from_utf16le_lossy(&bytes[2..]).into_bytes(),
+        [0xfe, 0xff, ..] => String::from_utf16be_lossy(&bytes[2..]).into_bytes(),
         _ => bytes,
     }
 }

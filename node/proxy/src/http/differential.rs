@@ -3,7 +3,7 @@
 //! Both parsers get random messages, valid and nearly valid. Our parser is meant to be the stricter one, so it may
 //! reject messages that hyper accepts. The few known cases of the opposite are listed in [`is_known_difference`].
 
-use std::{cell::RefCell, convert::Infallible, rc::Rc};
+use std::{cell::RefCell, rc::Rc};
 
 use flotilla_http::head::Head;
 use http::{Method, Request, Response};
@@ -66,7 +66,7 @@ async fn parse_with_hyper(bytes: &[u8]) -> Option<Message> {
                 };
                 first.borrow_mut().get_or_insert(message);
             }
-            Ok::<_, Infallible>(Response::new(Empty::<bytes::Bytes>::new()))
+            Ok::<_, !>(Response::new(Empty::<bytes::Bytes>::new()))
         }
     });
     client.shutdown().await.expect("the pipe is still open");

@@ -97,7 +97,7 @@ impl MemoryBudget {
     /// Reserves memory for work outside of requests; `None` if less is free.
     pub(crate) fn reserve(&self, bytes: u64) -> Option<SharedReservation<'_>> {
         let add = |reserved: u64| Some(reserved + bytes).filter(|sum| *sum <= self.available.load(Relaxed));
-        self.reserved.fetch_update(Relaxed, Relaxed, add).ok()?;
+        self.reserved.try_update(Relaxed, Relaxed, add).ok()?;
         Some(SharedReservation(self, bytes))
     }
 

@@ -66,7 +66,7 @@ impl Semaphore {
     /// could read the inflated count and then wait for the release of a permit that was never acquired.
     pub(crate) fn try_acquire(self: &Arc<Self>, max: usize) -> Option<Permit> {
         let increment = |in_use: usize| (max == 0 || in_use < max).then_some(in_use + 1);
-        self.in_use.fetch_update(SeqCst, SeqCst, increment).ok()?;
+        self.in_use.try_update(SeqCst, SeqCst, increment).ok()?;
         Some(Permit(Arc::clone(self)))
     }
 

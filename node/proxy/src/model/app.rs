@@ -164,7 +164,7 @@ impl AppSettings {
         &'a self,
         route: Option<&'a RouteSettings>,
     ) -> impl Iterator<Item = &'a AccessSettings> {
-        let inherited = Some(&*self.access).filter(|_| route.is_none_or(|route| !route.skips_app_access()));
+        let inherited = route.is_none_or(|route| !route.skips_app_access()).then_some(&*self.access);
         inherited.into_iter().chain(route.and_then(|route| route.access.as_deref()))
     }
 

@@ -120,8 +120,7 @@ fn forwarded_certificate_headers(
     let edits =
         routes.iter().map(|route| &route.request_headers).chain(access.iter().map(|it| &it.forward_headers));
     let placeholders = edits.flat_map(values).flat_map(|value| flotilla_spec::find_placeholders(value));
-    let named =
-        Vec::from_iter(placeholders.filter_map(|(_, it)| it.strip_prefix("{header.")?.strip_suffix('}')));
+    let named = Vec::from_iter(placeholders.filter_map(|(_, it)| it.strip_circumfix("{header.", '}')));
     let is_accepted = |name: &&str| {
         named.iter().any(|it| it.eq_ignore_ascii_case(name)) && !app.verifies_client_certificates()
     };

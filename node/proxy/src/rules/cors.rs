@@ -151,7 +151,7 @@ impl Cors {
 /// Matches an origin against a pattern, in which `*` stands for one or more labels of a host name.
 fn matches_origin(pattern: &str, origin: &[u8]) -> bool {
     let Some((scheme, domain)) = pattern.split_once('*') else { return pattern.as_bytes() == origin };
-    let labels = origin.strip_prefix(scheme.as_bytes()).and_then(|rest| rest.strip_suffix(domain.as_bytes()));
+    let labels = origin.strip_circumfix(scheme.as_bytes(), domain.as_bytes());
     labels.is_some_and(|labels| {
         !labels.is_empty() && labels.iter().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(byte))
     })

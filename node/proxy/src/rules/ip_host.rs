@@ -13,7 +13,7 @@ pub(crate) fn from_ip(address: IpAddr) -> String {
 
 /// Normalizes a host: a bracketed IPv6 address is converted to its canonical form, and any other host to lower case.
 pub(crate) fn normalize(host: &str) -> String {
-    let literal = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let literal = host.strip_circumfix('[', ']');
     match literal.and_then(|literal| literal.parse::<Ipv6Addr>().ok()) {
         Some(address) => from_ip(address.into()),
         None => host.to_ascii_lowercase(),

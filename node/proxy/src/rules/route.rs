@@ -589,7 +589,7 @@ fn is_host_name(name: &str) -> bool {
     let label = |label: &str| {
         !label.is_empty() && label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_')
     };
-    let literal = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let literal = name.strip_circumfix('[', ']');
     match literal {
         Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
         None => name.len() < HOST_BYTES_MAX && name.split('.').all(label),

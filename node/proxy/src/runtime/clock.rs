@@ -542,6 +542,7 @@ mod tests {
     #[test]
     fn a_dropped_timer_does_not_keep_its_task_alive() {
         struct Task;
+        #[expect(clippy::manual_noop_waker, reason = "the test counts its references")]
         impl std::task::Wake for Task {
             fn wake(self: std::sync::Arc<Task>) {}
         }

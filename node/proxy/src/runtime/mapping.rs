@@ -110,7 +110,7 @@ impl Slot {
     /// Increments `count`, and returns a guard that decrements it when dropped. Returns `None` if `count` has already
     /// reached `max`.
     fn acquire(count: &'static AtomicUsize, max: usize) -> Option<Slot> {
-        count.fetch_update(Relaxed, Relaxed, |used| (used < max).then_some(used + 1)).ok()?;
+        count.try_update(Relaxed, Relaxed, |used| (used < max).then_some(used + 1)).ok()?;
         Some(Slot(count))
     }
 }

@@ -194,9 +194,9 @@ mod kernel {
 /// Fallback for platforms without `splice`, where all data is copied through a buffer.
 #[cfg(not(target_os = "linux"))]
 mod kernel {
-    use std::{convert::Infallible, io, os::fd::BorrowedFd};
+    use std::{io, os::fd::BorrowedFd};
 
-    pub(crate) type Ends = Infallible;
+    pub(crate) type Ends = !;
 
     pub(crate) fn open(_: usize, _: usize, _: super::Ceiling) -> io::Result<Ends> {
         Err(io::ErrorKind::Unsupported.into())

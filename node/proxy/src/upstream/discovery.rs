@@ -3,7 +3,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     future::{Future, pending},
     net::SocketAddr,
     path::PathBuf,
@@ -137,7 +136,7 @@ impl Endpoints {
 
     /// Calls `ping` whenever no server is found at an endpoint, at most once per second. Unless it returns `true` within
     /// 2 s, the source counts as failed until it does, or publishes again. For a source that would notice a hang only late.
-    pub async fn ping_on_vacancy<F: Future<Output = bool>>(&self, ping: impl Fn() -> F) -> Infallible {
+    pub async fn ping_on_vacancy<F: Future<Output = bool>>(&self, ping: impl Fn() -> F) -> ! {
         loop {
             self.publisher.vacancy().await;
             let responds = timeout(OVERDUE_AFTER, ping()).await.unwrap_or(false);
@@ -201,7 +200,7 @@ impl Sources {
         source.is_none_or(|source| source.outlives_reboot())
     }
 
-    pub(super) async fn run(&self, query: &Query, publisher: Arc<Publisher>) -> Infallible {
+    pub(super) async fn run(&self, query: &Query, publisher: Arc<Publisher>) -> ! {
         let endpoints = Endpoints { publisher, family: query.family, is_udp: query.is_udp };
         let (name, query) = parse_target(&query.host).unwrap_or_default();
         match self.by_name.get(name) {

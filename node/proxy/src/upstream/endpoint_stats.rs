@@ -143,7 +143,7 @@ impl EndpointStats {
     /// Takes a permit for a trial request through the endpoint's half-open circuit breaker. Returns false if none is
     /// left.
     pub(crate) fn try_acquire_trial(&self) -> bool {
-        self.trial_permits.fetch_update(Relaxed, Relaxed, |trials| trials.checked_sub(1)).is_ok()
+        self.trial_permits.try_update(Relaxed, Relaxed, |trials| trials.checked_sub(1)).is_ok()
     }
 }
 

@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    convert::Infallible,
     fs::{self, File},
     hash::{BuildHasher as _, RandomState},
     io::{self, Write as _},
@@ -167,7 +166,7 @@ impl Entry {
     }
 
     /// Stores every change. The stored addresses may belong to other servers by now, so a source that is only slow is awaited.
-    pub(super) async fn follow(mut self, publisher: &Publisher) -> Infallible {
+    pub(super) async fn follow(mut self, publisher: &Publisher) -> ! {
         let is_late = timeout(SOURCE_TIMEOUT, publisher.changed.notified()).await.is_err();
         if is_late && publisher.first_address().is_some() {
             publisher.report(Report::Failed("the source has not responded yet".to_owned()));

@@ -6,7 +6,6 @@
 
 use std::{
     collections::HashMap,
-    convert::Infallible,
     hash::{BuildHasher, RandomState},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::pin,
@@ -283,7 +282,7 @@ async fn follow(shared: Arc<ResolverState>, query: Query, publisher: Arc<Publish
     }
 }
 
-async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -> Infallible {
+async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -> ! {
     let (mut schedule, mut family_cache) = (Schedule::default(), FamilyCache::default());
     family_cache.candidate.clone_from(&lock(&publisher.full_name));
     let random = RandomState::new();
@@ -295,7 +294,7 @@ async fn refresh(shared: &ResolverState, query: &Query, publisher: &Publisher) -
             publisher.vacancy().await;
             sleep(OVERDUE_AFTER).await;
             publisher.report(Report::Overdue);
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         // Abandon the lookup if the resolver configuration changes.
         let answer = tokio::select! {

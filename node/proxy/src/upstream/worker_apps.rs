@@ -123,7 +123,7 @@ impl LocalApps {
             return metrics;
         }
         let request_count = Counter::from_arc(self.request_counts.counter(app));
-        let sessions = LocalCounter::new(Counter::from_arc(Arc::clone(&self.request_counts.sessions)));
+        let sessions = LocalCounter::new(Counter::from(Arc::clone(&self.request_counts.sessions)));
         let metrics = services.registry.add(AppMetrics { sessions, ..AppMetrics::new(app, request_count) });
         existing.metrics = Rc::downgrade(&metrics);
         metrics

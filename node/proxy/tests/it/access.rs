@@ -179,7 +179,7 @@ async fn jwks_server() -> (Origin, Arc<Mutex<Vec<(&'static str, &'static str)>>>
 fn bearer(kid: &str, secret: &str, expires: u64) -> String {
     let header = Header { kid: Some(kid.to_owned()), ..Header::default() };
     let claims = json!({ "iss": "id", "aud": "web", "exp": expires });
-    let token = encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes())).unwrap();
+    let token = encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes()).unwrap()).unwrap();
     format!("authorization: Bearer {token}\r\n")
 }
 

@@ -128,7 +128,7 @@ pub(crate) struct Client {
     _link: Link,
 }
 
-type Chunks = stream::BoxStream<'static, Result<Frame<Bytes>, std::convert::Infallible>>;
+type Chunks = stream::BoxStream<'static, Result<Frame<Bytes>, !>>;
 
 /// A response body that is still arriving. It ends early if the response is cut off.
 pub(crate) type Body = stream::BoxStream<'static, Bytes>;

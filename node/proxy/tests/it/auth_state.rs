@@ -27,7 +27,10 @@ fn token() -> String {
 
 fn token_of(subject: &str) -> String {
     let claims = json!({ "sub": subject, "exp": get_current_timestamp() + 600 });
-    format!("Bearer {}", encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret")).unwrap())
+    format!(
+        "Bearer {}",
+        encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret").unwrap()).unwrap()
+    )
 }
 
 async fn status_for(listen: SocketAddr, authorization: &str) -> u16 {
@@ -123,7 +126,10 @@ async fn no_fault_of_a_file_keeps_a_removed_credential_valid() {
     let token = |name: &str| {
         let header = Header { kid: Some(name.to_owned()), ..Header::default() };
         let claims = json!({ "exp": jsonwebtoken::get_current_timestamp() + 600 });
-        format!("Bearer {}", encode(&header, &claims, &EncodingKey::from_secret(name.as_bytes())).unwrap())
+        format!(
+            "Bearer {}",
+            encode(&header, &claims, &EncodingKey::from_secret(name.as_bytes()).unwrap()).unwrap()
+        )
     };
     tokio::join!(
         check("users", with(names.map(user), "carl:$apr1$a$b"), names.map(login)),
@@ -259,7 +265,10 @@ async fn a_replaced_key_is_noticed_whatever_its_id_and_its_cache_headers() {
     let signed = |kid: &str, secret: &str| {
         let (header, claims) =
             (Header { kid: Some(kid.to_owned()), ..Header::default() }, json!({ "exp": u32::MAX }));
-        format!("Bearer {}", encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes())).unwrap())
+        format!(
+            "Bearer {}",
+            encode(&header, &claims, &EncodingKey::from_secret(secret.as_bytes()).unwrap()).unwrap()
+        )
     };
     for kid in ["a", "b"] {
         for (age, refresh, token, expected) in [

@@ -57,11 +57,10 @@ impl Origin {
 /// Starts an example program and waits until it accepts connections on all `ports`. The process is killed on drop.
 /// Returns `None`, and skips the test, if the example is not built: `cargo test --test it` builds no examples.
 async fn start(example: &str, args: &[String], ports: &[SocketAddr]) -> Option<Child> {
-    // The test binary is in `<target>/debug/deps`, and the examples are in `<target>/debug/examples`.
-    let mut path: PathBuf = env::current_exe().unwrap();
-    path.pop();
-    path.pop();
-    path.extend(["examples", example]);
+    // The test binary is somewhere below `<target>/<profile>/build`.
+    let test: PathBuf = env::current_exe().unwrap();
+    let path =
+        test.ancestors().find(|dir| dir.ends_with("build")).unwrap().with_file_name("examples").join(example);
     if !path.exists() {
         flotilla_panics::skip("the examples are not built: run `cargo build --workspace --examples`");
         return None;

@@ -87,7 +87,7 @@ async fn provider() -> Origin {
             let id_token = parameter(&String::from_utf8_lossy(&form), "code").map(|code| {
                 let (sub, nonce) = code.split_once('.').unwrap();
                 let claims = json!({ "iss": url, "aud": "web", "sub": sub, "nonce": nonce, "iat": now, "exp": now + 600 });
-                encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret")).unwrap()
+                encode(&Header::default(), &claims, &EncodingKey::from_secret(b"secret").unwrap()).unwrap()
             });
             let body = json!({ "issuer": url, "authorization_endpoint": url, "token_endpoint": url,
                 "id_token_signing_alg_values_supported": ["HS256"],

@@ -302,7 +302,7 @@ async fn refusing_origin(refused: usize) -> (Origin, Arc<AtomicUsize>) {
         Box::pin(async move {
             let mut connection = h2::server::handshake(stream).await.unwrap();
             while let Some(Ok((_, mut respond))) = connection.accept().await {
-                if left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+                if left.try_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
                     respond.send_reset(h2::Reason::REFUSED_STREAM);
                     continue;
                 }

@@ -78,7 +78,7 @@ fn syntax_error(text: &str, error: &serde_json::Error) -> SyntaxError {
     let line_start: usize =
         text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
     let start = (line_start + error.column().saturating_sub(1)).min(text.len());
-    let start = (0..=start).rev().find(|&at| text.is_char_boundary(at)).unwrap_or(0);
+    let start = text.floor_char_boundary(start);
     SyntaxError::with_hint(&reason(error), start..start, text, Format::Json)
 }
 

@@ -34,7 +34,7 @@ pub(super) fn parse_with_aliases(text: &str) -> Result<Node, SyntaxError> {
         let (event, span) = event?;
         let index = expanded.len();
         let completed = match event {
-            Event::Alias(anchor) => {
+            Event::Alias { anchor_id: anchor, .. } => {
                 let error = |message| syntax_error(message, "repeat the value instead", range(text, &span));
                 let value = anchors.get(&anchor).ok_or_else(|| error("the alias is recursive"))?.clone();
                 alias_bytes += expanded[value.clone()].iter().map(|(event, _)| size(event)).sum::<usize>();
@@ -44,12 +44,12 @@ pub(super) fn parse_with_aliases(text: &str) -> Result<Node, SyntaxError> {
                 expanded.extend_from_within(value);
                 continue;
             }
-            Event::SequenceStart(_, anchor, _) | Event::MappingStart(_, anchor, _) => {
-                open.push((anchor, index));
+            Event::SequenceStart { anchor_id, .. } | Event::MappingStart { anchor_id, .. } => {
+                open.push((anchor_id, index));
                 None
             }
-            Event::SequenceEnd | Event::MappingEnd => open.pop(),
-            Event::Scalar(_, _, anchor, _) => Some((anchor, index)),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => open.pop(),
+            Event::Scalar { anchor_id, .. } => Some((anchor_id, index)),
             _ => None,
         };
         anchors.extend(completed.map(|(anchor, start)| (anchor, start..index + 1)));
@@ -71,7 +71,7 @@ fn events(text: &str) -> impl Iterator<Item = Result<(Event<'_>, Span), SyntaxEr
 
 /// Returns the approximate memory that a copy of a YAML event needs, in bytes.
 fn size(event: &Event<'_>) -> usize {
-    size_of::<(Event<'_>, Span)>() + if let Event::Scalar(scalar, ..) = event { scalar.len() } else { 0 }
+    size_of::<(Event<'_>, Span)>() + if let Event::Scalar { value, .. } = event { value.len() } else { 0 }
 }
 
 fn build_tree<'a>(
@@ -84,35 +84,35 @@ fn build_tree<'a>(
         let (event, span) = event?;
         let span = range(text, &span);
         let completed = match event {
-            Event::Scalar(_, _, _, Some(_))
-            | Event::SequenceStart(_, _, Some(_))
-            | Event::MappingStart(_, _, Some(_)) => {
+            Event::Scalar { tag: Some(_), .. }
+            | Event::SequenceStart { tag: Some(_), .. }
+            | Event::MappingStart { tag: Some(_), .. } => {
                 return Err(syntax_error(
                     "tags (`!`) are not supported",
                     "remove the tag, and quote the value if it is a string",
                     span,
                 ));
             }
-            Event::Alias(_) => {
+            Event::Alias { .. } => {
                 let help = "repeat the value instead; a string that begins with `*` must be quoted: \"*.example.com\"";
                 return Err(syntax_error("aliases (`*`) are not supported", help, span));
             }
-            Event::SequenceStart(..) | Event::MappingStart(..) if open.len() >= MAX_DEPTH => {
+            Event::SequenceStart { .. } | Event::MappingStart { .. } if open.len() >= MAX_DEPTH => {
                 return Err(too_deep(span));
             }
-            Event::SequenceStart(..) => {
+            Event::SequenceStart { .. } => {
                 open.push(OpenCollection::List(span, Vec::new()));
                 continue;
             }
-            Event::MappingStart(..) => {
+            Event::MappingStart { .. } => {
                 open.push(OpenCollection::Table(span, Vec::new(), None));
                 continue;
             }
-            Event::Scalar(scalar, ScalarStyle::Plain, ..) => {
-                Node::new(Value::Plain(scalar.into_owned()), span)
+            Event::Scalar { value, style: ScalarStyle::Plain { .. }, .. } => {
+                Node::new(Value::Plain(value.into_owned()), span)
             }
-            Event::Scalar(scalar, ..) => Node::new(Value::Text(scalar.into_owned()), span),
-            Event::SequenceEnd | Event::MappingEnd => match open.pop() {
+            Event::Scalar { value, .. } => Node::new(Value::Text(value.into_owned()), span),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => match open.pop() {
                 Some(OpenCollection::List(start, items)) => {
                     Node::new(Value::List(items), start.start..span.end)
                 }

@@ -399,7 +399,7 @@ pub fn find_placeholders(text: &str) -> impl Iterator<Item = (usize, &str)> {
 
 /// Returns the name in a placeholder such as `{claim.sub}`.
 pub fn claim_name(placeholder: &str) -> Option<&str> {
-    placeholder.strip_prefix(CLAIM_PLACEHOLDER_PREFIX)?.strip_suffix('}')
+    placeholder.strip_circumfix(CLAIM_PLACEHOLDER_PREFIX, '}')
 }
 
 /// Whether a request header value has a placeholder that says who the client is: a claim, or a part of its certificate.

@@ -126,7 +126,7 @@ fn check_host_port(address: &str) -> Result<(), &'static str> {
         Ok(1..) if port.starts_with(|c: char| c.is_ascii_digit()) => {}
         _ => return Err("its port is not a number from 1 to 65535"),
     }
-    match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+    match host.strip_circumfix('[', ']') {
         Some(inner) if inner.parse::<Ipv6Addr>().is_ok() => Ok(()),
         Some(_) => Err("the part in brackets is not an IPv6 address"),
         None if host.contains(':') => Err("an IPv6 address must be in brackets"),

@@ -65,7 +65,7 @@ pub(super) async fn call(
     let mut services = Grpc::new(services.clone())
         .max_encoding_message_size(APPLY_BYTES_MAX)
         .max_decoding_message_size(APPLY_BYTES_MAX);
-    services.ready().await.map_err(|never| Status::internal(never.to_string()))?;
+    let Ok(()) = services.ready().await;
     let mut request = Request::new(message);
     request.extensions_mut().insert(caller);
     let response =

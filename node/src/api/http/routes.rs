@@ -48,14 +48,12 @@ fn match_path(template: &'static str, path: &str) -> Option<Vec<(&'static str, S
     loop {
         match (expected.next(), parts.next()) {
             (None, None) => return Some(fields),
-            (Some(expected), Some(part)) => {
-                match expected.strip_prefix('{').and_then(|expected| expected.strip_suffix('}')) {
-                    Some(field) if !part.is_empty() => fields.push((field, part.to_owned())),
-                    Some(_) => return None,
-                    None if expected == part => {}
-                    None => return None,
-                }
-            }
+            (Some(expected), Some(part)) => match expected.strip_circumfix('{', '}') {
+                Some(field) if !part.is_empty() => fields.push((field, part.to_owned())),
+                Some(_) => return None,
+                None if expected == part => {}
+                None => return None,
+            },
             (Some(_), None) | (None, Some(_)) => return None,
         }
     }

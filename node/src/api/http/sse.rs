@@ -3,7 +3,7 @@
 //! A reconnecting client sends its position in `Last-Event-ID` and misses no events. A finished stream ends with the
 //! event `end`; a client that reconnects after it gets 204, which stops further reconnects.
 
-use std::{collections::BTreeMap, convert::Infallible, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use axum::response::{
     IntoResponse as _, Response,
@@ -116,7 +116,7 @@ impl HttpApi {
         let end = select(end, Box::pin(self.authz.clone().wait_until_ended(caller.1.clone())));
         let events = events.take_until(end).map(move |event| {
             let _permit = &permit;
-            Ok::<_, Infallible>(event)
+            Ok::<_, !>(event)
         });
         let response = Sse::new(events).keep_alive(KeepAlive::new().interval(KEEPALIVE));
         // Stop nginx from buffering the events.

@@ -6,7 +6,6 @@
 //! upgrade follows, the old process reconnects to the newest process.
 
 use std::{
-    convert::Infallible,
     io,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -77,7 +76,7 @@ pub(in super::super) async fn publish(data_dir: PathBuf, proxy: Proxy) -> anyhow
 
 /// After a binary upgrade, keeps the client CAs and CRLs of the old, draining process in sync with those of the new
 /// process, so that revocation still applies to its connections. Runs until the future is dropped.
-pub(super) async fn follow(data_dir: &Path, proxy: &Proxy) -> Infallible {
+pub(super) async fn follow(data_dir: &Path, proxy: &Proxy) -> ! {
     loop {
         // There is no publisher during the next upgrade, after a stop, or in version 0.2.
         if let Err(error) = receive_updates(data_dir, proxy).await {

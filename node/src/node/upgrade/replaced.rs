@@ -1,7 +1,7 @@
 //! The rest of the life of a process that a reload has replaced: it keeps its sessions until they end, and follows the
 //! fleet through whichever process serves by then.
 
-use std::{cell::Cell, convert::Infallible, time::Duration};
+use std::{cell::Cell, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_raft_store::LastKnownGood;
@@ -119,7 +119,7 @@ impl Node {
         &self,
         served: &watch::Sender<LastKnownGood>,
         failing_since: &Cell<Option<Instant>>,
-    ) -> Infallible {
+    ) -> ! {
         let (config, at_reload) = (&self.shared.config, served.borrow().clone());
         let mut apps = ReplacedApps::new(self.shared.proxy.clone(), self.paused_app_updater(), &at_reload);
         let (mut domains, idle_until) = (at_reload.fleet.domains().checksum(), Instant::now() + config.drain);
@@ -153,7 +153,7 @@ impl Node {
 
     /// Keeps applying bans, pauses and maintenance. A paused app is first switched to its latest version, so that its held
     /// requests use that when it resumes.
-    async fn follow_restrictions(&self, mut served: watch::Receiver<LastKnownGood>) -> Infallible {
+    async fn follow_restrictions(&self, mut served: watch::Receiver<LastKnownGood>) -> ! {
         let (config, restrictions) = (&self.shared.config, &self.shared.restrictions);
         let (mut updater, mut fleet) = (self.paused_app_updater(), served.borrow_and_update().fleet.clone());
         let follow_state = async || {

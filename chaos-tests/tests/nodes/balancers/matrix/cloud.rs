@@ -116,7 +116,7 @@ async fn check(
 
 async fn forward(listener: TcpListener, healthy: Arc<Mutex<BTreeSet<SocketAddr>>>) {
     let (local, mut sessions) = (listener.local_addr().unwrap(), JoinSet::new());
-    for turn in 0_usize.. {
+    for turn in 0..usize::MAX {
         let (mut client, source) = listener.accept().await.unwrap();
         let mut targets = Vec::from_iter(healthy.lock().unwrap().iter().copied());
         targets.retain(|target| target.port() == local.port());

@@ -3,7 +3,7 @@
 //! It retries a request only when the protocol guarantees that the server has not processed it: the connection was
 //! already closed, or the request came after a GOAWAY (RFC 9113 §8.7, RFC 9114 §5.2). Everything else is a failure.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use bytes::{Buf as _, Bytes};
@@ -49,7 +49,7 @@ pub(super) struct Http<'a> {
     drivers: JoinSet<()>,
 }
 
-type Body = UnsyncBoxBody<Bytes, Infallible>;
+type Body = UnsyncBoxBody<Bytes, !>;
 
 enum Sender {
     H1(Option<http1::SendRequest<Body>>),

@@ -1,6 +1,6 @@
 //! The HTTP/1.1 and HTTP/2 backend servers of the production test, on 10.0.1.0/24, with or without TLS.
 
-use std::{convert::Infallible, fs, net::Ipv4Addr, sync::Arc};
+use std::{fs, net::Ipv4Addr, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_test_tls::{Cert, provider, roots, server_config};
@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 pub(super) type Request = http::Request<Bytes>;
-pub(super) type Response = http::Response<UnsyncBoxBody<Bytes, Infallible>>;
+pub(super) type Response = http::Response<UnsyncBoxBody<Bytes, !>>;
 
 #[derive(Clone)]
 pub(super) enum Tls {

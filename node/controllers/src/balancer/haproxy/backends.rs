@@ -38,7 +38,7 @@ pub(super) fn select<'a>(
 /// name of the app, as in version 0.3.
 fn backend_names(template: &str, service: &Service) -> Vec<String> {
     let by_app = service.app.as_ref().filter(|_| template.contains("{port}"));
-    let by_service = Some(service.name.as_str()).filter(|_| by_app.is_none() || !service.is_legacy());
+    let by_service = (by_app.is_none() || !service.is_legacy()).then_some(service.name.as_str());
     let names = by_service.into_iter().chain(by_app.map(|app| app.as_str()));
     names.map(|name| expand(template, name, service.port)).collect()
 }

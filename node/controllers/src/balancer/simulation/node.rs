@@ -203,7 +203,7 @@ impl Process {
             let keys = self.generations.range(app_range(name)).map(|(key, _)| key);
             let mut reports: Vec<_> =
                 keys.filter_map(|key| Some((key.1, self.report(fleet, me, key, backends)?))).collect();
-            let previous = Some(&state.generations).filter(|_| state.applied > 0);
+            let previous = (state.applied > 0).then_some(&state.generations);
             self.standing.update((fleet, me), name, previous, &mut reports, now);
             let others = state.generations.iter().filter(|(key, _)| key.0 != *name);
             let own = reports.into_iter().map(|(id, report)| ((name.clone(), id), Arc::new(report)));

@@ -157,6 +157,7 @@ impl PeerConnection {
         }
     }
 
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     async fn append(
         &mut self,
         mut rpc: AppendRequest,
@@ -209,6 +210,7 @@ impl PeerConnection {
 
     /// Asks whether the peer already has the entries of `rpc` up to `last`, instead of sending them. After an election,
     /// openraft sends every member the second half of the log, which nearly all of them have.
+    #[expect(clippy::result_large_err, reason = "openraft's errors")]
     async fn probe(
         &mut self,
         mut rpc: AppendRequest,

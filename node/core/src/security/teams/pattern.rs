@@ -14,7 +14,7 @@ const IDENTITY_DOMAIN: &str = ".app.internal";
 pub(super) fn matches(pattern: &str, name: &str) -> bool {
     let Some((pattern, end)) = pattern.rsplit_once('*') else { return pattern == name };
     let mut parts = pattern.split('*');
-    let middle = parts.next().and_then(|start| name.strip_prefix(start)?.strip_suffix(end));
+    let middle = parts.next().and_then(|start| name.strip_circumfix(start, end));
     middle.is_some_and(|middle| parts.try_fold(middle, |rest, part| Some(rest.split_once(part)?.1)).is_some())
 }
 

@@ -361,8 +361,8 @@ impl HistogramFn for Buckets {
     fn record_many(&self, value: f64, count: usize) {
         let bucket = self.bounds.partition_point(|bound| *bound < value);
         self.counts[bucket].fetch_add(count as u64, Relaxed);
-        let add = |sum| Some((f64::from_bits(sum) + value * count as f64).to_bits());
-        let _always = self.sum.fetch_update(Relaxed, Relaxed, add);
+        let add = |sum| (f64::from_bits(sum) + value * count as f64).to_bits();
+        self.sum.update(Relaxed, Relaxed, add);
     }
 }
 

@@ -246,7 +246,7 @@ fn is_truncated(reason: Reason) -> bool {
 fn decode_hex(digits: &[u8]) -> Vec<u8> {
     let digit =
         |digit: u8| char::from(digit).to_digit(16).and_then(|digit| u8::try_from(digit).ok()).unwrap_or(0);
-    digits.chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])).collect()
+    digits.as_chunks().0.iter().map(|&[high, low]| digit(high) << 4 | digit(low)).collect()
 }
 
 #[cfg(test)]

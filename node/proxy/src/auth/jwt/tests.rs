@@ -42,7 +42,7 @@ fn token(algorithm: Algorithm, kid: Option<&str>, claims: &Value, key: &Encoding
 
 /// Returns a test JWT with these claims, signed with the one-letter HMAC secret "s".
 fn token_with_claims(claims: &Value) -> String {
-    token(Algorithm::HS256, Some("a"), claims, &EncodingKey::from_secret(b"s"))
+    token(Algorithm::HS256, Some("a"), claims, &EncodingKey::from_secret(b"s").unwrap())
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn claims_are_validated() {
 #[test]
 fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
     let set = keys(&[secret("a", b"s"), secret("b", b"t")]);
-    let [s, t, u] = [b"s", b"t", b"u"].map(|secret| EncodingKey::from_secret(secret));
+    let [s, t, u] = [b"s", b"t", b"u"].map(|secret| EncodingKey::from_secret(secret).unwrap());
     let hs256 = |kid, key| token(Algorithm::HS256, kid, &valid_claims(), key);
     for (what, token, expected) in [
         ("matching kid", hs256(Some("b"), &t), Ok(())),
@@ -117,7 +117,7 @@ fn a_token_needs_a_key_from_the_set_and_an_allowed_algorithm() {
 fn token_with_header(header: &Value) -> String {
     let signed =
         format!("{}.{}", b64(header.to_string().as_bytes()), b64(valid_claims().to_string().as_bytes()));
-    let key = EncodingKey::from_secret(b"s");
+    let key = EncodingKey::from_secret(b"s").unwrap();
     let signature = jsonwebtoken::crypto::sign(signed.as_bytes(), &key, Algorithm::HS256).unwrap();
     format!("{signed}.{signature}")
 }
@@ -158,8 +158,9 @@ fn a_token_with_an_unsupported_header_parameter_is_rejected() {
 fn a_key_is_selected_by_kid_or_among_the_keys_without_one() {
     let without_kid = |secret: &[u8]| json!({ "kty": "oct", "k": b64(secret) });
     let other = json!({ "kty": "OKP", "crv": "Ed25519", "x": b64(&[7; 32]) });
-    let token_with_kid =
-        |kid: Option<&str>| token(Algorithm::HS256, kid, &valid_claims(), &EncodingKey::from_secret(b"s"));
+    let token_with_kid = |kid: Option<&str>| {
+        token(Algorithm::HS256, kid, &valid_claims(), &EncodingKey::from_secret(b"s").unwrap())
+    };
     for (what, set, kid, expected) in [
         ("two keys with one kid", vec![secret("a", b"t"), secret("a", b"s")], Some("a"), Ok(())),
         ("no key has a kid", vec![without_kid(b"t"), without_kid(b"s")], Some("a"), Ok(())),
@@ -266,7 +267,7 @@ fn each_key_type_verifies_only_its_own_algorithms() {
         Err(JwtError::Signature)
     );
     // A public key must not be usable as an HMAC secret (RFC 8725 §2.1).
-    let public = EncodingKey::from_secret(point);
+    let public = EncodingKey::from_secret(point).unwrap();
     assert_eq!(
         verify_token(&signed(Algorithm::HS256, "ec", &public), &set, &config(), NOW),
         Err(JwtError::Signature)

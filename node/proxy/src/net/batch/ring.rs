@@ -149,9 +149,9 @@ mod kernel {
 /// Fallback for systems other than Linux, which have no io_uring.
 #[cfg(not(target_os = "linux"))]
 mod kernel {
-    use std::{convert::Infallible, io};
+    use std::io;
 
-    pub(super) type Ring = Infallible;
+    pub(super) type Ring = !;
 
     pub(super) fn open(_: usize) -> io::Result<Ring> {
         Err(io::ErrorKind::Unsupported.into())

@@ -15,7 +15,7 @@ fn location(config: RedirectConfig, request: &str, is_secure: bool) -> Option<St
         return None;
     };
     let text = String::from_utf8(response.header_lines.clone()).unwrap();
-    Some(text.strip_prefix("Location: ").unwrap().strip_suffix("\r\n").unwrap().to_owned())
+    Some(text.strip_circumfix("Location: ", "\r\n").unwrap().to_owned())
 }
 
 #[test]

@@ -156,7 +156,7 @@ fn split_last(text: &[u8], delimiter: u8) -> (Option<&[u8]>, &[u8]) {
 }
 
 fn unquoted(text: &[u8]) -> &[u8] {
-    text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\"")).unwrap_or(text)
+    text.strip_circumfix(b"\"", b"\"").unwrap_or(text)
 }
 
 /// The scheme that the client used: the first value of `X-Forwarded-Proto`, since each proxy may append its own.

@@ -198,7 +198,7 @@ impl Template {
         // Browsers read `//host` and `/\host` as another site.
         let slashes = value.iter().take_while(|byte| matches!(byte, b'/' | b'\\')).count();
         if slashes > 1 && (is_url || self.pattern.is_some()) && !names_host {
-            value.splice(..slashes, [b'/']);
+            value.splice(..slashes, *b"/");
         }
         Some(value.trim_ascii().to_vec()).filter(|value| !value.is_empty())
     }

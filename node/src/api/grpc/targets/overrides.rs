@@ -43,7 +43,7 @@ pub(in crate::api::grpc) fn prepare_change(
     let mut emptied = observed.map_or(Vec::new(), |observed| emptied_pools(fleet, observed, &app, &change));
     // The specs also count, because no node may have reported them, and a target that is down may return.
     if matches!(order, TargetOverride::Drain | TargetOverride::Weigh(Some(0))) {
-        let latest = Some(stored).filter(|_| serving.is_none() || !fleet.has_failed_apply(stored));
+        let latest = (serving.is_none() || !fleet.has_failed_apply(stored)).then_some(stored);
         emptied.extend(serving.iter().chain(latest).flat_map(|app| pools_emptied(app, &target, |_| true)));
     }
     let names = emptied.into_iter().map(|pool| match pool {
