@@ -5,8 +5,8 @@
 //! they omit values that have already succeeded. The total time thus grows with the length of the document, not with
 //! the number of errors.
 //!
-//! A key without a value (`issuer:` in YAML, `null` in JSON) is treated as absent, provided that it names a known
-//! field.
+//! A key without a value (`access:` in YAML, `null` in JSON) is an error: it is what a template makes of an unset
+//! variable, and omitting it could lift a restriction.
 
 use std::{fmt, ops::Range};
 
@@ -32,34 +32,6 @@ const MAX_ERRORS: usize = 100_000;
 /// with user-defined keys.
 const MAX_STRUCT_FIELDS: usize = 64;
 
-/// App spec fields for which null is rejected instead of being treated as omitted. Some of them enable a feature merely
-/// by being present, and others lift an access restriction by being absent, so the intent of a null would be ambiguous.
-/// Null is also rejected for every field of a route's `match` table.
-const NON_NULLABLE_FIELDS: [&str; 22] = [
-    "allow",
-    "autoscale",
-    "basic",
-    "breaker",
-    "cache",
-    "client_ca",
-    "client_crl",
-    "compression",
-    "deny",
-    "ext_authz",
-    "forward",
-    "hedge",
-    "jwt",
-    "keepalive",
-    "log",
-    "match",
-    "mirror",
-    "rate",
-    "redirect",
-    "respond",
-    "tls",
-    "trace",
-];
-
 /// Marker name that a `Deserialize` impl passes to `deserialize_newtype_struct` so that the spec deserializer returns a
 /// number as its source text. For example, the header value in `x-build: 007` stays `007`.
 pub(crate) const STRING_NEWTYPE: &str = "flotilla text";
@@ -78,29 +50,15 @@ pub(crate) struct DecodeError {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum DecodeErrorKind {
-    UnknownField {
-        table: String,
-        field: String,
-        expected: &'static [&'static str],
-    },
-    UnknownKeyword {
-        word: String,
-        expected: &'static [&'static str],
-    },
+    UnknownField { table: String, field: String, expected: &'static [&'static str] },
+    UnknownKeyword { word: String, expected: &'static [&'static str] },
     Missing(&'static str),
-    /// The named field is present in the spec file but has no value.
-    Empty(&'static str),
-    WrongType {
-        found: String,
-        expected: String,
-    },
+    WrongType { found: String, expected: String },
     WrongValue(String),
 }
 
 pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T, Vec<DecodeError>> {
     let mut errors = Vec::new();
-    // Each pass checks only one key without a value per table.
-    let mut passes = document.max_nulls_per_table().clamp(1, MAX_STRUCT_FIELDS);
     loop {
         match T::deserialize(NodeDeserializer {
             node: document,
@@ -108,7 +66,6 @@ pub(crate) fn decode<'de, T: Deserialize<'de>>(document: &'de Node) -> Result<T,
             expects_string: false,
             has_errors: !errors.is_empty(),
         }) {
-            Ok(_) if passes > 1 => passes -= 1,
             Ok(value) if errors.is_empty() => return Ok(value),
             Ok(_) => return Err(errors),
             Err(error) => {
@@ -169,7 +126,7 @@ impl<'de> NodeDeserializer<'de> {
             Value::List(items) => {
                 visitor.visit_seq(ListAccess { parent: self, items, index: self.node.decoded_prefix.get() })
             }
-            Value::Table(entries) => self.visit_table(visitor, entries, KeySource::Fields),
+            Value::Table(entries) => self.visit_table(visitor, entries),
         }
         .map_err(|error| error.with_span(&self.node.span))
     }
@@ -178,25 +135,18 @@ impl<'de> NodeDeserializer<'de> {
         self,
         visitor: V,
         entries: &'de [Entry],
-        keys: KeySource,
     ) -> Result<V::Value, DecodeError> {
         let done = self.node.decoded_prefix.get();
-        let fields = TableAccess { parent: self, entries, index: done, current: None, keys };
+        let fields = TableAccess { parent: self, entries, index: done, current: None };
         visitor.visit_map(fields).map_err(|mut error| {
             let DecodeErrorKind::Missing(field) = error.kind else { return error };
             // The field is missing from a nested table, so the entries of this table are irrelevant.
             if error.is_skipped {
                 return error;
             }
-            let empty = entries.iter().find(|entry| entry.key == field && entry.value.is_null());
-            if let Some(entry) = empty {
-                error.kind = DecodeErrorKind::Empty(field);
-                return error.with_span(&entry.key_span);
-            }
             // The field may be present but skipped, under its own name or a misspelling.
             let was_skipped = |(at, entry): (usize, &Entry)| {
-                (at < done || entry.value.is_skipped.get() && !entry.value.is_null())
-                    && is_similar(&entry.key, field)
+                (at < done || entry.value.is_skipped.get()) && is_similar(&entry.key, field)
             };
             // If every entry was skipped, the table was probably meant to be something else.
             let all_skipped = !entries.is_empty() && entries.iter().all(|entry| entry.value.is_skipped.get());
@@ -274,16 +224,6 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
         self.visit_unsigned(visitor)
     }
 
-    /// Deserializes a table as a map, whose keys are user-defined, unlike the field names of a struct.
-    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
-        match &self.node.value {
-            Value::Table(entries) => self
-                .visit_table(visitor, entries, KeySource::UserDefined)
-                .map_err(|error| error.with_span(&self.node.span)),
-            _ => self.deserialize_any(visitor),
-        }
-    }
-
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
         visitor.visit_some(self)
     }
@@ -345,17 +285,8 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'de> {
     }
 
     forward_to_deserialize_any! {
-        i8 i16 i32 i64 i128 u128 f32 f64 char bytes byte_buf unit unit_struct seq tuple tuple_struct ignored_any
+        i8 i16 i32 i64 i128 u128 f32 f64 char bytes byte_buf unit unit_struct seq tuple tuple_struct map ignored_any
     }
-}
-
-/// Whether the keys of a table in a spec file are struct field names or user-defined.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum KeySource {
-    /// The keys of the spec table being deserialized are the field names of a struct.
-    Fields,
-    /// The keys of the spec table being deserialized are user-defined, such as the names of labels, pools or headers.
-    UserDefined,
 }
 
 struct TableAccess<'de> {
@@ -363,15 +294,9 @@ struct TableAccess<'de> {
     entries: &'de [Entry],
     index: usize,
     current: Option<&'de Entry>,
-    keys: KeySource,
 }
 
 impl<'de> TableAccess<'de> {
-    /// Whether a table entry in a spec file is treated as omitted, because its value is null.
-    fn is_absent(&self, entry: &Entry) -> bool {
-        self.keys == KeySource::Fields && self.parent.table != "match" && is_absent(entry)
-    }
-
     fn deserialize_key<K: DeserializeSeed<'de>>(
         &self,
         entry: &'de Entry,
@@ -399,10 +324,9 @@ impl<'de> MapAccess<'de> for TableAccess<'de> {
     type Error = DecodeError;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, DecodeError> {
-        let is_remaining = |entry: &&Entry| !entry.value.is_skipped.get();
         while let Some(entry) = self.entries.get(self.index) {
             self.index += 1;
-            if is_remaining(&entry) && !self.is_absent(entry) {
+            if !entry.value.is_skipped.get() {
                 self.current = Some(entry);
                 let key = self.deserialize_key(entry, seed);
                 if key.is_err() {
@@ -411,12 +335,6 @@ impl<'de> MapAccess<'de> for TableAccess<'de> {
                 return key.map(Some);
             }
         }
-        // Keys without a value are checked last, because nothing else depends on whether they name a field.
-        let empty = self.entries.iter().filter(is_remaining).find(|entry| self.is_absent(entry));
-        if let Some(entry) = empty {
-            self.deserialize_key(entry, seed)?;
-            entry.value.is_skipped.set(true);
-        }
         Ok(None)
     }
 
@@ -424,9 +342,13 @@ impl<'de> MapAccess<'de> for TableAccess<'de> {
         let entry = self.current.expect("serde requests a value only after its key");
         let deserializer =
             NodeDeserializer { node: &entry.value, table: &entry.key, expects_string: false, ..self.parent };
-        let value = seed
-            .deserialize(deserializer)
-            .map_err(|error| error.with_span(&entry.value.span).skip(&entry.value));
+        let value = if entry.value.is_null() {
+            let (found, expected) = ("nothing".to_owned(), format!("a value for `{}`", entry.key));
+            Err(DecodeError::new(DecodeErrorKind::WrongType { found, expected }).with_span(&entry.key_span))
+        } else {
+            seed.deserialize(deserializer)
+        };
+        let value = value.map_err(|error| error.with_span(&entry.value.span).skip(&entry.value));
         if value.is_ok() || entry.value.is_skipped.get() {
             self.save_progress();
         }
@@ -560,11 +482,6 @@ fn describe_type(text: &str) -> String {
             }
         }
     }
-}
-
-/// Whether a field without a value counts as not written.
-pub(crate) fn is_absent(entry: &Entry) -> bool {
-    entry.value.is_null() && !NON_NULLABLE_FIELDS.contains(&entry.key.as_str())
 }
 
 /// Whether one word is probably a misspelling of the other.

@@ -132,7 +132,6 @@ impl Finding {
                 Some(suggestions::for_unknown_keyword(&word, expected)),
             ),
             DecodeErrorKind::Missing(field) => (MISSING, format!("missing field `{field}`"), None),
-            DecodeErrorKind::Empty(field) => (MISSING, format!("`{field}` has no value"), None),
             DecodeErrorKind::WrongType { found, expected } => {
                 let help = suggestions::for_wrong_type(&text[span.clone()], &found, &expected);
                 (WRONG_TYPE, format!("expected {expected}, found {found}"), help)

@@ -154,18 +154,6 @@ impl Node {
         }
     }
 
-    /// Returns the largest number of null-valued keys in any single table within this node of a parsed spec file.
-    pub(crate) fn max_nulls_per_table(&self) -> usize {
-        match &self.value {
-            Value::List(items) => items.iter().map(Self::max_nulls_per_table).max().unwrap_or(0),
-            Value::Table(entries) => {
-                let own = entries.iter().filter(|entry| entry.value.is_null()).count();
-                entries.iter().map(|entry| entry.value.max_nulls_per_table()).max().unwrap_or(0).max(own)
-            }
-            _ => 0,
-        }
-    }
-
     pub(crate) fn is_false(&self) -> bool {
         match &self.value {
             Value::Plain(text) => resolve_plain(text) == Value::Bool(false),

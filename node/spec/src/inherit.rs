@@ -5,7 +5,7 @@
 
 use crate::{
     Balance, Check, Listen, Policy, Pool, Route,
-    decode::{decode, is_absent},
+    decode::decode,
     document::{Entry, Node, Value},
     table::{Field, Inheritance, Table as _},
 };
@@ -84,7 +84,6 @@ fn merge(table: &Field, own: &mut Node, app: &Node) {
     for Entry { key, key_span, value } in app.entries().iter().filter(|entry| !entry.value.is_null()) {
         let is_inherited = applies(table, key, own, &app);
         match own.entries_mut().iter_mut().find(|entry| entry.key.eq_ignore_ascii_case(key)) {
-            Some(entry) if is_absent(entry) && is_inherited => entry.value = value.clone(),
             Some(entry) => nested(table, key).into_iter().for_each(|it| merge(it, &mut entry.value, value)),
             None if is_inherited => {
                 own.entries_mut().push(Entry {
@@ -189,7 +188,7 @@ fn expand(table: &Field, node: &mut Node) {
 
 /// A written field of an HTTP check makes it one, also if it has its default value.
 fn infer_check_type(check: &mut Node) {
-    let is_untyped = check.get("type").is_none_or(|kind| kind.is_null() || kind.as_text() == Some("auto"));
+    let is_untyped = check.get("type").is_none_or(|kind| kind.as_text() == Some("auto"));
     if is_untyped && HTTP_CHECK_KEYS.iter().any(|key| is_set(check, key)) {
         let http = Node::new(Value::Text("http".to_owned()), check.span.clone());
         check.entries_mut().retain(|entry| entry.key != "type");

@@ -174,7 +174,6 @@ pub(crate) fn for_wrong_type(text: &str, found: &str, expected: &str) -> Option<
             None if text.starts_with('{') => "put it in brackets: `[{ … }]`".to_owned(),
             None => "start each item with `- `: this field is a list".to_owned(),
         }),
-        ("a table", "nothing") => Some("write `{}` to use the defaults, or remove the line".to_owned()),
         (_, "nothing") => Some("write a value, or remove the line".to_owned()),
         ("a list", one) => {
             let items =

@@ -24,15 +24,15 @@ pub(super) fn apply_listener_defaults(spec: &mut AppSpec, app: &Node) {
         if listen.hosts.is_empty() && (is_passthrough || is_http || listen.tls.is_some()) {
             listen.hosts.clone_from(&hosts);
         }
-        if is_http && listen.tls.is_none() && written(source, "redirect_https").is_none() {
+        if is_http && listen.tls.is_none() && source.get("redirect_https").is_none() {
             listen.redirect_https = redirect;
         }
         let Some(tls) = &mut listen.tls else { continue };
         // A written table has been merged already.
-        if written(source, "tls").is_none() {
+        if source.get("tls").is_none() {
             *tls = spec.tls.clone().unwrap_or_default();
         }
-        let has_alpn = |table| written(table, "tls").and_then(|tls| written(tls, "alpn")).is_some();
+        let has_alpn = |table: &Node| table.get("tls").and_then(|tls| tls.get("alpn")).is_some();
         if !is_http && tls.alpn == Tls::default().alpn && has_alpn(source.get("tls").map_or(app, |_| source))
         {
             // In a stored spec, the default list means none on a TCP port. A repeated name has no effect in TLS.
@@ -65,7 +65,7 @@ fn unused_tls(tls: &Tls, spec: &AppSpec) -> Option<Tls> {
 
 /// Reports the settings that are written with their default value where they do not apply.
 pub(super) fn violations(spec: &AppSpec, app: &Node) -> Vec<Violation> {
-    let has = |node, table, key| written(node, table).and_then(|table| written(table, key)).is_some();
+    let has = |node: &Node, table, key| node.get(table).and_then(|table| table.get(key)).is_some();
     let mut found = Vec::new();
     for (index, (listen, source)) in spec.listen.iter().zip(listeners(app)).enumerate() {
         let (path, table) =
@@ -113,10 +113,6 @@ pub(super) fn empty_allow_list(app: &Node) -> Option<Finding> {
             "list a network, or remove `allow`; a route with `respond.status = 403` admits nobody".to_owned(),
         ),
     })
-}
-
-fn written<'a>(table: &'a Node, key: &str) -> Option<&'a Node> {
-    table.get(key).filter(|value| !value.is_null())
 }
 
 fn listeners(app: &Node) -> &[Node] {

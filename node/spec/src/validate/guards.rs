@@ -32,7 +32,7 @@ pub(super) fn validate(spec: &AppSpec, findings: &mut Findings) {
             format!("route `{name}` never matches, because route `{earlier}` takes all of its requests");
         findings
             .add(&format!("route[{index}].match"), ROUTE_ORDER, message)
-            .help("only the first matching route applies: put the narrower one first, or remove one");
+            .help("only the first matching route applies: remove one, or put the narrower one first, with the `access` that it needs");
     }
 }
 

@@ -1,6 +1,9 @@
 //! A spec means what it says, or is refused.
 
+use std::fs;
+
 use flotilla_spec::{AppSpec, Format, open_guards, parse, warnings};
+use serde_json::Value;
 
 /// `expected` is a part of the only error, or empty for a valid spec without warnings.
 #[track_caller]
@@ -249,4 +252,41 @@ fn a_file_or_directive_of_another_proxy_leads_to_the_migration_guide() {
     }
     let broken = "app:\n- name: web\n  description: |\n    backend api\n  listen: 7\n  target: 1\n";
     assert!(!format!("{:?}", parse(broken, Format::Yaml).unwrap_err()).contains("HAProxy"));
+}
+
+/// Returns the JSON pointer of each key at any depth.
+fn keys(value: &Value, at: &str) -> Vec<String> {
+    let below = |value, key: &dyn std::fmt::Display| keys(value, &format!("{at}/{key}"));
+    match value {
+        Value::Object(table) => table
+            .iter()
+            .flat_map(|(key, value)| below(value, key).into_iter().chain([format!("{at}/{key}")]))
+            .collect(),
+        Value::Array(items) => {
+            items.iter().enumerate().flat_map(|(index, item)| below(item, &index)).collect()
+        }
+        _ => Vec::new(),
+    }
+}
+
+#[test]
+fn a_key_without_a_value_is_refused_wherever_it_stands() {
+    let mut checked = 0;
+    for name in ["admin", "api", "orders", "postgres", "shop", "wiki"] {
+        let path = format!("{}/../../deploy/production/apps/{name}.toml", env!("CARGO_MANIFEST_DIR"));
+        for app in parse(&fs::read_to_string(path).unwrap(), Format::Toml).unwrap() {
+            let whole: Value = serde_json::from_slice(&app.to_json()).unwrap();
+            for key in keys(&whole, "") {
+                let mut spec = whole.clone();
+                *spec.pointer_mut(&key).unwrap() = Value::Null;
+                let errors = parse(&spec.to_string(), Format::Json).expect_err(&key);
+                assert!(
+                    errors.iter().any(|error| error.message.ends_with("found nothing")),
+                    "{key}: {errors:?}"
+                );
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 100, "{checked}");
 }
