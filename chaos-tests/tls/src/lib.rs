@@ -133,11 +133,24 @@ impl Params {
     }
 
     pub fn self_signed(self) -> Cert {
-        Cert(Arc::new(CertifiedIssuer::self_signed(self.0, KeyPair::generate().unwrap()).unwrap()))
+        Cert(Arc::new(
+            CertifiedIssuer::self_signed(
+                self.0,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            )
+            .unwrap(),
+        ))
     }
 
     pub fn signed_by(self, ca: &Cert) -> Cert {
-        Cert(Arc::new(CertifiedIssuer::signed_by(self.0, KeyPair::generate().unwrap(), ca.issuer()).unwrap()))
+        Cert(Arc::new(
+            CertifiedIssuer::signed_by(
+                self.0,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                ca.issuer(),
+            )
+            .unwrap(),
+        ))
     }
 }
 

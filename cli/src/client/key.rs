@@ -34,7 +34,7 @@ pub(crate) struct IssuedCredentials<'a> {
 
 impl UserKey {
     pub(crate) fn generate() -> Result<Self, Failure> {
-        KeyPair::generate().map(Self).map_err(|err| {
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map(Self).map_err(|err| {
             Failure::new(crate::exit::Exit::Failed, format!("failed to generate a key: {err}"))
         })
     }

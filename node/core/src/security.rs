@@ -47,7 +47,6 @@ pub use secret_files::{DecryptedSecrets, PREFIX, check_certificate, remove_stale
 pub use tokens::expiry;
 
 /// Whether the bytes are a public key of the type that nodes and users have (P-256).
-#[cfg(any(test, fuzzing, feature = "testing"))]
 pub fn is_public_key(bytes: &[u8]) -> bool {
     ca::PublicKey::parse(bytes).is_some()
 }

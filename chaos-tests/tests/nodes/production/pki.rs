@@ -30,7 +30,12 @@ impl Pki {
         write_secret("staff-ca.pem", &staff.pem());
         write_secret("backend-ca.pem", &backend.pem());
         write_secret("acme-ca.pem", &backend.pem());
-        let pki = Self { public, backend, staff, token_key: KeyPair::generate().unwrap() };
+        let pki = Self {
+            public,
+            backend,
+            staff,
+            token_key: KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        };
         pki.write_staff_crl(1);
         pki
     }

@@ -5,14 +5,14 @@ use std::{fs, net::SocketAddr, path::Path, process::Stdio, time::Duration};
 use flotilla_api::{
     Token,
     v1::{
-        EnrolRequest, ListUsersRequest, SignInRequest, cluster_client::ClusterClient,
+        EnrolRequest, InitRequest, ListUsersRequest, SignInRequest, cluster_client::ClusterClient,
         dashboard_client::DashboardClient,
     },
 };
 use flotilla_chaos_tests::{
     origin, peers,
     poll::eventually,
-    process::{Cli, NodeSettings, SOON, TestFleet},
+    process::{Cli, NodeSettings, SOON, TestFleet, admin_channel},
 };
 use flotilla_test_tls::Cert;
 use rcgen::PublicKeyData as _;
@@ -111,7 +111,8 @@ async fn only_the_local_socket_makes_a_local_user_an_admin() {
     assert_eq!(status, "200");
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", node.port(9002))).unwrap();
     let mut client = ClusterClient::new(endpoint.connect().await.unwrap());
-    let public_key = rcgen::KeyPair::generate().unwrap().subject_public_key_info();
+    let public_key =
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().subject_public_key_info();
     let enrol = |secret| EnrolRequest { secret, public_key: public_key.clone() };
     for _ in 0..25 {
         client.enrol(enrol(vec![0; 16])).await.unwrap_err();
@@ -123,6 +124,17 @@ async fn only_the_local_socket_makes_a_local_user_an_admin() {
     fleet.cli(["cluster", "user", "remove", "admin"]).await.assert_exit(0);
     fleet.cli(["cluster", "user", "list"]).await.assert_exit(0);
     fleet.cli(["--context", "test", "app", "list"]).await.assert_exit(1).assert_contains("E0602");
+}
+
+#[tokio::test]
+async fn a_first_admin_with_an_unusable_key_is_refused_and_the_node_goes_on() {
+    let mut fleet = TestFleet::empty(PROGRAM);
+    fleet.add(NodeSettings::default()).await;
+    let mut client = ClusterClient::new(admin_channel(fleet.node(0).cluster_address()).await.unwrap());
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let request = InitRequest { public_key: key.subject_public_key_info(), ..InitRequest::default() };
+    assert_eq!(client.init(request).await.unwrap_err().message(), "the public key is not a P-256 key");
+    fleet.init(0).await;
 }
 
 #[tokio::test]

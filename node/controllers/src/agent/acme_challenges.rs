@@ -143,7 +143,7 @@ async fn open_ports(
 
 /// Returns self-signed TLS settings for a port that serves only ACME challenges.
 fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<Tls> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = CertificateParams::new([HOST.to_owned()])?.self_signed(&key)?;
     let both = certificate.pem() + &key.serialize_pem();
     secrets.add_file(TLS_APP, both.into_bytes());
@@ -152,7 +152,7 @@ fn self_signed_tls(secrets: &DecryptedSecrets) -> anyhow::Result<Tls> {
 
 /// Creates the self-signed certificate for a `tls-alpn-01` challenge (RFC 8737 §3).
 fn tls_alpn_certificate(host: &str, key_authorization: &str) -> anyhow::Result<CertificateAndKey> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::new([host.to_owned()])?;
     params.custom_extensions = vec![CustomExtension::new_acme_identifier(&Sha256::digest(key_authorization))];
     let certificate = params.self_signed(&key)?;

@@ -57,7 +57,7 @@ pub(super) async fn ensure_root(replica: &Replica) -> anyhow::Result<()> {
 }
 
 fn create_root(credentials: &Credentials, fleet: &Fleet) -> anyhow::Result<Root> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = ca_params(&format!("flotilla {} internal CA", fleet.cluster.name));
     set_validity(&mut params, ROOT_BACKDATE, ROOT_LIFETIME);
     let certificate = params.self_signed(&key)?.pem();
@@ -74,7 +74,7 @@ pub(super) fn issue(
     let signer = KeyPair::from_pem(&String::from_utf8(data_key.open(&root.key)?)?)?;
     let issuer = Issuer::new(ca_params(&common_name(root)?), signer);
     let issue = |SigningJob { host, name }| {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new([host.clone()])?;
         params.distinguished_name = match host.len() <= COMMON_NAME_BYTES_MAX {
             true => distinguished_name(&host),

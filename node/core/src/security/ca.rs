@@ -62,7 +62,7 @@ impl PublicKeyData for PublicKey {
 
 /// Generates a self-signed cluster CA.
 pub(crate) fn generate(cluster: &ClusterId, data_key: &DataKey, now: Timestamp) -> anyhow::Result<ClusterCa> {
-    let key = KeyPair::generate().context("failed to generate the CA key")?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).context("failed to generate the CA key")?;
     let mut params = ca_params(&common_name(cluster));
     set_validity(&mut params, now, CA_LIFETIME);
     let certificate = params.self_signed(&key).context("failed to sign the CA certificate")?;

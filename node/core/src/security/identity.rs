@@ -71,7 +71,8 @@ impl NodeSecret {
         if let Some(secret) = Self::read(data_dir)? {
             return Ok(secret);
         }
-        let key = KeyPair::generate().context("failed to generate the node key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("failed to generate the node key")?;
         write(data_dir, KEY_FILE, key.serialize_pem().as_bytes())?;
         Ok(Self { key })
     }

@@ -204,7 +204,7 @@ mod tests {
     #[test]
     fn a_node_certificate_is_valid_in_its_own_cluster_until_it_expires() {
         let ((signer, verifier), (_, other_verifier)) = (cluster("c1"), cluster("c2"));
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let public = PublicKey::parse(&key.subject_public_key_info()).unwrap();
         let sign = |subject| signer.sign(subject, &public, Timestamp(NOW * 1000)).unwrap();
         let node = CertificateDer::from(sign(CertSubject::Node("n1")));
@@ -222,7 +222,7 @@ mod tests {
     #[test]
     fn a_certificate_needs_renewal_after_two_thirds_of_its_lifetime() {
         let (signer, _) = cluster("c1");
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let public = PublicKey::parse(&key.subject_public_key_info()).unwrap();
         let own = Blob(signer.sign(CertSubject::Node("n1"), &public, Timestamp(NOW * 1000)).unwrap());
         for (days, due) in [(-60, true), (0, false), (4, false), (5, true), (30, true)] {

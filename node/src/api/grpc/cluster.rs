@@ -74,6 +74,9 @@ impl Cluster for Service {
         let v1::InitRequest { name, open, public_key, join_window_ms } = request.into_inner();
         let name = if name.is_empty() { self.shared.config.region.clone() } else { name };
         let key = (!public_key.is_empty()).then_some(public_key);
+        if key.as_ref().is_some_and(|key| !security::is_public_key(key)) {
+            return Err(Status::invalid_argument("the public key is not a P-256 key"));
+        }
         let admin = (!open).then(|| BootstrapAdmin {
             key,
             join_window: join_window_ms.map_or(JOIN_WINDOW, Duration::from_millis),

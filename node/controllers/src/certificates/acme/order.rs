@@ -494,7 +494,10 @@ mod tests {
             (json!({}), Cause::Temporary),
             (json!(null), Cause::Temporary),
         ] {
-            let (url, key) = ("https://ca.test/", KeyPair::generate().unwrap().serialize_der());
+            let (url, key) = (
+                "https://ca.test/",
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_der(),
+            );
             let ca = FixedCa(json!({
                 "newNonce": url, "newAccount": url, "newOrder": url, "finalize": url, "authorizations": [url],
                 "status": "pending", "identifier": { "type": "dns", "value": "a.test" },

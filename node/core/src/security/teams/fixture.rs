@@ -106,7 +106,10 @@ pub fn put_secret(name: &str) -> Change {
 
 pub fn put_certificate(name: &str, host: &str, origin: Origin) -> Change {
     let params = rcgen::CertificateParams::new([host.to_owned()]).unwrap();
-    let chain = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap().pem();
+    let chain = params
+        .self_signed(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap()
+        .pem();
     let certificate = Certificate { chain, key: Blob(vec![1]), origin, since: Timestamp(0) };
     Change::Certificate(CertificateChange::Put { name: name.to_owned(), certificate })
 }
