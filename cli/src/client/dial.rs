@@ -270,9 +270,9 @@ fn unverified_error(context: &str, tls_error: Option<&io::Error>) -> io::Error {
              its clock or this machine's is off by days"
         ),
         false => format!(
-            "failed to verify the node as a member of the secured (mTLS) cluster {context}; if the cluster was recreated \
-             or its certificate authority was rotated twice, run `flotilla context remove {context}`, and use another \
-             context or get a new token from an admin"
+            "failed to verify the node as a member of the secured (mTLS) cluster {context}; choose another `--context`, \
+             wait for a restore that is under way, or get a new token from an admin if the cluster was recreated or its \
+             certificate authority was rotated twice"
         ),
     })
 }

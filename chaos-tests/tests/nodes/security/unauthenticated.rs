@@ -113,7 +113,11 @@ async fn clients_with_wrong_credentials_get_an_error_that_explains_the_fix() {
         "context new",
     );
     let addr = format!("--addr {}", address(4));
-    assert_output(as_user(&fleet, "eve", &format!("{addr} app list")), 3, "flotilla context remove other");
+    assert_output(
+        as_user(&fleet, "eve", &format!("{addr} app list")),
+        3,
+        "cluster other; choose another `--context`",
+    );
 
     // A node that has no key.
     let endpoint = Endpoint::from_static("http://198.18.0.1:7400");
