@@ -145,6 +145,11 @@ async fn one_restore_on_the_first_node_recovers_ports_certificates_secrets_and_b
     assert_eq!(run(&fleet, "audit").await, audit, "nothing has changed so far");
     assert!(list_fields(&fleet, "app list", &["name"]).await.is_empty());
 
+    // A smoke test leaves an internal CA and a certificate behind.
+    fleet.apply(&https_app("smoke", 9447, "internal = true", &web)).await.assert_exit(0);
+    assert_ne!(run(&fleet, "cert ca").await, fs::read_to_string(&internal_root).unwrap());
+    run(&fleet, "app delete smoke --yes").await;
+
     // The leader dies before the apps serve, and the command is repeated.
     let first = fleet.cli(format!("{restore} --yes --no-wait").split(' ')).await.assert_exit(0);
     assert!(first.stderr.contains(plan.trim()), "the dry run differs:\n{plan}\n{first}");

@@ -157,6 +157,7 @@ fn of_certificate(change: &CertificateChange) -> Properties<'_> {
         CertificateChange::Order(OrderChange::SwitchIssuer { .. } | OrderChange::RecordFailure { .. }) => {
             base.since(V0_3, "independent ACME orders")
         }
+        CertificateChange::ReplaceRoot(_) => base.since(V0_6, "replacing the internal CA"),
         CertificateChange::Order(_) | CertificateChange::Found(_) => base,
     }
 }
@@ -335,6 +336,7 @@ impl Fleet {
                 },
                 CertificateChange::Remove { name } => format!("remove certificate {name}"),
                 CertificateChange::Found(_) => "create the internal CA".to_owned(),
+                CertificateChange::ReplaceRoot(_) => "replace the internal CA".to_owned(),
                 CertificateChange::Order(change) => match change {
                     OrderChange::Issuer { settings } | OrderChange::SwitchIssuer { settings } => {
                         format!("order certificates from {}", settings.directory)

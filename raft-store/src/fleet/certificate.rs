@@ -75,9 +75,11 @@ pub enum CertificateChange {
     },
     /// A Raft command that updates the cluster's ACME state: the issuer, the account or a certificate order.
     Order(OrderChange),
-    /// Creates the cluster's internal CA, which issues certificates for apps' host names. It can never be replaced,
-    /// because clients trust it.
+    /// Creates the cluster's internal CA, which issues certificates for apps' host names. It is refused if there is one,
+    /// because clients trust that.
     Found(Root),
+    /// Replaces the internal CA of a cluster without apps with that of a backup, and removes what the old one signed.
+    ReplaceRoot(Root),
 }
 
 impl Fleet {
@@ -124,6 +126,20 @@ impl Fleet {
             CertificateChange::Found(root) => {
                 self.root = Some(Arc::new(root.clone()));
                 self.record_event(at, None, None, "internal CA created".to_owned());
+            }
+            CertificateChange::ReplaceRoot(_) if self.apps.values().any(|app| !app.deleted) => {
+                return Err(certificate_rejection(
+                    "the fleet has apps, whose clients may trust its internal CA",
+                ));
+            }
+            CertificateChange::ReplaceRoot(root) => {
+                let signed = self.certificates.iter().filter(|(_, it)| it.origin == Origin::Internal);
+                for name in Vec::from_iter(signed.map(|(name, _)| name.clone())) {
+                    self.certificates.remove(&name);
+                    self.teams.remove_owner(&Object::Certificate(name));
+                }
+                self.root = Some(Arc::new(root.clone()));
+                self.record_event(at, None, None, "internal CA replaced".to_owned());
             }
         }
         Ok(Reply::Done)

@@ -1,5 +1,5 @@
 //! Plans how to restore secrets, certificates, the ACME account and the internal CA from a backup. If the cluster
-//! already has an item of the same name, that item is kept.
+//! already has an item of the same name, that item is kept, except for the keys that a new cluster has made itself.
 //!
 //! These items are restored before the apps. Otherwise the leader would see an app without its certificate, and order a
 //! new one.
@@ -10,7 +10,7 @@ use flotilla_raft_store::{
     Root, TrustChange,
 };
 
-use super::RestorePlanner;
+use super::{RestorePlanner, is_same_cluster, live_apps};
 
 const ENCRYPTED: &str = "it is encrypted for the cluster that created the backup";
 const DIFFERS: &str = "the cluster has a different one under this name, which is kept";
@@ -25,13 +25,18 @@ impl RestorePlanner<'_> {
         self.restore_fallback_account();
     }
 
-    /// A new cluster, which has no apps yet, adopts the backup's recovery key in place of the one from `cluster init`: that
-    /// is the key which has just proved to survive a disaster.
+    /// Whether the cluster has been created to replace that of the backup.
+    fn is_new_cluster(&self) -> bool {
+        live_apps(&self.fleet).next().is_none() && !is_same_cluster(&self.fleet, self.backup)
+    }
+
+    /// A new cluster adopts the backup's recovery key in place of the one from `cluster init`: that is the key which has
+    /// just proved to survive a disaster.
     fn restore_recovery_key(&mut self) {
         let [current, saved] =
             [&self.fleet, self.backup].map(|fleet| fleet.trust.as_ref()?.recovery_recipient.clone());
-        let is_new = self.fleet.apps.is_empty() && !super::is_same_cluster(&self.fleet, self.backup);
-        let adopts = self.keyring.has_backup_key() && (current.is_none() || is_new) && current != saved;
+        let adopts =
+            self.keyring.has_backup_key() && (current.is_none() || self.is_new_cluster()) && current != saved;
         if let Some(recipient) = saved.filter(|_| adopts) {
             self.restore_item(
                 "recovery key".to_owned(),
@@ -64,17 +69,19 @@ impl RestorePlanner<'_> {
     fn restore_internal_ca(&mut self) {
         const WHAT: &str = "internal CA";
         let Some(root) = &self.backup.root else { return };
-        if let Some(current) = &self.fleet.root {
-            if current.certificate != root.certificate {
+        let change = match &self.fleet.root {
+            None => CertificateChange::Found,
+            Some(current) if current.certificate == root.certificate => return,
+            Some(_) if self.is_new_cluster() => CertificateChange::ReplaceRoot,
+            Some(_) => {
                 let reason = "the cluster already has a different one, which clients must trust: see `flotilla cert ca`";
-                self.warn(WHAT, reason.to_owned());
+                return self.warn(WHAT, reason.to_owned());
             }
-            return;
-        }
+        };
         match self.reseal(&root.key) {
             Some(key) => {
                 let root = Root { certificate: root.certificate.clone(), key };
-                self.restore_item(WHAT.to_owned(), Change::Certificate(CertificateChange::Found(root)));
+                self.restore_item(WHAT.to_owned(), Change::Certificate(change(root)));
             }
             None if self.backup.certificates.values().any(|saved| saved.origin == Origin::Internal) => {
                 let reason =
