@@ -59,6 +59,8 @@ const configuration = (clients) => ({
   cookies: { keys: [randomUUID()], long: { sameSite: 'lax' } },
   claims: { openid: ['sub'], email: ['email', 'email_verified'], profile: ['nickname'], groups: ['groups'] },
   conformIdTokenClaims: false,
+  // The package's default sends no back-channel logout to a loopback address, where the tests' nodes listen.
+  fetch: (url, options) => fetch(url, { ...options, dispatcher: undefined }),
   pkce: { required: () => true },
   issueRefreshToken: (_, client) => client.grantTypeAllowed('refresh_token'),
   // A refresh token that is used twice revokes its whole grant.
