@@ -23,6 +23,8 @@ pub(crate) struct AcmeServer {
     address: Ipv4Addr,
     directory: PathBuf,
     pebble: PathBuf,
+    /// The share of orders that get a valid authorization of an earlier one.
+    reuse_percent: u8,
     processes: Vec<Child>,
 }
 
@@ -54,7 +56,7 @@ impl AcmeServer {
             "externalAccountBindingRequired": false,
         }});
         fs::write(directory.join("config.json"), config.to_string()).unwrap();
-        let mut server = Self { address, directory, pebble, processes: Vec::new() };
+        let mut server = Self { address, directory, pebble, reuse_percent: 50, processes: Vec::new() };
         let to = to.to_string();
         let dns_address = format!("{address}:8053");
         let management = format!("{address}:8055");
@@ -109,6 +111,13 @@ impl AcmeServer {
         pebble.wait().unwrap();
     }
 
+    /// Restarts the ACME server so that it validates renewals too, except for one in a hundred.
+    pub(crate) async fn validate_renewals(&mut self) {
+        self.reuse_percent = 0;
+        self.stop_pebble();
+        self.start_pebble().await;
+    }
+
     /// Restarts the ACME server so that it requires external account binding with this key (RFC 8555 §7.3.4).
     pub(crate) async fn require_external_account(&mut self, key_id: &str, key: &str) {
         let file = self.directory.join("config.json");
@@ -127,6 +136,7 @@ impl AcmeServer {
         command.args(["-dnsserver", &format!("{}:8053", self.address)]);
         // By default Pebble sleeps up to 15 s per challenge, which is too slow for a test with dozens of them.
         command.env("PEBBLE_VA_SLEEPTIME", "3");
+        command.env("PEBBLE_AUTHZREUSE", self.reuse_percent.to_string());
         // Pebble has stopped responding when the handlers of concurrent orders interleaved on a busy machine.
         command.env("GOMAXPROCS", "1").env("GODEBUG", "asyncpreemptoff=1");
         self.spawn(command);

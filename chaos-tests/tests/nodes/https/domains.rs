@@ -171,7 +171,8 @@ async fn behind_a_balancer_dns_gates_only_the_first_order_of_a_domain() {
         )
     });
     let _haproxy = start_haproxy(&fleet, &haproxy, &proxies.concat());
-    let Some(ca) = AcmeServer::resolving_to(&fleet, front.ip()).await else { return };
+    let Some(mut ca) = AcmeServer::resolving_to(&fleet, front.ip()).await else { return };
+    ca.validate_renewals().await;
     ca.install_ca(&fleet).await;
     let (target, (url, _, _server)) = (origin::Http::start("web"), start_ask_endpoint(&fleet).await);
     let web = app("web", "acme", &target, &format!("ask = \"{url}\", wait = \"45s\""));
@@ -200,9 +201,16 @@ async fn behind_a_balancer_dns_gates_only_the_first_order_of_a_domain() {
 
     assert!(!ca.log().contains("set INVALID"), "{}", ca.log());
 
-    let expiry = describe(&fleet, "early.test").await["notAfter"].clone();
     ca.set_address("early.test", Some(&elsewhere));
-    run(&fleet, "domain retry early.test --renew").await.assert_exit(0);
+    eventually("the CA fails to validate a renewal", ISSUANCE_TIMEOUT, async || {
+        let log = ca.log();
+        if log.matches("Added order").count() == log.matches("Issued certificate serial").count() {
+            run(&fleet, "domain retry early.test --renew").await.assert_exit(0);
+        }
+        log.contains("set INVALID").then_some(()).ok_or("it has not")
+    })
+    .await;
+    let expiry = describe(&fleet, "early.test").await["notAfter"].clone();
     wait_for_output(&fleet, "domain describe early.test", &format!("found A {elsewhere}")).await;
     wait_for_output(&fleet, "status", "whose renewal fails while DNS leads elsewhere, such as early.test")
         .await;
