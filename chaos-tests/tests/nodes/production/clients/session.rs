@@ -14,6 +14,7 @@ use rustls::{ClientConfig, client::Resumption, pki_types::CertificateDer};
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream, UdpSocket},
+    task::JoinSet,
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
@@ -130,12 +131,16 @@ impl Session {
         socket.set_reuseaddr(true)?;
         socket.set_recv_buffer_size(32 << 10)?;
         socket.bind((from, port).into())?;
-        let mut stream = socket.connect(to.into()).await?;
-        stream.set_nodelay(true)?;
-        if self.is_probe() {
-            stream.write_all(&proxy_v2(SocketAddrV4::new(client, port), frontend)).await?;
-        }
-        Ok(stream)
+        let header = self.is_probe().then(|| proxy_v2(SocketAddrV4::new(client, port), frontend));
+        // All probes share one task. On a busy machine, a header that waited for its turn there would be too late.
+        let mut connecting = JoinSet::new();
+        connecting.spawn(async move {
+            let mut stream = socket.connect(to.into()).await?;
+            stream.set_nodelay(true)?;
+            stream.write_all(&header.unwrap_or_default()).await?;
+            Ok(stream)
+        });
+        connecting.join_all().await.remove(0)
     }
 
     /// Binds a UDP socket for the test client. Returns it with the destination address, which is that of the load
