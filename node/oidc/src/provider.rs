@@ -9,9 +9,9 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::digest::{SHA256, digest};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::header;
-use ring::digest::{SHA256, digest};
 use serde_json::Value;
 use tokio::{
     sync::{Mutex, watch},

@@ -6,9 +6,9 @@
 
 use std::io::{Read as _, Write as _};
 
+use aws_lc_rs::{aead, hmac, rand::SystemRandom};
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
-use ring::{aead, hmac, rand::SystemRandom};
 
 use crate::{Secrets, Settings, cookie::CHUNK_BYTES};
 
@@ -82,7 +82,9 @@ pub(crate) fn random_token() -> String {
 }
 
 fn random_bytes<const N: usize>() -> [u8; N] {
-    ring::rand::generate(&SystemRandom::new()).expect("the system has a random number generator").expose()
+    aws_lc_rs::rand::generate(&SystemRandom::new())
+        .expect("the system has a random number generator")
+        .expose()
 }
 
 fn deflate(plain: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use ring::digest;
+use aws_lc_rs::digest;
 use serde::Deserialize as _;
 use serde_json::{Value, json};
 use tokio::{

@@ -141,14 +141,7 @@ fn pem(label: &str, der: &[u8]) -> String {
 
 /// Returns the crypto provider for all TLS in this crate, regardless of the process-wide default.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    let provider = rustls::crypto::aws_lc_rs::default_provider();
-    // AWS-LC uses the vector AES instructions only together with AVX-512, whereas ring also uses them with AVX2.
-    #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("vaes") && !is_x86_feature_detected!("avx512f") {
-        let cipher_suites = rustls::crypto::ring::DEFAULT_CIPHER_SUITES.to_vec();
-        return Arc::new(CryptoProvider { cipher_suites, ..provider });
-    }
-    Arc::new(provider)
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 #[cfg(test)]

@@ -16,10 +16,10 @@ use std::{
     time::Duration,
 };
 
+use aws_lc_rs::{hmac, rand::SystemRandom};
 use quinn::{
     Connecting, Connection, ConnectionError, EndpointConfig, Incoming, crypto::rustls::HandshakeData,
 };
-use ring::{hmac, rand::SystemRandom};
 use rustls::pki_types::CertificateDer;
 use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;

@@ -3,8 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use arc_swap::ArcSwap;
+use aws_lc_rs::{hmac, rand::SystemRandom};
 use flotilla_spec::StickyCookie;
-use ring::{hmac, rand::SystemRandom};
 
 /// The cookie that keeps a client on one endpoint of a pool.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -33,8 +33,8 @@ impl StickyKey {
 
 impl Default for StickyKey {
     fn default() -> Self {
-        let key =
-            ring::rand::generate(&SystemRandom::new()).expect("the system has a random number generator");
+        let key = aws_lc_rs::rand::generate(&SystemRandom::new())
+            .expect("the system has a random number generator");
         Self(Arc::new(ArcSwap::from_pointee(key.expose())))
     }
 }

@@ -9,12 +9,12 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use quinn::{ConnectionId, ConnectionIdGenerator};
-use quinn_proto::InvalidCid;
-use ring::{
+use aws_lc_rs::{
     aead::quic::{AES_128, HeaderProtectionKey},
     rand::{SecureRandom, SystemRandom},
 };
+use quinn::{ConnectionId, ConnectionIdGenerator};
+use quinn_proto::InvalidCid;
 
 /// Length of a QUIC connection ID in bytes: a random nonce, followed by the encrypted ids of the worker and process
 /// that own the connection.

@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quinn::{ServerConfig, TransportConfig, crypto::rustls::QuicServerConfig};
-use ring::{
+use aws_lc_rs::{
     hkdf,
     rand::{SecureRandom as _, SystemRandom},
 };
+use quinn::{ServerConfig, TransportConfig, crypto::rustls::QuicServerConfig};
 use rustls::server::ResolvesServerCertUsingSni;
 
 use super::windows::{self, StreamWindow};

@@ -17,12 +17,12 @@ use std::{
     time::Instant,
 };
 
+use aws_lc_rs::hmac;
 use futures_util::task::AtomicWaker;
 use quinn::{
     AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller,
     udp::{RecvMeta, Transmit, UdpSocketState},
 };
-use ring::hmac;
 use tokio::{io::Interest, net::UdpSocket};
 
 use super::{connection_id::CidKey, hot_restart::OldProcesses};

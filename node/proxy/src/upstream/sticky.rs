@@ -5,9 +5,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use aws_lc_rs::hmac;
 use flotilla_http::head::Head;
 use flotilla_spec::{SameSite, StickyCookie};
-use ring::hmac;
 
 use super::{EndpointSet, conn_pool::LocalEndpoint};
 use crate::{config::StickyCookieConfig, net::address::Address};

@@ -1,9 +1,9 @@
 //! Proxies WebSockets to HTTP/2-only endpoints (RFC 8441), where each WebSocket uses one stream instead of a whole
 //! connection. Performs no I/O.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_http::head::{Head, KnownHeader};
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 /// The GUID that is appended to `Sec-WebSocket-Key` before hashing (RFC 6455 §1.3).
 const WEBSOCKET_GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
