@@ -117,6 +117,11 @@ impl fmt::Display for MemberVersions<'_> {
 }
 
 impl Fleet {
+    /// Whether the cluster has entered the newest format level, so that it cannot return to the previous release.
+    pub fn is_finalized(&self) -> bool {
+        self.cluster.schema_version >= FormatLevel::NEWEST.into()
+    }
+
     /// The newest schema version of the Raft log and cluster state that every cluster member supports.
     pub fn supported_level(&self) -> FormatLevel {
         self.current_members()
