@@ -78,11 +78,8 @@ impl Default for NodeSettings {
             namespace: None,
             data_dir: None,
             drain: "5s".to_owned(),
-            // Most tests have no load balancer, and the released versions do not know the setting.
-            balancer_delay: ["FLOTILLA_RELEASED", "FLOTILLA_RELEASED_0_2"]
-                .iter()
-                .all(|name| std::env::var_os(name).is_none())
-                .then_some(Duration::ZERO),
+            // Most tests have no load balancer.
+            balancer_delay: Some(Duration::ZERO),
             extra_cluster_config: String::new(),
             lost_after: "1m".to_owned(),
             heartbeat_ms: 200,

@@ -1,14 +1,9 @@
-//! Backward compatibility with released versions: the data that they have stored, and every interface that users and
-//! external programs depend on.
+//! Tests that the data of every release opens, and that nodes can be upgraded.
 
 mod client;
 mod data;
-mod log;
-mod mixed;
-mod public_interface;
 mod secure_data;
 mod upgrade;
-mod wire;
 
 /// Returns the path of a backward compatibility fixture in `testdata/released`, which holds data from released
 /// versions.

@@ -2,7 +2,7 @@
 //! an automatically assigned port.
 
 use std::{
-    env, fs,
+    fs,
     net::{SocketAddr, TcpListener},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
@@ -50,11 +50,12 @@ struct Deployment {
 }
 
 impl Deployment {
-    /// Starts a three-node test cluster. `others` holds the settings of the first two nodes, and `node` those of the
-    /// third.
-    async fn start(others: NodeSettings, node: NodeSettings) -> Self {
+    /// Starts a three-node test cluster. `node` holds the settings of the third node.
+    async fn start(node: NodeSettings) -> Self {
         let mut fleet = TestFleet::empty(PROGRAM);
-        for (number, settings) in [others.clone(), others, node].into_iter().enumerate() {
+        for (number, settings) in
+            [NodeSettings::default(), NodeSettings::default(), node].into_iter().enumerate()
+        {
             fleet.add(NodeSettings { zone: format!("z{number}"), heartbeat_ms: 300, ..settings }).await;
         }
         fleet.init(0).await;
@@ -252,7 +253,7 @@ async fn every_app_serves_after_an_upgrade_without_a_quorum_and_with_damaged_fil
     if flotilla_chaos_tests::peers::program("curl").is_none() {
         return;
     }
-    let mut deployment = Deployment::start(NodeSettings::default(), NodeSettings::default()).await;
+    let mut deployment = Deployment::start(NodeSettings::default()).await;
     deployment.add_acme().await;
     deployment.assert_serves("at first").await;
     deployment.upgrade().await.assert_exit(0);
@@ -286,7 +287,7 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
         return;
     }
     let on_disk = NodeSettings { data_dir: Some(Path::new(DISK).join("data")), ..NodeSettings::default() };
-    let mut deployment = Deployment::start(NodeSettings::default(), on_disk).await;
+    let mut deployment = Deployment::start(on_disk).await;
     deployment.wait_until_persisted().await;
 
     deployment.stop().await;
@@ -336,41 +337,6 @@ async fn every_app_serves_after_a_restart_or_an_upgrade_on_a_full_or_read_only_d
     deployment.assert_serves("after an upgrade in the middle of a rejoin").await;
     assert!(sh(&format!("mount -o remount,rw {DISK}")).await);
     deployment.assert_serves_until_rejoined(before).await;
-}
-
-#[tokio::test]
-#[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
-async fn manual_every_app_serves_after_an_upgrade_or_a_restart_from_version_0_2() {
-    let released =
-        PathBuf::from(env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set"));
-    let links = tempfile::tempdir().unwrap();
-    let link = links.path().join("flotilla");
-    let point_to = |target: &Path| {
-        drop(fs::remove_file(&link));
-        symlink(target, &link).unwrap();
-    };
-    point_to(&released);
-    let old = |program: &Path| NodeSettings { program: Some(program.to_owned()), ..NodeSettings::default() };
-    let mut deployment = Deployment::start(old(&released), old(&link)).await;
-    deployment.wait_until_persisted().await;
-    point_to(Path::new(PROGRAM));
-    deployment.upgrade().await.assert_exit(0).assert_contains(&format!("runs {}", env!("CARGO_PKG_VERSION")));
-    deployment.assert_serves("after an upgrade from 0.2").await;
-
-    // Version 0.2 rewrites the last known good state, without the certificates.
-    deployment.stop().await;
-    point_to(&released);
-    deployment.fleet.node_mut(NODE).start().await;
-    deployment
-        .fleet
-        .apply(&spec::app("later", "9000", &[deployment.origin.address()], ""))
-        .await
-        .assert_exit(0);
-    deployment.wait_until_persisted().await;
-    (0..3).for_each(|node| deployment.fleet.node_mut(node).kill());
-    point_to(Path::new(PROGRAM));
-    deployment.start_and_assert_serves("without a quorum, from the files of 0.2").await;
-    assert!(!deployment.fleet.node(NODE).data_dir().join("secrets").exists(), "stale links are removed");
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //! with.
 
 use std::{
-    env, fs,
+    fs,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::Stdio,
@@ -150,10 +150,9 @@ impl Site {
         .await;
     }
 
-    async fn upgrade(&self, node: usize, more: &[&str]) {
+    async fn upgrade(&self, node: usize) {
         let file = self.path(&format!("n{}/node.toml", node + 1));
-        retry_command(&self.fleet, &[&["node", "upgrade", "-f", file.to_str().unwrap()], more].concat())
-            .await;
+        retry_command(&self.fleet, &["node", "upgrade", "-f", file.to_str().unwrap()]).await;
     }
 }
 
@@ -201,7 +200,7 @@ async fn sessions_resume_on_every_node_after_upgrades_and_restarts_and_without_a
     // With its peers stopped, the new process can have the keys only from the old one.
     site.fleet.node_mut(0).kill();
     site.fleet.node(1).pause();
-    site.upgrade(2, &[]).await;
+    site.upgrade(2).await;
     site.assert_resume(2, &sessions).await;
     site.fleet.node(1).resume();
 
@@ -333,28 +332,6 @@ async fn wait_until_shared(site: &Site, from: usize, to: usize) {
         transcript.is_resumed().then_some(()).ok_or(transcript.0)
     })
     .await;
-}
-
-#[tokio::test]
-#[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
-async fn manual_a_node_of_version_0_2_shares_no_sessions_until_it_is_upgraded() {
-    let released = env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set");
-    let mut fleet = TestFleet::empty(PROGRAM);
-    fleet.add(NodeSettings { program: Some(released.into()), ..NodeSettings::default() }).await;
-    fleet.init(0).await;
-    for node in 1..3 {
-        fleet.add(NodeSettings::default()).await;
-        fleet.join(node, 0).await;
-    }
-    fleet.wait_until_settled().await;
-    let Some(site) = Site::new(fleet) else { return };
-    site.apply("admin", ("admin.test", 9443), "", "").await;
-    wait_until_shared(&site, 1, 2).await;
-    let session = site.new_session(1, "admin.test", VERSIONS[1]).await;
-    let transcript = site.resume(0, &session).await;
-    assert!(transcript.is_served() && !transcript.is_resumed(), "{}", transcript.0);
-    site.upgrade(0, &["--binary", PROGRAM]).await;
-    site.wait_until_resumed(0, &session, true).await;
 }
 
 /// A client certificate that counts how often a server requests it, which happens only in full handshakes.

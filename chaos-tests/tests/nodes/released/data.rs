@@ -18,7 +18,7 @@ use super::{fixture_path, read_fixture};
 use crate::PROGRAM;
 
 /// Unpacks an archive of test data from an earlier release, in `testdata/released`, into a directory.
-pub(super) fn unpack(name: &str, into: &Path) {
+fn unpack(name: &str, into: &Path) {
     let unpacked = Command::new("tar").arg("xzf").arg(fixture_path(name)).arg("-C").arg(into).status();
     assert!(unpacked.unwrap().success());
 }

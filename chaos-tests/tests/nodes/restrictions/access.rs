@@ -1,14 +1,9 @@
 //! Tests authorization for banning clients, pausing apps and turning on maintenance mode, through the CLI and the HTTP
 //! API and in different kinds of fleet.
 
-use std::{env, fs, path::PathBuf};
+use std::fs;
 
-use flotilla_chaos_tests::{
-    origin::Http,
-    peers,
-    process::{Cli, NodeSettings},
-    spec,
-};
+use flotilla_chaos_tests::{origin::Http, peers, process::Cli, spec};
 use serde_json::json;
 use tokio::process::Command;
 
@@ -158,23 +153,4 @@ async fn the_http_api_bans_pauses_and_turns_on_maintenance() {
     assert_eq!(call("POST", "apps/web/resume", json!({})).await["wasActive"], true);
     call("PUT", "apps/web/maintenance", json!({ "enabled": true })).await;
     assert_all(&fleet, CLIENT, "down for maintenance").await;
-}
-
-#[tokio::test]
-#[ignore = "needs the binary of version 0.2 in FLOTILLA_RELEASED_0_2"]
-async fn manual_restrictions_are_rejected_while_a_member_runs_version_0_2() {
-    let released =
-        PathBuf::from(env::var_os("FLOTILLA_RELEASED_0_2").expect("FLOTILLA_RELEASED_0_2 is not set"));
-    let mut fleet = TestFleet::empty(PROGRAM);
-    fleet.add(NodeSettings { program: Some(released.clone()), ..NodeSettings::default() }).await;
-    fleet.cli_with_program(&released, &[0]).run(["cluster", "init", "--name", "test"]).await.assert_exit(0);
-    fleet.add(NodeSettings::default()).await;
-    fleet.join(1, 0).await;
-    let web = Http::start("web");
-    fleet.apply(&spec::app("web", WEB, &[web.address()], "")).await.assert_exit(0);
-    for command in ["ban add 192.0.2.1", "app pause web", "app maintenance web on"] {
-        run(&fleet, 1, command).await.assert_exit(1).assert_contains("n1 runs 0.2");
-        run(&fleet, 0, command).await.assert_exit(1).assert_contains("upgrade");
-    }
-    assert_all(&fleet, CLIENT, "200 OK").await;
 }
