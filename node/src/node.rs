@@ -8,7 +8,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
-use flotilla_proxy::{Proxy, ProxyConfig, config::NamesPolicy};
+use flotilla_proxy::{Proxy, ProxyConfig, model::NamesPolicy};
 use flotilla_raft_store::{
     ClusterId, Identity, LastKnownGood, LastKnownGoodFile, OpenedStore, ProposerTask, Store,
 };

@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    App, NodeSettings, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus, config::FilterModule,
+    App, NodeSettings, PrepareError, Proxy, ProxyConfig, Resolution, TargetStatus, model::FilterModule,
 };
 use flotilla_raft_store::GenerationId;
 use flotilla_spec::{AppName, AppSpec, Filter, ModuleDigest, Modules, Protocol};

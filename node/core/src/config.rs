@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use flotilla_api::with_default_port;
-use flotilla_proxy::{ProxyConfig, config::Http2Limits};
+use flotilla_proxy::{ProxyConfig, model::Http2Limits};
 use flotilla_raft_store::{Availability, Member, types::Timings};
 use flotilla_spec::{Diagnostic, decode_text};
 use serde::Deserialize;

@@ -8,10 +8,11 @@ use std::{
 };
 
 use flotilla_http::{h1::Framing, head::Head};
+use flotilla_spec::UpstreamProtocol;
 use http::Method;
 
 use crate::{
-    config::{RouteConfig, UpstreamProtocol},
+    config::RouteConfig,
     metrics::{AppMetrics, Registry, TargetMetrics},
     model::{PoolSettings, RouteSettings},
     rules::{

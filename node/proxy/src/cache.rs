@@ -14,13 +14,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::{CacheRules, template::Placeholder};
+use flotilla_spec::{Cache, CacheRules, template::Placeholder};
 use tokio::{sync::Notify, time::Instant};
 
-use crate::{
-    app_group::GroupConfig, config::CacheConfig, limit::semaphore::Semaphore, model::CacheScope,
-    runtime::clock::millis,
-};
+use crate::{app_group::GroupConfig, limit::semaphore::Semaphore, model::CacheScope, runtime::clock::millis};
 
 pub(crate) mod backoff;
 pub(crate) mod complete_body;
@@ -153,7 +150,7 @@ pub(crate) struct AppCache {
 pub(crate) struct CachePolicy {
     pub(crate) id: u64,
     pub(crate) scope: CacheScope,
-    pub(crate) config: CacheConfig,
+    pub(crate) config: Cache,
     pub(crate) rules: CacheRules,
     /// The headers, cookies and other placeholders of `cache.key`.
     pub(crate) key_parts: Vec<Placeholder>,
@@ -368,7 +365,7 @@ impl AppCache {
     pub(crate) fn policy(
         self: &Arc<Self>,
         scope: CacheScope,
-        (config, rules): (&CacheConfig, &CacheRules),
+        (config, rules): (&Cache, &CacheRules),
         credential_headers: Arc<vary::CredentialHeaders>,
     ) -> Arc<CachePolicy> {
         let mut policies = self.policies.lock().unwrap_or_else(PoisonError::into_inner);

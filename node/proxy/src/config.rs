@@ -12,11 +12,9 @@ mod filter;
 mod limits;
 mod log;
 mod pool;
-pub(crate) mod port;
-mod proxy;
+mod port;
 mod retry;
 mod route;
-mod sticky;
 
 pub use access::{
     AccessConfig, ApiKeyConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig,
@@ -24,28 +22,25 @@ pub use access::{
 };
 pub use compression::{CompressionConfig, ContentCoding};
 pub use error_page::ErrorPageConfig;
-pub use filter::{FilterConfig, FilterFailure, FilterModule};
+pub use filter::FilterConfig;
 pub use flotilla_spec::{
-    Cache as CacheConfig, Cors as CorsConfig, MetricsDetail, Override, Trace as TraceConfig,
+    Cache as CacheConfig, Cors as CorsConfig, FilterFailure, MetricsDetail, Override, Trace as TraceConfig,
 };
-pub(crate) use limits::HTTP1_REQUESTS_PER_CONNECTION;
 pub use limits::{LimitScope, Limits, RateConfig, RateKey, Timeouts};
-pub use log::{LogConfig, LogField, LogFormat, LogTo};
+pub use log::{LogConfig, LogField, LogFormat};
 pub use pool::{
     BalanceConfig, BreakerConfig, CheckConfig, CheckKind, Family, HashOn, OutlierConfig, PoolConfig,
     ResolveConfig, ResolveMode, TargetConfig, UpstreamProtocol, UpstreamTls,
 };
-pub use port::{
-    CertificateSource, ClientAuth, PortConfig, Protocol, ProxyProtocol, ProxyVersion, SocketOptions,
-    TcpKeepalive, TlsConfig, TlsVersion, TransportProtocol,
-};
-pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
+pub use port::{ClientAuth, PortConfig, ProxyProtocol, SocketOptions, TcpKeepalive, TlsConfig, TlsVersion};
 pub use retry::{HedgeConfig, RetryConfig, RetryMethods, RetryOn};
-pub use route::{
-    EditConfig, MirrorConfig, PathMatch, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig,
-    RoutePolicy, RouteTo, SplitConfig, StringMatch, ValueMatch,
+pub use route::{MirrorConfig, RewriteConfig, RouteConfig, RoutePolicy, RouteTo, StringMatch};
+
+pub use crate::model::{
+    CertificateSource, EditConfig, FieldMatch as ValueMatch, FilterModule, Http2Limits, LogTo, NamesPolicy,
+    PathMatch, Protocol, ProxyConfig, ProxyVersion, RedirectConfig, RespondConfig, SplitConfig,
+    StickyCookieConfig, StickyKey, TransportProtocol,
 };
-pub use sticky::{StickyCookieConfig, StickyKey};
 
 /// The proxy configuration of one generation (version) of an app.
 #[derive(Clone, Debug, PartialEq, Hash)]

@@ -23,7 +23,6 @@ use crate::{
         state::{AuthState, Reload},
     },
     certificate::store,
-    config::{NamesPolicy, Protocol, TransportProtocol},
     generation::{
         listener_filters::ListenerFilters,
         state::{ActiveConfig, Generation, TrafficSplit},
@@ -34,7 +33,7 @@ use crate::{
         shared::SharedLimits,
     },
     metrics,
-    model::AppSettings,
+    model::{AppSettings, NamesPolicy, Protocol, TransportProtocol},
     net::{port_key::PortKey, socket::PortSockets},
     port::{
         ListenerState, PortBinding,

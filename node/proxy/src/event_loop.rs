@@ -24,8 +24,8 @@ use tokio::{
 
 use crate::{
     accept::listener::{Listeners, OpenPort},
-    config::ProxyConfig,
     http::worker::HttpWorker,
+    model::ProxyConfig,
     net::{batch, socket::PortSockets},
     port::ListenerState,
     runtime::{clock::TICK, heavy, task::catch_panic, time_slice},

@@ -14,14 +14,14 @@ use flotilla_http::{
     head::{Head, KnownHeader, MalformedHead},
 };
 use flotilla_oidc::Endpoint;
-use flotilla_spec::{Match, Route};
+use flotilla_spec::{HashOn, Match, Route, TlsVersion};
 use http::Uri;
 
 use crate::{
     auth::PathPrefixes,
-    config::{AppConfig, HashOn, Protocol, TlsVersion},
+    config::AppConfig,
     metrics::LocalCounter,
-    model::{Action, App, AppSettings, PortSettings, RouteSettings},
+    model::{Action, App, AppSettings, PortSettings, Protocol, RouteSettings},
     net::ip_rules::Networks,
     port::{HostRouter, PortBinding},
     rules::{

@@ -22,7 +22,7 @@ mod secret;
 pub mod config;
 #[doc(hidden)]
 pub mod domains;
-mod model;
+pub mod model;
 
 mod app_group;
 mod bans;
@@ -76,7 +76,7 @@ mod traffic_shift;
 
 #[doc(hidden)]
 pub use concern::Concern;
-pub use config::{AppConfig, ProxyConfig};
+pub use config::AppConfig;
 pub use control::{
     Compiled, Drift, DriftKind, GenerationStatus, LimitKind, LimitUsage, PermitUsage, Phase, PortState,
     PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
@@ -84,7 +84,7 @@ pub use control::{
 pub use limit::{rate_limit::counted_address, shared as shared_limits};
 #[doc(hidden)]
 pub use model::AUTH_POOL_PREFIX;
-pub use model::{App, NodeSettings};
+pub use model::{App, NodeSettings, ProxyConfig};
 pub use net::address::Address;
 
 pub use acme_challenge::AcmeChallenges;

@@ -11,13 +11,11 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::MetricsDetail;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 use self::families::Family;
-use crate::{
-    config::{MetricsDetail, Protocol},
-    runtime::sweep::SweepList,
-};
+use crate::{model::Protocol, runtime::sweep::SweepList};
 
 pub mod families;
 

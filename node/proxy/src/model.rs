@@ -8,25 +8,43 @@ mod app;
 mod app_headers;
 mod cache_scope;
 mod digest;
+mod filter;
 pub(crate) mod from_config;
 mod node;
 mod pool;
 mod port;
+mod protocol;
+mod proxy;
 mod route;
+mod route_parts;
+mod sticky;
 mod summary;
 
 pub use access::AUTH_POOL_PREFIX;
 pub(crate) use access::{AccessFiles, AccessSettings, OidcClient, OidcSettings};
-pub use app::App;
+pub use app::{App, LogTo};
 pub(crate) use app::{AppSettings, FilterSettings, LogSettings};
 pub(crate) use cache_scope::CacheScope;
+pub use filter::FilterModule;
 pub use node::NodeSettings;
 pub(crate) use pool::{PoolSettings, UpstreamTlsSettings};
+pub use port::CertificateSource;
 pub(crate) use port::{PortSettings, TlsSettings};
+pub use protocol::{Protocol, ProxyVersion, TransportProtocol};
+pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
 pub(crate) use route::{Action, FileSource, FilesSettings, RouteSettings, edits};
+pub use route_parts::{EditConfig, FieldMatch, PathMatch, RedirectConfig, RespondConfig, SplitConfig};
+pub use sticky::{StickyCookieConfig, StickyKey};
 
 /// The name of the pool for requests that match no route.
 pub(crate) const DEFAULT_POOL: &str = "default";
+
+/// The default of `limits.max_requests_per_connection`.
+///
+/// With this value, only HTTP/1 connections are limited, because some HTTP/2 and HTTP/3 clients fail requests after a
+/// GOAWAY. This also holds if a spec sets the same value explicitly, because a stored spec does not record whether a
+/// value is the default.
+pub(crate) const HTTP1_REQUESTS_PER_CONNECTION: u32 = 10_000;
 
 /// Converts a size to `usize`. One that does not fit is as good as unlimited.
 pub(crate) fn size(bytes: u64) -> usize {

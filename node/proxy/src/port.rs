@@ -20,9 +20,9 @@ use flotilla_http::head::Head;
 use flotilla_spec::{Limits, Timeouts};
 
 use crate::{
-    config::TransportProtocol,
     generation::state::{ActiveConfig, TrafficSplit},
     limit::{admission::ConnectionLimit, lock},
+    model::TransportProtocol,
     net::port_key::PortKey,
     quic::socket::DatagramRouter,
     rules::{

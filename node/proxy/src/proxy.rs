@@ -32,7 +32,7 @@ use crate::{
     bans::Bans,
     cache::{Caches, Purge},
     certificate::store,
-    config::{AppConfig, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
+    config::AppConfig,
     control::{
         self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
         ProbeListenerError, ProbeSocket, TrafficShares, UnknownGeneration,
@@ -41,7 +41,7 @@ use crate::{
     generation::{filters::Filters, layers::Layers, stats::GenerationStats},
     limit::admission::Admission,
     metrics,
-    model::App,
+    model::{App, NamesPolicy, Protocol, ProxyConfig, TransportProtocol},
     net::{
         port_key::PortKey,
         socket::{default_close_horizon, owner},

@@ -26,9 +26,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::{
     access_log::{AttemptLog, Reason},
-    config::ProxyVersion,
     limit::memory::Backlog,
     metrics::{AppMetrics, LocalCounter, Outcome},
+    model::ProxyVersion,
     net::{
         address::Address,
         batch::BatchedSocket,

@@ -14,7 +14,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use flotilla_spec::{ClientAuth, tls_algorithms::Algorithms};
+use flotilla_spec::{ClientAuth, TlsVersion, tls_algorithms::Algorithms};
 use rustls::{ServerConfig, SupportedProtocolVersion, server::NoServerSessionStorage};
 use sha2::{Digest as _, Sha256};
 
@@ -24,14 +24,13 @@ use crate::{
         select::{HandshakeRank, Request, Strictness},
         store::{Entry, Store},
     },
-    config::{CertificateSource, TlsVersion},
     filesystem::{
         trust,
         watch::{ChangeDetector, FileStamp},
     },
     limit::lock,
     metrics,
-    model::TlsSettings,
+    model::{CertificateSource, TlsSettings},
     secret::Secret,
 };
 

@@ -24,8 +24,8 @@ use self::{
 };
 use crate::{
     app_group::Membership,
-    config::{PoolConfig, TransportProtocol},
-    model::PoolSettings,
+    config::PoolConfig,
+    model::{PoolSettings, TransportProtocol},
     net::address::Address,
     tls::upstream::UpstreamTransport,
 };

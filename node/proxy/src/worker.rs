@@ -31,7 +31,6 @@ use crate::{
     access_log::{self, AccessLog},
     acme_challenge,
     bans::{Bans, LocalBans},
-    config::{Http2Limits, ProxyConfig},
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -39,6 +38,7 @@ use crate::{
     },
     limit::admission::Admission,
     metrics::FilterMetrics,
+    model::{Http2Limits, ProxyConfig},
     port::ListenerState,
     quic::endpoint::QuicShared,
     runtime::{clock::millis, date::CachedDate, sweep::SweepList, task::EssentialTasks},

@@ -132,7 +132,7 @@ mod tests {
             let port = flotilla_proxy::PortStatus {
                 address: [127, 0, 0, 1].into(),
                 port: 80,
-                carrier: flotilla_proxy::config::Protocol::Tcp.transport(),
+                carrier: flotilla_proxy::model::Protocol::Tcp.transport(),
                 state: PortState::Closing { left: Duration::from_secs(left) },
             };
             let status = GenerationStatus {

@@ -692,7 +692,7 @@ mod tests {
     #[test]
     fn an_app_is_unserved_while_a_port_that_should_take_traffic_has_no_serving_generation() {
         use Desired::{Drain, Prepare, Serve};
-        use flotilla_proxy::{PortStatus, config::Protocol};
+        use flotilla_proxy::{PortStatus, model::Protocol};
         let status = |&(phase, port): &(Phase, u16)| GenerationStatus {
             app: Arc::from("web"),
             generation: 1,

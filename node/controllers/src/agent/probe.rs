@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{ProbeListener, Proxy, config::Protocol};
+use flotilla_proxy::{ProbeListener, Proxy, model::Protocol};
 use flotilla_raft_store::Teams;
 use flotilla_spec::{self as spec, AppName};
 use tokio::{

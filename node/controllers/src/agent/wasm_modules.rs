@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use flotilla_proxy::config::FilterModule;
+use flotilla_proxy::model::FilterModule;
 use flotilla_raft_store::{Change, Fleet, Module, ModulePart};
 use flotilla_spec::{AppSpec, ModuleDigest};
 use sha2::{Digest as _, Sha256};

@@ -11,8 +11,8 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use flotilla_proxy::{config::Family, upstream::resolve_host};
-use flotilla_spec::ConsulService;
+use flotilla_proxy::upstream::resolve_host;
+use flotilla_spec::{ConsulService, Family};
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, env, net::SocketAddr, time::Duration};
 
 use anyhow::anyhow;
-use flotilla_proxy::{DiscoveredEndpoint, config::Family};
+use flotilla_proxy::DiscoveredEndpoint;
+use flotilla_spec::Family;
 use futures_util::{StreamExt as _, stream};
 use tokio::{
     task::spawn_blocking,

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::{DiscoveredEndpoint, Endpoints, config::Family};
+use flotilla_proxy::{DiscoveredEndpoint, Endpoints};
+use flotilla_spec::Family;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep, sleep_until},

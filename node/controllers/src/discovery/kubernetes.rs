@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use bytes::BytesMut;
-use flotilla_proxy::{config::Family, upstream::one_shot::ResponseBody};
-use flotilla_spec::{KubernetesPort, KubernetesService};
+use flotilla_proxy::upstream::one_shot::ResponseBody;
+use flotilla_spec::{Family, KubernetesPort, KubernetesService};
 use http::StatusCode;
 use http_body_util::BodyExt as _;
 use serde::Deserialize;

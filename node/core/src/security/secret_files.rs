@@ -9,10 +9,9 @@ use std::{
 };
 
 use anyhow::Context as _;
-use flotilla_proxy::Concern;
+use flotilla_proxy::{Concern, model::StickyKey};
 use flotilla_proxy::{
     certificate::store::{Entry, Store},
-    config::StickyKey,
     files::{self, MemoryDirectory},
 };
 use flotilla_raft_store::{Blob, Certificate, Fleet, Teams, Trust};

@@ -3,7 +3,8 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use flotilla_api::v1::{Limit, LimitKey};
-use flotilla_proxy::{LimitKind, LimitUsage, PermitUsage, Proxy, config::LimitScope};
+use flotilla_proxy::{LimitKind, LimitUsage, PermitUsage, Proxy};
+use flotilla_spec::LimitScope;
 
 pub(crate) const RATE: &str = "rate";
 const PER_CLIENT: &str = "max_connections_per_ip";

@@ -25,9 +25,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     accept::{listener_filters, quic},
-    config::{Protocol, TransportProtocol},
     http::{self, worker::HttpWorker},
     metrics,
+    model::{Protocol, TransportProtocol},
     net::socket::PortSockets,
     port::ListenerState,
     quic::hot_restart::OldProcesses,

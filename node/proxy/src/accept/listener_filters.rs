@@ -15,9 +15,9 @@ mod handshake;
 mod hello;
 
 use crate::{
-    config::Protocol,
     http::{self, worker::HttpWorker},
     limit::admission::ConnectionPermit,
+    model::Protocol,
     net::{
         close::{CloseReason, reset_on_close},
         stream::Stream,

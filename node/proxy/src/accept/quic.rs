@@ -17,6 +17,7 @@ use std::{
 };
 
 use aws_lc_rs::{hmac, rand::SystemRandom};
+use flotilla_spec::TlsVersion;
 use quinn::{
     Connecting, Connection, ConnectionError, EndpointConfig, Incoming, crypto::rustls::HandshakeData,
 };
@@ -25,7 +26,6 @@ use tokio::{sync::Notify, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::TlsVersion,
     http::{
         h3::{self, error_code},
         worker::HttpWorker,

@@ -14,6 +14,7 @@ use flotilla_http::{
     head::{Head, KnownHeader},
     pool::{ObjectPool, Recycle, take_cleared},
 };
+use flotilla_spec::TlsVersion;
 use tokio::time::Instant;
 
 use super::{
@@ -23,8 +24,7 @@ use super::{
     trace::{Span, TRACE_PARENT, TRACE_STATE, TraceParent},
 };
 use crate::{
-    config::{Protocol, TlsVersion},
-    model::PoolSettings,
+    model::{PoolSettings, Protocol},
     query,
     worker_services::Services,
 };

@@ -10,12 +10,12 @@ use std::{
 
 use flotilla_http::byte_set::ByteSet;
 use flotilla_spec::{
-    LogField, LogValue,
+    LogField, LogFormat, LogValue,
     template::{Interval, LogPart, Unit},
 };
 
 use super::{Kind, Record, record::micros};
-use crate::{config::LogFormat, model::LogSettings, net::address::Address};
+use crate::{model::LogSettings, net::address::Address};
 
 /// The bytes that need no escaping in any access log format.
 static UNESCAPED: ByteSet = ByteSet::range(b' '..=b'~').without(b"\"\\");
@@ -507,7 +507,7 @@ mod tests {
             first_byte: Some(Duration::from_millis(3)),
             target: Some(Address::Inet("10.0.0.11:3000".parse().unwrap())),
             tries: 1,
-            tls: Some(crate::config::TlsVersion::V13),
+            tls: Some(flotilla_spec::TlsVersion::V13),
             route: Some(0),
             reason: Reason::Done,
             ..Entry::default()

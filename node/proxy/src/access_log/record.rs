@@ -8,14 +8,13 @@ use std::{
 };
 
 use flotilla_spec::{
-    LogValue,
+    LogFormat, LogValue, TlsVersion,
     template::{self, LogPart, Placeholder},
 };
 
 use super::{template::TemplateValues, trace::Span};
 use crate::{
-    config::{LogFormat, LogTo, TlsVersion},
-    model::{AppSettings, LogSettings},
+    model::{AppSettings, LogSettings, LogTo},
     net::{address::Address, close::CloseReason},
     runtime::clock::Timer,
 };

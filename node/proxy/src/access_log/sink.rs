@@ -20,7 +20,12 @@ use tokio::{
 use tracing::{info, warn};
 
 use super::{Record, format};
-use crate::{config::LogTo, filesystem::disk, limit::lock, metrics, model::LogSettings};
+use crate::{
+    filesystem::disk,
+    limit::lock,
+    metrics,
+    model::{LogSettings, LogTo},
+};
 
 mod tcp;
 

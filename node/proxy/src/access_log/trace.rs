@@ -18,7 +18,7 @@ use super::{
     builder::{hex, should_sample},
     record::{Batch, Record},
 };
-use crate::{config::TraceConfig, metrics::Outcome, net::address::Address, worker_services::Services};
+use crate::{metrics::Outcome, net::address::Address, worker_services::Services};
 
 pub(super) const TRACE_PARENT: &str = "traceparent";
 pub(super) const TRACE_STATE: &str = "tracestate";
@@ -87,7 +87,7 @@ impl Span {
     /// Starts the span of a request; `None` if the request is not traced.
     pub(crate) fn start(
         services: &Services,
-        trace: &TraceConfig,
+        trace: &flotilla_spec::Trace,
         request: &Head,
         peer: SocketAddr,
     ) -> Option<Box<Span>> {

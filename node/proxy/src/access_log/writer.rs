@@ -15,7 +15,10 @@ use super::{
     AccessLog, Batch, WriterMessage, format,
     sink::{self, Lines},
 };
-use crate::{config::LogTo, metrics, model::LogSettings};
+use crate::{
+    metrics,
+    model::{LogSettings, LogTo},
+};
 
 /// How long an idle access log file, or an idle connection to a log server, stays open.
 const SINK_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -3,9 +3,8 @@
 
 use flotilla_http::head::{Head, protected::is_same_variable};
 use flotilla_oidc::jwt::{Jwt, KeySet, ParseError, SignatureError};
+use flotilla_spec::JwtAlgorithm;
 use serde::Deserialize;
-
-use crate::config::JwtAlgorithm;
 
 /// Maximum length of a bearer token, in bytes. RFC 6750 sets no limit; a whole request head may have 64 KiB.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;

@@ -7,13 +7,13 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use flotilla_http::head::{Head, protected::matches_pattern};
-use flotilla_spec::StatusLifetime;
+use flotilla_spec::{Cache, StatusLifetime};
 
 use super::{
     directives::{self, Directives},
     vary::{CredentialHeaders, varies_on},
 };
-use crate::{config::CacheConfig, runtime::clock::millis};
+use crate::runtime::clock::millis;
 
 /// Divisor for heuristic freshness: a response without an explicit lifetime stays fresh for the time since its last
 /// modification divided by this number (RFC 9111 §4.2.2).
@@ -142,7 +142,7 @@ impl RequestTraits {
 /// Computes how long a complete response to a GET request may be served from the cache. Returns `None` if the response
 /// must not be stored, or could never be served.
 pub(crate) fn evaluate(
-    (config, lifetimes): (&CacheConfig, &[StatusLifetime]),
+    (config, lifetimes): (&Cache, &[StatusLifetime]),
     credential_headers: &CredentialHeaders,
     request: RequestTraits,
     response: &Head,
@@ -243,7 +243,7 @@ fn explicit_lifetime(directives: &Directives, response: &Head, date: u64) -> Opt
 /// Returns the freshness lifetime, in milliseconds, of a response without an explicit expiration time; `None` if no
 /// default or heuristic lifetime applies.
 fn implicit_lifetime(
-    config: &CacheConfig,
+    config: &Cache,
     status_ttl: Option<u64>,
     request: RequestTraits,
     directives: &Directives,
@@ -312,7 +312,7 @@ mod tests {
             (Head::default(), format!("HTTP/1.1 {}\r\n\r\n", response.replace('|', "\r\n")));
         head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
         let arrival = Arrival { unix_seconds: parse_date(DATE.as_bytes()).unwrap(), delay: 0 };
-        evaluate((&CacheConfig::default(), &[]), &CredentialHeaders::default(), request, &head, arrival)
+        evaluate((&Cache::default(), &[]), &CredentialHeaders::default(), request, &head, arrival)
     }
 
     #[track_caller]
@@ -419,8 +419,7 @@ mod tests {
         let text = format!("HTTP/1.1 200 OK\r\ndate: {DATE}\r\nage: 1\r\ncache-control: s-maxage=2\r\n\r\n");
         head.parse_response(text.as_bytes(), usize::MAX).unwrap().unwrap();
         for (since_date, delay, age) in [(0, 9_000, Some(1_000)), (9, 9_000, Some(1_000)), (9, 0, None)] {
-            let (config, arrival) =
-                (CacheConfig::default(), Arrival { unix_seconds: date + since_date, delay });
+            let (config, arrival) = (Cache::default(), Arrival { unix_seconds: date + since_date, delay });
             let freshness =
                 evaluate((&config, &[]), &CredentialHeaders::default(), ANONYMOUS, &head, arrival);
             assert_eq!(freshness.map(|it| it.initial_age), age, "{since_date} {delay}");
@@ -438,20 +437,17 @@ mod tests {
             // A response may arrive in a later second than that of its `Date`.
             for (unix_seconds, delay) in [(date, 0), (date, 999), (date + 1, 1)] {
                 let arrival = Arrival { unix_seconds, delay };
-                let with = |config: CacheConfig| {
+                let with = |config: Cache| {
                     evaluate((&config, &[]), &CredentialHeaders::default(), ANONYMOUS, &head, arrival)
                         .unwrap()
                 };
-                let fixed = with(CacheConfig {
-                    default_ttl: setting,
-                    stale_if_unreachable: setting,
-                    ..CacheConfig::default()
-                });
-                let derived = with(CacheConfig { heuristic_max: setting, ..CacheConfig::default() });
+                let fixed =
+                    with(Cache { default_ttl: setting, stale_if_unreachable: setting, ..Cache::default() });
+                let derived = with(Cache { heuristic_max: setting, ..Cache::default() });
                 let mut lifetime: StatusLifetime =
                     serde_json::from_str(r#"{"status":[200],"ttl":"1s"}"#).unwrap();
                 lifetime.ttl = setting;
-                let config = (&CacheConfig::default(), &[lifetime][..]);
+                let config = (&Cache::default(), &[lifetime][..]);
                 let own = evaluate(config, &CredentialHeaders::default(), ANONYMOUS, &head, arrival).unwrap();
                 let [fixed_ttl, own_ttl] = [&fixed, &own].map(|it| it.lifetime - it.initial_age);
                 let times = [fixed_ttl, own_ttl, fixed.if_unreachable, derived.lifetime];

@@ -311,20 +311,21 @@ impl Partition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        cache::{
-            Caches,
-            fetch::{Collapse, Lookup, Start},
-            freshness::Freshness,
-        },
-        config::CacheConfig,
+    use crate::cache::{
+        Caches,
+        fetch::{Collapse, Lookup, Start},
+        freshness::Freshness,
     };
 
     #[test]
     fn a_response_is_not_revalidated_while_a_hard_purge_scans_for_it() {
         let app = Caches::new(None, None).of_app(&"web".into());
         let (policy, request, mut key) = (
-            app.policy(Default::default(), (&CacheConfig::default(), &Default::default()), Arc::default()),
+            app.policy(
+                Default::default(),
+                (&flotilla_spec::Cache::default(), &Default::default()),
+                Arc::default(),
+            ),
             Head::default(),
             Vec::new(),
         );

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::model::HTTP1_REQUESTS_PER_CONNECTION;
+
 pub use flotilla_spec::{LimitScope, RateKey};
 
 /// Timeouts of an app. `Duration::ZERO` turns a timeout off.
@@ -96,13 +98,6 @@ pub struct Limits {
     /// Additional rate limits of the app, which apply after its main per-client limit, `rate`.
     pub other_rates: Vec<RateConfig>,
 }
-
-/// The default of [`Limits::max_requests_per_connection`].
-///
-/// With this value, only HTTP/1 connections are limited, because some HTTP/2 and HTTP/3 clients fail requests after a
-/// GOAWAY. This also holds if a spec sets the same value explicitly, because a stored spec does not record whether a
-/// value is the default.
-pub(crate) const HTTP1_REQUESTS_PER_CONNECTION: u32 = 10_000;
 
 impl Default for Limits {
     fn default() -> Self {

@@ -1,6 +1,8 @@
 //! Settings of the access log of an app.
 
-use std::{path::PathBuf, sync::Arc};
+use std::sync::Arc;
+
+use super::LogTo;
 
 pub use flotilla_spec::LogFormat;
 
@@ -34,25 +36,6 @@ impl Default for LogConfig {
             node: "".into(),
         }
     }
-}
-
-/// Destination of the lines of an access log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum LogTo {
-    /// Access log lines are not written to any destination. The most recent ones can be read with
-    /// [`crate::proxy::Proxy::watch_log`].
-    Nowhere,
-    Stdout,
-    /// A file to which access log lines are appended. It is reopened when it has been rotated or removed.
-    File(PathBuf),
-    /// Sends access log lines to the systemd journal.
-    Journal,
-    /// A syslog server (RFC 5424) over UDP: `host:port`.
-    SyslogUdp(String),
-    /// A syslog server over TCP, with octet-counting framing (RFC 6587 §3.4.1): `host:port`.
-    SyslogTcp(String),
-    /// A local syslog daemon on a Unix datagram socket, such as `/dev/log`.
-    SyslogUnix(PathBuf),
 }
 
 macro_rules! fields {

@@ -3,50 +3,14 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::Arc,
     time::Duration,
 };
 
 use ipnet::IpNet;
 
-use crate::certificate::{select::Request, store::Store};
+use super::{CertificateSource, Protocol};
 
 pub use flotilla_spec::{ProxyMode as ProxyProtocol, TcpKeepalive, TlsVersion};
-
-/// Protocol that clients speak on a port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Protocol {
-    Tcp,
-    Http,
-    /// HTTP/3, which runs over UDP and always uses TLS; see [`PortConfig::http3`].
-    Http3,
-    Udp,
-}
-
-impl Protocol {
-    /// Returns the transport protocol, TCP or UDP, that a port's protocol runs over.
-    pub fn transport(self) -> TransportProtocol {
-        match self {
-            Protocol::Tcp | Protocol::Http => TransportProtocol::Tcp,
-            Protocol::Http3 | Protocol::Udp => TransportProtocol::Udp,
-        }
-    }
-
-    /// Whether the port's protocol is a version of HTTP.
-    pub fn is_http(self) -> bool {
-        match self {
-            Protocol::Tcp | Protocol::Udp => false,
-            Protocol::Http | Protocol::Http3 => true,
-        }
-    }
-}
-
-/// Transport protocol of a port. A TCP and a UDP port with the same number are different ports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TransportProtocol {
-    Tcp,
-    Udp,
-}
 
 /// A port that an app listens on.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -180,32 +144,4 @@ pub enum ClientAuth {
     #[default]
     Required,
     Optional,
-}
-
-/// Location of certificates and their keys. Files are reloaded when they change.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum CertificateSource {
-    /// Two PEM files: the certificate with its chain, and its key.
-    Files { chain: PathBuf, key: PathBuf },
-    /// A certificate in the file `NAME.pem` or `NAME.crt` of a directory. Its key is in `NAME.key`, unless the
-    /// certificate file contains it.
-    Named { directory: PathBuf, name: String },
-    /// All certificates in a directory, ordered by file name. The directory need not exist if other certificate sources
-    /// are configured.
-    Directory(PathBuf),
-    /// Uses the first of the listed TLS certificate sources that provides a certificate.
-    FirstOf(Vec<CertificateSource>),
-    /// The certificate with the given name in a certificate store.
-    Stored { store: Store, name: String },
-    /// A certificate that is selected from `store` by server name during the TLS handshake. `request` is the required
-    /// kind of certificate: ACME, internal CA or any. `hosts` are the server names to look up, in lower case and
-    /// possibly wildcards; with [`Request::Any`], other server names are looked up as well.
-    ByHost { store: Store, request: Request, hosts: Arc<[String]> },
-}
-
-/// Version of the PROXY protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ProxyVersion {
-    V1,
-    V2,
 }

@@ -12,9 +12,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use super::{PrepareError, preflight::preflight};
 use crate::{
     app_group::Membership,
-    auth::OnChange,
-    auth::Signers,
-    config::{NamesPolicy, Protocol, TransportProtocol},
+    auth::{OnChange, Signers},
     generation::{
         filters::{Filter, Filters},
         layers::Layers,
@@ -23,7 +21,7 @@ use crate::{
         stats::SharedStats,
     },
     limit::admission::ConnectionLimit,
-    model::{App, AppSettings, PoolSettings, PortSettings},
+    model::{App, AppSettings, NamesPolicy, PoolSettings, PortSettings, Protocol, TransportProtocol},
     rules::{
         access::AccessRules,
         policy::Policies,

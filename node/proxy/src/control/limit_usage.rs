@@ -2,13 +2,11 @@
 
 use std::{cmp::Reverse, net::IpAddr, sync::Arc, time::Duration};
 
+use flotilla_spec::{LimitScope, RateKey};
 use tokio::time::Instant;
 
 use super::{AppState, ControlState, Phase};
-use crate::{
-    config::{LimitScope, RateKey},
-    limit::{rate_limit::RateLimiter, semaphore::Semaphore},
-};
+use crate::limit::{rate_limit::RateLimiter, semaphore::Semaphore};
 
 /// Maximum number of client addresses, busiest first, listed in the usage report of a per-client connection limit.
 const BUSIEST_CLIENTS: usize = 16;

@@ -5,9 +5,8 @@
 use std::{io, path::Path};
 
 use crate::{
-    config::CertificateSource,
     filesystem::watch::{self, DisplayPath},
-    model::{AccessFiles, AppSettings},
+    model::{AccessFiles, AppSettings, CertificateSource},
 };
 
 /// Checks that the files that an app's configuration refers to can be read without hanging. Only a read timeout is an

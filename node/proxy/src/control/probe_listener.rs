@@ -13,8 +13,8 @@ use std::{
 
 use super::ControlState;
 use crate::{
-    config::Protocol,
     generation::state::ActiveConfig,
+    model::Protocol,
     net::{port_key::PortKey, socket::PortSockets},
     port::{ListenerState, PortBindings},
 };

@@ -3,12 +3,10 @@
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
+use flotilla_spec::ProxyMode;
+
 use super::{ControlState, PortKey, port_owners::PortOwner};
-use crate::{
-    config::{ProxyProtocol, TransportProtocol},
-    generation::stats::GenerationStats,
-    upstream::TargetStatus,
-};
+use crate::{generation::stats::GenerationStats, model::TransportProtocol, upstream::TargetStatus};
 
 /// The lifecycle phase of a generation, which is one compiled version of an app's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,9 +117,9 @@ impl ControlState {
     pub(crate) fn port_with_proxy_headers(&self, app: &str, generation: u64) -> Option<u16> {
         let filters = |owner: &PortOwner| owner.binding.active.load_full()?.listener_filters.clone();
         let ports = self.entry(app, generation)?.generation.config.ports.iter();
-        ports.filter(|config| config.listen.proxy_protocol == ProxyProtocol::Off).find_map(|config| {
+        ports.filter(|config| config.listen.proxy_protocol == ProxyMode::Off).find_map(|config| {
             let port = self.ports.get(&PortKey::from_config(config))?;
-            let takes_headers = filters(port.owner(app)?)?.proxy_protocol != ProxyProtocol::Off;
+            let takes_headers = filters(port.owner(app)?)?.proxy_protocol != ProxyMode::Off;
             // Any app of a shared port may supply the settings for a new connection.
             let mut all = port.owners.values().map(Box::as_ref).filter_map(filters);
             (takes_headers && all.any(|one| one.has_recent_header())).then_some(config.listen.port)

@@ -103,7 +103,7 @@ fn compiler<'a>(
         strategies,
         signers,
         ticket_keys: Arc::default(),
-        names: crate::config::NamesPolicy::default(),
+        names: crate::model::NamesPolicy::default(),
         zone: None,
         pool_services: crate::upstream::PoolServices::new(crate::upstream::Resolver::system()),
         preconnect: Arc::new(|_: Weak<RunningPool>| ()),

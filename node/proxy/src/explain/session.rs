@@ -6,8 +6,7 @@ use http::Uri;
 
 use super::{ExplainError, Explanation, Outcome, PoolRequest, Request};
 use crate::{
-    config::Protocol,
-    model::AppSettings,
+    model::{AppSettings, Protocol},
     rules::{access::AccessRules, route::DEFAULT_POOL},
 };
 

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use crate::{
     certificate::{chain, pem::Pem},
-    config::{AppConfig, CertificateSource},
-    model::App,
+    config::AppConfig,
+    model::{App, CertificateSource},
 };
 
 /// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that a configuration refers to by

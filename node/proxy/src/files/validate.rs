@@ -6,9 +6,9 @@ use std::path::Path;
 use crate::{
     auth,
     certificate::{chain, pem::Pem},
-    config::{AppConfig, CertificateSource},
+    config::AppConfig,
     filesystem::SecretValue,
-    model::{AccessSettings, App, AppSettings, RouteSettings, UpstreamTlsSettings},
+    model::{AccessSettings, App, AppSettings, CertificateSource, RouteSettings, UpstreamTlsSettings},
     tls::{client_auth, upstream::server_cas},
 };
 

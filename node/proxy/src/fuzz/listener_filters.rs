@@ -6,7 +6,7 @@ use rustls::server::Acceptor;
 
 use crate::{
     accept::client_hello::{HELLO_BYTES_MAX, PeekResult, peek},
-    config::ProxyVersion,
+    model::ProxyVersion,
     net::proxy_protocol::{ParseOutcome, Tlvs, V2_BYTES_MAX, parse, write},
 };
 

@@ -6,7 +6,8 @@ use flotilla_http::head::Head;
 use http::Method;
 
 use crate::{
-    config::{PathMatch, RouteConfig},
+    config::RouteConfig,
+    model::PathMatch,
     rules::{
         path::{self, OriginalPath},
         rewrite::Rewrite,

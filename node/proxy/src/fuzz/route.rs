@@ -1,12 +1,14 @@
 //! Fuzz targets for compiled routes and their rule expressions.
 
 use flotilla_http::head::Head;
+use flotilla_spec::ValueMatch;
 use http::Method;
 use regex::bytes::RegexBuilder;
 
 use crate::{
-    config::{PathMatch, RouteConfig, StringMatch, ValueMatch},
+    config::RouteConfig,
     fuzz::Choices,
+    model::{FieldMatch, PathMatch},
     rules::{
         headers::host_of,
         route::{PathForm, RouteRequest, Router},
@@ -88,7 +90,7 @@ fn route(number: usize, choices: &mut Choices<'_>) -> RouteConfig {
         _ if choices.one_in(4) => Some(PathMatch::Regex(choices.text().to_owned())),
         _ => Some(PathMatch::Regex(choices.pick(&PATTERNS).to_owned())),
     };
-    let matchers = |choices: &mut Choices<'_>| -> Vec<ValueMatch> {
+    let matchers = |choices: &mut Choices<'_>| -> Vec<FieldMatch> {
         (0..choices.below(5).saturating_sub(2)).map(|_| value_match(choices)).collect()
     };
     RouteConfig {
@@ -124,14 +126,14 @@ fn path(choices: &mut Choices<'_>) -> String {
     format!("/{}", segments.join("/"))
 }
 
-fn value_match(choices: &mut Choices<'_>) -> ValueMatch {
+fn value_match(choices: &mut Choices<'_>) -> FieldMatch {
     let value = match choices.below(4) {
-        0 => StringMatch::Exact(choices.pick(&VALUES).to_owned()),
-        1 => StringMatch::Present(true),
-        2 => StringMatch::Present(false),
-        _ => StringMatch::Regex(choices.pick(&PATTERNS).to_owned()),
+        0 => ValueMatch::Exact(choices.pick(&VALUES).to_owned()),
+        1 => ValueMatch::Present(true),
+        2 => ValueMatch::Present(false),
+        _ => ValueMatch::Regex(choices.pick(&PATTERNS).to_owned()),
     };
-    ValueMatch { name: choices.pick(&NAMES).to_owned(), value }
+    FieldMatch { name: choices.pick(&NAMES).to_owned(), value }
 }
 
 fn request(choices: &mut Choices<'_>) -> String {
@@ -210,11 +212,11 @@ fn host_matches(pattern: &str, host: &str) -> bool {
     host == pattern.strip_suffix('.').unwrap_or(&pattern)
 }
 
-fn value_matches(condition: &StringMatch, values: &[Vec<u8>]) -> bool {
+fn value_matches(condition: &ValueMatch, values: &[Vec<u8>]) -> bool {
     match condition {
-        StringMatch::Exact(exact) => values.iter().any(|value| value == exact.as_bytes()),
-        StringMatch::Present(present) => *present != values.is_empty(),
-        StringMatch::Regex(pattern) => values.iter().any(|value| is_match(pattern, value)),
+        ValueMatch::Exact(exact) => values.iter().any(|value| value == exact.as_bytes()),
+        ValueMatch::Present(present) => *present != values.is_empty(),
+        ValueMatch::Regex(pattern) => values.iter().any(|value| is_match(pattern, value)),
     }
 }
 

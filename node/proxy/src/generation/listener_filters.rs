@@ -5,10 +5,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
+use flotilla_spec::ProxyMode;
 use tokio::time::Instant;
 
 use crate::{
-    config::ProxyProtocol,
     model::PortSettings,
     net::ip_rules::Networks,
     tls::{Tls, tickets::TicketScope},
@@ -21,7 +21,7 @@ const HEADER_RECENT_SECONDS: u64 = 5;
 /// protocol starts. A port that needs none has no `ListenerFilters`.
 pub(crate) struct ListenerFilters {
     pub(crate) tls: Option<Arc<Tls>>,
-    pub(crate) proxy_protocol: ProxyProtocol,
+    pub(crate) proxy_protocol: ProxyMode,
     /// The peers whose PROXY header is accepted.
     pub(crate) proxy_header_senders: Networks,
     /// The peers that are proxies and not clients, also if a PROXY header names them. Their request headers are trusted.

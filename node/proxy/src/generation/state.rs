@@ -10,14 +10,14 @@ use std::{
 
 use arc_swap::ArcSwap;
 use flotilla_http::head::Head;
+use flotilla_spec::ProxyMode;
 
 use super::listener_filters::ListenerFilters;
 use crate::{
     app_group::Membership,
-    config::{Protocol, ProxyProtocol},
     generation::{filters::Filter, stats::SharedStats},
     limit::admission::ConnectionLimit,
-    model::{AppSettings, PortSettings},
+    model::{AppSettings, PortSettings, Protocol},
     net::port_key::PortKey,
     rules::{
         access::AccessRules,
@@ -383,7 +383,7 @@ impl ActiveConfig {
                 && port.protocol.is_http()
                 && same_number().any(|other| other.protocol == Protocol::Http3),
             lacks_proxy_header: port.protocol == Protocol::Http3
-                && same_number().any(|other| other.listen.proxy_protocol != ProxyProtocol::Off),
+                && same_number().any(|other| other.listen.proxy_protocol != ProxyMode::Off),
             is_probe_listener: false,
             udp_responses: port.listen.answers,
             balances_datagrams: port.listen.answers > 0

@@ -10,10 +10,10 @@ use flotilla_http::{
     h1::{BodyError, Framing},
     head::{Head, HeaderField, KnownHeader, tokens},
 };
-use flotilla_spec::Compression;
+use flotilla_spec::{Compression, ContentCoding};
 
 use super::body::BodySource;
-use crate::{cache::vary::add_vary, config::ContentCoding, runtime::heavy};
+use crate::{cache::vary::add_vary, runtime::heavy};
 
 mod encoder;
 

@@ -16,10 +16,10 @@ use flotilla_http::{
     h1::{BodyError, Framing},
     head::{Head, KnownHeader, header_lines::write_line},
 };
+use flotilla_spec::FilterFailure;
 
 use super::{body::BodySource, deadline::Deadline};
 use crate::{
-    config::FilterFailure,
     generation::filters::{
         Instance,
         context::{self, FilterContext, RequestInfo},

@@ -7,6 +7,7 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use flotilla_http::{h1::Framing, head::Head, pool::Recycle};
+use flotilla_spec::ContentCoding;
 use tokio::time::Instant;
 
 use self::{
@@ -39,7 +40,6 @@ use super::{
 use crate::{
     access_log::{Reason, RecordBuilder},
     auth::Claims,
-    config::ContentCoding,
     generation::stats::Waiting,
     limit::memory::{Need, Reservation},
     metrics::AppMetrics,

@@ -19,7 +19,7 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    config::Http2Limits,
+    model::Http2Limits,
     net::close::CloseReason,
     quic::windows::{StreamWindow, WindowShare, Windows},
     rules::headers::ClientInfo,

@@ -7,6 +7,7 @@
 use std::{cell::RefCell, future::poll_fn, pin::Pin, task::Poll, time::Duration};
 
 use flotilla_http::head::Head;
+use flotilla_spec::Hedge;
 
 use super::{
     body::{BodyEncoding, MessageWriter},
@@ -15,7 +16,6 @@ use super::{
     upstream::{RequestSource, UpstreamRequest, UpstreamResponse, send_upstream},
 };
 use crate::{
-    config::HedgeConfig,
     rules::error::ProxyError,
     runtime::clock::Expiry,
     upstream::conn_pool::LocalEndpoint,
@@ -34,7 +34,7 @@ pub(super) async fn send_hedged<F: RequestSource>(
     worker_config: &WorkerConfig,
     deadline: &mut Deadline,
     upstream_request: UpstreamRequest<'_>,
-    config: &HedgeConfig,
+    config: &Hedge,
     source: &mut F,
 ) -> Result<UpstreamResponse, ProxyError> {
     if upstream_request.is_private(worker_config) {

@@ -14,7 +14,7 @@ use super::{
     worker::HttpWorker,
 };
 use crate::{
-    config::HTTP1_REQUESTS_PER_CONNECTION,
+    model::HTTP1_REQUESTS_PER_CONNECTION,
     rules::headers::ClientInfo,
     runtime::clock::{NEVER, Timer},
     worker::{

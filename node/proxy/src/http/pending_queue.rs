@@ -5,14 +5,13 @@
 
 use std::task::{Context, Poll};
 
-use flotilla_spec::Limits;
+use flotilla_spec::{LimitScope, Limits};
 
 use super::{
     deadline::{Deadline, TimeoutKind},
     upstream::RequestSource,
 };
 use crate::{
-    config::LimitScope,
     limit::semaphore::wait_ahead,
     rules::{error::ProxyError, policy::Policy},
     runtime::clock::Expiry,

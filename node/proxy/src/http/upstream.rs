@@ -17,7 +17,7 @@ use flotilla_http::{
     h1::BodyError,
     head::{Head, KnownHeader},
 };
-use flotilla_spec::Retry;
+use flotilla_spec::{Retry, UpstreamProtocol};
 
 use super::{
     body::{BodySource, MessageWriter},
@@ -28,7 +28,6 @@ use super::{
 };
 use crate::{
     access_log::AttemptLog,
-    config::UpstreamProtocol,
     metrics::{AppMetrics, Outcome},
     net::stream::Stream,
     rules::{error::ProxyError, headers, policy::Policy},

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_spec::Rate;
+use flotilla_spec::{LimitScope, Rate, RateKey};
 use tokio::time::Instant;
 
 use super::{
@@ -23,7 +23,6 @@ use super::{
     },
     top_keys::Rejections,
 };
-use crate::config::{LimitScope, RateKey};
 
 /// Number of separately locked shards in the rate limiter's table.
 pub(super) const SHARDS: usize = 16;

@@ -1,4 +1,4 @@
-//! Limits that this proxy shares with other proxies: those with [`LimitScope::Fleet`](crate::config::LimitScope).
+//! Limits that this proxy shares with other proxies: those with [`LimitScope::Fleet`](flotilla_spec::LimitScope).
 //!
 //! The proxy performs no I/O for them. The embedding program calls [`SharedLimits::enable`], takes a [`Report`] whenever
 //! there are changes, sends it to an *aggregator* that adds up the reports of all proxies, and applies the [`Reply`].

@@ -9,11 +9,11 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::RateKey;
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
 use super::{lock, rate_limit::Key, shared::hash_key};
-use crate::config::RateKey;
 
 /// Number of keys that are tracked per rate limit to find the keys with the most rejected requests. With 16 keys, every
 /// key that accounts for more than 1/17 of the rejections is guaranteed to be tracked (Misra and Gries 1982).

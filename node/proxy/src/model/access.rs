@@ -7,8 +7,7 @@ use flotilla_spec::{
     UpstreamTls, has_identity_placeholder,
 };
 
-use super::{NodeSettings, PoolSettings, UpstreamTlsSettings};
-use crate::config::{EditConfig, StickyKey};
+use super::{EditConfig, NodeSettings, PoolSettings, StickyKey, UpstreamTlsSettings};
 
 /// Starts the pool names of authorization services, and of the servers whose keys a node lacks. The name has a second
 /// colon if only some requests need the service. No pool of a spec has a colon in its name.

@@ -1,6 +1,6 @@
 //! One generation of an app, and how it follows from a spec.
 
-use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem::take, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_spec::{
@@ -9,10 +9,9 @@ use flotilla_spec::{
 };
 
 use super::{
-    AccessSettings, NodeSettings, PoolSettings, PortSettings, RouteSettings, app_headers, digest::digest,
-    summary::Summary,
+    AccessSettings, FilterModule, NodeSettings, PoolSettings, PortSettings, RouteSettings, app_headers,
+    digest::digest, summary::Summary,
 };
-use crate::config::{FilterModule, LogTo};
 
 /// One generation of an app, ready for [`Proxy::compile_app`](crate::Proxy::compile_app).
 ///
@@ -71,6 +70,25 @@ pub(crate) struct LogSettings {
     pub(crate) spec: spec::Log,
     pub(crate) to: LogTo,
     pub(crate) node: Arc<str>,
+}
+
+/// Destination of the lines of an access log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum LogTo {
+    /// Access log lines are not written to any destination. The most recent ones can be read with
+    /// [`crate::proxy::Proxy::watch_log`].
+    Nowhere,
+    Stdout,
+    /// A file to which access log lines are appended. It is reopened when it has been rotated or removed.
+    File(PathBuf),
+    /// Sends access log lines to the systemd journal.
+    Journal,
+    /// A syslog server (RFC 5424) over UDP: `host:port`.
+    SyslogUdp(String),
+    /// A syslog server over TCP, with octet-counting framing (RFC 6587 §3.4.1): `host:port`.
+    SyslogTcp(String),
+    /// A local syslog daemon on a Unix datagram socket, such as `/dev/log`.
+    SyslogUnix(PathBuf),
 }
 
 impl App {

@@ -5,10 +5,9 @@ use std::{collections::BTreeMap, mem::take};
 use flotilla_spec::{AppSpec, HeaderEdits, Protocol, ResponseHeaders, ResponseRule, SECRET_PREFIX, template};
 
 use super::{
-    Action, DEFAULT_POOL, RouteSettings,
+    Action, DEFAULT_POOL, EditConfig, RouteSettings,
     route::{edits, pairs},
 };
-use crate::config::EditConfig;
 
 const HSTS: &str = "strict-transport-security";
 /// The security headers that are added to responses if an app spec enables `response_headers.security`.

@@ -8,11 +8,8 @@ use std::{
 
 use flotilla_spec::{Certificate, CertificateFiles, SECRET_PREFIX};
 
-use crate::{
-    certificate::store::Store,
-    config::{CertificateSource, StickyKey},
-    domains::Domains,
-};
+use super::{CertificateSource, StickyKey};
+use crate::{certificate::store::Store, domains::Domains};
 
 /// What an app spec leaves to the machine that serves it. The default directories are relative to the working directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,11 +7,8 @@ use flotilla_spec::{
     PoolLimits, Resolve, SendProxy, Target, UpstreamHost, UpstreamOptions, UpstreamProtocol,
 };
 
-use super::{DEFAULT_POOL, NodeSettings};
-use crate::{
-    certificate::select::Request,
-    config::{CertificateSource, ProxyVersion, StickyCookieConfig},
-};
+use super::{CertificateSource, DEFAULT_POOL, NodeSettings, ProxyVersion, StickyCookieConfig};
+use crate::certificate::select::Request;
 
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub(crate) struct PoolSettings {

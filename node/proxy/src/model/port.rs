@@ -4,15 +4,15 @@ use std::{
     mem::take,
     net::SocketAddr,
     path::{Path, PathBuf},
+    sync::Arc,
     time::Duration,
 };
 
-use flotilla_spec::{self as spec, AppSpec, Listen, RedirectHttps, TlsVersion};
+use flotilla_spec::{self as spec, AppSpec, Listen, ProxyMode, RedirectHttps, TlsVersion};
 
-use super::NodeSettings;
+use super::{NodeSettings, Protocol};
 use crate::{
-    certificate::select::Request,
-    config::{CertificateSource, Protocol, ProxyProtocol},
+    certificate::{select::Request, store::Store},
     domains::AppDomains,
 };
 
@@ -36,6 +36,27 @@ pub(crate) struct TlsSettings {
     pub(crate) domains: Option<AppDomains>,
     /// How long a handshake waits for a domain's first certificate, if the app adds domains on demand.
     pub(crate) on_demand_wait: Option<Duration>,
+}
+
+/// Location of certificates and their keys. Files are reloaded when they change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum CertificateSource {
+    /// Two PEM files: the certificate with its chain, and its key.
+    Files { chain: PathBuf, key: PathBuf },
+    /// A certificate in the file `NAME.pem` or `NAME.crt` of a directory. Its key is in `NAME.key`, unless the
+    /// certificate file contains it.
+    Named { directory: PathBuf, name: String },
+    /// All certificates in a directory, ordered by file name. The directory need not exist if other certificate sources
+    /// are configured.
+    Directory(PathBuf),
+    /// Uses the first of the listed TLS certificate sources that provides a certificate.
+    FirstOf(Vec<CertificateSource>),
+    /// The certificate with the given name in a certificate store.
+    Stored { store: Store, name: String },
+    /// A certificate that is selected from `store` by server name during the TLS handshake. `request` is the required
+    /// kind of certificate: ACME, internal CA or any. `hosts` are the server names to look up, in lower case and
+    /// possibly wildcards; with [`Request::Any`], other server names are looked up as well.
+    ByHost { store: Store, request: Request, hosts: Arc<[String]> },
 }
 
 impl PortSettings {
@@ -73,7 +94,7 @@ impl PortSettings {
 
     fn http3(&self) -> Self {
         let mut port = Self { protocol: Protocol::Http3, ..self.clone() };
-        (port.listen.proxy_protocol, port.listen.redirect_https) = (ProxyProtocol::Off, RedirectHttps::Off);
+        (port.listen.proxy_protocol, port.listen.redirect_https) = (ProxyMode::Off, RedirectHttps::Off);
         if let Some(tls) = &mut port.tls {
             (tls.spec.min_version, tls.spec.alpn) = (TlsVersion::V13, vec!["h3".to_owned()]);
         }

@@ -2,14 +2,11 @@
 
 use std::{collections::BTreeMap, mem::take, path::PathBuf};
 
-use flotilla_spec::{self as spec, AppSpec, HeaderEdits, Override, Route, Scheme};
+use flotilla_spec::{self as spec, AppSpec, HeaderEdits, Override, Route, Scheme, ValueMatch};
 
 use super::{
-    AccessSettings, DEFAULT_POOL, NodeSettings, PoolSettings, app::normalize_rate, app_headers,
-    pool::normalize_hash_key,
-};
-use crate::config::{
-    EditConfig, PathMatch, RedirectConfig, RespondConfig, SplitConfig, StringMatch, ValueMatch,
+    AccessSettings, DEFAULT_POOL, EditConfig, FieldMatch, NodeSettings, PathMatch, PoolSettings,
+    RedirectConfig, RespondConfig, SplitConfig, app::normalize_rate, app_headers, pool::normalize_hash_key,
 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -18,8 +15,8 @@ pub(crate) struct RouteSettings {
     pub(crate) spec: Route,
     /// A request must match one of them; empty = any path.
     pub(crate) paths: Vec<PathMatch>,
-    pub(crate) headers: Vec<ValueMatch>,
-    pub(crate) query: Vec<ValueMatch>,
+    pub(crate) headers: Vec<FieldMatch>,
+    pub(crate) query: Vec<FieldMatch>,
     pub(crate) action: Action,
     /// Whether the response of `action` is only recorded, and the connection is closed.
     pub(crate) closes: bool,
@@ -99,7 +96,7 @@ impl RouteSettings {
             .or(matches.path_regex.take().map(PathMatch::Regex));
         let others = take(&mut matches.other_path_prefixes).into_iter().map(PathMatch::Prefix);
         let [headers, query] = [take(&mut matches.headers), take(&mut matches.query)]
-            .map(|values| values.into_iter().map(|(name, value)| ValueMatch { name, value }).collect());
+            .map(|values| values.into_iter().map(|(name, value)| FieldMatch { name, value }).collect());
         Self {
             paths: first.into_iter().chain(others).collect(),
             headers,
@@ -177,8 +174,8 @@ impl RouteSettings {
         };
         let conditions = self.headers.iter_mut().chain(&mut self.query);
         let matched = conditions.filter_map(|condition| match &mut condition.value {
-            StringMatch::Exact(value) => Some(value),
-            StringMatch::Present(_) | StringMatch::Regex(_) => None,
+            ValueMatch::Exact(value) => Some(value),
+            ValueMatch::Present(_) | ValueMatch::Regex(_) => None,
         });
         let of_rules = self
             .response_rules

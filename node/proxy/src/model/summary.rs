@@ -8,8 +8,7 @@ use std::{
 
 use flotilla_http::head::{Head, tokens};
 
-use super::{AccessSettings, AppSettings, CacheScope, RouteSettings};
-use crate::config::EditConfig;
+use super::{AccessSettings, AppSettings, CacheScope, EditConfig, RouteSettings};
 
 #[derive(Clone, Debug, Default, PartialEq, Hash)]
 pub(crate) struct Summary {

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::{config::TransportProtocol, model::PortSettings};
+use crate::model::{PortSettings, TransportProtocol};
 
 /// Identifies a listening port on the local host. Keys that differ only by IP address sort next to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

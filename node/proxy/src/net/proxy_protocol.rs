@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use bytes::Bytes;
 
-use crate::config::port::ProxyVersion;
+use crate::model::ProxyVersion;
 
 /// Maximum length of a PROXY protocol version 1 header in bytes, including the CRLF.
 const V1_BYTES_MAX: usize = 107;

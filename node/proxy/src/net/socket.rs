@@ -21,13 +21,10 @@ use std::{
     time::Duration,
 };
 
-use flotilla_spec::SocketOptions;
+use flotilla_spec::{SocketOptions, TcpKeepalive};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 
-use crate::{
-    config::{TcpKeepalive, TransportProtocol},
-    net::port_key::PortKey,
-};
+use crate::{model::TransportProtocol, net::port_key::PortKey};
 
 mod defer_accept;
 #[cfg(target_os = "linux")]

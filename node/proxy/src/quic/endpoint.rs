@@ -10,7 +10,7 @@ use quinn::{ServerConfig, TransportConfig, crypto::rustls::QuicServerConfig};
 use rustls::server::ResolvesServerCertUsingSni;
 
 use super::windows::{self, StreamWindow};
-use crate::{config::Http2Limits, quic::connection_id::CidKey};
+use crate::{model::Http2Limits, quic::connection_id::CidKey};
 
 /// Maximum number of unidirectional streams per client: the three that HTTP/3 needs, plus some for unknown stream types.
 pub(crate) const UNI_STREAMS_MAX: u32 = 16;

@@ -16,8 +16,8 @@ use flotilla_http::window_budget::{Reservation, WindowBudget};
 use quinn::{Connection, VarInt};
 
 use crate::{
-    config::Http2Limits,
     limit::memory::{self, Account, Need},
+    model::Http2Limits,
 };
 
 /// The medium receive window of an HTTP/3 stream, in bytes. It is used while the flow-control memory budget has

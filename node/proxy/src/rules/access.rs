@@ -2,10 +2,10 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use flotilla_spec::LimitScope;
 use ipnet::{Ipv4Net, Ipv6Net};
 
 use crate::{
-    config::LimitScope,
     limit::{admission::SourceCounts, shared::SharedLimits},
     model::AppSettings,
     net::ip_rules::IpAccessList,

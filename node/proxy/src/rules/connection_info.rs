@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
-use crate::config::TlsVersion;
+use flotilla_spec::TlsVersion;
 
 pub(crate) struct ConnectionInfo {
     /// The id of the client connection, unique within this process.

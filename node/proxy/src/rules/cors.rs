@@ -10,7 +10,7 @@ use flotilla_http::head::{
 use http::Method;
 
 use super::{direct_response::LocalResponse, rewrite::validate_header};
-use crate::{cache::vary::add_vary, config::CorsConfig};
+use crate::cache::vary::add_vary;
 
 const REQUEST_METHOD: &[u8] = b"access-control-request-method";
 const REQUEST_HEADERS: &[u8] = b"access-control-request-headers";
@@ -19,7 +19,7 @@ const PREFLIGHT_VARY: &[u8] = b"Origin, Access-Control-Request-Method, Access-Co
 /// A compiled CORS policy.
 #[derive(Debug)]
 pub(crate) struct Cors {
-    config: CorsConfig,
+    config: flotilla_spec::Cors,
     /// Whether the allowed CORS origins include `*`. Responses then do not depend on the request's origin.
     allows_any_origin: bool,
     expose: String,
@@ -41,7 +41,7 @@ pub(crate) fn origin(request: &Head) -> Option<&[u8]> {
 }
 
 impl Cors {
-    pub(crate) fn compile(config: &CorsConfig) -> Result<Cors, String> {
+    pub(crate) fn compile(config: &flotilla_spec::Cors) -> Result<Cors, String> {
         for name in config.methods.iter().chain(&config.expose) {
             validate_header("Access-Control-Allow-Methods", name)
                 .map_err(|_| format!("cors: invalid name {name:?}"))?;
@@ -55,7 +55,7 @@ impl Cors {
 
     /// Builds the response to a CORS preflight request for `method`: a 204, or a 403 that says what is not allowed.
     pub(crate) fn preflight(&self, request: &Head, method: &Method) -> LocalResponse {
-        let CorsConfig { methods, headers, credentials, max_age, .. } = &self.config;
+        let flotilla_spec::Cors { methods, headers, credentials, max_age, .. } = &self.config;
         let mut header_lines = Vec::new();
         let mut add = |name: &str, value: &[u8]| write_line(name.as_bytes(), value, &mut header_lines);
         add("Vary", PREFLIGHT_VARY);
@@ -182,7 +182,10 @@ mod tests {
 
     #[test]
     fn origin_joins_the_vary_of_the_target_in_one_line() {
-        let config = CorsConfig { origins: vec!["https://a.example".to_owned()], ..CorsConfig::default() };
+        let config = flotilla_spec::Cors {
+            origins: vec!["https://a.example".to_owned()],
+            ..flotilla_spec::Cors::default()
+        };
         let mut response = Head::default();
         response.add("Vary", &[b"Cookie"]);
         response.add("vary", &[b"Accept"]);
@@ -192,7 +195,7 @@ mod tests {
 
     #[test]
     fn max_age_is_rounded_up() {
-        let (mut config, mut request) = (CorsConfig::default(), Head::default());
+        let (mut config, mut request) = (flotilla_spec::Cors::default(), Head::default());
         (config.origins, config.methods) = (vec!["*".to_owned()], vec!["GET".to_owned()]);
         request.add("Origin", &[b"https://a.example"]);
         for (millis, seconds) in [(1, 1), (999, 1), (1_000, 1), (1_001, 2), (2_500, 3), (600_000, 600)] {

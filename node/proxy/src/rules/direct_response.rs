@@ -14,9 +14,8 @@ use super::{
     sources::mark_local_response,
 };
 use crate::{
-    config::{RedirectConfig, RespondConfig},
     filesystem::SecretValue,
-    model::{AppSettings, PortSettings},
+    model::{AppSettings, PortSettings, RedirectConfig, RespondConfig},
 };
 
 /// A configured fixed response or redirect.

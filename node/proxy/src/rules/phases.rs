@@ -11,6 +11,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader},
 };
+use flotilla_spec::HashOn;
 use http::Method;
 
 use super::{
@@ -28,7 +29,6 @@ use super::{
     virtual_hosts::HostClaims,
 };
 use crate::{
-    config::HashOn,
     metrics::LocalCounter,
     model::{AppSettings, PoolSettings},
     static_files::Site,

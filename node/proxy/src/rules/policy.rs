@@ -5,13 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_spec::{CacheRules, Compression, ErrorPage, Rate, Retry, Timeouts};
+use flotilla_spec::{CacheRules, Compression, ErrorPage, Override, Rate, Retry, Timeouts};
 
 use super::{cors::Cors, rewrite::HeaderEdits, route::PathConsumers};
 use crate::{
     auth::{Auth, AuthContext, AuthPools, Logins},
     cache::{AppCache, CachePolicy, vary::CredentialHeaders},
-    config::Override,
     limit::{
         rate_limit::{RateLimitId, RateLimiter},
         shared::SharedLimits,

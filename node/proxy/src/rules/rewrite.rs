@@ -15,7 +15,7 @@ use super::{
     path::{self, OriginalPath},
     route::compile_pattern,
 };
-use crate::{config::EditConfig, filesystem::SecretValue};
+use crate::{filesystem::SecretValue, model::EditConfig};
 
 mod query_edits;
 mod reverse;

@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use flotilla_spec::{ProxyMode, UpstreamProtocol};
+
 use super::{
     error_page,
     policy::{Policies, PolicyState},
@@ -10,8 +12,8 @@ use super::{
 };
 use crate::{
     auth::{LoginRule, may_be_copied},
-    config::{AppConfig, Protocol, ProxyProtocol, UpstreamProtocol},
-    model::{App, AppSettings},
+    config::AppConfig,
+    model::{App, AppSettings, Protocol},
     net::{address::is_unix_socket, port_key::PortKey},
 };
 
@@ -71,7 +73,7 @@ fn check_settings(App { settings: config, routes, .. }: &App) -> Result<(), Stri
         if port.protocol == Protocol::Http3 && !speaks_http3 {
             return Err(format!("port {}: HTTP/3 needs TLS with the protocol `h3`", port.listen.port));
         }
-        if port.listen.proxy_protocol != ProxyProtocol::Off && port.listen.trusted_proxies.is_empty() {
+        if port.listen.proxy_protocol != ProxyMode::Off && port.listen.trusted_proxies.is_empty() {
             return Err(format!(
                 "port {} accepts PROXY headers but has no trusted proxies",
                 port.listen.port
@@ -142,7 +144,7 @@ fn check_udp(config: &AppSettings) -> Result<(), String> {
         if port.tls.is_some() || port.redirect_https().is_some() || !port.listen.hosts.is_empty() {
             return Err(format!("port {number} is UDP, which does not support TLS, hosts or redirects"));
         }
-        if port.listen.proxy_protocol != ProxyProtocol::Off || !port.listen.trusted_proxies.is_empty() {
+        if port.listen.proxy_protocol != ProxyMode::Off || !port.listen.trusted_proxies.is_empty() {
             return Err(format!(
                 "port {number} is UDP, which does not support PROXY headers or trusted proxies"
             ));

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt};
 
-use flotilla_spec::{Listen, SocketOptions};
+use flotilla_spec::{Listen, ProxyMode, SocketOptions};
 use ipnet::IpNet;
 
 use super::{
@@ -12,9 +12,8 @@ use super::{
     route::{HOST_BYTES_MAX, normalize_host},
 };
 use crate::{
-    config::{Protocol, ProxyProtocol},
     domains::AppDomains,
-    model::{App, PortSettings},
+    model::{App, PortSettings, Protocol},
 };
 
 /// A host name or wildcard that only one app can own on a port, in lower case and without a trailing dot.
@@ -135,7 +134,7 @@ pub(crate) struct SharedSettings<'a> {
     /// Whether the port terminates TLS. Apps that share a port need not agree on other TLS settings: each has its own,
     /// selected by SNI.
     has_tls: bool,
-    proxy_protocol: ProxyProtocol,
+    proxy_protocol: ProxyMode,
     trusted_proxies: &'a [IpNet],
     forwarding_proxies: &'a [IpNet],
     socket: &'a SocketOptions,

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use tokio::{io::Interest, net::TcpStream};
 
 use crate::{
-    config::Protocol,
+    model::Protocol,
     net::close::{CloseReason, reset_on_close},
     rules::split::SplitKey,
     runtime::clock::{NEVER, Timer},

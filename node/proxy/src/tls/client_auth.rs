@@ -8,6 +8,7 @@ use std::{
     },
 };
 
+use flotilla_spec::ClientAuth;
 use rustls::{
     pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime},
     server::danger::ClientCertVerifier,
@@ -19,7 +20,6 @@ use x509_parser::{
 use super::{client_verifier, files};
 use crate::{
     certificate::{chain::CaBundle, pem},
-    config::ClientAuth,
     filesystem::{
         trust::Entries,
         watch::{self, DisplayPath},
@@ -66,7 +66,7 @@ impl Policy {
         let crls = crl_path.as_deref().map(read).transpose()?;
         let ca = ca_path.as_deref().map(read).transpose()?;
         let previous = previous.filter(|_| ca.as_ref().is_none_or(|ca| !ca.is_empty()));
-        let source = ca.map(|ca| Arc::new(ClientPolicy { mode: mode(config), ca, crls }));
+        let source = ca.map(|ca| Arc::new(ClientPolicy { mode: config.spec.client_auth, ca, crls }));
         match previous.filter(|previous| previous.source == source) {
             Some(previous) => Ok(Arc::clone(previous)),
             None => Policy::new(source, &ca_path.unwrap_or_default(), &crl_path.unwrap_or_default()),
@@ -96,7 +96,7 @@ impl Policy {
 
     /// Builds the policy of a port whose CA or CRL file has become invalid, which accepts no certificate.
     pub(super) fn without_cas(config: &TlsSettings) -> Result<Arc<Policy>, String> {
-        let mode = mode(config);
+        let mode = config.spec.client_auth;
         Ok(Arc::new(Policy {
             id: LAST_ID.fetch_add(1, Relaxed),
             verifier: Some(client_verifier::build(CaBundle::empty(), &[], mode)?),
@@ -158,13 +158,6 @@ impl Policy {
 pub(crate) fn validate_crls(path: &Path) -> Result<(), String> {
     client_verifier::validate_crls(parse_crls(path, &read(path)?)?)
         .map_err(|reason| format!("{}: {reason}", DisplayPath(path)))
-}
-
-fn mode(config: &TlsSettings) -> ClientAuth {
-    match config.spec.client_auth {
-        flotilla_spec::ClientAuth::Require => ClientAuth::Required,
-        flotilla_spec::ClientAuth::Optional => ClientAuth::Optional,
-    }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {

@@ -7,6 +7,7 @@
 
 use std::{collections::BTreeSet, fmt, ops::RangeInclusive, sync::Arc};
 
+use flotilla_spec::ClientAuth;
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore,
     SignatureScheme,
@@ -26,10 +27,7 @@ use x509_parser::{
 };
 
 use super::error;
-use crate::{
-    certificate::{chain::CaBundle, provider, select::Validity},
-    config::ClientAuth,
-};
+use crate::certificate::{chain::CaBundle, provider, select::Validity};
 
 type Crl = CertificateRevocationListDer<'static>;
 type Verifier = Arc<dyn ClientCertVerifier>;
@@ -120,7 +118,7 @@ fn usable_crls<'a>(parsed_crls: Vec<ParsedCrl<'a>>, cas: &[Ca<'_>]) -> Result<Ve
 /// Checks that the client certificate verifier supports these CRLs. Delta CRLs and indirect CRLs, for example, are
 /// rejected.
 pub(super) fn validate_crls(crls: Vec<Crl>) -> Result<(), String> {
-    webpki_verifier(Vec::new(), crls, ClientAuth::Required).map(drop).map_err(|reason| {
+    webpki_verifier(Vec::new(), crls, ClientAuth::Require).map(drop).map_err(|reason| {
         format!("{reason}: use complete CRLs, each signed by the CA whose certificates it covers")
     })
 }
@@ -144,7 +142,7 @@ fn webpki_verifier(
         .with_crls(crls)
         .allow_unknown_revocation_status();
     let builder = match mode {
-        ClientAuth::Required => builder,
+        ClientAuth::Require => builder,
         ClientAuth::Optional => builder.allow_unauthenticated(),
     };
     builder.build().map_err(|error| error.to_string())
@@ -384,7 +382,7 @@ impl ClientCertVerifier for BundleVerifier {
         }
         // rustls does not report which root it has used.
         let roots = valid.map(|(anchor, _)| anchor.clone()).collect();
-        verify(&webpki_verifier(roots, Vec::new(), ClientAuth::Required).map_err(Error::General)?)
+        verify(&webpki_verifier(roots, Vec::new(), ClientAuth::Require).map_err(Error::General)?)
     }
 
     fn client_auth_mandatory(&self) -> bool {

@@ -9,9 +9,8 @@ use flotilla_spec::certificate_names;
 
 use crate::{
     certificate::{pem::Pem, store::Entry},
-    config::CertificateSource,
     filesystem::watch::{self, FileStamp},
-    model::TlsSettings,
+    model::{CertificateSource, TlsSettings},
 };
 
 /// Maximum number of TLS certificates that are loaded from one directory.

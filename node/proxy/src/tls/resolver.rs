@@ -17,10 +17,9 @@ use crate::{
         select::{Candidate, Kind, Rank, Request, rank},
         store::{Entry, Ranked, Store, wildcard_of},
     },
-    config::CertificateSource,
     domains::AppDomains,
     metrics,
-    model::TlsSettings,
+    model::{CertificateSource, TlsSettings},
 };
 
 /// Maximum number of certificates from a certificate store to consider as defaults for a client whose SNI is missing or

@@ -16,11 +16,11 @@ use aws_lc_rs::{
     hmac,
     rand::{SecureRandom as _, SystemRandom},
 };
+use flotilla_spec::ClientAuth;
 use rustls::server::ProducesTickets;
 use sha2::{Digest as _, Sha256};
 
 use super::client_auth::ClientPolicy;
-use crate::config::ClientAuth;
 
 const ID_BYTES: usize = 16;
 const SALT_BYTES: usize = 16;
@@ -151,7 +151,7 @@ fn session_context(app: &str, policy: Option<&ClientPolicy>) -> [u8; 32] {
     add(app.as_bytes());
     if let Some(ClientPolicy { mode, ca, crls }) = policy {
         add(match mode {
-            ClientAuth::Required => b"required",
+            ClientAuth::Require => b"required",
             ClientAuth::Optional => b"optional",
         });
         add(ca);
@@ -183,12 +183,12 @@ mod tests {
         let contexts = [
             ("web", None),
             ("admin", None),
-            ("web", policy(ClientAuth::Required, "ca", None)),
-            ("admin", policy(ClientAuth::Required, "ca", None)),
+            ("web", policy(ClientAuth::Require, "ca", None)),
+            ("admin", policy(ClientAuth::Require, "ca", None)),
             ("web", policy(ClientAuth::Optional, "ca", None)),
-            ("web", policy(ClientAuth::Required, "cacrl", None)),
-            ("web", policy(ClientAuth::Required, "ca", Some("crl"))),
-            ("web", policy(ClientAuth::Required, "ca", Some("newer crl"))),
+            ("web", policy(ClientAuth::Require, "cacrl", None)),
+            ("web", policy(ClientAuth::Require, "ca", Some("crl"))),
+            ("web", policy(ClientAuth::Require, "ca", Some("newer crl"))),
         ];
         for (issuer, (app, policy)) in contexts.iter().enumerate() {
             let ticket = ticketer(app, policy.as_ref(), Some(1), &[]).encrypt(b"session").unwrap();

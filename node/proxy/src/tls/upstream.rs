@@ -11,6 +11,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use flotilla_spec::UpstreamProtocol;
 use rustls::{ClientConfig, RootCertStore, client::ResolvesClientCert, pki_types::ServerName};
 
 use super::{error, files, no_verification::NoVerification, resolver::Resolver};
@@ -19,7 +20,6 @@ use crate::{
         chain::{self, CaBundle},
         provider,
     },
-    config::UpstreamProtocol,
     filesystem::{
         trust::{self, Entries},
         watch::{self, ChangeDetector, FileStamp},

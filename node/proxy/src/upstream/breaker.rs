@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
+use flotilla_spec::Breaker;
 use tokio::time::Instant;
-
-use crate::config::BreakerConfig;
 
 const BUCKETS: u32 = 10;
 /// Number of trial requests that a half-open circuit breaker lets through. All of them must succeed for the circuit to
@@ -81,7 +80,7 @@ impl Circuit {
     }
 
     /// Updates the circuit breaker's state from the endpoint's cumulative (requests, errors) totals.
-    pub(super) fn update(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
+    pub(super) fn update(&mut self, totals: (u64, u64), config: &Breaker, now: Instant) -> Transition {
         match self.state {
             CircuitState::Closed => self.update_window(totals, config, now),
             CircuitState::Open { until } if until <= now => self.half_open(totals, config, now),
@@ -105,7 +104,7 @@ impl Circuit {
         }
     }
 
-    fn update_window(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
+    fn update_window(&mut self, totals: (u64, u64), config: &Breaker, now: Instant) -> Transition {
         if self.bucket_totals.is_empty() {
             self.start_bucket(totals, config, now);
             return Transition::None;
@@ -122,12 +121,12 @@ impl Circuit {
         Transition::None
     }
 
-    fn open(&mut self, config: &BreakerConfig, now: Instant) -> Transition {
+    fn open(&mut self, config: &Breaker, now: Instant) -> Transition {
         *self = Self { state: CircuitState::Open { until: now + config.open_for }, ..Self::default() };
         Transition::Opened
     }
 
-    fn half_open(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) -> Transition {
+    fn half_open(&mut self, totals: (u64, u64), config: &Breaker, now: Instant) -> Transition {
         *self = Self {
             state: CircuitState::HalfOpen { since: now },
             bucket_totals: vec![totals],
@@ -137,7 +136,7 @@ impl Circuit {
     }
 
     /// Starts a new bucket in the circuit breaker's sliding window, and drops the bucket that falls out of the window.
-    fn start_bucket(&mut self, totals: (u64, u64), config: &BreakerConfig, now: Instant) {
+    fn start_bucket(&mut self, totals: (u64, u64), config: &Breaker, now: Instant) {
         if self.bucket_totals.len() >= BUCKETS as usize {
             self.bucket_totals.remove(0);
         }
@@ -176,7 +175,7 @@ mod tests {
         /// state transition.
         #[track_caller]
         fn check(&mut self, good: u64, bad: u64, expected: Transition) {
-            let config = BreakerConfig {
+            let config = Breaker {
                 error_percent: 50,
                 window: Duration::from_secs(10),
                 min_requests: 20,
@@ -272,8 +271,7 @@ mod tests {
     #[test]
     fn the_circuit_half_opens_on_time() {
         for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
-            let config =
-                BreakerConfig { error_percent: 50, window: setting, min_requests: 2, open_for: setting };
+            let config = Breaker { error_percent: 50, window: setting, min_requests: 2, open_for: setting };
             let (mut circuit, start) = (Circuit::default(), Instant::now());
             circuit.open(&config, start);
             assert_eq!(circuit.next_update_at(), Some(start + setting));
@@ -286,8 +284,7 @@ mod tests {
     #[test]
     fn an_error_expires_in_the_last_tenth_of_the_window() {
         for setting in [1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
-            let config =
-                BreakerConfig { error_percent: 50, window: setting, min_requests: 2, open_for: setting };
+            let config = Breaker { error_percent: 50, window: setting, min_requests: 2, open_for: setting };
             for phase in [0, 1, 50, 99] {
                 let (mut circuit, start) = (Circuit::default(), Instant::now());
                 circuit.update((0, 0), &config, start);

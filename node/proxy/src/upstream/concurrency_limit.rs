@@ -18,8 +18,9 @@ use flotilla_spec::Limits;
 use tokio::time::Instant;
 
 pub(crate) use crate::limit::semaphore::{Permit, Semaphore, WaitQueue, wait};
+use flotilla_spec::LimitScope;
+
 use crate::{
-    config::LimitScope,
     limit::{
         lock,
         shared::{SharedLimits, lease::Resource},

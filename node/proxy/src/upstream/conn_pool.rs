@@ -17,10 +17,9 @@ use std::{
 };
 
 use flotilla_http::head::{Head, KnownHeader};
-use flotilla_spec::CheckKind;
+use flotilla_spec::{CheckKind, TcpKeepalive, UpstreamProtocol};
 
 use crate::{
-    config::{TcpKeepalive, UpstreamProtocol},
     metrics::{AppMetrics, TargetDetailMetrics, TargetMetrics},
     model::PoolSettings,
     net::{address::Address, socket::socket_keepalive, stream::Stream},

@@ -23,14 +23,13 @@ use std::{
     time::Duration,
 };
 
-use flotilla_spec::Limits;
+use flotilla_spec::{Limits, UpstreamProtocol};
 use futures_util::future::{Either, select};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
     access_log::AttemptLog,
-    config::UpstreamProtocol,
     limit::{memory::SHARE_FACTOR, semaphore::Lane},
     metrics::{AppMetrics, Outcome},
     net::{address::Address, stream::Stream},

@@ -4,6 +4,7 @@ use std::{
     future::poll_fn, io, net::SocketAddr, path::Path, pin::pin, sync::Arc, task::Poll, time::Duration,
 };
 
+use flotilla_spec::UpstreamProtocol;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::{
     io::Interest,
@@ -14,7 +15,6 @@ use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::UpstreamProtocol,
     net::{
         address::Address, batch::BatchedSocket, socket::self_connect::reject_self_connect, stream::Stream,
     },

@@ -10,6 +10,7 @@ use std::{
     sync::Arc,
 };
 
+use flotilla_spec::Family;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -17,7 +18,6 @@ use super::{
     life_cycle::{Answer, OVERDUE_AFTER, Publisher, Report},
     resolve::{Query, ResolvedAddress, SrvData},
 };
-use crate::config::Family;
 
 /// Name of the service discovery source that resolves targets such as `docker:app=web`.
 const DOCKER: &str = "docker";

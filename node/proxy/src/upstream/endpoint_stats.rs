@@ -154,8 +154,9 @@ fn increment(count: &AtomicU64) {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_spec::Breaker;
+
     use super::*;
-    use crate::config::BreakerConfig;
 
     fn stats(change: impl FnOnce(&mut PoolSettings)) -> (Arc<EndpointStats>, Arc<Notify>) {
         let mut pool = PoolSettings::default();
@@ -213,7 +214,7 @@ mod tests {
 
     #[test]
     fn a_breaker_counts_over_all_workers() {
-        let (record, notify) = stats(|pool| pool.breaker = Some(BreakerConfig::default()));
+        let (record, notify) = stats(|pool| pool.breaker = Some(Breaker::default()));
         for (worker, outcome) in [(0, Outcome::Success), (1, Outcome::Error), (1, Outcome::Failed)] {
             record.report(worker, outcome, false);
         }

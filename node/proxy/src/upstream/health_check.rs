@@ -17,7 +17,7 @@ use tokio::{
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
-    config::ProxyVersion,
+    model::ProxyVersion,
     net::{
         address::Address,
         proxy_protocol::{self, Tlvs},

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Family;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::{
@@ -26,7 +27,7 @@ use super::{
     life_cycle::{Answer, NameState, Publisher, Report},
     resolve::{Query, QueryKind, ResolvedAddress, SrvData},
 };
-use crate::{Concern, config::Family, limit::lock};
+use crate::{Concern, limit::lock};
 
 /// How long after the start the files of unused targets are kept for apps that have yet to start. Later, their
 /// addresses may belong to other servers.
@@ -244,11 +245,12 @@ impl Drop for Entry {
 
 #[cfg(test)]
 mod tests {
+    use flotilla_spec::Resolve;
+
     use super::*;
-    use crate::config::ResolveConfig;
 
     fn query(target: &str) -> Query {
-        Query::new(target, QueryKind::Source, &ResolveConfig::default())
+        Query::new(target, QueryKind::Source, &Resolve::default())
     }
 
     /// A file of version 0.3.

@@ -12,13 +12,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Family;
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
 };
 
 use super::{Resolution, resolve::ResolvedAddress};
-use crate::{config::Family, limit::lock};
+use crate::limit::lock;
 
 /// How long the addresses of a name that no longer exists stay in use, as with HAProxy's `hold nx`.
 pub(super) const ABSENT_HOLD: Duration = Duration::from_secs(30);

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use flotilla_spec::Outlier;
 use tokio::time::Instant;
 
-use crate::{config::OutlierConfig, metrics::Outcome};
+use crate::metrics::Outcome;
 
 /// Maximum ejection time, however often the endpoint was ejected before.
 const EJECTION_MAX: Duration = Duration::from_secs(300);
@@ -28,7 +29,7 @@ impl Ejection {
 
     /// Ejects the endpoint for the base ejection time multiplied by its ejection count. The count decreases by one for
     /// each base ejection time that the endpoint has been in service since its last ejection ended.
-    pub(super) fn eject(&mut self, config: &OutlierConfig, now: Instant) {
+    pub(super) fn eject(&mut self, config: &Outlier, now: Instant) {
         let served = self.restored_at.map_or(Duration::ZERO, |since| now - since);
         let decay = served.as_millis() / config.ejection.as_millis().max(1);
         let before = self.count.saturating_sub(u32::try_from(decay).unwrap_or(u32::MAX));
@@ -55,13 +56,13 @@ impl Ejection {
 
 /// Whether outlier detection may eject one more of a pool's `total` endpoints when `ejected` are already ejected. It
 /// never ejects more than the configured percentage, nor the last endpoint.
-pub(super) fn may_eject(ejected: usize, total: usize, config: &OutlierConfig) -> bool {
+pub(super) fn may_eject(ejected: usize, total: usize, config: &Outlier) -> bool {
     ejected + 1 < total && (ejected + 1) * 100 <= total * config.max_ejected as usize
 }
 
 /// Classifies a response. A status says nothing about the endpoint's other requests, unless the spec lists it.
 #[inline]
-pub(super) fn outcome_of(status: u16, grpc_status: Option<u32>, config: &OutlierConfig) -> Outcome {
+pub(super) fn outcome_of(status: u16, grpc_status: Option<u32>, config: &Outlier) -> Outcome {
     match grpc_status.and_then(http_status).unwrap_or(status) {
         ..400 => Outcome::Success,
         status if config.status.iter().any(|(from, to)| (*from..=*to).contains(&status)) => Outcome::Failed,
@@ -83,7 +84,7 @@ mod tests {
 
     #[test]
     fn ejection_time_grows_up_to_a_limit_and_decays_while_the_endpoint_is_healthy() {
-        let config = OutlierConfig { ejection: Duration::from_secs(30), ..OutlierConfig::default() };
+        let config = Outlier { ejection: Duration::from_secs(30), ..Outlier::default() };
         let start = Instant::now();
         let mut ejection = Ejection::default();
         let mut now = start;
@@ -120,7 +121,7 @@ mod tests {
             (100, 3, 2),
             (0, 9, 0),
         ] {
-            let config = OutlierConfig { max_ejected, ..OutlierConfig::default() };
+            let config = Outlier { max_ejected, ..Outlier::default() };
             let out = (0..all).take_while(|&out| may_eject(out, all, &config)).count();
             assert_eq!(out, expected, "{max_ejected} % of {all}");
         }
@@ -129,7 +130,7 @@ mod tests {
     #[test]
     fn only_a_listed_status_is_a_failure() {
         use Outcome::{Error, Failed, Success};
-        let listed = OutlierConfig { status: vec![(429, 429), (502, 504)], ..OutlierConfig::default() };
+        let listed = Outlier { status: vec![(429, 429), (502, 504)], ..Outlier::default() };
         for (status, grpc_status, expected) in [
             (200, None, [Success, Success]),
             (404, None, [Success, Success]),
@@ -141,7 +142,7 @@ mod tests {
             (200, Some(14), [Error, Failed]),
             (200, Some(17), [Success, Success]),
         ] {
-            let outcomes = [&OutlierConfig::default(), &listed].map(|it| outcome_of(status, grpc_status, it));
+            let outcomes = [&Outlier::default(), &listed].map(|it| outcome_of(status, grpc_status, it));
             assert_eq!(outcomes, expected, "{status} {grpc_status:?}");
         }
         assert!(
@@ -153,7 +154,7 @@ mod tests {
     fn an_ejection_ends_on_time() {
         for setting in [1, 150, 999, 1_000, 1_001, 2_500, 600_001].map(Duration::from_millis) {
             let (mut ejection, start) = (Ejection::default(), Instant::now());
-            ejection.eject(&OutlierConfig { ejection: setting, ..OutlierConfig::default() }, start);
+            ejection.eject(&Outlier { ejection: setting, ..Outlier::default() }, start);
             let restored = [setting - Duration::from_nanos(1), setting]
                 .map(|age| ejection.restore_if_expired(start + age));
             assert_eq!(restored, [false, true], "{setting:?}");

@@ -7,11 +7,10 @@ use std::{
 };
 
 use flotilla_http::head::Head;
-use flotilla_spec::CheckKind;
+use flotilla_spec::{CheckKind, HashOn, LimitScope, MetricsDetail};
 use tokio_util::sync::DropGuard;
 
 use crate::{
-    config::{HashOn, LimitScope, MetricsDetail},
     limit::shared::{SharedLimits, lease::Resource},
     model::{AppSettings, PoolSettings},
     tls::upstream::UpstreamTransport,

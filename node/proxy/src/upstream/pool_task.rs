@@ -27,6 +27,8 @@ pub(super) use self::{
     extra_checks::{CheckRequests, ClientFailures},
     failover::SharedChoice,
 };
+use flotilla_spec::{ResolveMode, UpstreamProtocol};
+
 use super::{
     NamedAddress, OnChange, PoolContext, TargetOverrides, Upstream,
     balance::Layout,
@@ -43,9 +45,8 @@ use super::{
     shared_check::{CheckOutcome, SharedCheck, Subscription},
 };
 use crate::{
-    config::{ResolveMode, TransportProtocol, UpstreamProtocol},
     metrics,
-    model::PoolSettings,
+    model::{PoolSettings, TransportProtocol},
     tls::upstream::UpstreamTransport,
 };
 

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::{Family, Resolve, ResolveMode};
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
@@ -31,11 +32,7 @@ use super::{
     life_cycle::{Answer, NameState, OVERDUE_AFTER, Publisher, Report},
     scale,
 };
-use crate::{
-    config::{Family, ResolveConfig, ResolveMode},
-    limit::lock,
-    metrics,
-};
+use crate::{limit::lock, metrics};
 
 mod client;
 mod dial;
@@ -93,8 +90,8 @@ pub(super) enum QueryKind {
 }
 
 impl Query {
-    pub(super) fn new(host: &str, kind: QueryKind, config: &ResolveConfig) -> Self {
-        let ResolveConfig { mode: _, family, min_ttl, max_ttl, stale } = *config;
+    pub(super) fn new(host: &str, kind: QueryKind, config: &Resolve) -> Self {
+        let Resolve { mode: _, family, min_ttl, max_ttl, stale } = *config;
         Self { host: host.into(), kind, family, min_ttl, max_ttl, stale, is_udp: false }
     }
 

@@ -5,9 +5,7 @@
 
 use std::{cell::Cell, time::Duration};
 
-use flotilla_spec::{Backoff, Retry};
-
-use crate::config::{RetryMethods, RetryOn};
+use flotilla_spec::{Backoff, Retry, RetryMethods, RetryOn};
 
 /// The reason why an attempt to forward a request to an endpoint failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -26,7 +26,7 @@ use super::{
     health_check::{self, Probe},
 };
 use crate::{
-    app_group::Membership, config::ProxyVersion, limit::lock, metrics, net::address::Address,
+    app_group::Membership, limit::lock, metrics, model::ProxyVersion, net::address::Address,
     tls::upstream::TlsFingerprint,
 };
 

@@ -10,7 +10,7 @@ use flotilla_http::head::Head;
 use flotilla_spec::{SameSite, StickyCookie};
 
 use super::{EndpointSet, conn_pool::LocalEndpoint};
-use crate::{config::StickyCookieConfig, net::address::Address};
+use crate::{model::StickyCookieConfig, net::address::Address};
 
 /// The value of a sticky session cookie: an HMAC-SHA-256, truncated to half its length (RFC 2104 §5).
 type Token = [u8; 16];

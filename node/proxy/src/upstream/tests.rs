@@ -1,12 +1,10 @@
 use std::{net::SocketAddr, time::Duration};
 
+use flotilla_spec::{Family, Outlier, Resolve, ResolveMode, Target, TcpKeepalive, UpstreamProtocol};
 use tokio::{net::TcpListener, sync::watch};
 
 use super::{resolve::tests::NameServer, *};
-use crate::config::{
-    BalanceConfig, CheckConfig, CheckKind, Family, OutlierConfig, ResolveConfig, ResolveMode, TargetConfig,
-    TcpKeepalive, UpstreamProtocol,
-};
+use crate::config::{BalanceConfig, CheckConfig, CheckKind};
 
 const POOL_CONTEXT: PoolContext<'_> =
     PoolContext { app: "app", pool: "default", zone: Some("a"), workers: 1 };
@@ -28,7 +26,7 @@ impl Fixture {
             PoolServices::new(resolver.unwrap_or_else(Resolver::system)),
             &pool.clone().into(),
             super::health_check_transport(&pool.clone().into()).unwrap(),
-            crate::config::TransportProtocol::Tcp,
+            crate::model::TransportProtocol::Tcp,
             super::Exclusions::default(),
             &Arc::default(),
             None,
@@ -72,7 +70,7 @@ fn available(upstream: &Upstream) -> Vec<SocketAddr> {
 
 fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
     let short = Duration::from_millis(20);
-    let target = |address: &String| TargetConfig::new(address, 100);
+    let target = |address: &String| Target::new(address, 100);
     PoolConfig {
         sends_target_host: false,
         sticky_cookie: None,
@@ -80,14 +78,14 @@ fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
         target_hard: None,
         limit_scope: None,
         targets: targets.iter().map(target).collect(),
-        resolve: ResolveConfig {
+        resolve: Resolve {
             mode: ResolveMode::All,
             family: Family::Any,
             min_ttl: Duration::ZERO,
             max_ttl: short,
             stale: Duration::from_secs(600),
         },
-        outlier: OutlierConfig::default(),
+        outlier: Outlier::default(),
         breaker: None,
         balance: BalanceConfig { panic_threshold: 0, ..BalanceConfig::default() },
         check: CheckConfig {

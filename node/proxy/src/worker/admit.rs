@@ -15,13 +15,13 @@ use super::{
     session::{AdmittedConnection, AppPermits, SourceLimitPermit},
 };
 use crate::{
-    config::Protocol,
     limit::{
         admission::{ConnectionPermit, LimitReached},
         memory::SHARE_FACTOR,
         semaphore::Permit,
     },
     metrics,
+    model::Protocol,
     net::close::reset_on_close,
     rules::fixed_response::FixedResponse,
     suspension::Decision,

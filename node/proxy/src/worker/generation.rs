@@ -9,7 +9,6 @@ use metrics::Counter;
 use crate::{
     access_log,
     bans::LocalBans,
-    config::Protocol,
     generation::{
         layers::Next,
         state::{ActiveConfig, Generation, UserCount},
@@ -17,6 +16,7 @@ use crate::{
     },
     limit::memory::Account,
     metrics::{AppMetrics, AuthMetrics, CacheMetrics, PortMetrics, TlsMetrics, UdpMetrics},
+    model::Protocol,
     runtime::client::AppId,
     suspension::LocalSuspensions,
     upstream::{connect::PendingQueue, pool::LocalPool, retry},

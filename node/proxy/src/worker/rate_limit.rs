@@ -2,15 +2,13 @@
 
 use std::net::IpAddr;
 
+use flotilla_spec::RateKey;
 use tokio::time::Instant;
 
 use super::{Worker, admit::RejectReason, generation::WorkerConfig};
-use crate::{
-    config::RateKey,
-    limit::{
-        rate_limit::{Check, Key, RateLimiter},
-        top_keys,
-    },
+use crate::limit::{
+    rate_limit::{Check, Key, RateLimiter},
+    top_keys,
 };
 
 impl WorkerConfig {

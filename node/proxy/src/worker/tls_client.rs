@@ -13,11 +13,10 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_spec::tls_algorithms::Algorithms;
+use flotilla_spec::{TlsVersion, tls_algorithms::Algorithms};
 use rustls::pki_types::CertificateDer;
 
 use crate::{
-    config::TlsVersion,
     generation::state::ActiveConfig,
     port::PortBinding,
     runtime::clock::{AbortHandle, Timer},

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_api::health::list_names;
-use flotilla_proxy::{GenerationStatus, PortState, config::TransportProtocol};
+use flotilla_proxy::{GenerationStatus, PortState, model::TransportProtocol};
 use flotilla_raft_store::{Desired, Fleet, NodeId};
 use flotilla_spec::Protocol;
 

@@ -14,7 +14,8 @@ use std::{
 
 use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flotilla_proxy::{ClientPolicies, ClientPolicy, Proxy, config::ClientAuth};
+use flotilla_proxy::{ClientPolicies, ClientPolicy, Proxy};
+use flotilla_spec::ClientAuth;
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -128,7 +129,7 @@ async fn receive_updates(data_dir: &Path, proxy: &Proxy) -> anyhow::Result<()> {
 fn enforce(proxy: &Proxy, line: &str) -> anyhow::Result<()> {
     let Update { app, address, is_optional, ca, crls } = serde_json::from_str(line)?;
     let policy = ClientPolicy {
-        mode: if is_optional { ClientAuth::Optional } else { ClientAuth::Required },
+        mode: if is_optional { ClientAuth::Optional } else { ClientAuth::Require },
         ca: STANDARD.decode(ca)?,
         crls: crls.map(|crls| STANDARD.decode(crls)).transpose()?,
     };

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use flotilla_proxy::config::Family;
+use flotilla_spec::Family;
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde_json::Value;

@@ -127,7 +127,7 @@ pub(super) fn is_live(fleet: &Fleet, is_leader: bool, key: &Key) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use flotilla_proxy::{Phase, PortState, PortStatus, Resolution, TargetStatus, config::TransportProtocol};
+    use flotilla_proxy::{Phase, PortState, PortStatus, Resolution, TargetStatus, model::TransportProtocol};
     use flotilla_raft_store::{ApplyApp, Balancer, BalancerKind, Change};
 
     use super::*;

@@ -3,12 +3,12 @@
 use std::{cell::Cell, io, mem::MaybeUninit, pin::pin, time::Duration};
 
 use bytes::BytesMut;
+use flotilla_spec::ProxyMode;
 use socket2::SockRef;
 use tokio::{io::Interest, net::TcpStream};
 
 use super::RejectReason;
 use crate::{
-    config::ProxyProtocol,
     limit::admission::ConnectionPermit,
     net::proxy_protocol::{self, Header, ParseError, ParseOutcome},
     runtime::clock::{Expiry, Timer},
@@ -38,28 +38,28 @@ pub(super) async fn identify_client(
         .shared
         .listener_filters
         .as_ref()
-        .map_or(ProxyProtocol::Off, |filters| filters.proxy_protocol);
+        .map_or(ProxyMode::Off, |filters| filters.proxy_protocol);
     let is_trusted = worker_config.shared.trusts_proxy_header(client.peer.ip());
     // The fleet makes its balancers send a header to every port that accepts one, and cannot know their source address.
     // Waiting for it would delay other clients only where the server may speak first.
     let client_speaks_first = worker_config.shared.protocol.is_http() || worker_config.shared.tls().is_some();
     let is_skipped = !is_trusted
-        && proxy == ProxyProtocol::Accept
+        && proxy == ProxyMode::Accept
         && (client_speaks_first || admission.is_balancer(client.peer.ip()));
     let mut permit = match (is_trusted, proxy) {
         // A trusted proxy carries many clients, so it is exempt from the per-source limit.
         (true, _) => admission.admit_without_source()?,
-        (false, ProxyProtocol::Off | ProxyProtocol::Accept) => admission.admit(client.peer.ip())?,
-        (false, ProxyProtocol::Require) => return Err(RejectReason::ProxyHeader),
+        (false, ProxyMode::Off | ProxyMode::Accept) => admission.admit(client.peer.ip())?,
+        (false, ProxyMode::Require) => return Err(RejectReason::ProxyHeader),
     };
     permit.descriptors_left = worker.descriptors.room_above(stream);
     if !is_trusted && !is_skipped {
         return Ok(permit);
     }
     let is_optional = match proxy {
-        ProxyProtocol::Off => return Ok(permit),
-        ProxyProtocol::Accept => true,
-        ProxyProtocol::Require => false,
+        ProxyMode::Off => return Ok(permit),
+        ProxyMode::Accept => true,
+        ProxyMode::Require => false,
     };
     let deadline = worker.clock.after(worker.shared.handshake_limits.proxy_header_timeout);
     let has_sent_data = Cell::new(false);

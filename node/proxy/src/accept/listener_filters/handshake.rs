@@ -3,6 +3,7 @@
 use std::{fmt, io, rc::Rc};
 
 use bytes::{Bytes, BytesMut};
+use flotilla_spec::TlsVersion;
 use rustls::{HandshakeKind, ProtocolVersion};
 use tokio::net::TcpStream;
 use tokio_rustls::StartHandshake;
@@ -10,7 +11,7 @@ use tokio_rustls::StartHandshake;
 use super::hello;
 use crate::{
     accept::client_hello::{self, PeekResult},
-    config::{Protocol, TlsVersion},
+    model::Protocol,
     net::{batch::BatchedSocket, close::CloseReason, stream::Stream},
     port::ServerName,
     rules::connection_info::TlsSession,

@@ -14,7 +14,7 @@ use tokio::{
 use tracing::info;
 
 use super::{Lines, RETRY_DELAY, WRITE_TIMEOUT, destination, report_loss};
-use crate::{Concern, config::LogTo, limit::lock, metrics, net::raw_io::undelivered};
+use crate::{Concern, limit::lock, metrics, model::LogTo, net::raw_io::undelivered};
 
 /// How long a server may accept nothing before the connection is replaced. It may have vanished.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);

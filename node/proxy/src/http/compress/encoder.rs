@@ -4,9 +4,8 @@ use std::io::{self, Write as _};
 
 use brotli::CompressorWriter;
 use flate2::{Compression, write::GzEncoder};
+use flotilla_spec::ContentCoding;
 use zstd::zstd_safe::CParameter;
-
-use crate::config::ContentCoding;
 
 /// Base-2 logarithm of the zstd and Brotli window size. A larger window would compress large texts slightly better, but
 /// use more memory per in-flight response than gzip does.

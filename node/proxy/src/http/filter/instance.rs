@@ -10,12 +10,12 @@ use std::{
 };
 
 use flotilla_filter::{Call, Crash};
+use flotilla_spec::FilterFailure;
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::time::{Instant, sleep_until};
 
 use super::http_call;
 use crate::{
-    config::FilterFailure,
     generation::{
         filters::{Instance, StartOutcome},
         state::{ActiveConfig, Generation},

@@ -1,11 +1,11 @@
 //! The rate limit phase of a request, and the `RateLimit` headers of its response.
 
 use flotilla_http::head::Head;
+use flotilla_spec::RateKey;
 use tokio::time::Instant;
 
 use super::{Exchange, RequestBuffers};
 use crate::{
-    config::RateKey,
     http::connection::{Connection, Downstream},
     limit::{
         rate_limit::{Check, Decision, Key, RateLimited, RateLimiter},

@@ -10,6 +10,7 @@ use flotilla_http::{
     h1::Framing,
     head::{Head, KnownHeader},
 };
+use flotilla_spec::ContentCoding;
 
 use super::{
     Exchange, IDLE_RESPONSE_BYTES, KeepAlive, RequestBuffers, admit::RoutedRequest, memory_needed,
@@ -18,7 +19,6 @@ use super::{
 use crate::{
     access_log::Reason,
     cache::{conditional::Conditions, directives::Directives, vary::add_vary},
-    config::ContentCoding,
     http::{
         body::{BodyDecoder, BodyEncoding, BodyReader, BodySource as _, MessageWriter},
         body_copy::{self, BodyCopy},

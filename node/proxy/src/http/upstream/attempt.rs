@@ -10,11 +10,11 @@ use flotilla_http::{
     h2::client::HeadError,
     head::{Head, KnownHeader},
 };
+use flotilla_spec::UpstreamProtocol;
 
 use super::{AttemptError, RequestSource, UploadState, UpstreamRequest};
 use crate::{
     access_log::{AttemptLog, trace},
-    config::UpstreamProtocol,
     http::{
         body::{MessageWriter, TransferError},
         deadline::{Deadline, TimeoutKind},

@@ -16,11 +16,11 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_spec::UpstreamProtocol;
 use tokio::{sync::Notify, time::timeout};
 
 use super::{UpstreamRequest, version};
 use crate::{
-    config::UpstreamProtocol,
     generation::state::Generation,
     http::deadline::{Deadline, TimeoutKind},
     rules::{

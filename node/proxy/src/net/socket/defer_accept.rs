@@ -92,7 +92,7 @@ fn defers(_: &Socket) -> bool {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-    use crate::{config::TransportProtocol, net::port_key::PortKey};
+    use crate::{model::TransportProtocol, net::port_key::PortKey};
 
     #[test]
     fn defer_accept_is_enabled_only_while_allowed_and_a_new_process_can_disable_it() {

@@ -5,7 +5,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use crate::config::TransportProtocol;
+use crate::model::TransportProtocol;
 
 /// Returns the process whose socket conflicts with `address`, as `name (pid 1)`. `None` if it is not visible to this
 /// process.

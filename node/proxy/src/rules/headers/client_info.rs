@@ -6,10 +6,10 @@ use std::{
 };
 
 use flotilla_http::head::Head;
+use flotilla_spec::TlsVersion;
 
 use super::forwarded;
 use crate::{
-    config::TlsVersion,
     net::ip_rules::Networks,
     rules::split::{AddressKind, SplitKey},
 };

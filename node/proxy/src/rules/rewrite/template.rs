@@ -6,12 +6,14 @@ use flotilla_http::{
     head::Head,
     percent::{decoded_bytes, write_component, write_encoded},
 };
-use flotilla_spec::template::{self, Part, Placeholder};
+use flotilla_spec::{
+    TlsVersion,
+    template::{self, Part, Placeholder},
+};
 use regex::bytes::Regex;
 
 use crate::{
     auth::Claims,
-    config::TlsVersion,
     rules::{
         connection_info::TlsSession,
         headers::{self, ClientInfo},

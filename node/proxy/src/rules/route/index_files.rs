@@ -4,10 +4,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use super::Router;
-use crate::{
-    config::PathMatch,
-    model::{Action, RouteSettings},
-};
+use crate::model::{Action, PathMatch, RouteSettings};
 
 #[derive(Debug)]
 pub(super) struct Protection {

@@ -6,16 +6,15 @@ use flotilla_http::{
     head::{Head, protected::is_same_variable},
     percent::form_decoded,
 };
-use flotilla_spec::Scheme;
+use flotilla_spec::{Override, Scheme, ValueMatch};
 use http::Method;
 use regex::bytes::{Regex, RegexBuilder};
 
 use super::{CompileError, PathForm, expression::Expression};
 use crate::{
-    config::{Override, RespondConfig, StringMatch, ValueMatch},
     filesystem::SecretValue,
     metrics::LocalCounter,
-    model::{Action, RouteSettings},
+    model::{Action, FieldMatch, RespondConfig, RouteSettings},
     rules::{
         headers::{self, ClientInfo},
         path,
@@ -216,7 +215,7 @@ impl Matchers {
         role: Role,
         form: PathForm,
     ) -> Result<Option<Matchers>, CompileError> {
-        let compile_all = |list: &[ValueMatch]| {
+        let compile_all = |list: &[FieldMatch]| {
             list.iter().map(|config| ValueMatcher::compile(route, config)).collect::<Result<Vec<_>, _>>()
         };
         let expression = route
@@ -279,16 +278,16 @@ impl Matchers {
 }
 
 impl ValueMatcher {
-    fn compile(route: &RouteSettings, config: &ValueMatch) -> Result<ValueMatcher, CompileError> {
+    fn compile(route: &RouteSettings, config: &FieldMatch) -> Result<ValueMatcher, CompileError> {
         let value = match &config.value {
-            StringMatch::Exact(value) if SecretValue::is_reference(value) => {
+            ValueMatch::Exact(value) if SecretValue::is_reference(value) => {
                 let secret = SecretValue::resolve(value).map_err(EditError::Secret);
                 ValueCondition::Secret(secret.map_err(super::edit_error(route))?)
             }
-            StringMatch::Exact(value) => ValueCondition::Exact(value.as_bytes().into()),
-            StringMatch::Present(true) => ValueCondition::Present,
-            StringMatch::Present(false) => ValueCondition::Absent,
-            StringMatch::Regex(text) => ValueCondition::Regex(Box::new(compile_route_pattern(route, text)?)),
+            ValueMatch::Exact(value) => ValueCondition::Exact(value.as_bytes().into()),
+            ValueMatch::Present(true) => ValueCondition::Present,
+            ValueMatch::Present(false) => ValueCondition::Absent,
+            ValueMatch::Regex(text) => ValueCondition::Regex(Box::new(compile_route_pattern(route, text)?)),
         };
         Ok(ValueMatcher { name: config.name.as_bytes().into(), value })
     }

@@ -133,7 +133,7 @@ mod tests {
         super::{PathForm, Router},
         *,
     };
-    use crate::config::{PathMatch, RouteConfig};
+    use crate::{config::RouteConfig, model::PathMatch};
 
     const PATH: &str = "(/[abc]){1,3}/?|/";
 

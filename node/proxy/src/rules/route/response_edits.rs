@@ -5,8 +5,7 @@ use flotilla_spec::ResponseRule;
 use regex::bytes::Regex;
 
 use crate::{
-    config::EditConfig,
-    model::edits,
+    model::{EditConfig, edits},
     rules::{
         headers::has_media_type,
         rewrite::{EditError, HeaderEdits, Template, TemplateInput, validate_header},

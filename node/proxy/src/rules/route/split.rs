@@ -3,11 +3,11 @@
 use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use flotilla_http::head::Head;
+use flotilla_spec::HashOn;
 
 use super::{CompileError, PoolCookie};
 use crate::{
-    config::{HashOn, SplitConfig},
-    model::{PoolSettings, RouteSettings},
+    model::{PoolSettings, RouteSettings, SplitConfig},
     upstream::{self, hash_key::mix},
 };
 

@@ -1,9 +1,11 @@
 use flotilla_http::head::Head;
+use flotilla_spec::ValueMatch;
 
 use super::*;
 use crate::{
-    config::{MirrorConfig, RespondConfig, RouteConfig, RouteTo, SplitConfig, StringMatch, ValueMatch},
+    config::{MirrorConfig, RouteConfig, RouteTo},
     metrics::LocalCounter,
+    model::{FieldMatch, RespondConfig, SplitConfig},
     rules::headers::ClientInfo,
 };
 
@@ -238,12 +240,12 @@ fn headers_and_query_parameters_narrow_a_route() {
     let parse_condition = |text: &str| {
         let (name, value) = text.split_once('=').unwrap();
         let value = match (value, value.strip_prefix('~')) {
-            ("+", _) => StringMatch::Present(true),
-            ("-", _) => StringMatch::Present(false),
-            (_, Some(pattern)) => StringMatch::Regex(pattern.to_owned()),
-            (exact, None) => StringMatch::Exact(exact.to_owned()),
+            ("+", _) => ValueMatch::Present(true),
+            ("-", _) => ValueMatch::Present(false),
+            (_, Some(pattern)) => ValueMatch::Regex(pattern.to_owned()),
+            (exact, None) => ValueMatch::Exact(exact.to_owned()),
         };
-        ValueMatch { name: name.to_owned(), value }
+        FieldMatch { name: name.to_owned(), value }
     };
     for (headers, query, target, header_lines, should_match) in [
         ("X-Beta=1", "", "/", "x-beta: 1", true),
@@ -303,7 +305,7 @@ fn headers_and_query_parameters_narrow_a_route() {
 #[test]
 fn neither_a_repeated_value_nor_an_error_gets_past_a_guard() {
     let to =
-        RouteTo::Respond(crate::config::RespondConfig { status: 403, headers: Vec::new(), body: "".into() });
+        RouteTo::Respond(crate::model::RespondConfig { status: 403, headers: Vec::new(), body: "".into() });
     let expr = Some(r#"request.headers.a == "bad" || int(request.query.n) > 5"#.to_owned());
     let routes = [RouteConfig { expr, to, ..RouteConfig::hosts("r", Vec::<String>::new(), "p") }];
     let router = Router::compile(&routes, &[], PathForm::Normalized).unwrap();
@@ -507,7 +509,9 @@ fn compile_errors_name_the_route_and_the_cause() {
 
 #[test]
 fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
-    use crate::config::{RespondConfig, StringMatch, ValueMatch};
+    use flotilla_spec::ValueMatch;
+
+    use crate::model::{FieldMatch, RespondConfig};
     let open = || RouteConfig::hosts("r", Vec::<String>::new(), "p");
     let refusing = |route: RouteConfig| RouteConfig {
         to: RouteTo::Respond(RespondConfig { status: 403, headers: Vec::new(), body: "".into() }),
@@ -520,7 +524,7 @@ fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
     };
     for kind in ["query", "expr", "header", "header expr"] {
         let matching = |value: &str| {
-            let list = vec![ValueMatch { name: "x-do".into(), value: StringMatch::Exact(value.into()) }];
+            let list = vec![FieldMatch { name: "x-do".into(), value: ValueMatch::Exact(value.into()) }];
             match kind {
                 "query" => RouteConfig { query: list, ..open() },
                 "expr" => RouteConfig { expr: Some(format!("request.query['x-do'] == '{value}'")), ..open() },
@@ -567,7 +571,7 @@ fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
 fn a_guard_for_get_also_matches_head() {
     for (status, matches_head) in [(403, true), (200, false)] {
         let to =
-            RouteTo::Respond(crate::config::RespondConfig { status, headers: Vec::new(), body: "".into() });
+            RouteTo::Respond(crate::model::RespondConfig { status, headers: Vec::new(), body: "".into() });
         let route =
             RouteConfig { methods: vec!["GET".to_owned()], to, ..RouteConfig::hosts("r", ["a"], "p") };
         let router = Router::compile(&[route], &[], PathForm::Normalized).unwrap();

@@ -25,7 +25,7 @@ fn policy(bundle: &[&Cert], crls: &str) -> Result<Arc<Policy>, String> {
     let ca = bundle.iter().flat_map(|ca| ca.pem().into_bytes()).collect();
     let crls = (!crls.is_empty()).then(|| crls.into());
     Policy::new(
-        Some(Arc::new(ClientPolicy { mode: ClientAuth::Required, ca, crls })),
+        Some(Arc::new(ClientPolicy { mode: ClientAuth::Require, ca, crls })),
         Path::new("ca"),
         Path::new("crl"),
     )
@@ -126,7 +126,7 @@ fn a_ca_is_accepted_as_a_client_only_if_it_is_self_signed_and_listed() {
 fn a_crl_in_the_file_of_the_ca_is_applied() {
     let staff = root("staff");
     let ca = (staff.pem() + &staff.crl(1, &[2])).into_bytes();
-    let source = ClientPolicy { mode: ClientAuth::Required, ca, crls: None };
+    let source = ClientPolicy { mode: ClientAuth::Require, ca, crls: None };
     let policy = Policy::new(Some(Arc::new(source)), Path::new("ca"), Path::new("")).unwrap();
     for (serial, expected) in [(1, ""), (2, "Revoked")] {
         check("client", policy.verify(&[client(serial, &staff)]), expected);
@@ -137,7 +137,7 @@ fn a_crl_in_the_file_of_the_ca_is_applied() {
 fn a_damaged_ca_is_skipped_but_a_damaged_crl_is_not() {
     let (staff, other) = (root("staff"), root("other"));
     let policy = |ca: String| {
-        let source = ClientPolicy { mode: ClientAuth::Required, ca: ca.into(), crls: None };
+        let source = ClientPolicy { mode: ClientAuth::Require, ca: ca.into(), crls: None };
         Policy::new(Some(Arc::new(source)), Path::new("ca"), Path::new(""))
     };
     let partial = policy(staff.pem() + &other.pem()[..200]).unwrap();
@@ -166,7 +166,7 @@ fn no_way_of_joining_files_loses_a_crl() {
         for (ca, crls) in
             [([bundle.as_bytes(), &joined].concat(), None), (bundle.clone().into(), Some(joined))]
         {
-            let source = Some(Arc::new(ClientPolicy { mode: ClientAuth::Required, ca, crls }));
+            let source = Some(Arc::new(ClientPolicy { mode: ClientAuth::Require, ca, crls }));
             let policy = Policy::new(source, Path::new("ca"), Path::new("crl")).expect(&case);
             for ca in &cas {
                 check(&case, policy.verify(&[client(1, ca)]), "");

@@ -10,7 +10,6 @@ use tokio::sync::watch;
 
 use super::{EndpointState, with_port};
 use crate::{
-    config::TargetConfig,
     model::PoolSettings,
     net::address::{self, Address},
     upstream::{
@@ -81,7 +80,7 @@ pub(super) enum FamilyPreference {
 
 impl Target {
     pub(super) fn new(
-        config: &TargetConfig,
+        config: &flotilla_spec::Target,
         pool: &PoolSettings,
         zone: Option<&str>,
         watch: &mut impl FnMut(&str, QueryKind) -> (Arc<Publisher>, watch::Receiver<NameState>),

@@ -6,7 +6,8 @@ use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::{
-    config::{PoolConfig, StickyCookieConfig, StickyKey},
+    config::PoolConfig,
+    model::{StickyCookieConfig, StickyKey},
     upstream::{
         health::CheckError,
         life_cycle::{Answer, Report},

@@ -9,13 +9,14 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Resolve;
 use tokio::{
     net::TcpStream,
     time::{Instant, timeout},
 };
 
 use super::{FamilyCache, Query, QueryKind, Resolver};
-use crate::{app_group::Membership, config::ResolveConfig, limit::lock, net::happy_eyeballs::race};
+use crate::{app_group::Membership, limit::lock, net::happy_eyeballs::race};
 
 /// How long a caller waits for a lookup before it uses the previous answer (RFC 8767 §5).
 const ANSWER_WAIT: Duration = Duration::from_millis(500);
@@ -98,7 +99,7 @@ async fn with_last_answer(
         let is_absent = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
         all.retain(|other, (_, until)| now < *until && !(is_absent && *other == name));
         let answer = result?;
-        all.insert(name, (answer.clone(), now + ResolveConfig::default().stale));
+        all.insert(name, (answer.clone(), now + Resolve::default().stale));
         io::Result::Ok(answer.0)
     });
     loop {
@@ -117,7 +118,7 @@ async fn look_up(
 ) -> io::Result<HostAnswer> {
     // This reads files, and the caller may be a worker.
     let resolver = tokio::task::spawn_blocking(resolver).await?;
-    let query = Query::new(&host, QueryKind::Host, &ResolveConfig::default());
+    let query = Query::new(&host, QueryKind::Host, &Resolve::default());
     let config = resolver.shared.system.borrow().clone();
     let (_, mut cache) = last_answer(&host).unwrap_or_default();
     let answer = resolver.shared.look_up(&config, &query, &mut cache).await.map_err(|error| {

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use flotilla_spec::Family;
 use futures_util::future::join_all;
 use hickory_proto::rr::{Name, RData, RecordType};
 use tokio::{
@@ -20,10 +21,7 @@ use super::{
     client::{self, LookupError, Records},
     resolv_conf::SystemConfig,
 };
-use crate::{
-    config::Family,
-    upstream::{life_cycle::ABSENT_HOLD, scale_to},
-};
+use crate::upstream::{life_cycle::ABSENT_HOLD, scale_to};
 
 /// Maximum number of hosts that are used from one SRV answer.
 const SRV_HOSTS_MAX: usize = 1_000;

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use flotilla_spec::Family;
 use hickory_proto::rr::{RData, RecordType};
 use tokio::{sync::Semaphore, time::timeout};
 
@@ -10,7 +11,6 @@ use super::{
     lookup::search,
     resolv_conf::{ResolvConf, SystemConfig},
 };
-use crate::config::Family;
 
 pub struct DnsProbe {
     config: SystemConfig,

@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use crate::config::Family;
+use flotilla_spec::Family;
 
 /// Maximum number of DNS servers that are queried (`MAXNS` of resolv.h).
 const SERVERS_MAX: usize = 3;

@@ -7,6 +7,7 @@ use std::{
 };
 
 use flotilla_http::{h1::Framing, head::Head};
+use flotilla_spec::LimitScope;
 use tokio::time::Instant;
 
 use super::download::{Download, Storing};
@@ -20,7 +21,6 @@ use crate::{
         key,
         response::{Body, CachedResponse},
     },
-    config::LimitScope,
     http::{connection::Connection, deadline::Deadline, upstream::UpstreamResponse},
     limit::memory::Need,
     rules::{

@@ -1,3 +1,5 @@
+use flotilla_spec::Resolve;
+
 use super::{
     super::{
         resolv_conf::{Hosts, ResolvConf, ResolverEnv},
@@ -5,14 +7,13 @@ use super::{
     },
     *,
 };
-use crate::config::ResolveConfig;
 
 const NAME: &str = "web.test";
 /// A lookup that ends within this time has not waited for the timeout of [`system_config`].
 const BEFORE_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn query(name: &str, family: Family) -> Query {
-    Query::new(name, QueryKind::Host, &ResolveConfig { family, ..ResolveConfig::default() })
+    Query::new(name, QueryKind::Host, &Resolve { family, ..Resolve::default() })
 }
 
 /// Returns a resolver configuration that queries these servers, with a timeout of 30 seconds each unless `options`

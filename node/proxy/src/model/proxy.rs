@@ -19,7 +19,7 @@ pub struct ProxyConfig {
     /// Maximum number of open connections across all ports. Connections over the limit are closed immediately and counted.
     pub max_connections: usize,
     /// Maximum number of open connections from one client address across all ports. The limit does not apply to load
-    /// balancers: addresses in [`super::PortConfig::trusted_proxies`] or passed to [`crate::proxy::Proxy::set_balancer_addresses`].
+    /// balancers: addresses in a port's `trusted_proxies` or passed to [`crate::proxy::Proxy::set_balancer_addresses`].
     pub max_connections_per_source: usize,
     /// Total number of open connections above which the per-client connection limit applies; 0 = always. The threshold
     /// avoids throttling a load balancer that is not configured as trusted, since all its connections appear to come
