@@ -81,7 +81,7 @@ use std::{borrow::Cow, process::ExitCode};
 use clap::FromArgMatches as _;
 use flotilla_spec::mask;
 #[cfg(feature = "test-build")]
-use {h3_quinn as _, jsonwebtoken as _, metrics_exporter_prometheus as _, opentelemetry_proto as _};
+use {h3_quinn as _, jsonwebtoken as _, metrics_exporter_prometheus as _};
 
 use crate::{
     args::{Cli, CliCommand},

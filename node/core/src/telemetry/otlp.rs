@@ -8,6 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_proxy::Proxy;
 use metrics::counter;
+use opentelemetry_proto::tonic::{resource::v1::Resource, trace::v1::Span};
 use prost::Message as _;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -18,7 +19,6 @@ use crate::{config::Config, telemetry::metrics::Samples};
 mod client;
 mod common;
 mod metric;
-mod proto;
 mod settings;
 mod span;
 
@@ -100,19 +100,19 @@ pub async fn run(
 /// The content of the next export request.
 #[derive(Default)]
 struct PendingSpans {
-    spans: Vec<proto::Span>,
+    spans: Vec<Span>,
     requests: u64,
     bytes: usize,
 }
 
 impl PendingSpans {
-    fn add(&mut self, of_request: Vec<proto::Span>) {
+    fn add(&mut self, of_request: Vec<Span>) {
         self.requests += 1;
-        self.bytes += of_request.iter().map(proto::Span::encoded_len).sum::<usize>();
+        self.bytes += of_request.iter().map(Span::encoded_len).sum::<usize>();
         self.spans.extend(of_request);
     }
 
-    async fn export(self, otlp: &mut OtlpExporter, resource: &proto::Resource, results: &ExportResults) {
+    async fn export(self, otlp: &mut OtlpExporter, resource: &Resource, results: &ExportResults) {
         let Self { spans, requests, .. } = self;
         let sent = otlp.send(&OtlpRequest::Traces(span::request(resource, spans))).await;
         // The collector counts rejected spans, and one request has several, so this is an upper bound.

@@ -6,21 +6,25 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, Uri, header, uri::PathAndQuery};
+use http::{HeaderValue, Request, Response, StatusCode, Uri, header};
 use hyper_util::rt::TokioIo;
+use opentelemetry_proto::tonic::collector::{
+    metrics::v1::{
+        ExportMetricsServiceRequest, ExportMetricsServiceResponse,
+        metrics_service_client::MetricsServiceClient,
+    },
+    trace::v1::{
+        ExportTraceServiceRequest, ExportTraceServiceResponse, trace_service_client::TraceServiceClient,
+    },
+};
 use prost::Message;
 use tonic::{
     Code, Status,
-    client::Grpc,
     metadata::MetadataMap,
     transport::{Channel, Endpoint},
 };
-use tonic_prost::ProstCodec;
 
-use super::{
-    proto::{ExportMetricsServiceRequest, ExportResponse, ExportTraceServiceRequest},
-    settings::Destination,
-};
+use super::settings::Destination;
 use crate::{
     config::OtlpProtocol,
     host::{clock, http_client::retry_after},
@@ -29,8 +33,6 @@ use crate::{
 /// Maximum size of an OTLP collector's response, in bytes. A successful response is empty, or says how much data was
 /// rejected.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
-const TRACES_METHOD: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-const METRICS_METHOD: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
 pub(super) enum OtlpRequest {
     Traces(ExportTraceServiceRequest),
@@ -94,26 +96,23 @@ impl CollectorClient {
     }
 
     async fn send_grpc(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
-        let response = match message {
-            OtlpRequest::Traces(traces) => self.call(TRACES_METHOD, traces.clone()).await,
-            OtlpRequest::Metrics(metrics) => self.call(METRICS_METHOD, metrics.clone()).await,
-        };
-        response.map(PartialSuccess::from).map_err(classify_status)
+        let channel = self.channel.clone();
+        match message {
+            OtlpRequest::Traces(traces) => {
+                let response = TraceServiceClient::new(channel).export(self.grpc_request(traces)).await;
+                Ok(response.map_err(classify_status)?.into_inner().into())
+            }
+            OtlpRequest::Metrics(metrics) => {
+                let response = MetricsServiceClient::new(channel).export(self.grpc_request(metrics)).await;
+                Ok(response.map_err(classify_status)?.into_inner().into())
+            }
+        }
     }
 
-    async fn call(
-        &self,
-        method: &'static str,
-        message: impl Message + 'static,
-    ) -> Result<ExportResponse, Status> {
-        let mut request = tonic::Request::new(message);
+    fn grpc_request<M: Clone>(&self, message: &M) -> tonic::Request<M> {
+        let mut request = tonic::Request::new(message.clone());
         *request.metadata_mut() = MetadataMap::from_headers(self.config.headers.clone());
-        let mut client = Grpc::new(self.channel.clone());
-        client.ready().await.map_err(|err| Status::unknown(format!("the channel is not ready: {err}")))?;
-        Ok(client
-            .unary(request, PathAndQuery::from_static(method), ProstCodec::default())
-            .await?
-            .into_inner())
+        request
     }
 
     async fn send_http(&self, message: &OtlpRequest) -> Result<PartialSuccess, ExportError> {
@@ -134,7 +133,7 @@ impl CollectorClient {
             | StatusCode::GATEWAY_TIMEOUT => return Err(ExportError::retryable(text(), delay)),
             _ => return Err(ExportError::Permanent(text())),
         }
-        decode_success(response)
+        decode_success(message, response)
     }
 
     /// Sends an HTTP request to the OTLP collector over a new connection, which is cheap enough at one request every
@@ -165,12 +164,16 @@ impl ExportError {
 
 /// Decodes a 2xx response to an OTLP/HTTP export request. Some receivers respond with JSON or text instead of protobuf;
 /// such a response counts as a full success.
-fn decode_success(response: Response<Bytes>) -> Result<PartialSuccess, ExportError> {
+fn decode_success(request: &OtlpRequest, response: Response<Bytes>) -> Result<PartialSuccess, ExportError> {
     let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     if !content_type.is_some_and(|value| value.to_ascii_lowercase().contains("protobuf")) {
         return Ok(PartialSuccess::default());
     }
-    let partial = ExportResponse::decode(response.into_body()).map(PartialSuccess::from);
+    let body = response.into_body();
+    let partial = match request {
+        OtlpRequest::Traces(_) => ExportTraceServiceResponse::decode(body).map(PartialSuccess::from),
+        OtlpRequest::Metrics(_) => ExportMetricsServiceResponse::decode(body).map(PartialSuccess::from),
+    };
     partial.map_err(|err| ExportError::Permanent(format!("invalid OTLP response: {err}")))
 }
 
@@ -232,10 +235,19 @@ fn retry_delay(details: &[u8]) -> Option<Duration> {
     Duration::from_secs(seconds.try_into().ok()?).checked_add(Duration::from_nanos(nanos.try_into().ok()?))
 }
 
-impl From<ExportResponse> for PartialSuccess {
-    fn from(response: ExportResponse) -> Self {
+impl From<ExportTraceServiceResponse> for PartialSuccess {
+    fn from(response: ExportTraceServiceResponse) -> Self {
         let partial = response.partial_success.unwrap_or_default();
-        Self { rejected: u64::try_from(partial.rejected).unwrap_or(0), error_message: partial.error_message }
+        let rejected = u64::try_from(partial.rejected_spans).unwrap_or(0);
+        Self { rejected, error_message: partial.error_message }
+    }
+}
+
+impl From<ExportMetricsServiceResponse> for PartialSuccess {
+    fn from(response: ExportMetricsServiceResponse) -> Self {
+        let partial = response.partial_success.unwrap_or_default();
+        let rejected = u64::try_from(partial.rejected_data_points).unwrap_or(0);
+        Self { rejected, error_message: partial.error_message }
     }
 }
 
@@ -266,7 +278,8 @@ mod tests {
     fn only_a_protobuf_response_is_decoded() {
         let rejected = |content_type, body: &'static [u8]| {
             let response = Response::builder().header(header::CONTENT_TYPE, content_type).body(body.into());
-            decode_success(response.unwrap()).ok().map(|partial| partial.rejected)
+            let request = OtlpRequest::Traces(ExportTraceServiceRequest::default());
+            decode_success(&request, response.unwrap()).ok().map(|partial| partial.rejected)
         };
         assert_eq!(rejected("application/json", br#"{"partialSuccess":{}}"#), Some(0));
         assert_eq!(rejected("application/x-protobuf", b"\x0a\x02\x08\x03"), Some(3));

@@ -1,15 +1,17 @@
 //! Converts metrics to OTLP, with the same names, labels and buckets as `/metrics`. Performs no I/O.
 
 use flotilla_proxy::metrics::families::{Family, Kind};
-
-use super::{
-    common::{scope, string_attribute, unix_nanos},
-    proto::{
-        AGGREGATION_TEMPORALITY_CUMULATIVE, Data, ExportMetricsServiceRequest, Gauge, Histogram,
-        HistogramDataPoint, KeyValue, Metric, Number, NumberDataPoint, Resource, ResourceMetrics,
-        ScopeMetrics, Sum,
+use opentelemetry_proto::tonic::{
+    collector::metrics::v1::ExportMetricsServiceRequest,
+    common::v1::KeyValue,
+    metrics::v1::{
+        AggregationTemporality, Gauge, Histogram, HistogramDataPoint, Metric, NumberDataPoint,
+        ResourceMetrics, ScopeMetrics, Sum, metric::Data, number_data_point::Value as Number,
     },
+    resource::v1::Resource,
 };
+
+use super::common::{scope, string_attribute, unix_nanos};
 use crate::telemetry::metrics::{Sample, Samples, Value};
 
 /// Builds the OTLP export requests for all metric series, with at most `max` series in each.
@@ -34,9 +36,10 @@ pub(super) fn requests(
         }
     }
     let request = |metrics| {
-        let scope_metrics = vec![ScopeMetrics { scope: scope(), metrics }];
+        let scope_metrics = vec![ScopeMetrics { scope: scope(), metrics, ..ScopeMetrics::default() }];
         let resource = Some(resource.clone());
-        let resource_metrics = vec![ResourceMetrics { resource, scope_metrics }];
+        let resource_metrics =
+            vec![ResourceMetrics { resource, scope_metrics, ..ResourceMetrics::default() }];
         ExportMetricsServiceRequest { resource_metrics }
     };
     requests.into_iter().map(request).collect()
@@ -53,7 +56,7 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
     let data = match family.kind {
         Kind::Counter => Data::Sum(Sum {
             data_points: series.iter().map(|sample| point(sample, times)).collect(),
-            aggregation_temporality: AGGREGATION_TEMPORALITY_CUMULATIVE,
+            aggregation_temporality: AggregationTemporality::Cumulative.into(),
             is_monotonic: true,
         }),
         Kind::Gauge => {
@@ -61,7 +64,7 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
         }
         Kind::Histogram => Data::Histogram(Histogram {
             data_points: series.iter().map(|sample| histogram(sample, times)).collect(),
-            aggregation_temporality: AGGREGATION_TEMPORALITY_CUMULATIVE,
+            aggregation_temporality: AggregationTemporality::Cumulative.into(),
         }),
     };
     Metric {
@@ -69,6 +72,7 @@ fn metric(family: &Family, series: &[Sample], times: Times) -> Metric {
         description: family.help.to_owned(),
         unit: unit(family.name).to_owned(),
         data: Some(data),
+        ..Metric::default()
     }
 }
 
@@ -91,15 +95,16 @@ fn attributes(sample: &Sample) -> Vec<KeyValue> {
 
 fn point(sample: &Sample, times: Times) -> NumberDataPoint {
     let value = match &sample.value {
-        Value::Integer(number) => Number::Int(i64::try_from(*number).unwrap_or(i64::MAX)),
-        Value::Float(number) => Number::Double(*number),
-        Value::Histogram { sum, .. } => Number::Double(*sum),
+        Value::Integer(number) => Number::AsInt(i64::try_from(*number).unwrap_or(i64::MAX)),
+        Value::Float(number) => Number::AsDouble(*number),
+        Value::Histogram { sum, .. } => Number::AsDouble(*sum),
     };
     NumberDataPoint {
         attributes: attributes(sample),
         start_time_unix_nano: times.start,
         time_unix_nano: times.now,
         value: Some(value),
+        ..NumberDataPoint::default()
     }
 }
 
@@ -116,6 +121,7 @@ fn histogram(sample: &Sample, times: Times) -> HistogramDataPoint {
         sum: Some(sum),
         bucket_counts: counts,
         explicit_bounds: bounds,
+        ..HistogramDataPoint::default()
     }
 }
 

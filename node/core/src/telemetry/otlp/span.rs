@@ -7,19 +7,20 @@ use flotilla_proxy::{
     Address,
     access_log::{Attempt, AttemptDetails, Reason, Trace, is_grpc_error},
 };
-
-use super::{
-    common::{int_attribute, scope, string_array_attribute, string_attribute, unix_nanos},
-    proto::{
-        ExportTraceServiceRequest, KeyValue, Resource, ResourceSpans, SPAN_KIND_CLIENT, SPAN_KIND_INTERNAL,
-        SPAN_KIND_SERVER, STATUS_CODE_ERROR, ScopeSpans, Span, Status,
-    },
+use opentelemetry_proto::tonic::{
+    collector::trace::v1::ExportTraceServiceRequest,
+    common::v1::KeyValue,
+    resource::v1::Resource,
+    trace::v1::{ResourceSpans, ScopeSpans, Span, Status, span::SpanKind, status::StatusCode},
 };
 
+use super::common::{int_attribute, scope, string_array_attribute, string_attribute, unix_nanos};
+
 pub(super) fn request(resource: &Resource, spans: Vec<Span>) -> ExportTraceServiceRequest {
-    let scope_spans = vec![ScopeSpans { scope: scope(), spans }];
+    let scope_spans = vec![ScopeSpans { scope: scope(), spans, ..ScopeSpans::default() }];
     let resource = Some(resource.clone());
-    ExportTraceServiceRequest { resource_spans: vec![ResourceSpans { resource, scope_spans }] }
+    let resource_spans = vec![ResourceSpans { resource, scope_spans, ..ResourceSpans::default() }];
+    ExportTraceServiceRequest { resource_spans }
 }
 
 /// The HTTP methods that the OpenTelemetry semantic conventions allow in `http.request.method`: those of RFC 9110, and
@@ -39,19 +40,20 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
         span_id: trace.id().to_vec(),
         parent_span_id: trace.parent().map(Vec::from).unwrap_or_default(),
         name: span_name(&method, trace.record.route()),
-        kind: SPAN_KIND_SERVER,
+        kind: SpanKind::Server.into(),
         start_time_unix_nano: unix_nanos(trace.began()),
         end_time_unix_nano: unix_nanos(trace.ended()),
         attributes: [common_attributes(&method, error.as_deref()), server_attributes(trace)].concat(),
         status: status(error.as_deref()),
+        ..Span::default()
     }];
-    let child_span = |kind: i32, name: &str| Span {
+    let child_span = |kind: SpanKind, name: &str| Span {
         trace_id: trace_id.clone(),
         trace_state: trace_state.to_string(),
         span_id: rand::random::<[u8; 8]>().to_vec(),
         parent_span_id: trace.id().to_vec(),
         name: name.to_owned(),
-        kind,
+        kind: kind.into(),
         ..Span::default()
     };
     for (index, (attempt, details)) in trace.attempts().zip(trace.attempt_details()).enumerate() {
@@ -61,7 +63,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
             start_time_unix_nano: unix_nanos(choosing),
             end_time_unix_nano: unix_nanos(chosen),
             attributes: vec![string_attribute("flotilla.target", &target.to_string())],
-            ..child_span(SPAN_KIND_INTERNAL, "choose target")
+            ..child_span(SpanKind::Internal, "choose target")
         });
         let error = client_error(response, result);
         let mut attributes = common_attributes(&method, error.as_deref());
@@ -74,7 +76,7 @@ pub(super) fn from_trace(trace: &Trace<'_>) -> Vec<Span> {
             end_time_unix_nano: unix_nanos(ended),
             attributes,
             status: status(error.as_deref()),
-            ..child_span(SPAN_KIND_CLIENT, &span_name(&method, ""))
+            ..child_span(SpanKind::Client, &span_name(&method, ""))
         });
     }
     spans
@@ -234,7 +236,7 @@ fn client_attributes(
 }
 
 fn status(error: Option<&str>) -> Option<Status> {
-    error.map(|_| Status { code: STATUS_CODE_ERROR })
+    error.map(|_| Status { code: StatusCode::Error.into(), ..Status::default() })
 }
 
 /// Whether the client received the response head, but not the complete body.
