@@ -19,6 +19,7 @@ pub mod certificates;
 pub mod coordinator;
 pub mod discovery;
 pub mod limits;
+pub mod migration;
 pub mod oidc_sessions;
 pub mod restrictions;
 pub mod withdrawal;

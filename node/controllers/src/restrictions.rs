@@ -19,14 +19,14 @@ use flotilla_spec::AppName;
 use tokio::{sync::watch, time::Instant};
 use tracing::info;
 
-use crate::host::clock;
+use crate::{host::clock, migration};
 
 pub mod draining_activity;
-mod failover;
 pub mod file;
 pub mod map;
 pub mod protected;
 pub mod replication;
+mod resume_barrier;
 pub mod upkeep;
 
 use map::{Entry, Key, Map, Now, VersionVector};
@@ -53,7 +53,7 @@ pub struct Restrictions {
     /// The replicated map of client bans, paused apps and apps in maintenance mode. It is locked only on tokio's
     /// blocking thread pool, because an operation on many bans takes too long for a control plane thread.
     map: Mutex<Map>,
-    failovers: Mutex<failover::Failovers>,
+    barriers: Mutex<resume_barrier::Barriers>,
     /// The version vector of the replicated map of client bans, app pauses and maintenance periods. It is a copy, so
     /// that it can be read without taking the map's lock.
     versions: watch::Sender<VersionVector>,
@@ -118,7 +118,7 @@ impl Transaction<'_> {
     }
 
     fn merge(&mut self, runs: Vec<RestrictionRun>) {
-        self.changed.extend(self.map.merge(runs, self.now.monotonic));
+        self.changed.extend(self.map.merge(migration::restrictions::upgrade(runs), self.now.monotonic));
     }
 }
 
@@ -141,7 +141,7 @@ impl Restrictions {
             wall_clock: Box::new(wall_clock),
             origin,
             map: Mutex::new(Map::new(origin)),
-            failovers: Mutex::default(),
+            barriers: Mutex::default(),
             suspended: watch::Sender::default(),
             versions: watch::Sender::default(),
             written: watch::Sender::default(),
@@ -176,9 +176,9 @@ impl Restrictions {
         self.suspended.borrow().get(app)?.to_pb(Instant::now())
     }
 
-    /// Returns the apps that are paused, or whose failover this process has yet to apply.
+    /// Returns the apps that are paused, or that this process holds at a resume barrier.
     pub fn paused_apps(&self) -> Vec<AppName> {
-        let apps: Vec<_> = self.failovers().published.keys().cloned().collect();
+        let apps: Vec<_> = self.barriers().published.keys().cloned().collect();
         let paused = apps.iter().filter(|app| self.is_paused(app) || self.is_behind(app));
         paused.filter_map(|app| AppName::parse(app).ok()).collect()
     }
@@ -214,7 +214,7 @@ impl Restrictions {
         let Transaction { mut changed, written, .. } = transaction;
         changed.extend(map.truncate(ENTRIES_MAX, now.monotonic));
         self.versions.send_modify(|versions| versions.clone_from(map.versions()));
-        self.failovers().receive(&map, &changed, Instant::now());
+        self.barriers().receive(&map, &changed, Instant::now());
         self.publish_suspended(&map, now.monotonic);
         if !changed.is_empty() {
             self.apply_logouts(&map, &changed, now.monotonic);
@@ -242,7 +242,7 @@ impl Restrictions {
             let expires = map.get(&key, now).map(|entry| self.instant_at(entry.expires, now));
             match key {
                 Key::Ban(ban) => Some((ban, expires)),
-                Key::Pause(_) | Key::Maintenance(_) | Key::Logout(_) => None,
+                Key::Pause(_) | Key::Maintenance(_) | Key::ResumeBarrier(_) | Key::Logout(_) => None,
             }
         };
         let changes: Vec<_> = changed.into_iter().filter_map(change).collect();
@@ -263,11 +263,11 @@ impl Restrictions {
                         Some((self.instant_at(entry.expires, now), details));
                 }
                 Key::Maintenance(app) => apps.entry(Arc::clone(app)).or_default().maintenance = Some(details),
-                Key::Ban(_) | Key::Logout(_) => {}
+                Key::ResumeBarrier(_) | Key::Ban(_) | Key::Logout(_) => {}
             }
         }
-        let mut failovers = self.failovers();
-        failovers.publish(&self.proxy, &apps);
+        let mut barriers = self.barriers();
+        barriers.publish(&self.proxy, &apps);
         let before = self.suspended.borrow().clone();
         if *before == apps {
             return;

@@ -25,7 +25,10 @@ use super::{
     Restrictions, Transaction,
     map::{self, VersionVector},
 };
-use crate::host::{blocking, data_dir};
+use crate::{
+    host::{blocking, data_dir},
+    migration,
+};
 
 const FILE: &str = "restrictions";
 /// Throttles saving the client bans to disk. The delay before the next save is this factor times how long the last save
@@ -141,6 +144,7 @@ pub(crate) async fn persist_with<F: Future<Output = io::Result<()>>>(
 fn snapshot(Transaction { map, now, .. }: &mut Transaction<'_>) -> (SavedRestrictions, Duration) {
     let started = Instant::now();
     let runs = map.missing(&VersionVector::new(), None, usize::MAX, now.monotonic);
+    let runs = migration::restrictions::with_old_forms(runs);
     (SavedRestrictions { saved_ms: now.wall, runs }, started.elapsed())
 }
 

@@ -13,15 +13,15 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use flotilla_api::v1::{RestrictionDetails, RestrictionEntry, RestrictionRun, restriction_entry::Kind};
+use flotilla_api::v1::{
+    RestrictionDetails, RestrictionEntry, RestrictionRun, restriction_details::AuthorRole,
+    restriction_entry::Kind,
+};
 use flotilla_oidc::Digest;
 use flotilla_proxy::BanKey;
 
 /// The expiry time that marks a ban, app pause or maintenance entry as lasting until it is explicitly removed.
 pub const NEVER: u64 = u64::MAX;
-/// Suffixes of a ban's author that record its role at the time. Older nodes would not pass a separate field on.
-pub const AS_OPERATOR: &str = " as operator";
-pub const AS_DEPLOYER: &str = " as deployer";
 /// How long the record of a client ban, an app pause or an app's maintenance mode is kept after it expires, in
 /// milliseconds. This allows for other nodes, where replication delay makes the same record expire slightly later.
 const GRACE_MS: u64 = 60_000;
@@ -33,12 +33,14 @@ const COUNTER_MAX: u64 = 1 << 62;
 /// up to which a node has received all of its entries.
 pub(crate) type VersionVector = BTreeMap<u64, u64>;
 
-/// Identifies an entry in the replicated map of traffic restrictions: an app's pause, an app's maintenance mode, a
-/// client ban, or an OpenID Connect logout. Keys sort in this order.
+/// Identifies an entry in the replicated map of traffic restrictions: an app's pause, an app's maintenance mode, its
+/// resume barrier, a client ban, or an OpenID Connect logout. Keys sort in this order.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
     Pause(Arc<str>),
     Maintenance(Arc<str>),
+    /// What a node must have applied before it forwards the app's traffic again. The entry is never active.
+    ResumeBarrier(Arc<str>),
     Ban(BanKey),
     /// The key of an entry that records an OpenID Connect logout. The digest identifies the sessions that the logout
     /// has ended.
@@ -87,14 +89,14 @@ impl Key {
     pub fn ban(&self) -> Option<&BanKey> {
         match self {
             Key::Ban(ban) => Some(ban),
-            Key::Pause(_) | Key::Maintenance(_) | Key::Logout(_) => None,
+            Key::Pause(_) | Key::Maintenance(_) | Key::ResumeBarrier(_) | Key::Logout(_) => None,
         }
     }
 
     /// Returns the app that a client ban, app pause or maintenance period applies to; `None` for a ban from all apps.
     pub fn app(&self) -> Option<&Arc<str>> {
         match self {
-            Key::Pause(app) | Key::Maintenance(app) => Some(app),
+            Key::Pause(app) | Key::Maintenance(app) | Key::ResumeBarrier(app) => Some(app),
             Key::Ban(ban) => ban.app.as_ref(),
             Key::Logout(_) => None,
         }
@@ -112,8 +114,8 @@ impl Entry {
         self.version < other.version
             && self.is_active(now)
             && other.retain_until < self.expires
-            && self.details.by.ends_with(AS_OPERATOR)
-            && (other.details.automatic || other.details.by.ends_with(AS_DEPLOYER))
+            && self.details.author_role() == AuthorRole::Operator
+            && (other.details.automatic || other.details.author_role() == AuthorRole::Deployer)
     }
 }
 
@@ -348,6 +350,7 @@ fn entry_to_pb(key: &Key, entry: &Entry, now: u64) -> RestrictionEntry {
     let (kind, network, sessions) = match key {
         Key::Pause(_) => (Kind::Pause, String::new(), Vec::new()),
         Key::Maintenance(_) => (Kind::Maintenance, String::new(), Vec::new()),
+        Key::ResumeBarrier(_) => (Kind::ResumeBarrier, String::new(), Vec::new()),
         Key::Ban(ban) => (Kind::Ban, ban.network.to_string(), Vec::new()),
         Key::Logout(digest) => (Kind::Logout, String::new(), digest.0.to_be_bytes().into()),
     };
@@ -370,6 +373,7 @@ fn key_from_pb(entry: &RestrictionEntry) -> Option<Key> {
         Kind::Ban => Some(Key::Ban(BanKey { app, network: entry.network.parse().ok()? })),
         Kind::Pause => app.map(Key::Pause),
         Kind::Maintenance => app.map(Key::Maintenance),
+        Kind::ResumeBarrier => app.map(Key::ResumeBarrier),
         Kind::Logout => Some(Key::Logout(Digest(u128::from_be_bytes(entry.sessions[..].try_into().ok()?)))),
     }
 }

@@ -14,7 +14,7 @@ use flotilla_api::v1::{
     Envelope, PushRestrictionsReply, PushRestrictionsRequest, RecallRequest, RestrictionRun,
     peer_client::PeerClient, restrictions_peer_client::RestrictionsPeerClient,
 };
-use flotilla_raft_store::{Fleet, FormatLevel, Identity, Member, NodeId, TooNew};
+use flotilla_raft_store::{Fleet, Identity, Member, NodeId};
 use futures_util::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{
@@ -24,13 +24,16 @@ use tokio::{
 use tracing::debug;
 
 use super::{Restrictions, Transaction, map::VersionVector, upkeep::KnownApps};
-use crate::raft::{
-    consistency::poll::{self, RecallOutcome},
-    peer::{
-        ANY_NODE, Connector, Peers,
-        channel::{PeerChannel, transfer_time},
+use crate::{
+    migration,
+    raft::{
+        consistency::poll::{self, RecallOutcome},
+        peer::{
+            ANY_NODE, Connector, Peers,
+            channel::{PeerChannel, transfer_time},
+        },
+        replica::Replica,
     },
-    replica::Replica,
 };
 
 /// Metadata of the reply to a fetch: the log index that the peer has applied, if it follows a leader.
@@ -79,21 +82,8 @@ pub(super) struct PeerProgress {
     failed: u64,
 }
 
-/// Fails if a cluster member runs a version that does not support client bans, pausing apps and maintenance mode.
-/// `what` names the feature in the error.
-pub fn check_supported(fleet: &Fleet, what: &str) -> Result<(), TooNew> {
-    let old = fleet.current_members().filter(|(_, member)| !is_supported_by(member));
-    let members: Vec<_> =
-        old.map(|(_, member)| (member.name.clone(), member.binary_version.clone())).collect();
-    if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what: what.to_owned() }) }
-}
-
-fn is_supported_by(member: &Member) -> bool {
-    FormatLevel::of(&member.binary_version) >= FormatLevel::V0_3
-}
-
 fn peers(fleet: &Fleet, me: NodeId) -> impl Iterator<Item = (NodeId, &Member)> {
-    fleet.current_members().filter(move |(node, member)| *node != me && is_supported_by(member))
+    fleet.current_members().filter(move |(node, _)| *node != me)
 }
 
 impl Restrictions {
@@ -117,10 +107,11 @@ impl Restrictions {
     /// Returns the client bans, app pauses and maintenance entries that a starting peer node needs before it opens its
     /// ports.
     pub async fn entries_for_start(self: &Arc<Self>) -> Vec<RestrictionRun> {
-        self.transact(|Transaction { map, now, .. }: &mut Transaction<'_>| {
+        let fleet = self.barriers().applied.clone();
+        self.transact(move |Transaction { map, now, .. }: &mut Transaction<'_>| {
             let mut runs = map.suspension_runs(now.monotonic);
             runs.extend(map.missing(&VersionVector::new(), None, FETCH_MAX, now.monotonic));
-            runs
+            migration::restrictions::for_peers(runs, fleet.as_deref())
         })
         .await
     }
@@ -364,9 +355,10 @@ where
     /// vector, `known`. If `origin` is given, only the entries written by that process are sent.
     async fn send_missing(&self, known: &mut VersionVector, origin: Option<u64>) -> anyhow::Result<()> {
         loop {
-            let versions = known.clone();
+            let (versions, fleet) = (known.clone(), self.restrictions.barriers().applied.clone());
             let missing = move |Transaction { map, now, .. }: &mut Transaction<'_>| {
-                map.missing(&versions, origin, BATCH_MAX, now.monotonic)
+                let runs = map.missing(&versions, origin, BATCH_MAX, now.monotonic);
+                migration::restrictions::for_peers(runs, fleet.as_deref())
             };
             let runs = self.restrictions.transact(missing).await;
             if runs.is_empty() {

@@ -43,7 +43,7 @@ pub async fn run(restrictions: Arc<Restrictions>, replica: Arc<Replica>) -> anyh
         add_automatic_bans(&restrictions, &replica),
         forget_old_entries(&restrictions, &replica),
         protect_nodes(&restrictions, &replica),
-        super::failover::announce(&restrictions, &replica),
+        super::resume_barrier::announce(&restrictions, &replica),
     );
     Ok(())
 }
@@ -198,7 +198,7 @@ fn record_metrics(transaction: &Transaction<'_>) {
             Key::Ban(_) => manual += 1,
             Key::Pause(_) => paused += 1,
             Key::Maintenance(_) => maintenance += 1,
-            Key::Logout(_) => {}
+            Key::ResumeBarrier(_) | Key::Logout(_) => {}
         }
     }
     gauge!("flotilla_bans", "source" => "manual").set(manual);

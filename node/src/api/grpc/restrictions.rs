@@ -58,10 +58,8 @@ impl Call {
         Ok(name.into())
     }
 
-    /// Checks that a ban, pause or maintenance mode can be applied: all cluster members must support `feature`, and the
-    /// app must not be in the process of being deleted.
-    fn check_restrictable(&self, app: Option<&str>, feature: &str) -> Result<(), Status> {
-        replication::check_supported(&self.fleet, feature).map_err(ApiError::from)?;
+    /// Checks that the app is not being deleted.
+    fn check_restrictable(&self, app: Option<&str>) -> Result<(), Status> {
         match app.map(app_name).transpose()? {
             Some(app) if find_app(&self.fleet, &app)?.deleted => Err(rejected(&Rejection::NoSuchApp { app })),
             Some(_) | None => Ok(()),

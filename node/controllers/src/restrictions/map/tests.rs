@@ -40,26 +40,26 @@ fn a_removal_is_kept_for_as_long_as_the_removed_entry_would_have_lasted() {
 
 #[test]
 fn only_an_operator_shortens_the_ban_of_an_operator_across_a_partition() {
-    let by = |role: &str| {
-        let (by, automatic) = (format!("ann{role}"), role.is_empty());
-        Arc::new(RestrictionDetails { by, automatic, ..RestrictionDetails::default() })
+    let by = |role: AuthorRole| {
+        let automatic = role == AuthorRole::Unspecified;
+        Arc::new(RestrictionDetails { author_role: role.into(), automatic, ..RestrictionDetails::default() })
     };
     let later = Now { wall: START.wall + 1, ..START };
     for (role, duration, is_removed_first, expected) in [
-        (AS_DEPLOYER, HOUR, false, 9 * HOUR),
-        (AS_DEPLOYER, 0, false, 9 * HOUR),
-        ("", HOUR, false, 9 * HOUR),
-        (AS_DEPLOYER, 10 * HOUR, false, 10 * HOUR),
-        (AS_OPERATOR, HOUR, false, HOUR),
-        (AS_DEPLOYER, HOUR, true, HOUR),
+        (AuthorRole::Deployer, HOUR, false, 9 * HOUR),
+        (AuthorRole::Deployer, 0, false, 9 * HOUR),
+        (AuthorRole::Unspecified, HOUR, false, 9 * HOUR),
+        (AuthorRole::Deployer, 10 * HOUR, false, 10 * HOUR),
+        (AuthorRole::Operator, HOUR, false, HOUR),
+        (AuthorRole::Deployer, HOUR, true, HOUR),
     ] {
         for first_sender in [0, 1] {
             let mut maps = [Map::new(1), Map::new(2)];
             let [operator, other] = &mut maps;
-            operator.write(ban(1), 9 * HOUR, by(AS_OPERATOR), START);
+            operator.write(ban(1), 9 * HOUR, by(AuthorRole::Operator), START);
             if is_removed_first {
                 send_all(operator, other, 0);
-                other.write(ban(1), 0, by(AS_OPERATOR), later);
+                other.write(ban(1), 0, by(AuthorRole::Operator), later);
             }
             other.write(ban(1), duration, by(role), later);
             maps.swap(0, first_sender);

@@ -4,7 +4,9 @@ use std::{cmp::Reverse, collections::BTreeSet, sync::Arc};
 
 use flotilla_api::v1::{
     AddBansRequest, Ban, BansChanged, ListBansReply, ListBansRequest, RemoveBansRequest, RestrictionDetails,
+    restriction_details::AuthorRole,
 };
+use flotilla_node_controllers::migration::restrictions::author_role;
 use flotilla_proxy::BanKey;
 use flotilla_raft_store::{Fleet, Role};
 use ipnet::IpNet;
@@ -22,7 +24,7 @@ use crate::{
     error::status,
     restrictions::{
         BAN_DURATION_MAX, BANS_MAX, Transaction,
-        map::{AS_DEPLOYER, AS_OPERATOR, Entry, Key},
+        map::{Entry, Key},
         millis,
         protected::{Protected, overlaps, parse_network},
         upkeep,
@@ -41,7 +43,7 @@ const REASON_BYTES_MAX: usize = 200;
 pub(super) async fn add(call: &Call, request: AddBansRequest) -> Result<BansChanged, Status> {
     let AddBansRequest { networks, app, duration_ms, reason, force } = request;
     let app = authorize(call, &app, "add bans")?;
-    call.check_restrictable(app.as_deref(), "bans")?;
+    call.check_restrictable(app.as_deref())?;
     if duration_ms == 0 || duration_ms > millis(BAN_DURATION_MAX) {
         return Err(invalid("a ban must last from 1 ms to 365 days; `access.deny` in the spec has no end"));
     }
@@ -165,9 +167,8 @@ fn authorize(call: &Call, app: &str, action: &str) -> Result<Option<Arc<str>>, S
 }
 
 fn details(call: &Call, app: Option<&str>) -> RestrictionDetails {
-    let mut details = call.details(app);
-    details.by += if is_operator(call) { AS_OPERATOR } else { AS_DEPLOYER };
-    details
+    let role = if is_operator(call) { AuthorRole::Operator } else { AuthorRole::Deployer };
+    RestrictionDetails { author_role: role.into(), ..call.details(app) }
 }
 
 fn is_operator(call: &Call) -> bool {
@@ -175,20 +176,14 @@ fn is_operator(call: &Call) -> bool {
     !matches!(caller, Some(Caller::User { role, team, .. }) if *role < Role::Operator || team.is_some())
 }
 
-/// Returns whether the caller may remove or replace a ban. Only operators may change an operator's. If a ban does not
-/// record the role of its author, as in version 0.4, the present one counts.
+/// Returns whether the caller may remove or replace a ban. Only operators may change an operator's.
 fn changeable_bans(call: &Call) -> impl Fn(&Entry) -> bool + Send + use<> {
     let (fleet, is_operator) = (call.fleet.clone(), is_operator(call));
     let me = call.caller.principal.as_ref().map(|principal| principal.caller.to_string());
     move |entry| {
-        let by = entry.details.by.rsplit_once(" from ").map_or("", |(name, _)| name);
-        let author = fleet.trust.as_ref().and_then(|trust| trust.users.get(by));
-        let is_deployer_now = me.as_deref() == Some(by)
-            || author.is_some_and(|user| user.role < Role::Operator || user.team.is_some());
         is_operator
             || entry.details.automatic
-            || entry.details.by.ends_with(AS_DEPLOYER)
-            || is_deployer_now && !entry.details.by.ends_with(AS_OPERATOR)
+            || author_role(&entry.details, &fleet, me.as_deref()) == AuthorRole::Deployer
     }
 }
 
@@ -280,7 +275,7 @@ fn ban_to_pb(ban: &BanKey, entry: &Entry, now: u64) -> Ban {
         remaining_ms: entry.expires - now,
         since_ms: entry.details.since_ms,
         reason: entry.details.reason.clone(),
-        by: entry.details.by.trim_end_matches(AS_OPERATOR).trim_end_matches(AS_DEPLOYER).to_owned(),
+        by: entry.details.by.clone(),
         automatic: entry.details.automatic,
     }
 }

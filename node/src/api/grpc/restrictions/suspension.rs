@@ -22,7 +22,7 @@ const MESSAGE_BYTES_MAX: usize = 1_024;
 pub(super) async fn pause(call: &Call, request: PauseAppRequest) -> Result<SuspensionChanged, Status> {
     let PauseAppRequest { app, max_ms, queue_max } = request;
     let app = call.authorize_app(&app, &format!("pause {app}"))?;
-    call.check_restrictable(Some(&app), "pausing apps")?;
+    call.check_restrictable(Some(&app))?;
     let max = if max_ms == 0 { PAUSE_DEFAULT } else { Duration::from_millis(max_ms) };
     if max > PAUSE_MAX {
         return Err(invalid("a pause may last at most 1h; use `flotilla app maintenance` for longer work"));
@@ -55,7 +55,7 @@ pub(super) async fn set_maintenance(
     if !enabled {
         return Ok(write(call, Key::Maintenance(app), 0, details, what).await);
     }
-    call.check_restrictable(Some(&app), "maintenance")?;
+    call.check_restrictable(Some(&app))?;
     if allow.len() > ALLOWED_MAX {
         return Err(invalid(&format!("at most {ALLOWED_MAX} addresses and networks can be allowed")));
     }

@@ -1,7 +1,8 @@
 //! Keeps a node that has missed the change of a paused app from resuming with the old targets.
 //!
-//! A pause ends outside the Raft log. So the leader, and the node that resumes an app, announce the app's state and their
-//! log index in the replicated map. A node that has applied neither keeps holding the app's traffic, and then rejects it.
+//! A pause ends outside the Raft log. So the leader, and the node that resumes an app, write a barrier to the replicated
+//! map: the app's selection of targets, and their log index. A node that has applied neither keeps holding the app's
+//! traffic, and then rejects it.
 
 use std::{
     collections::BTreeMap,
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::RestrictionDetails;
+use flotilla_api::v1::{RestrictionDetails, TargetSelection, target_selection::Weight};
 use flotilla_proxy::{Maintenance, Pause, Phase, Proxy, Suspension};
 use flotilla_raft_store::{App, Fleet, LastKnownGood};
 use flotilla_spec::AppName;
@@ -24,8 +25,6 @@ use super::{
 };
 use crate::{cluster::observed::RunningState, raft::replica::Replica};
 
-/// An announcement is an ended pause of the app's name with this prefix, which version 0.4 relays and otherwise ignores.
-const PREFIX: &str = "state:";
 /// How long after the end of a pause a node that is behind starts to reject.
 const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 /// Added to the proxy's own deadline, so that it does not resume before the rejection is published.
@@ -35,23 +34,23 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const QUEUE_DEFAULT: usize = 10_000;
 
 #[derive(Default)]
-pub(super) struct Failovers {
+pub(super) struct Barriers {
     /// The state that the proxy serves; `None` until it has one.
-    applied: Option<Arc<Fleet>>,
-    /// The announcements that are not applied yet, each with the app's last pause. They outlast their entries in the map.
+    pub(super) applied: Option<Arc<Fleet>>,
+    /// The barriers that are not passed yet, each with the app's last pause. They outlast their entries in the map.
     missed: BTreeMap<Arc<str>, (Arc<RestrictionDetails>, Pause)>,
     pub(super) published: BTreeMap<Arc<str>, Suspension>,
 }
 
-impl Failovers {
+impl Barriers {
     pub(super) fn receive(&mut self, map: &Map, changed: &[Key], now: Instant) {
         for key in changed {
-            if let Some(app) = key.app().and_then(|name| name.strip_prefix(PREFIX))
+            if let Key::ResumeBarrier(app) = key
                 && let Some(details) = map.details(key)
             {
                 let ended = Pause { until: now, queue_max: QUEUE_DEFAULT };
                 let pause = self.missed.get(app).map_or(ended, |(_, pause)| *pause);
-                self.missed.insert(app.into(), (Arc::clone(details), pause));
+                self.missed.insert(Arc::clone(app), (Arc::clone(details), pause));
             }
         }
     }
@@ -77,9 +76,9 @@ impl Failovers {
         let mut all: BTreeMap<_, _> =
             apps.iter().map(|(name, app)| (Arc::clone(name), app.to_proxy())).collect();
         let Some(fleet) = &self.applied else { return all };
-        self.missed.retain(|app, (state, _)| {
+        self.missed.retain(|app, (barrier, _)| {
             // Without a quorum the index may never be reached, which matters only if the app has changed.
-            let lacks_change = fleet.index < state.index && state_of(fleet, app) != state.reason;
+            let lacks_change = fleet.index < barrier.index && !has_selection(fleet, app, barrier);
             let current = find(fleet, app).and_then(|app| app.serving);
             lacks_change || newest_serving(app).zip(current).is_some_and(|(own, current)| own < current.0)
         });
@@ -115,7 +114,7 @@ impl Restrictions {
             match timeout(CHECK_INTERVAL, applied).await {
                 Ok(Ok(())) => self.set_applied(fleet),
                 Ok(Err(_)) => return std::future::pending().await,
-                Err(_) => self.check_failovers(),
+                Err(_) => self.check_barriers(),
             }
             let _changed_or_due = timeout(CHECK_INTERVAL, running.changed()).await;
         }
@@ -123,24 +122,24 @@ impl Restrictions {
 
     /// Records the state that the proxy serves.
     pub fn set_applied(&self, fleet: Arc<Fleet>) {
-        self.failovers().applied = Some(fleet);
-        self.check_failovers();
+        self.barriers().applied = Some(fleet);
+        self.check_barriers();
     }
 
-    fn check_failovers(&self) {
-        let mut failovers = self.failovers();
-        if !failovers.missed.is_empty() {
+    fn check_barriers(&self) {
+        let mut barriers = self.barriers();
+        if !barriers.missed.is_empty() {
             let apps = self.suspended.borrow().clone();
-            failovers.publish(&self.proxy, &apps);
+            barriers.publish(&self.proxy, &apps);
         }
     }
 
     pub(crate) fn is_behind(&self, app: &str) -> bool {
-        self.failovers().missed.contains_key(app)
+        self.barriers().missed.contains_key(app)
     }
 
-    pub(super) fn failovers(&self) -> MutexGuard<'_, Failovers> {
-        self.failovers.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn barriers(&self) -> MutexGuard<'_, Barriers> {
+        self.barriers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Announces the state with which an app resumes, unless this node knows of a later one.
@@ -161,8 +160,8 @@ pub(super) async fn announce(restrictions: &Arc<Restrictions>, replica: &Replica
                 for app in paused.iter().map(AppName::as_str) {
                     if transaction
                         .map
-                        .details(&key(app))
-                        .is_none_or(|last| last.reason != state_of(&fleet, app))
+                        .details(&Key::ResumeBarrier(app.into()))
+                        .is_none_or(|last| !has_selection(&fleet, app, last))
                     {
                         write(transaction, &fleet, app);
                     }
@@ -179,25 +178,27 @@ pub(super) async fn announce(restrictions: &Arc<Restrictions>, replica: &Replica
 }
 
 fn write(transaction: &mut Transaction<'_>, fleet: &Fleet, app: &str) {
-    let details =
-        RestrictionDetails { index: fleet.index, reason: state_of(fleet, app), ..Default::default() };
-    transaction.write(key(app), 0, &Arc::new(details));
-}
-
-fn key(app: &str) -> Key {
-    Key::Pause(format!("{PREFIX}{app}").into())
+    let selection = Some(selection_of(fleet, app));
+    let details = RestrictionDetails { index: fleet.index, selection, ..Default::default() };
+    transaction.write(Key::ResumeBarrier(app.into()), 0, &Arc::new(details));
 }
 
 fn find<'a>(fleet: &'a Fleet, app: &str) -> Option<&'a Arc<App>> {
     fleet.apps.get(&AppName::parse(app).ok()?)
 }
 
-/// Describes what selects an app's targets: its serving generation, drains and weights.
-fn state_of(fleet: &Fleet, app: &str) -> String {
-    let Some(app) = find(fleet, app) else { return String::new() };
-    let weights =
-        app.targets.iter().filter_map(|(target, set)| Some(format!(" {target}={}", set.weight_override()?)));
-    app.serving.map(|serving| serving.0.to_string()).into_iter().chain(weights).collect()
+fn selection_of(fleet: &Fleet, app: &str) -> TargetSelection {
+    let Some(app) = find(fleet, app) else { return TargetSelection::default() };
+    let weights = app
+        .targets
+        .iter()
+        .filter_map(|(target, set)| Some(Weight { target: target.clone(), weight: set.weight_override()? }));
+    TargetSelection { serving: app.serving.map(|serving| serving.0), weights: weights.collect() }
+}
+
+/// Whether an app selects its targets in `fleet` as it did when `barrier` was written.
+fn has_selection(fleet: &Fleet, app: &str, barrier: &RestrictionDetails) -> bool {
+    barrier.selection.as_ref() == Some(&selection_of(fleet, app))
 }
 
 #[cfg(test)]
@@ -230,8 +231,8 @@ mod tests {
         let expired = SuspendedApp { pause: Some((end, Arc::default())), maintenance: None };
         for apps in [SuspendedApps::new(), SuspendedApps::from([("web".into(), expired)])] {
             for (number, state) in states.iter().enumerate() {
-                let mut node = Failovers::default();
-                node.receive(&map, &[key("web")], end);
+                let mut node = Barriers::default();
+                node.receive(&map, &[Key::ResumeBarrier("web".into())], end);
                 let mut holds_and_rejects = |state: &Fleet, at: Instant| {
                     node.applied = Some(Arc::new(state.clone()));
                     let Suspension { pause, maintenance } =

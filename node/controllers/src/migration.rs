@@ -1,0 +1,3 @@
+//! Translates between the current forms of data and those of version 0.5, where they meet the disk or the network.
+
+pub mod restrictions;
