@@ -430,9 +430,9 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     ),
     explanation(
         "E0606",
-        "the node is too old for a secured (mTLS) cluster",
-        "Nodes of version 0.1 use plaintext and have no keys, so a secured (mTLS) cluster cannot authenticate them. \
-         Upgrade the node, and it will join.",
+        "the node is too old",
+        "A node works only beside nodes of the previous release, and takes over only from a process of that release. \
+         Upgrade an older fleet through each release in turn, or stop all nodes and start them on the new version.",
     ),
     explanation(
         "E0607",
@@ -465,8 +465,8 @@ pub(crate) const CODES: &[CodeExplanation] = &[
     explanation(
         "E0611",
         "mTLS cannot be enabled or cancelled now",
-        "`flotilla cluster secure` first issues a certificate to every node, so all nodes must be reachable and run \
-         version 0.2 or later. `--undo` cancels the process until its last step; a secured (mTLS) cluster cannot be \
+        "`flotilla cluster secure` first issues a certificate to every node, so all nodes must be reachable. \
+         `--undo` cancels the process until its last step; a secured (mTLS) cluster cannot be \
          made insecure again.",
     ),
     explanation(

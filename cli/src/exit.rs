@@ -4,7 +4,6 @@
 
 use std::{fmt, io, process::ExitCode};
 
-use flotilla_api::is_unknown_method;
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -134,7 +133,7 @@ impl From<anyhow::Error> for Failure {
 
 impl From<Status> for Failure {
     fn from(status: Status) -> Self {
-        if is_unknown_method(&status) {
+        if status.code() == Code::Unimplemented {
             let message =
                 "the node runs an older version, which does not support this command: upgrade it first";
             return Self::new(Exit::Failed, message).code("E0310");

@@ -2,18 +2,16 @@
 
 use flotilla_api::{
     health::Severity,
-    is_unknown_method,
     v1::{
         App, AppHealth, HealthProblem, HealthReply, HealthRequest, Node, NodeHealth,
         fleet_health_client::FleetHealthClient,
     },
 };
 use serde_json::{Value, json};
-use tonic::{Response, transport::Channel};
+use tonic::transport::Channel;
 
 use crate::{
     client::Client,
-    compat::query_older_node,
     exit::Failure,
     globals::GlobalArgs,
     humanize::{plural, printable, rfc3339},
@@ -26,11 +24,8 @@ const PROBLEMS_SHOWN_MAX: usize = 10;
 
 pub(crate) async fn fetch(client: &Client) -> Result<HealthReply, Failure> {
     let call = async |channel: Channel| {
-        let mut node = FleetHealthClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
-        match node.get_health(HealthRequest::default()).await {
-            Err(status) if is_unknown_method(&status) => query_older_node(channel).await.map(Response::new),
-            result => result,
-        }
+        let mut node = FleetHealthClient::new(channel).max_decoding_message_size(usize::MAX);
+        node.get_health(HealthRequest::default()).await
     };
     client.read(call).await
 }

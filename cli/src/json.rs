@@ -335,19 +335,13 @@ pub(crate) fn cluster(status: &ClusterStatusReply) -> Value {
         "answeredBy": status.answered_by,
         "troubles": status.troubles,
         "alarms": list(&status.alarms, alarm),
-        "trust": trust_or_default(&status.trust),
+        "trust": status.trust,
     })
 }
 
 pub(crate) fn alarm(alarm: &flotilla_api::v1::Alarm) -> Value {
     let id = (alarm.id != 0).then_some(alarm.id);
     json!({ "id": id, "message": alarm.message, "timeMs": id.map(|_| alarm.time_ms) })
-}
-
-/// Returns the cluster's `trust` value: `closed` for a secured (mTLS) cluster, `open` for an insecure one. Nodes of
-/// version 0.1 omit it and are always insecure.
-fn trust_or_default(trust: &str) -> &str {
-    if trust.is_empty() { "open" } else { trust }
 }
 
 pub(crate) fn list<T>(items: &[T], to_json: impl Fn(&T) -> Value) -> Value {

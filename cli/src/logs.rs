@@ -100,17 +100,10 @@ pub(crate) async fn show(mut request: WatchLogsRequest, globals: &GlobalArgs) ->
         match client.read(async |channel| fleet(channel).watch_logs(request.clone()).await).await {
             Ok(mut stream) => {
                 let end = loop {
-                    let mut reply = match stream.message().await {
+                    let reply = match stream.message().await {
                         Ok(Some(reply)) => reply,
                         end => break end,
                     };
-                    // Older nodes ignore these filters, so apply them here too.
-                    reply.records.retain(|record| match record.kind() {
-                        Kind::Event => !request.without_events,
-                        Kind::Request | Kind::Session => {
-                            request.method.is_empty() || record.method == request.method
-                        }
-                    });
                     has_requests |= reply.records.iter().any(|record| record.kind() != Kind::Event);
                     has_gap |= !reply.silent.is_empty();
                     last_us = reply.records.iter().map(|record| record.time_us).fold(last_us, u64::max);

@@ -46,12 +46,12 @@ struct FleetStatus {
     health: HealthReply,
     /// The rollouts that have not ended.
     rollouts: Vec<Rollout>,
-    /// The cluster's certificates; `None` if they cannot be listed, for example by a node of version 0.1.
+    /// The cluster's certificates; `None` if they cannot be listed.
     certificates: Option<Vec<Certificate>>,
     /// The status of the external load balancers; `None` if it is unavailable, for example to a user who is confined to
     /// a team.
     balancers: Option<Vec<BalancerStatus>>,
-    /// `None` if the leader runs version 0.4 or older.
+    /// `None` if the summary is unavailable.
     domains: Option<DomainSummary>,
 }
 

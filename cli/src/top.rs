@@ -174,9 +174,7 @@ fn show(
             unavailable.map(|survey| format!("{prefix}no data from {}: {}", survey.node, survey.silent)),
         );
         let unreachable = now.limits.iter().flat_map(|(limits, _)| &limits.unreachable);
-        problems.extend(unreachable.map(|node| {
-            format!("{prefix}no data from {node}: it does not respond, or is older than version 0.3")
-        }));
+        problems.extend(unreachable.map(|node| format!("{prefix}no data from {node}: it does not respond")));
         problems.extend(now.inexact_limits.iter().map(|message| format!("{prefix}{message}")));
         let empty = Sample::default();
         for mut row in rows::build(args.what, before.as_ref().unwrap_or(&empty), now) {

@@ -30,14 +30,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failure> {
     let client = globals.current_client().await?;
-    let mut description = describe(&client, &args.app).await?;
-    // A leader older than version 0.3 returns the last report of a node that is down.
-    let down = crate::compat::add_missing_health(&client, description.app.as_mut_slice()).await;
-    for stale in description.nodes.iter_mut().filter(|node| down.contains(&node.node)) {
-        let NodeGeneration { node, generation, desired, ports, .. } = std::mem::take(stale);
-        let readiness = "unknown".to_owned();
-        *stale = NodeGeneration { node, generation, desired, ports, readiness, ..NodeGeneration::default() };
-    }
+    let description = describe(&client, &args.app).await?;
     let zone = jiff::tz::TimeZone::system();
     let hosts = host_certificates(&description, globals).await;
     globals.output.emit(

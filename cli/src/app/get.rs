@@ -102,15 +102,8 @@ pub(super) fn current_spec<'a>(globals: &GlobalArgs, description: &'a AppDescrip
                 "this is the serving spec; for the failed one: flotilla app get {name} --version {version}"
             ));
         }
-        return &description.spec;
     }
-    match crate::compat::serving_fallback(description) {
-        Some((entry, note)) => {
-            globals.output.note(note);
-            &entry.spec
-        }
-        None => &description.spec,
-    }
+    &description.spec
 }
 
 fn no_such_version(description: &AppDescription, app: &str, version: u64) -> Failure {

@@ -69,9 +69,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
 }
 
 async fn fetch(client: &Client) -> Result<ListAppsReply, Failure> {
-    let mut reply = client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await?;
-    crate::compat::add_missing_health(client, &mut reply.apps).await;
-    Ok(reply)
+    client.read(async |channel| fleet(channel).list_apps(ListAppsRequest {}).await).await
 }
 
 /// Returns a note for the app list that names the nodes with no recent status report, which explains why apps show

@@ -75,7 +75,7 @@ fn render(changed: &AppChanged, replicas: Option<u32>, app: Option<&App>) -> Str
         Some(count) => format!("is scaled to {}", plural(count as usize, "node")),
     };
     let already = if changed.outcome() == Outcome::Unchanged { " already" } else { "" };
-    // Older nodes do not report the number of eligible nodes, so it is 0.
+    // 0 = not known yet.
     let eligible = app.map(|app| app.nodes_fit).filter(|eligible| *eligible > 0);
     let shortfall = match (replicas, eligible) {
         (Some(count), Some(eligible)) if count > eligible => {

@@ -113,7 +113,7 @@ pub(crate) async fn run(args: Args, globals: &GlobalArgs) -> Result<Exit, Failur
         }
         Ok::<(), Failure>(())
     };
-    if plan.missing.is_empty() && !changes_anything(&plan) {
+    if plan.missing.is_empty() && !plan.has_changes {
         upload_bundles(&client).await?;
         let text = format!(
             "= {} already matches the backup: {}",
@@ -165,37 +165,15 @@ async fn send(
         if args.trial {
             backup::mark_trial(request.metadata_mut());
         }
-        let response = cluster(channel).restore(request).await?;
-        let is_trial = backup::is_trial(response.metadata());
-        Ok(response.map(|reply| (reply, is_trial)))
+        cluster(channel).restore(request).await
     };
     let limit =
         globals.request_timeout() + TIME_PER_PART * u32::try_from(parts.len() - 1).unwrap_or(u32::MAX);
-    let (reply, is_trial) = client.write(limit.min(globals.rollout_timeout()), restore).await?;
-    if parts.first().is_some_and(|first| !first.backup_key.is_empty()) && !reply.used_recovery_key {
-        let message = "a restore with a recovery key needs version 0.3 on all nodes";
-        return Err(Failure::new(Exit::Failed, message).code("E0530"));
-    }
-    if args.trial && !is_trial {
-        return Err(Failure::new(
-            Exit::Failed,
-            "--trial needs version 0.4 on all nodes; nothing was changed",
-        )
-        .code("E0310"));
-    }
-    Ok(reply)
+    client.write(limit.min(globals.rollout_timeout()), restore).await
 }
 
 fn warning_text(warning: &NotRestored) -> String {
     format!("! {}: {}", warning.what, warning.why)
-}
-
-fn changes_anything(plan: &RestoreReply) -> bool {
-    // Nodes before version 0.3 do not set `has_changes`.
-    plan.has_changes
-        || !plan.balancers.is_empty()
-        || !plan.keys.is_empty()
-        || plan.apps.iter().any(|app| app.outcome() != Outcome::Unchanged)
 }
 
 fn plan_heading(plan: &RestoreReply, args: &Args) -> String {

@@ -68,20 +68,9 @@ async fn create(args: &CreateArgs, globals: &GlobalArgs) -> Result<Exit, Failure
         &reply.token,
         &format!(
             "valid for {nodes} within {}: save it to the file that `[join] token_file` in node.toml points to",
-            format_granted_ttl(args.ttl, reply.ttl_ms)
+            humanize::duration(Duration::from_millis(reply.ttl_ms))
         ),
     )
-}
-
-/// Formats how long a token that the cluster has just issued is valid. `reported_ms` is the TTL that the leader
-/// granted. A version 0.2 leader reports 0, and grants the `requested` TTL up to a maximum of 30 days.
-pub(super) fn format_granted_ttl(requested: Duration, reported_ms: u64) -> String {
-    const DAY: u64 = 24 * 3600;
-    let ttl = match reported_ms {
-        0 => requested.min(Duration::from_secs(30 * DAY)),
-        millis => Duration::from_millis(millis),
-    };
-    humanize::duration(ttl)
 }
 
 /// Prints a newly created cluster token to stdout, and a hint on how to use it to stderr, so that the token alone can

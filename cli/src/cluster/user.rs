@@ -136,7 +136,7 @@ async fn add(args: AddArgs, globals: &GlobalArgs) -> Result<Exit, Failure> {
             "{verb} user {} ({role}{in_team}). The token is {} and expires in {}. To log in:  flotilla --addr {} context add {} --token-file FILE",
             args.name,
             if args.uses > 1 { "reusable" } else { "single-use" },
-            super::token::format_granted_ttl(args.ttl, reply.ttl_ms),
+            crate::humanize::duration(Duration::from_millis(reply.ttl_ms)),
             client.first_address(),
             reply.cluster_name,
         ),

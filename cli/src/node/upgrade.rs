@@ -19,7 +19,7 @@ use crate::{
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   flotilla node upgrade                        # after replacing the binary or node.toml
-  flotilla node upgrade --binary /opt/flotilla-0.3/flotilla
+  flotilla node upgrade --binary /opt/flotilla-0.6/flotilla
   systemctl reload flotilla                    # the same, through systemd")]
 pub(crate) struct Args {
     /// Path of the new binary [default: the path that the serving process was started from]

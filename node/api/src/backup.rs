@@ -174,7 +174,7 @@ pub fn parts_with_key(file: &[u8], dry_run: bool, mut backup_key: Vec<u8>) -> Ve
 }
 
 /// Marks a restore request as a trial: it leaves out the ACME settings, and writes access logs for syslog to stdout.
-/// The reply has the same mark, unless it passed a node before version 0.4, which ignores it.
+/// The reply has the same mark.
 pub fn mark_trial(metadata: &mut MetadataMap) {
     metadata.insert(TRIAL_KEY, MetadataValue::from_static("true"));
 }

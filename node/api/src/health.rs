@@ -1,7 +1,6 @@
 //! The kinds of health problems, and how they determine the overall health state of a fleet. Both nodes and API clients
 //! use these definitions.
 
-pub use crate::compat::older_leader::from_older_leader;
 use crate::v1::{HealthProblem, HealthReply};
 
 /// The reason why a node is degraded that reports to the leader, but receives none of its messages.

@@ -9,26 +9,10 @@ mod unary;
 
 pub use token::{InvalidToken, Token};
 
-mod compat;
-
 include!(concat!(env!("OUT_DIR"), "/methods.rs"));
 
 /// The protobuf definitions, including comments, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
-
-/// Whether a gRPC error means that the node does not implement the called method. A node of version 0.2 or later
-/// signals this with a permission error, which says that only nodes may call the method.
-pub fn is_unknown_method(status: &tonic::Status) -> bool {
-    match status.code() {
-        tonic::Code::Unimplemented => status.message().is_empty(),
-        tonic::Code::PermissionDenied => {
-            ["this needs to be a node,", "permission denied: requires a node identity,"]
-                .iter()
-                .any(|start| status.message().starts_with(start))
-        }
-        _ => false,
-    }
-}
 
 /// Replaces each `generation N` (an internal config generation number) in a node's message with the app version that
 /// users see. `version` maps a generation to its version; a generation without one is left as it is.
@@ -54,8 +38,7 @@ pub fn with_versions(message: &str, version: impl Fn(u64) -> Option<u64>) -> Str
     text
 }
 
-/// The response metadata key in which a write says whether it has changed anything: `true` or `false`. Nodes before
-/// version 0.4 do not set it.
+/// The response metadata key in which a write says whether it has changed anything: `true` or `false`.
 pub const CHANGED_KEY: &str = "flotilla-changed";
 /// Response metadata of every user's call: the name of the responding node's cluster.
 pub const CLUSTER_KEY: &str = "flotilla-cluster-bin";
@@ -63,7 +46,7 @@ pub const CLUSTER_KEY: &str = "flotilla-cluster-bin";
 pub const WARNING_KEY: &str = "flotilla-warning";
 
 /// Request metadata of `PlanApps`: the `[acme]` table as JSON. The response has the key too if that differs from the stored
-/// one. Leaders before version 0.5 ignore it.
+/// one.
 pub const ACME_KEY: &str = "flotilla-acme-bin";
 
 /// The request metadata key with which a caller of `Backup` accepts the state of a node that has no leader.
@@ -72,12 +55,11 @@ pub const ALLOW_STALE_KEY: &str = "flotilla-allow-stale";
 pub const FORCE_KEY: &str = "flotilla-force";
 /// Metadata of `GetTargetActivity`: the only pool whose health check counts.
 pub const POOL_KEY: &str = "flotilla-pool";
-/// The request metadata key with which `ClusterStatus` only names a leader that a majority confirms, or fails. Nodes
-/// before version 0.5 ignore it.
+/// The request metadata key with which `ClusterStatus` only names a leader that a majority confirms, or fails.
 pub const CONFIRM_KEY: &str = "flotilla-confirm-leader";
 
 /// The request metadata key with which `PutUser` lifts a deployer's restriction to some apps. Without it, a request that
-/// lists no apps keeps the restriction. Nodes before version 0.5 always lift it.
+/// lists no apps keeps the restriction.
 pub const ALL_APPS_KEY: &str = "flotilla-all-apps";
 
 /// The DNS name in every node certificate, regardless of the node's address.
@@ -94,7 +76,7 @@ pub fn with_default_port(address: &str) -> String {
     if address.contains(':') { address.to_owned() } else { format!("{address}:{CLUSTER_PORT}") }
 }
 
-/// Version 1 of Flotilla's gRPC API. Protobuf fields are only ever added, and field numbers are never reused.
+/// Version 1 of Flotilla's gRPC API. Field numbers are never reused.
 #[allow(unreachable_pub, clippy::all)]
 pub mod v1 {
     tonic::include_proto!("flotilla.v1");

@@ -6,7 +6,7 @@ use tonic::Request;
 pub const OWNER_LABEL: &str = "synced-from";
 const METADATA_KEY: &str = "flotilla-sync";
 
-/// The kind of client that calls `ApplyApps` or `PlanApps`. Nodes before version 0.5 ignore it.
+/// The kind of client that calls `ApplyApps` or `PlanApps`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
     /// All specs are applied.

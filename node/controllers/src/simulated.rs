@@ -39,7 +39,7 @@ use crate::{
         consistency::{self, Action, log_check::SentAppend, poll},
         disk::DiskStatus,
         elections, membership,
-        peer::{Connector, Peers, PendingAppends, entries::Encoding},
+        peer::{Connector, Peers, PendingAppends},
         replica::{Replica, StoreParts},
         watchdog,
     },
@@ -396,7 +396,7 @@ impl Member {
 
     /// Returns the size in which this member would send `request` to the member `to`, in bytes.
     pub fn encoded_len(&self, to: NodeId, request: &AppendEntriesRequest<TypeConfig>) -> usize {
-        prost::Message::encoded_len(&self.replica.peers.append_request(to, request, Some(Encoding::Zstd)))
+        prost::Message::encoded_len(&self.replica.peers.append_request(to, request))
     }
 
     /// Handles a status report from another simulated member. Returns `None` unless this member is the leader and has a

@@ -164,8 +164,7 @@ impl<'a> Targets<'a> {
     }
 
     fn of_pool(&self, pool: &str) -> impl Iterator<Item = &'a TargetReport> {
-        // Version 0.2 does not name the pool.
-        self.reports.iter().filter(move |target| target.pool == pool || target.pool.is_empty())
+        self.reports.iter().filter(move |target| target.pool == pool)
     }
 
     fn usable_endpoints(&self, pool: &PoolSettings<'_>, target: &TargetReport) -> u32 {

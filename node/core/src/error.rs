@@ -45,6 +45,8 @@ pub enum ApiError {
     Malformed(#[from] MalformedMessage),
     #[error(transparent)]
     TooNew(#[from] TooNew),
+    #[error("{0}")]
+    TooOld(String),
     #[error("this message is for another node: {0}")]
     WrongNode(String),
     #[error("failed to join the cluster at any of the addresses: {0}")]
@@ -121,6 +123,7 @@ impl ApiError {
             Self::BackendName(_) => (Code::FailedPrecondition, "E0323"),
             Self::Malformed(_) => (Code::InvalidArgument, "E0505"),
             Self::TooNew(_) => (Code::FailedPrecondition, "E0310"),
+            Self::TooOld(_) => (Code::FailedPrecondition, "E0606"),
             Self::WrongNode(_) => (Code::FailedPrecondition, "E0504"),
             Self::JoinFailed(_) => (Code::Unavailable, "E0506"),
             Self::Starting => (Code::Unavailable, "E0507"),
@@ -190,6 +193,9 @@ impl ApiError {
             Self::Malformed(_) => "use a `flotilla` of the same version as the nodes",
             Self::TooNew(_) => {
                 "`flotilla node list` shows each node's version; remove a node that is permanently down with `flotilla node remove NODE --force`"
+            }
+            Self::TooOld(_) => {
+                "upgrade through each release in turn, or stop all nodes and start them on this version"
             }
             Self::WrongNode(_) => {
                 "the address belongs to a different node or cluster than expected; compare `flotilla cluster status` on both nodes"

@@ -15,6 +15,7 @@ pub mod telemetry;
 
 pub mod error;
 pub mod hosts;
+pub mod migration;
 pub mod security;
 
 pub mod raft;

@@ -36,7 +36,6 @@ mod cache;
 mod caller_context;
 mod certificates;
 mod cluster;
-mod compat;
 mod dashboard;
 mod domains;
 mod fan_out;

@@ -23,6 +23,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use flotilla_node_core::migration;
 use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{LastKnownGood, codec::encode_fleet};
 use futures_util::future::join_all;
@@ -111,7 +112,6 @@ pub(super) struct NewProcess {
     program: PathBuf,
     version: String,
     needs_restart: bool,
-    is_0_5_or_later: bool,
     /// Makes the thread that sends the shared data of filters do so at once. It then drops the message.
     filter_data: SyncSender<oneshot::Sender<()>>,
     /// What this process served when it handed over. The tasks that outlast the handover still subscribe to it.
@@ -301,7 +301,6 @@ impl Node {
             program,
             version: String::new(),
             needs_restart: false,
-            is_0_5_or_later: false,
             filter_data,
             served: None,
         };
@@ -345,11 +344,7 @@ impl Node {
             Ok(apps) => {
                 let (served, ticket_keys) = (served.clone(), self.shared.ticket_keys.export());
                 let checks = self.shared.checks.save();
-                let auth = if new_process.is_0_5_or_later {
-                    self.shared.proxy.export_auth_state()
-                } else {
-                    Vec::new()
-                };
+                let auth = self.shared.proxy.export_auth_state();
                 let handoff =
                     move || new_process.hand_off(served.as_ref(), apps, theirs, ticket_keys, checks, &auth);
                 tokio::task::spawn_blocking(handoff).await.context("failed to wait for the new process")?
@@ -420,10 +415,13 @@ impl NewProcess {
             .and_then(|()| self.channel.send(hello))
             .and_then(|()| self.channel.send_bytes(fleet))
             .and_then(|()| self.channel.receive::<ChildMessage>());
-        let Ok(ChildMessage::Understands { version, workers, reads_auth_state, .. }) = handshake else {
+        let Ok(ChildMessage::Understands { version, workers, .. }) = handshake else {
             return Err(self.reject(handshake, "responded"));
         };
-        (self.version, self.is_0_5_or_later) = (version, reads_auth_state);
+        if let Err(err) = migration::check_version("the new process", &version) {
+            return Err(self.abort(&err.to_string()));
+        }
+        self.version = version;
         self.needs_restart = workers.is_some_and(|workers| workers != hello.workers);
         Ok(self)
     }
@@ -437,7 +435,7 @@ impl NewProcess {
         let mut prepared = self
             .channel
             .set_timeout(PREPARE_TIMEOUT + PREPARE_GRACE)
-            .and_then(|()| self.channel.send_sockets(if self.is_0_5_or_later { filter_data } else { &[] }))
+            .and_then(|()| self.channel.send_sockets(filter_data))
             .and_then(|()| self.channel.receive::<ChildMessage>());
         while let Ok(ChildMessage::Unready { generations }) = &prepared {
             prepared = self.channel.send(&failing(generations)).and_then(|()| self.channel.receive());
@@ -507,8 +505,7 @@ impl NewProcess {
                 let exit_reason =
                     status.map_or_else(|| "connection closed".to_owned(), |status| status.to_string());
                 self.abort(&format!(
-                    "{program} exited before it {stage} ({exit_reason}): see this node's log for its output. Versions before \
-                     0.2 cannot take over, and need a restart"
+                    "{program} exited before it {stage} ({exit_reason}): see this node's log for its output"
                 ))
             }
         }

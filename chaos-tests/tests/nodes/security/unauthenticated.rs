@@ -119,18 +119,18 @@ async fn clients_with_wrong_credentials_get_an_error_that_explains_the_fix() {
         "cluster other; choose another `--context`",
     );
 
-    // A node that has no key.
+    // A node that is too old.
     let endpoint = Endpoint::from_static("http://198.18.0.1:7400");
     let mut old = ClusterClient::new(endpoint.connect().await.unwrap());
     let member = MemberSpec {
         name: "old".to_owned(),
         cluster_address: "198.18.0.254:7400".to_owned(),
-        version: "0.1.0".to_owned(),
+        version: "0.4.0".to_owned(),
         ..MemberSpec::default()
     };
     let refused =
         old.admit(AdmitRequest { member: Some(member), ..AdmitRequest::default() }).await.unwrap_err();
     let expected =
-        "cluster fra requires mTLS, but node old runs 0.1.0, which does not support it: upgrade it first";
+        format!("node old runs 0.4.0, but {} works only with 0.5 or later", env!("CARGO_PKG_VERSION"));
     assert_eq!(refused.message(), expected);
 }

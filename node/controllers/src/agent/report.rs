@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{CanvassRequest, OldProcess};
+use flotilla_node_core::migration;
 use flotilla_proxy::{GenerationStats, Proxy};
 use flotilla_raft_store::{Fleet, GenerationId, NodeId, RolloutState};
 use flotilla_spec::AppName;
@@ -10,7 +11,7 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
+use tracing::{debug, error};
 
 use super::{GenerationKey, state::retain_for_apps};
 use crate::{
@@ -114,21 +115,18 @@ pub async fn report(
                 baselines: comparisons.update_baselines(replica.me(), &meter, &proxy),
                 generations: previous.map_or_else(
                     || GenerationReports::Full(generations.clone()),
-                    |previous| previous.delta(&generations),
+                    |previous| {
+                        GenerationReports::diff(previous.sequence, &previous.generations, &generations)
+                    },
                 ),
             };
-            let ack = tokio::select! {
+            let is_acked = tokio::select! {
                 biased;
                 ack = send(&replica, &reports, &balancers, leader, report, reported_for) => ack?,
                 // Abandon the report: the new leader needs a full one immediately.
-                changed = leader_changed(&mut metrics, known) => changed.map(|()| None)?,
+                changed = leader_changed(&mut metrics, known) => changed.map(|()| false)?,
             };
-            last_ack = ack.map(|ReportAck { accepts_deltas }| AckedReport {
-                acked_by: leader,
-                sequence,
-                generations,
-                accepts_deltas,
-            });
+            last_ack = is_acked.then_some(AckedReport { acked_by: leader, sequence, generations });
         }
         // Cancel-safe: watch channels and intervals keep their state.
         tokio::select! {
@@ -155,18 +153,6 @@ struct AckedReport {
     acked_by: NodeId,
     sequence: u64,
     generations: Generations,
-    accepts_deltas: bool,
-}
-
-impl AckedReport {
-    fn delta(&self, now: &Generations) -> GenerationReports {
-        match GenerationReports::diff(self.sequence, &self.generations, now) {
-            GenerationReports::Delta { .. } | GenerationReports::Full(_) if !self.accepts_deltas => {
-                GenerationReports::Full(now.clone())
-            }
-            reports => reports,
-        }
-    }
 }
 
 /// Tracks the rollouts in which this node compares the traffic statistics of the old and the new generation.
@@ -308,12 +294,7 @@ async fn leader_changed<N: openraft::Node>(
     Ok(())
 }
 
-/// The leader's acknowledgement that it has stored the whole content of a node's status report.
-struct ReportAck {
-    accepts_deltas: bool,
-}
-
-/// Sends this node's status report to the leader and returns the acknowledgement, or `None` if there was none. An error
+/// Sends this node's status report to the leader and returns whether the leader has stored all of it. An error
 /// means that this process must exit.
 async fn send(
     replica: &Replica,
@@ -322,7 +303,7 @@ async fn send(
     leader: NodeId,
     report: Report,
     reported_for: Duration,
-) -> anyhow::Result<Option<ReportAck>> {
+) -> anyhow::Result<bool> {
     let (stopping, wants_to_stop) = (report.stopping, report.rotation.wants_to_stop);
     // A node that cannot store what it has missed would wait for it in vain.
     let index_max = if report.disk.is_unwritable { report.applied } else { u64::MAX };
@@ -343,12 +324,12 @@ async fn send(
         balancers.drained.send_replace(stopping && accepted && balancers.have_drained(leader));
         let blockers = balancers.stop_blockers_of(leader, wants_to_stop && !stopping);
         balancers.stop_blockers.send_replace((accepted && wants_to_stop).then_some(blockers));
-        return Ok(accepted.then_some(ReportAck { accepts_deltas: true }));
+        return Ok(accepted);
     }
     let request = convert::report_to_pb(&report, replica.peers.envelope(leader));
     let bytes = request.encoded_len();
     let Ok(mut client) = replica.peers.client_on(leader, PeerChannel::for_bytes(bytes)) else {
-        return Ok(None);
+        return Ok(false);
     };
     let time_limit = response_timeout(replica.heartbeat, bytes);
     let sent_at = Instant::now();
@@ -356,6 +337,12 @@ async fn send(
         Ok(Ok(reply)) => {
             let reply = reply.into_inner();
             anyhow::ensure!(!reply.is_double, replica.duplicate_identity_error());
+            if let Err(err) = migration::check_report_reply(&reply) {
+                if reported_for < timeout {
+                    error!(%leader, error = %err, "refusing the leader's reply");
+                }
+                return Ok(false);
+            }
             if !reply.lacks_quorum {
                 replica.record_report_ack(sent_at);
             }
@@ -370,7 +357,7 @@ async fn send(
             let is_decided = wants_to_stop && reply.accepted && reply.leader == 0;
             balancers.stop_blockers.send_replace(is_decided.then_some(reply.stop_blockers));
             replica.progress.merge(reply.reached);
-            reply.accepted.then_some(ReportAck { accepts_deltas: reply.takes_changes })
+            reply.accepted
         }
         Ok(Err(status)) => {
             debug!(%leader, error = %status, "failed to send the report to the leader");
@@ -378,9 +365,9 @@ async fn send(
             if status.code() == tonic::Code::PermissionDenied {
                 replica.consistency.wake.notify_one();
             }
-            None
+            false
         }
-        Err(_) => None,
+        Err(_) => false,
     })
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use flotilla_proxy::FILES_POOL;
-use flotilla_raft_store::{App, Fleet, GenerationId, Member, targets_of};
+use flotilla_raft_store::{App, Fleet, GenerationId, Member};
 use flotilla_spec::{AppName, AppSpec, BundleId, ReplicationRole};
 
 use super::node::NodeStatus;
@@ -230,21 +230,14 @@ struct TargetSummary<'a> {
 
 impl<'a> TargetSummary<'a> {
     fn add(&mut self, app: &App, spec: &'a AppSpec, reports: &'a [TargetReport]) {
-        let is_in = |report: &TargetReport, pool: &str| match report.pool.as_str() {
-            // Nodes before version 0.3 do not report the pool.
-            "" => targets_of(spec).any(|(name, target)| {
-                target.address == report.target && (name == pool || name.is_empty() && pool == DEFAULT_POOL)
-            }),
-            reported => reported == pool,
-        };
         let undrained = || reports.iter().filter(|report| !app.is_drained(&report.target));
         let first_new = self.empty_pools.len();
         let is_drained = |pool: &str| {
             !app.targets.is_empty() && Targets { app, spec, reports }.down_pools().contains(pool)
         };
-        let is_reported = |pool: &&str| reports.iter().any(|report| is_in(report, pool));
+        let is_reported = |pool: &&str| reports.iter().any(|report| report.pool == *pool);
         for pool in required_pools(spec, reports).into_iter().filter(is_reported) {
-            match undrained().filter(|report| is_in(report, pool)).map(TargetState::of).min() {
+            match undrained().filter(|report| report.pool == pool).map(TargetState::of).min() {
                 Some(TargetState::Up | TargetState::PartlyUp) if is_drained(pool) => {
                     self.empty_pools.push(pool)
                 }
@@ -282,7 +275,7 @@ impl<'a> TargetSummary<'a> {
             let empty_pool = self.empty_pools[first_new..]
                 .iter()
                 .copied()
-                .find(|pool| uses.iter().any(|one| is_in(one, pool)));
+                .find(|pool| uses.iter().any(|one| one.pool == *pool));
             let is_standby = uses.iter().all(|one| ReplicationRole::is_mismatch(&one.detail));
             if !is_standby || empty_pool.is_some() {
                 self.faults.push(TargetFault { report, state, empty_pool });

@@ -302,10 +302,6 @@ fn a_failing_target_is_one_problem_whose_severity_depends_on_what_is_left() {
     ] {
         let scenario = Scenario::new().refuse(on, target);
         scenario.check(&states.replace('N', nodes), problems);
-        // Nodes of version 0.2 do not report pools.
-        scenario
-            .edit_targets(&NODES, "", |target| target.pool.clear())
-            .check(&states.replace('N', nodes), problems);
     }
 }
 
@@ -531,7 +527,7 @@ fn the_problem_of_a_target_names_the_pool_that_has_no_other() {
 
 #[test]
 fn the_problem_of_a_target_starts_when_the_first_node_observed_the_failure() {
-    // The first node runs version 0.2, which reports no time.
+    // The first node reports no time.
     let scenario = Scenario::new()
         .refuse(&NODES, SHARED)
         .edit_targets(&NODES[1..2], SHARED, |target| target.failing_since_ms = 9)

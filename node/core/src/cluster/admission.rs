@@ -11,7 +11,7 @@ use tonic::Status;
 
 use crate::{
     cluster::rejoin,
-    error::{ApiError, internal_error, rejected, status},
+    error::{ApiError, internal_error, rejected, required, status},
     host::clock,
     raft::replica::Replica,
     security::{
@@ -58,18 +58,7 @@ pub async fn prepare_admission(
             rejoining,
         });
     };
-    let Some(v1::NodePublicKey { public_key, exchange }) = key else {
-        let version = &member.binary_version;
-        return Err(status(
-            tonic::Code::FailedPrecondition,
-            &format!(
-                "cluster {} requires mTLS, but node {} runs {version}, which does not support it: upgrade it first",
-                fleet.cluster.name, member.name
-            ),
-            "E0606",
-            "from version 0.2 on, nodes generate their keys automatically",
-        ));
-    };
+    let v1::NodePublicKey { public_key, exchange } = required(key, "key").map_err(ApiError::from)?;
     let public =
         PublicKey::parse(&public_key).ok_or_else(|| Status::invalid_argument("invalid public key"))?;
     let former = rejoin::replaced_id(&fleet, &member.name, Some(&digest(&public_key)), rejoining.as_ref());

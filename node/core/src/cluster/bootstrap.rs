@@ -15,11 +15,11 @@ use std::{
     time::Duration,
 };
 
-use flotilla_api::v1::{self, cluster_client::ClusterClient, fleet_client::FleetClient};
+use flotilla_api::v1::{self, cluster_client::ClusterClient};
 use flotilla_raft_store::Identity;
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use crate::{
     cluster::handle::{MembershipHandle, MembershipRequest},
@@ -347,21 +347,10 @@ async fn send_ticket(
         .map_err(|_| Status::invalid_argument("invalid address: expected host:port"))?;
     let ticket = v1::Lot { number: me.number, address: me.address.clone() };
     let request = v1::DrawRequest { lot: Some(ticket), name: name.to_owned() };
-    match ClusterClient::new(channel.clone()).draw(request).await {
-        Ok(reply) => {
-            let v1::DrawReply { is_namesake: name_matches, decided, lots: tickets } = reply.into_inner();
-            let tickets =
-                tickets.into_iter().map(|v1::Lot { number, address }| BootstrapTicket { number, address });
-            Ok(BootstrapReply { name_matches, decided, tickets: tickets.collect() })
-        }
-        // An older version without the bootstrap election: only check whether it belongs to a cluster.
-        Err(status) if status.code() == Code::Unimplemented => {
-            let status = FleetClient::new(channel).cluster_status(v1::ClusterStatusRequest {}).await;
-            let name_matches = status.ok().map(|status| status.into_inner().name == name);
-            Ok(BootstrapReply { name_matches, ..BootstrapReply::default() })
-        }
-        Err(status) => Err(status),
-    }
+    let v1::DrawReply { is_namesake: name_matches, decided, lots } =
+        ClusterClient::new(channel).draw(request).await?.into_inner();
+    let tickets = lots.into_iter().map(|v1::Lot { number, address }| BootstrapTicket { number, address });
+    Ok(BootstrapReply { name_matches, decided, tickets: tickets.collect() })
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_api::v1::{self, peer_client::PeerClient};
-use flotilla_raft_store::{Blob, Change, FormatLevel, NewDataKey, NodeId, TrustChange};
+use flotilla_raft_store::{Blob, Change, NewDataKey, NodeId, TrustChange};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
@@ -87,9 +87,6 @@ async fn fetch_public_key(
     let request = v1::IdentifyRequest { envelope: replica.peers.envelope(node) };
     match tokio::time::timeout(PEER_TIMEOUT, client.identify(request)).await {
         Ok(Ok(key)) => Ok(key.into_inner()),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => {
-            Err("it is older than version 0.2: upgrade it".to_owned())
-        }
         Ok(Err(status)) => Err(status.message().to_owned()),
         Err(_) => Err("the request timed out".to_owned()),
     }
@@ -170,8 +167,7 @@ pub fn rotate(replica: &Replica, finish: bool) -> Result<Change, Status> {
     let fleet = replica.fleet();
     let trust = require_mtls(fleet.trust.as_deref())?;
     if finish {
-        let keeps_tokens =
-            fleet.supported_level() >= FormatLevel::V0_3 && tokens::any_pins_old_ca(trust, replica.clocks());
+        let keeps_tokens = tokens::any_pins_old_ca(trust, replica.clocks());
         let change = if keeps_tokens { TrustChange::RetireAuthority } else { TrustChange::DropAuthorities };
         return Ok(Change::Trust(change));
     }

@@ -308,7 +308,7 @@ pub struct NodeLoad {
     pub concerns: Vec<String>,
     /// Number of open requests that have waited long for a response head, of the generations that a rollout compares.
     pub unanswered: BTreeMap<GenerationKey, u64>,
-    /// The connections that the same generations have accepted. Version 0.4 does not report them.
+    /// The connections that the same generations have accepted.
     pub accepted: BTreeMap<GenerationKey, u64>,
     /// See [`flotilla_proxy::Proxy::failover_choices`].
     pub failover_choices: Vec<u64>,
@@ -367,7 +367,7 @@ pub enum Readiness {
 pub struct TargetReport {
     /// The upstream target as written in the app's spec.
     pub target: String,
-    /// Name of the pool that contains the target; empty if the node is older than version 0.3.
+    /// Name of the pool that contains the target.
     pub pool: String,
     pub resolution: Resolution,
     pub endpoints: u32,
@@ -379,10 +379,10 @@ pub struct TargetReport {
     /// Number of endpoints that service discovery lists as shutting down.
     pub terminating: u32,
     /// Some or all addresses of the endpoints that work, with or without a weight. Empty if the target is an
-    /// address itself, or the node is older than version 0.5.
+    /// address itself.
     pub addresses: Vec<String>,
     /// When the node first observed the target's current failure, in milliseconds since the Unix epoch; 0 if the target
-    /// does not fail or the node is older than version 0.3.
+    /// does not fail.
     pub failing_since_ms: u64,
     pub detail: String,
 }

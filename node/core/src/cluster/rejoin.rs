@@ -9,7 +9,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use flotilla_api::v1::{self, fleet_client::FleetClient, peer_client::PeerClient};
-use flotilla_raft_store::{Availability, Fleet, FormatLevel, Identity, KeyDigest, NodeId, OpenError, Store};
+use flotilla_raft_store::{Availability, Fleet, Identity, KeyDigest, NodeId, OpenError, Store};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -21,7 +21,6 @@ use crate::{
         handle::{MembershipHandle, MembershipRequest},
         join,
     },
-    compat::remove_old_member,
     host::{blocking, data_dir},
     raft::{
         consistency,
@@ -31,7 +30,7 @@ use crate::{
 };
 
 const FILE: &str = "rejoin.json";
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for querying another member's status while rejoining the cluster. It is short, so that a member that is down
 /// does not delay the rejoin for long.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -132,9 +131,6 @@ pub(crate) fn replaced_id(
     key: Option<&KeyDigest>,
     rejoining: Option<&v1::Rejoining>,
 ) -> Option<NodeId> {
-    if fleet.supported_level() < FormatLevel::V0_3 {
-        return None;
-    }
     let by_key = key.and_then(|key| fleet.trust.as_ref()?.node_of(key));
     let current = rejoining.and_then(|rejoining| {
         let former = fleet.recovery.current_id(NodeId(rejoining.former));
@@ -187,41 +183,32 @@ fn finish(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 async fn attempt(membership: &MembershipHandle, rejoin: &Rejoin) -> anyhow::Result<Result<Identity, String>> {
-    let (address, status) = match find_cluster(&membership.connector, rejoin, &membership.config.join).await {
+    let address = match find_cluster(&membership.connector, rejoin, &membership.config.join).await {
         Ok(found) => found,
         Err(error) => return Ok(Err(error)),
     };
-    if status.nodes.iter().any(|node| FormatLevel::of(&node.version) < FormatLevel::V0_3)
-        && let Some(old) = status.nodes.into_iter().find(|node| node.id == rejoin.node)
-    {
-        return Ok(Err(remove_old_member(&membership.connector, &address, old).await));
-    }
     let (reply, response) = oneshot::channel();
     let request = MembershipRequest::Join { addresses: vec![address], reply };
     membership.requests.send(request).await.ok().context("the node stopped")?;
     Ok(response.await.context("the node stopped")?.map_err(|refusal| refusal.to_string()))
 }
 
-/// Finds a member of the cluster that this node is to rejoin, and returns that member's address and cluster status.
+/// Finds a member of the cluster that this node is to rejoin, and returns that member's address.
 ///
 /// The cluster found may have a different id than when the rejoin began. A disaster recovery may have replaced the
 /// intended cluster, or operators may have abandoned that cluster in favor of this node's previous one.
-async fn find_cluster(
-    connector: &Connector,
-    rejoin: &Rejoin,
-    seeds: &[String],
-) -> Result<(String, v1::ClusterStatusReply), String> {
+async fn find_cluster(connector: &Connector, rejoin: &Rejoin, seeds: &[String]) -> Result<String, String> {
     let more = seeds.iter().filter(|seed| !rejoin.addresses.contains(seed));
     let addresses: Vec<&String> = rejoin.addresses.iter().chain(more).collect();
     let statuses = join_all(addresses.iter().map(|address| status_with_leader(connector, address))).await;
     let (mut recovered, mut former, mut errors) = (None, None, Vec::new());
     for (address, status) in addresses.into_iter().zip(statuses) {
         match status {
-            Ok(status) if status.id == rejoin.cluster => return Ok((address.clone(), status)),
+            Ok(status) if status.id == rejoin.cluster => return Ok(address.clone()),
             // The node's former cluster may itself have been recovered from the one to join.
-            Ok(status) if status.id == rejoin.former_cluster() => former = Some((address.clone(), status)),
-            Ok(status) if is_recovered_cluster(connector, address, rejoin).await => {
-                recovered = Some((address.clone(), status))
+            Ok(status) if status.id == rejoin.former_cluster() => former = Some(address.clone()),
+            Ok(_) if is_recovered_cluster(connector, address, rejoin).await => {
+                recovered = Some(address.clone())
             }
             Ok(status) => {
                 errors.push(format!("{address}: it belongs to cluster {} ({})", status.name, status.id))
@@ -347,11 +334,8 @@ mod tests {
 
     #[test]
     fn a_node_replaces_only_its_own_id() {
-        let current =
-            |name: &str| flotilla_raft_store::Member { binary_version: "0.3.0".to_owned(), ..member(name) };
         let mut log = TestLog::new();
-        log.apply(Change::UpdateMember { node: NodeId(1), member: current("n1") }).unwrap();
-        log.apply(Change::AddMember { member: current("n2") }).unwrap();
+        log.apply(Change::AddMember { member: member("n2") }).unwrap();
         let n2 = NodeId(log.fleet.index);
         let rejoining = v1::Rejoining { former: n2.0, diverged_store: None };
         assert_eq!(replaced_id(&log.fleet, "n2", None, Some(&rejoining)), Some(n2));
@@ -363,7 +347,7 @@ mod tests {
         assert_eq!(replaced_id(&log.fleet, "n2", None, None), None);
         // The node was removed, and another machine has its name now.
         log.apply(Change::SetAvailability { node: n2, availability: Availability::Left }).unwrap();
-        log.apply(Change::AddMember { member: current("n2") }).unwrap();
+        log.apply(Change::AddMember { member: member("n2") }).unwrap();
         assert_eq!(replaced_id(&log.fleet, "n2", None, Some(&rejoining)), None);
     }
 }

@@ -19,7 +19,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, timeout},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 use tracing::{debug, info};
 
 use crate::{
@@ -197,7 +197,6 @@ async fn exchange(connections: &Peers, peer: NodeId, address: &str, keys: KeySet
         .unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
     {
         Ok(keys) => ExchangeResult::Received(keys),
-        Err(status) if status.code() == Code::Unimplemented => ExchangeResult::Unsupported,
         Err(status) => {
             debug!(%peer, error = status.message(), "failed to exchange TLS session ticket keys");
             ExchangeResult::Failed

@@ -20,10 +20,10 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, anyhow, bail};
+use anyhow::{Context as _, anyhow};
 use flotilla_api::v1;
 use flotilla_raft_store::{
-    Availability, FormatLevel, LogEnd, Member, NodeId,
+    Availability, LogEnd, NodeId,
     types::{LogId, Timings, Vote},
 };
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
@@ -36,7 +36,6 @@ use tokio::{
     sync::{RwLock, RwLockReadGuard},
     time::Instant,
 };
-use tonic::Code;
 use tracing::{debug, info, warn};
 
 use crate::raft::{convert, peer, replica::Replica};
@@ -379,14 +378,7 @@ pub async fn send_pre_vote(
         envelope: replica.peers.envelope(node),
         last_log_id: last.as_ref().map(convert::log_id_to_pb),
     };
-    match client.canvass(request).await {
-        Ok(reply) => Some(reply.into_inner()),
-        // An older version has no pre-vote. Assume a yes; it decides when it receives the real vote request.
-        Err(status) if status.code() == Code::Unimplemented => {
-            Some(v1::CanvassReply { would_vote: true, leads: false })
-        }
-        Err(_) => None,
-    }
+    Some(client.canvass(request).await.ok()?.into_inner())
 }
 
 /// Transfers leadership to the voter `to` once it has the whole log. Returns when `to` is the leader.
@@ -397,16 +389,8 @@ pub async fn transfer_leadership(replica: &Replica, to: NodeId) -> anyhow::Resul
             anyhow!("changes or another transfer were still in progress after {PROPOSALS_TIMEOUT:?}")
         })?;
     let term = replica.leader_term().context("this node is not the leader")?;
-    let fleet = replica.fleet();
-    if let Some(old) = fleet.members.get(&to).filter(|member| !supports_transfer(member)) {
-        bail!(
-            "{} runs {}, which does not support leadership transfer: upgrade it first",
-            old.name,
-            old.binary_version
-        );
-    }
     let result = tokio::time::timeout(TRANSFER_TIMEOUT, run_transfer(replica, term, to)).await;
-    let name = fleet.node_name(to);
+    let name = replica.fleet().node_name(to);
     result
         .map_err(|_elapsed| anyhow!("node {name} did not become leader within {TRANSFER_TIMEOUT:?}"))?
         .with_context(|| format!("node {name} did not become leader"))?;
@@ -442,11 +426,6 @@ pub fn is_down(replica: &Replica, node: NodeId) -> bool {
     node != replica.me() && !replica.liveness.is_live(node) && replica.leader_term().is_some_and(is_silent)
 }
 
-/// Whether `member` can be the target of a leadership transfer. Nodes of version 0.1 cannot.
-fn supports_transfer(member: &Member) -> bool {
-    FormatLevel::of(&member.binary_version) >= FormatLevel::V0_2
-}
-
 /// Returns the most up-to-date healthy voter to transfer leadership to, or `None` if there is no eligible voter.
 pub fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     let metrics = replica.raft.metrics();
@@ -459,9 +438,7 @@ pub fn pick_transferee(replica: &Replica) -> Option<NodeId> {
     let fleet = replica.fleet();
     let may_lead = |node: &NodeId| {
         *node != replica.me()
-            && fleet.members.get(node).is_some_and(|member| {
-                supports_transfer(member) && !member.drain.is_some_and(|drain| drain.leaves)
-            })
+            && fleet.members.get(node).is_some_and(|member| !member.drain.is_some_and(|drain| drain.leaves))
             && replica
                 .liveness
                 .current(*node)

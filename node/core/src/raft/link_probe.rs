@@ -10,7 +10,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tonic::{
-    Code, Request, Response,
+    Request, Response,
     metadata::{MetadataMap, MetadataValue},
 };
 
@@ -59,10 +59,7 @@ async fn probe(replica: Arc<Replica>, node: NodeId) -> Option<()> {
     pad(request.metadata_mut());
     let mut client = peers.client_on(node, CHANNEL).ok()?;
     peers.pending_appends.record_probe(node);
-    let response = client.canvass(request).await;
-    // Version 0.1 has no pre-vote.
-    response
-        .err()
-        .is_none_or(|status| status.code() == Code::Unimplemented)
-        .then(|| peers.pending_appends.clear_probe(node))
+    client.canvass(request).await.ok()?;
+    peers.pending_appends.clear_probe(node);
+    Some(())
 }

@@ -31,7 +31,7 @@ pub use connector::Connector;
 pub use responses::PendingAppends;
 
 /// Maximum size of a message between nodes. The largest is a node's first status report to a leader, which lists every
-/// upstream target of every app. Raft log entries stay below the 4 MiB that Flotilla 0.1 accepts.
+/// upstream target of every app.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// A wildcard node id, used as the recipient of a peer message that any node at the destination address may accept.
 pub const ANY_NODE: NodeId = NodeId(0);
@@ -141,20 +141,27 @@ impl Peers {
         Ok(peer_client(self.channel(node, kind)?))
     }
 
-    /// Converts an AppendEntries request for the member `to`. Without an encoding, its entries are left out, which makes
-    /// it a heartbeat.
+    /// Converts an AppendEntries request for the member `to`.
     pub fn append_request(
         &self,
         to: NodeId,
         rpc: &AppendEntriesRequest<TypeConfig>,
-        encoding: Option<entries::Encoding>,
     ) -> v1::AppendEntriesRequest {
-        let encode = |entry| Some(self.entry_encoder.encode(entry, encoding?));
+        let entries = rpc.entries.iter().map(|entry| self.entry_encoder.encode(entry)).collect();
+        v1::AppendEntriesRequest { entries, ..self.heartbeat_request(to, rpc) }
+    }
+
+    /// The same without its entries.
+    fn heartbeat_request(
+        &self,
+        to: NodeId,
+        rpc: &AppendEntriesRequest<TypeConfig>,
+    ) -> v1::AppendEntriesRequest {
         v1::AppendEntriesRequest {
             envelope: self.envelope(to),
             vote: Some(convert::vote_to_pb(&rpc.vote)),
             prev_log_id: rpc.prev_log_id.as_ref().map(convert::log_id_to_pb),
-            entries: rpc.entries.iter().map_while(encode).collect(),
+            entries: Vec::new(),
             leader_commit: rpc.leader_commit.as_ref().map(convert::log_id_to_pb),
         }
     }

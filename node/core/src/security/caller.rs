@@ -119,8 +119,7 @@ impl Caller {
 
 /// Why the authentication of an API caller failed.
 ///
-/// Do not add variants. A node that forwards an API call includes this value in the forwarded call. If the receiver
-/// runs version 0.2 and does not know the variant, it treats the call as if the forwarding node itself had made it.
+/// A node that forwards an API call includes this value in it, so the previous release must know every variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AuthError {
     /// Authentication failed because the caller presented no client certificate.

@@ -45,7 +45,7 @@ use crate::{
 
 /// The metadata key that identifies the original caller of a forwarded call.
 const CALLER_HEADER: &str = "flotilla-caller";
-/// The metadata key of its [`Basis`], which versions before 0.5 do not send.
+/// The metadata key of its [`Basis`].
 const BASIS_HEADER: &str = "flotilla-caller-basis";
 /// Limits the calls per second from each address for unauthenticated clients, which may only join the cluster or
 /// request a certificate.

@@ -3,6 +3,7 @@
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, cluster_client::ClusterClient, cluster_server::Cluster, secure_request::Step};
+use flotilla_node_core::migration;
 use flotilla_raft_store::{
     ApplyResult, Change, Fleet, GrantKind, Identity, Object, Reply, RequestId, TrustChange,
 };
@@ -145,6 +146,7 @@ impl Cluster for Service {
         let (caller, request) = on_leader!(self, request, ClusterClient::new, admit);
         let v1::AdmitRequest { member, request, key, secret, rejoining } = request;
         let member = cluster::convert::member(member).map_err(ApiError::from)?;
+        migration::check_version(&format!("node {}", member.name), &member.binary_version)?;
         let admission = admission::prepare_admission(
             &caller,
             (member, rejoining),

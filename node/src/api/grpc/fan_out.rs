@@ -11,7 +11,7 @@ use futures_util::{
     stream::{self, FuturesUnordered},
 };
 use tokio::time::{Instant, timeout};
-use tonic::{Code, Request, Status, Streaming, transport::Channel};
+use tonic::{Request, Status, Streaming, transport::Channel};
 
 use super::{fleet, forward};
 use crate::{
@@ -138,7 +138,7 @@ async fn query_peer<A: NodeResponse>(
     member: Member,
     request: Request<A::Request>,
 ) -> A {
-    let Member { name, binary_version, .. } = member;
+    let Member { name, .. } = member;
     let query = async || {
         let (sent_ms, start) = (clock::now().0, Instant::now());
         let channel = replica
@@ -152,16 +152,12 @@ async fn query_peer<A: NodeResponse>(
     // The first call on a channel may get the error of a connection attempt that an earlier call has abandoned.
     let response = async {
         match query().await {
-            Err(status) if status.code() != Code::Unimplemented => query().await,
+            Err(_) => query().await,
             result => result,
         }
     };
-    let reason = match timeout(A::TIMEOUT, response).await {
-        Ok(Ok(Some(response))) => return response,
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            format!("it runs {binary_version}, which does not support this request")
-        }
-        Ok(Err(_) | Ok(None)) | Err(_) => "it does not respond".to_owned(),
-    };
-    A::unavailable(name, reason)
+    match timeout(A::TIMEOUT, response).await {
+        Ok(Ok(Some(response))) => response,
+        Ok(Err(_) | Ok(None)) | Err(_) => A::unavailable(name, "it does not respond".to_owned()),
+    }
 }

@@ -16,7 +16,7 @@ use super::{
     apply::{self, Placer},
     caller_context::CallerContext,
     cluster::request_id,
-    compat, fan_out,
+    fan_out,
     forward::{self, Leader, on_leader},
     logs, modules, nodes, spawn_blocking, targets, traffic,
     watches::{self, EventWatch, ExportWatch},
@@ -580,7 +580,6 @@ impl fleet_server::Fleet for Service {
     }
 
     async fn set_node(&self, request: Request<v1::SetNodeRequest>) -> RpcResult<v1::Node> {
-        compat::check_node_name(&self.shared.replica()?.fleet(), request.get_ref())?;
         let (caller, request) = on_leader!(self, request, client, set_node);
         let describe =
             |node: NodeId| convert::nodes_to_pb(&caller.control).into_iter().find(|one| one.id == node.0);

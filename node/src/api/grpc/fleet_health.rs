@@ -1,26 +1,17 @@
 //! The `FleetHealth` gRPC service. Only the leader receives the nodes' status reports, so other nodes forward the call
 //! to the leader. A node that cannot reach a leader replies from its local information.
 
-use std::sync::Arc;
-
-use flotilla_api::{
-    is_unknown_method,
-    v1::{self, fleet_health_client::FleetHealthClient, fleet_health_server::FleetHealth},
-};
-use tonic::{Request, Response, Status, transport::Channel};
+use flotilla_api::v1::{self, fleet_health_client::FleetHealthClient, fleet_health_server::FleetHealth};
+use tonic::{Request, Response, Status};
 
 use super::{
     APPLY_BYTES_MAX,
-    compat::query_older_leader,
     fleet::{app_name, clone_request, find_visible_app, is_unreachable},
     forward::{self, Leader},
     spawn_blocking,
 };
 use crate::{
-    api::{
-        context::{ControlPlane, NodeContext},
-        fleet_health,
-    },
+    api::{context::NodeContext, fleet_health},
     security::teams::Visibility,
 };
 
@@ -38,9 +29,11 @@ impl FleetHealth for Service {
         let replica = &control.replica;
         replica.wait_for_leader().await;
         if let Ok(Leader::Other(channel)) = forward::leader(replica, &request) {
-            match forward::until_leader_changes(replica, query_leader(&control, channel, &request)).await {
+            let mut client = FleetHealthClient::new(channel).max_decoding_message_size(APPLY_BYTES_MAX);
+            let call = client.get_health(forward::mark(clone_request(&request)));
+            match forward::until_leader_changes(replica, call).await {
                 Err(status) if is_unreachable(&status) => {}
-                result => return result.map(Response::new),
+                result => return result.map(|response| Response::new(response.into_inner())),
             }
         }
         let (shared, visibility) = (self.shared.clone(), Visibility::of_request(&request));
@@ -54,20 +47,8 @@ impl FleetHealth for Service {
     }
 }
 
-async fn query_leader(
-    control: &Arc<ControlPlane>,
-    channel: Channel,
-    request: &Request<v1::HealthRequest>,
-) -> Result<v1::HealthReply, Status> {
-    let mut client = FleetHealthClient::new(channel.clone()).max_decoding_message_size(APPLY_BYTES_MAX);
-    match client.get_health(forward::mark(clone_request(request))).await {
-        Err(status) if is_unknown_method(&status) => query_older_leader(control, channel, request).await,
-        result => result.map(Response::into_inner),
-    }
-}
-
 /// Removes the parts of a fleet health reply that the client did not request.
-pub(super) fn select(mut health: v1::HealthReply, request: &v1::HealthRequest) -> v1::HealthReply {
+fn select(mut health: v1::HealthReply, request: &v1::HealthRequest) -> v1::HealthReply {
     if !request.app.is_empty() {
         health
             .problems

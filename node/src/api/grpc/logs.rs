@@ -19,7 +19,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, Interval, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
-use tonic::{Code, Request, Status};
+use tonic::{Request, Status};
 
 use super::{fleet, forward, watches::EventWatch};
 use crate::{
@@ -305,8 +305,7 @@ async fn stream_from_node(
     let (mut since_ms, mut since, mut is_reported) = (request.get_ref().since_ms, Instant::now(), false);
     loop {
         let member = Member::clone(replica.upgrade()?.fleet().members.get(&node)?);
-        let Member { name, binary_version, .. } =
-            Some(member).filter(|it| it.availability != Availability::Left)?;
+        let Member { name, .. } = Some(member).filter(|it| it.availability != Availability::Left)?;
         let channel = replica
             .upgrade()?
             .peers
@@ -325,9 +324,6 @@ async fn stream_from_node(
                 }
                 (since_ms, since, is_reported) = (Some(0), Instant::now(), false);
             },
-            Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                format!("{name} runs {binary_version}, which does not support log streaming")
-            }
             Ok(Err(_)) | Err(_) => format!("{name} did not respond"),
         };
         if !mem::replace(&mut is_reported, true) {

@@ -5,6 +5,7 @@
 use std::sync::{Arc, atomic::Ordering};
 
 use flotilla_api::v1::{self, peer_server::Peer, snapshot_chunk::Part};
+use flotilla_node_core::migration;
 use flotilla_raft_store::{Change, NodeId, codec::raft::decode_snapshot_meta};
 use openraft::{Snapshot, raft::AppendEntriesRequest};
 use prost::Message as _;
@@ -94,9 +95,7 @@ impl Peer for Service {
             return Err(ApiError::DiskFailure(replica.disk().problem).into());
         }
         let response = replica.raft.append_entries(request).await.map_err(raft_error)?;
-        let mut response = Response::new(raft::convert::append_reply_to_pb(&response));
-        peer::entries::accept_compressed(response.metadata_mut());
-        Ok(response)
+        Ok(Response::new(raft::convert::append_reply_to_pb(&response)))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> Result<Response<v1::VoteReply>, Status> {
@@ -198,6 +197,7 @@ impl Peer for Service {
         let report = request.into_inner();
         let (replica, from) = self.check_envelope(report.envelope.as_ref())?;
         let control = self.shared.control_plane()?;
+        migration::check_report(&report)?;
         let report = cluster::convert::report(report).map_err(ApiError::from)?;
         let now = Instant::now();
         if replica.leader_term().is_some() && control.duplicates.is_duplicate(from, report.incarnation, now) {
@@ -272,6 +272,7 @@ impl Peer for Service {
         let (replica, from) = self.check_envelope(request.envelope.as_ref())?;
         let control = self.shared.control_plane()?;
         let member = cluster::convert::member(request.member).map_err(ApiError::from)?;
+        migration::check_version(&format!("node {}", member.name), &member.binary_version)?;
         let fleet = replica.fleet();
         if !fleet.members.contains_key(&from) {
             return Err(ApiError::WrongNode(format!("node {from} is not a member")).into());

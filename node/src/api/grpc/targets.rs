@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_api::v1::{self, app_changed::Outcome, targets_client::TargetsClient, targets_server::Targets};
-use flotilla_raft_store::{App, Change, Fleet, TargetOverride, TooNew, all_targets_of};
+use flotilla_raft_store::{App, Change, Fleet, TargetOverride, all_targets_of};
 use flotilla_spec::{AppName, AppSpec};
 use tokio::{
     sync::MutexGuard,
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     api::context::{ControlPlane, NodeContext},
-    error::{ApiError, rejected, status},
+    error::{rejected, status},
 };
 
 mod activity;
@@ -42,7 +42,6 @@ impl Targets for Service {
         &self,
         request: Request<v1::AddTargetRequest>,
     ) -> Result<Response<v1::AppChanged>, Status> {
-        self.check_supported()?;
         let (caller, request) = on_leader!(self, request, TargetsClient::new, add_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
@@ -67,7 +66,6 @@ impl Targets for Service {
         &self,
         request: Request<v1::RemoveTargetRequest>,
     ) -> Result<Response<v1::AppChanged>, Status> {
-        self.check_supported()?;
         let (caller, request) = on_leader!(self, request, TargetsClient::new, remove_target);
         let app = app_name(&request.app)?;
         caller.check_app(&app)?;
@@ -81,24 +79,11 @@ impl Targets for Service {
         &self,
         request: Request<v1::GetTargetActivityRequest>,
     ) -> Result<Response<v1::TargetActivity>, Status> {
-        self.check_supported()?;
         activity::get(&self.shared, request).await.map(Response::new)
     }
 }
 
 impl Service {
-    /// Any member may lead, or be asked about a target.
-    fn check_supported(&self) -> Result<(), ApiError> {
-        let fleet = self.shared.replica()?.fleet();
-        let members =
-            fleet.current_members().map(|(_, member)| (member.name.clone(), member.binary_version.clone()));
-        let is_older =
-            |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|older| version.starts_with(older));
-        let members: Vec<_> = members.filter(|(_, version)| is_older(version)).collect();
-        let what = "adding, removing or waiting for a target".to_owned();
-        if members.is_empty() { Ok(()) } else { Err(TooNew::ForMembers { members, what }.into()) }
-    }
-
     /// Applies an edit of the spec that is in effect, and also returns the app as it was. Edits take turns: one that
     /// replaced an unfinished rollout would share its failure, or be rolled back with it.
     async fn apply(

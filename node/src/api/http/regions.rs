@@ -49,10 +49,7 @@ async fn fetch_resources(region: &OtherRegion) -> anyhow::Result<Map<String, Val
     };
     let responses =
         join_all(RESOURCES.map(|resource| fetch(&region.dashboard, resource, token.as_ref()))).await;
-    // Regions before version 0.3 have no `/v1/health`.
-    let responses =
-        RESOURCES.into_iter().zip(responses).filter(|(name, response)| *name != "health" || response.is_ok());
-    responses.map(|(name, response)| Ok((name.to_owned(), response?))).collect()
+    RESOURCES.into_iter().zip(responses).map(|(name, response)| Ok((name.to_owned(), response?))).collect()
 }
 
 async fn read_token(file: &Path) -> anyhow::Result<Token> {

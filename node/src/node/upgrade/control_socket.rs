@@ -13,7 +13,6 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 use rustix::process::geteuid;
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -38,9 +37,7 @@ struct Request {
     /// The binary to upgrade to; `None` means the file that the node was started from, which may have been replaced
     /// since.
     binary: Option<PathBuf>,
-    /// Whether `binary`, the executable path in this upgrade request, is only the CLI's guess at the path from which
-    /// the node was started. The guess is sent for nodes of version 0.2. They resolve symbolic links in their own path,
-    /// so after the link is changed to a new release they would otherwise run the old binary again.
+    /// Set by the CLI of version 0.5 if the user has named no binary. `binary` is then ignored.
     is_guess: bool,
 }
 
@@ -148,17 +145,10 @@ pub fn upgrade(data_dir: &Path, binary: Option<&Path>) -> anyhow::Result<String>
     check_peer_uid(&stream, owner).with_context(|| {
         format!("failed to verify the owner of the node with {}", data_dir::describe(data_dir))
     })?;
-    let request = match binary {
-        Some(binary) => {
-            let path = executable_path::absolute(binary)
-                .with_context(|| format!("failed to find {}", binary.display()))?;
-            Request { binary: Some(path), is_guess: false }
-        }
-        None => Request {
-            binary: executable_path::guess(getsockopt(&stream, PeerCredentials)?.pid()),
-            is_guess: true,
-        },
+    let find = |path: &Path| {
+        executable_path::absolute(path).with_context(|| format!("failed to find {}", path.display()))
     };
+    let request = Request { binary: binary.map(find).transpose()?, is_guess: false };
     writeln!(stream, "{}", serde_json::to_string(&request)?)?;
     let mut line = String::new();
     BufReader::new(stream).read_line(&mut line).context("failed to read the node's response")?;

@@ -3,7 +3,7 @@
 
 use std::{
     env,
-    ffi::{OsStr, OsString},
+    ffi::OsString,
     fs, io,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     path::{Path, PathBuf},
@@ -45,23 +45,6 @@ pub(crate) fn current() -> PathBuf {
     let path =
         invocation.candidates().into_iter().find(|path| is_same_file(path, Path::new("/proc/self/exe")));
     path.or_else(|| env::current_exe().ok()).unwrap_or_else(|| "flotilla".into())
-}
-
-/// Guesses the executable path with which another process was started, from its entries in `/proc`; `None` if this
-/// process may not inspect it.
-pub(crate) fn guess(pid: i32) -> Option<PathBuf> {
-    let process = PathBuf::from(format!("/proc/{pid}"));
-    let arguments = fs::read(process.join("cmdline")).ok()?;
-    let environment = fs::read(process.join("environ")).unwrap_or_default();
-    let search_path = environment.split(|byte| *byte == 0).find_map(|entry| entry.strip_prefix(b"PATH="));
-    let invocation = Invocation {
-        command: OsStr::from_bytes(arguments.split(|byte| *byte == 0).next()?).into(),
-        directory: fs::read_link(process.join("cwd")).unwrap_or_default(),
-        search_path: OsStr::from_bytes(search_path.unwrap_or_default()).into(),
-    };
-    let is_program =
-        |path: &Path| fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0);
-    invocation.candidates().into_iter().find(|path| path.is_absolute() && is_program(path))
 }
 
 /// Makes the path of an existing file absolute without resolving symbolic links.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
+use flotilla_node_core::migration;
 use flotilla_proxy::InheritedPort;
 use flotilla_raft_store::{Desired, Fleet, Identity, LastKnownGood, NodeId, codec::decode_fleet};
 use flotilla_spec::AppName;
@@ -66,6 +67,11 @@ impl OldProcess {
         )?;
         let bytes = channel.receive_bytes(hello.fleet_bytes).context("failed to receive the fleet state")?;
         let mut this = Self { channel, hello, fleet: None };
+        if let Err(err) = migration::check_version("the old process", &this.hello.version) {
+            let reason = format!("{err}: upgrade through each release in turn, or stop all nodes first");
+            this.report_failure(&reason);
+            bail!(reason);
+        }
         if !bytes.is_empty() {
             match decode_fleet(&bytes) {
                 Ok(fleet) => this.fleet = Some(fleet),
@@ -130,8 +136,7 @@ impl OldProcess {
             )),
         };
         check_budget()?;
-        let initial = self.fleet.take();
-        if let Some(fleet) = &initial {
+        if let Some(fleet) = &self.fleet.take() {
             let fits = |older: &[u32]| proxy.has_room_beside(self.hello.memory_footprint.0, older);
             old_processes::make_room(&config.data_dir, Pid::from_raw(self.hello.keeper), fleet, fits).await;
             warm_up(&mut self.hello, &mut self.channel, fleet, context).await?;
@@ -172,10 +177,7 @@ impl OldProcess {
         if fleet.is_empty() {
             return Ok(None);
         }
-        let fleet = decode_fleet(&fleet)?;
-        // Version 0.2 sends the certificates only with its first message.
-        let completed = initial.and_then(|initial| fleet.completed_from(&initial));
-        Ok(Some(build_state(NodeId(node), completed.unwrap_or(fleet), config)))
+        Ok(Some(build_state(NodeId(node), decode_fleet(&fleet)?, config)))
     }
 
     /// Fails if an app that the old process of a binary upgrade served is not served by the new process.
@@ -241,7 +243,7 @@ async fn warm_up(
                 continue;
             }
             let generations = unready_generations(&running.borrow(), &healthy);
-            if hello.rechecks && !generations.is_empty() {
+            if !generations.is_empty() {
                 channel.send(&ChildMessage::Unready { generations })?;
                 let failing: BTreeSet<String> = channel.receive()?;
                 hello.well.retain(|key| !failing.contains(key));

@@ -45,13 +45,13 @@ pub(super) struct Hello {
     /// The config generations that are healthy in the old process of a binary upgrade, as `APP/GENERATION`. They must
     /// also become ready in the new process.
     pub(super) well: Vec<String>,
-    /// All that serve, healthy or not. The new process must be able to load them. Absent before version 0.5.
+    /// All that serve, healthy or not. The new process must be able to load them.
     pub(super) serving: BTreeSet<String>,
-    /// See [`flotilla_proxy::Proxy::certificate_files`]. Absent before version 0.5.
+    /// See [`flotilla_proxy::Proxy::certificate_files`].
     pub(super) certificate_files: Option<BTreeSet<String>>,
-    /// See [`flotilla_proxy::Proxy::healthy_endpoints`]. Absent before version 0.5.
+    /// See [`flotilla_proxy::Proxy::healthy_endpoints`].
     pub(super) healthy_endpoints: Vec<u64>,
-    /// See [`flotilla_proxy::Proxy::memory_footprint`]. Absent before version 0.5.
+    /// See [`flotilla_proxy::Proxy::memory_footprint`].
     pub(super) memory_footprint: (u64, u64),
     /// Process id of the node's supervisor process, which stays running across binary upgrades and forwards signals to
     /// the node; 0 if there is none.
@@ -61,7 +61,7 @@ pub(super) struct Hello {
     pub(super) disk_fails: bool,
     /// Whether [`ChildMessage::Understands`] is followed by a socket that carries the shared data of filters.
     pub(super) has_filter_data: bool,
-    /// Whether the old process responds to [`ChildMessage::Unready`]. Versions before 0.5 do not.
+    /// Always true. A new process of version 0.5 sends [`ChildMessage::Unready`] only if it is set.
     pub(super) rechecks: bool,
 }
 
@@ -75,9 +75,9 @@ pub(super) enum ChildMessage {
         version: String,
         /// When an old process of version 0.5 closes its sessions. Later ones keep them, and ignore this.
         reload_drain: Option<Duration>,
-        /// The number in the new settings. Versions before 0.5 do not send it.
+        /// The number in the new settings.
         workers: Option<usize>,
-        /// Whether the new process reads [`Handoff::auth_bytes`] and [`Hello::has_filter_data`]. Versions before 0.5 do not.
+        /// Always true. An old process of version 0.5 sends its authentication state and filter data only if it is set.
         #[serde(default)]
         reads_auth_state: bool,
     },
@@ -113,7 +113,6 @@ pub(super) struct Handoff {
     /// The TLS session ticket keys, passed on in a binary upgrade so that the new process can resume the TLS sessions
     /// of the old one.
     pub(super) ticket_keys: KeySet,
-    /// Absent before version 0.5.
     pub(super) checks: Option<SavedChecks>,
     /// Size in bytes of the proxy's authentication state, which follows the cluster state.
     pub(super) auth_bytes: usize,

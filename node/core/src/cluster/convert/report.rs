@@ -130,7 +130,6 @@ pub fn report_to_pb(report: &Report, envelope: Option<v1::Envelope>) -> v1::Node
         disk_trouble: report.disk.problem.clone(),
         takes_no_changes: report.disk.is_unwritable,
         should_not_lead: report.disk.is_degraded,
-        told_drain: Vec::new(),
         rotation: Some(rotation_to_pb(&report.rotation)),
         extensions: report.extensions.iter().cloned().collect(),
         tallies: report
@@ -145,8 +144,6 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
     let generations = report.generations.into_iter().map(|report| {
         let digest =
             report.digest.try_into().map_err(|_| MalformedMessage("digest is not 32 bytes".to_owned()))?;
-        let has_target =
-            report.targets.is_empty() || report.targets.iter().any(|target| target.available > 0);
         let targets = report.targets.into_iter().map(target).collect::<Result<_, _>>()?;
         let probes = report.probes.into_iter().map(probe).collect::<Result<_, _>>()?;
         let readiness = readiness(report.readiness)?;
@@ -161,7 +158,7 @@ pub fn report(report: v1::NodeReport) -> Result<Report, MalformedMessage> {
                 digest,
                 in_use: report.pins,
                 targets,
-                can_respond: report.can_respond.unwrap_or(has_target),
+                can_respond: report.can_respond.unwrap_or_default(),
                 is_rising: report.is_rising,
                 taken_ports: report.taken_ports.into_iter().map(port).collect::<Result<_, _>>()?,
                 probes,
@@ -351,7 +348,7 @@ pub fn generation_stats_to_pb(
 }
 
 /// Parses a config generation's traffic counters, and the app's load before the rollout (the baseline), from a node's
-/// status report to the leader. Older releases send neither the count of rejected connections nor the baseline.
+/// status report to the leader.
 pub fn generation_stats(
     counters: v1::GenerationTally,
 ) -> Result<((AppName, GenerationId), GenerationStats, Baseline), MalformedMessage> {

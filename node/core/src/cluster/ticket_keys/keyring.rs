@@ -96,8 +96,6 @@ pub(super) enum Sharing {
 #[derive(Debug)]
 pub(super) enum ExchangeResult {
     Received(KeySet),
-    /// The peer runs a version that does not support sharing TLS session ticket keys.
-    Unsupported,
     Failed,
 }
 
@@ -194,7 +192,6 @@ impl Keyring {
     ) {
         let is_done = match result {
             ExchangeResult::Received(keys) => self.merge(keys, now),
-            ExchangeResult::Unsupported => true,
             ExchangeResult::Failed => false,
         };
         if version == self.version {

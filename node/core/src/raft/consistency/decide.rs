@@ -411,7 +411,6 @@ fn check_store(view: &ClusterView, decision: &mut Decision) {
     let has_diverged = has_diverged(view);
     decision.is_stale = has_diverged
         || match me.participation {
-            // Members of version 0.2 record the index that a node serves, which is ahead of its log while it catches up.
             Participation::Full => view
                 .trusted_peers()
                 .any(|peer| view.is_behind(peer) && (me.is_starting || peer.log.is_some())),

@@ -206,7 +206,7 @@ pub async fn collect_view(
             view.related_nodes.extend(related_node(replica, &fleet, &target, reply));
             continue;
         }
-        let peer = peer_state(replica, &fleet, &target, reply);
+        let Some(peer) = peer_state(replica, &fleet, &target, reply) else { continue };
         // A seed may be an alias of this node, or of a node that has already responded.
         let is_known = |id| id == replica.me() || view.peers.iter().any(|known| known.id == id);
         if peer.id == peer::ANY_NODE || !is_known(peer.id) {
@@ -282,24 +282,15 @@ async fn local_node(replica: &Replica, phase: Phase) -> LocalNode {
 /// Converts a peer's reply to a Raft consistency query into this node's record of that peer's state. The query detects
 /// stale or diverged Raft logs by comparing the two nodes' histories. `fleet` is the local cluster state whose history
 /// was sent in the query.
-fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::RecallReply) -> PeerState {
+fn peer_state(
+    replica: &Replica,
+    fleet: &Fleet,
+    target: &PollTarget,
+    reply: v1::RecallReply,
+) -> Option<PeerState> {
     let leader = (reply.leader != 0).then_some(NodeId(reply.leader));
     let membership = if reply.dismissed { MembershipStatus::Removed } else { MembershipStatus::Current };
-    // Members of version 0.2 report only these fields. If such a member has a leader, it is treated as the leader.
-    let basics = PeerState {
-        id: target.node.unwrap_or(peer::ANY_NODE),
-        recorded_id: target.node,
-        name: target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node)),
-        last_index: reply.reached,
-        leader,
-        is_leader: leader.is_some_and(|leader| leader != replica.me()),
-        can_vote: true,
-        high_water_mark: reply.applied,
-        membership,
-        reports_duplicate: reply.lives,
-        ..PeerState::default()
-    };
-    let Some(state) = reply.state else { return basics };
+    let state = reply.state?;
     let id = NodeId(state.node);
     if let Some(history) = &state.history {
         replica.compare(id, fleet, history);
@@ -314,8 +305,13 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
     });
     let voters = state.voters.iter().copied().map(NodeId).collect();
     let log = LogState { last: state.last_log_id.map(convert::log_id), term: state.term, voters };
-    PeerState {
+    Some(PeerState {
         id,
+        recorded_id: target.node,
+        last_index: reply.reached,
+        leader,
+        high_water_mark: reply.applied,
+        reports_duplicate: reply.lives,
         name: state.name,
         log: state.history.is_some().then_some(log),
         has_former_voter,
@@ -325,8 +321,7 @@ fn peer_state(replica: &Replica, fleet: &Fleet, target: &PollTarget, reply: v1::
         membership: if state.has_replaced_sender { MembershipStatus::Replaced } else { membership },
         difference: replica.consistency.state().differences.get(&id).copied(),
         keeps_history: state.keeps_history,
-        ..basics
-    }
+    })
 }
 
 /// Determines how a peer's cluster is related to this node's cluster after a disaster recovery, which creates a new
@@ -358,10 +353,7 @@ fn related_node(
             ClusterRef { id: target.cluster.clone(), name: own.cluster_name.clone() },
         ),
     };
-    let node = target.node.map_or_else(|| target.address.clone(), |node| fleet.node_name(node));
-    let Some(state) = reply.state else {
-        return Some(RelatedNode { relation, cluster, node, ..RelatedNode::default() });
-    };
+    let state = reply.state?;
     let their_write = state.history.and_then(|history| history.last_write).map(event_id);
     let is_later = |event: EventId| state.recovered_at_ms.is_some_and(|recovered| event.time.0 > recovered);
     Some(RelatedNode {

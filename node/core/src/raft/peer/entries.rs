@@ -12,7 +12,6 @@ use flotilla_raft_store::{
     codec::raft::encode_entry,
     types::{Entry, LogId},
 };
-use tonic::metadata::{MetadataMap, MetadataValue};
 use zstd::zstd_safe;
 
 use super::MESSAGE_BYTES_MAX;
@@ -24,31 +23,6 @@ const ENTRIES_MAX: usize = 64;
 const BYTES_MAX: usize = 4 << 20;
 /// A smaller entry is never compressed, because that saves too little.
 const COMPRESSED_BYTES_MIN: usize = 256;
-/// The response header with which a member accepts compressed entries. Members older than 0.4 do not send it.
-const ACCEPT_HEADER: &str = "flotilla-accept-entries";
-
-/// The form of log entries that a member accepts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Encoding {
-    #[default]
-    Plain,
-    Zstd,
-}
-
-impl Encoding {
-    pub(super) fn accepted(response: &MetadataMap) -> Self {
-        if response.get(ACCEPT_HEADER).is_some_and(|value| value == "zstd") {
-            Self::Zstd
-        } else {
-            Self::Plain
-        }
-    }
-}
-
-/// Announces in a response to the leader that this member accepts compressed entries.
-pub fn accept_compressed(response: &mut MetadataMap) {
-    response.insert(ACCEPT_HEADER, MetadataValue::from_static("zstd"));
-}
 
 /// Replaces each compressed entry by its content. A zstd frame cannot begin with an entry's format byte.
 pub fn decompress(entries: &mut [Vec<u8>]) -> Result<(), MalformedMessage> {
@@ -75,13 +49,13 @@ fn content_length(entry: &[u8]) -> Option<usize> {
 /// A cache of the encodings of the newest Raft log entries. It needs no invalidation, because entries with the same log
 /// id have the same content (Raft §5.3).
 #[derive(Default)]
-pub struct EntryEncoder(Mutex<BTreeMap<(LogId, Encoding), Vec<u8>>>);
+pub struct EntryEncoder(Mutex<BTreeMap<LogId, Vec<u8>>>);
 
 impl EntryEncoder {
-    pub fn encode(&self, entry: &Entry, encoding: Encoding) -> Vec<u8> {
+    pub fn encode(&self, entry: &Entry) -> Vec<u8> {
         let encode = || {
             let plain = encode_entry(entry);
-            if encoding == Encoding::Plain || plain.len() < COMPRESSED_BYTES_MIN {
+            if plain.len() < COMPRESSED_BYTES_MIN {
                 return plain;
             }
             zstd::bulk::compress(&plain, 1)
@@ -90,7 +64,7 @@ impl EntryEncoder {
                 .unwrap_or(plain)
         };
         let mut cache = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let encoded = cache.entry((entry.log_id, encoding)).or_insert_with(encode).clone();
+        let encoded = cache.entry(entry.log_id).or_insert_with(encode).clone();
         while cache.len() > ENTRIES_MAX || cache.values().map(Vec::len).sum::<usize>() > BYTES_MAX {
             cache.pop_first();
         }
@@ -112,13 +86,13 @@ mod tests {
         for (term, index) in (0..100).map(|index| (1, index)).chain([(1, 99), (2, 99), (1, 0)]) {
             let log_id = LogId::new(CommittedLeaderId::new(term, NodeId(1)), index);
             let entry = Entry { log_id, payload: EntryPayload::Blank };
-            assert_eq!(encoder.encode(&entry, Encoding::Zstd), encode_entry(&entry));
+            assert_eq!(encoder.encode(&entry), encode_entry(&entry));
         }
         assert_eq!(encoder.0.lock().unwrap().len(), ENTRIES_MAX);
     }
 
     #[test]
-    fn only_a_member_that_has_announced_it_gets_compressed_entries() {
+    fn similar_parts_are_compressed_and_plain_entries_are_read_too() {
         let forget = |node| {
             let (app, generation) = (AppName::parse("shop").unwrap(), GenerationId(4711));
             let transition = Transition::Forget { node: NodeId(node), app, generation };
@@ -130,12 +104,10 @@ mod tests {
         };
         let payload = EntryPayload::Normal(Batch((1..=100).map(forget).collect()));
         let (entry, encoder) = (Entry { log_id: LogId::default(), payload }, EntryEncoder::default());
-        let (plain, mut response) = (encode_entry(&entry), MetadataMap::new());
-        let for_older_member = encoder.encode(&entry, Encoding::accepted(&response));
-        accept_compressed(&mut response);
-        let mut entries = [encoder.encode(&entry, Encoding::accepted(&response)), for_older_member];
+        let plain = encode_entry(&entry);
+        let mut entries = [encoder.encode(&entry), plain.clone()];
         assert!(entries[0].len() * 10 < plain.len(), "{} of {} bytes", entries[0].len(), plain.len());
-        assert_eq!((&entries[1], plain_bytes(&entries)), (&plain, 2 * plain.len()));
+        assert_eq!(plain_bytes(&entries), 2 * plain.len());
         decompress(&mut entries).unwrap();
         assert_eq!(entries, [plain.clone(), plain]);
     }

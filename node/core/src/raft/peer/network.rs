@@ -6,7 +6,7 @@
 //! openraft is sent as an empty heartbeat.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -37,8 +37,7 @@ use tonic::transport::Channel;
 use super::{
     Peers,
     channel::{PeerChannel, response_timeout, transfer_time},
-    entries::{self, Encoding},
-    peer_client,
+    entries, peer_client,
 };
 use crate::{
     raft::{consistency::log_check::SentAppend, convert},
@@ -75,7 +74,6 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             inflight: None,
             heartbeats: JoinSet::new(),
             is_behind: false,
-            encoding: Arc::default(),
         }
     }
 }
@@ -92,8 +90,6 @@ pub(crate) struct PeerConnection {
     heartbeats: Heartbeats,
     /// Whether the peer was found to lack entries of earlier terms.
     is_behind: bool,
-    /// The form of entries that the peer accepted in its last response.
-    encoding: Arc<Mutex<Encoding>>,
 }
 
 /// A Raft AppendEntries request that is being sent to a peer in the background. Dropping it cancels the request.
@@ -131,7 +127,7 @@ impl PeerConnection {
     /// Sends `rpc` without its entries, for [`heartbeat_response`].
     fn send_heartbeat(&mut self, rpc: &AppendRequest, time_limit: Duration) -> task::Id {
         while self.heartbeats.try_join_next().is_some() {}
-        let call = self.send(self.peers.append_request(self.target, rpc, None), time_limit);
+        let call = self.send(self.peers.heartbeat_request(self.target, rpc), time_limit);
         let key = (rpc.vote, rpc.prev_log_id);
         self.heartbeats.spawn(async move { (key, call.await) }).id()
     }
@@ -144,13 +140,9 @@ impl PeerConnection {
         let bytes = entries::plain_bytes(&request.entries);
         self.peers.pending_appends.record_transfer(self.target, bytes as u64);
         let (client, target) = (self.client(PeerChannel::for_bytes(bytes)), self.target);
-        let encoding = self.encoding.clone();
         async move {
             let started = Instant::now();
             let response = call(response_timeout(time_limit, bytes), client?.append_entries(request)).await;
-            // A member may fail because it has been downgraded.
-            *encoding.lock().unwrap_or_else(PoisonError::into_inner) =
-                response.as_ref().map_or(Encoding::Plain, |response| Encoding::accepted(response.metadata()));
             let reply = response?.into_inner();
             metrics::record_peer_rtt(target, started.elapsed());
             convert::append_reply(reply).map_err(|err| Unreachable::new(&err))
@@ -174,8 +166,7 @@ impl PeerConnection {
         }
         self.inflight.take_if(|inflight| !inflight.is_prefix_of(&rpc));
         if self.inflight.is_none() {
-            let encoding = *self.encoding.lock().unwrap_or_else(PoisonError::into_inner);
-            let request = self.peers.append_request(self.target, &rpc, Some(encoding));
+            let request = self.peers.append_request(self.target, &rpc);
             // Decoding and storing the entries takes as long as without compression.
             let is_large =
                 PeerChannel::for_bytes(entries::plain_bytes(&request.entries)) == PeerChannel::Bulk;

@@ -130,8 +130,7 @@ async function useLink() {
 async function start() {
   try {
     await useLink();
-    // Behind a load balancer, a node of an older version may respond, which does not have this path.
-    sso = await request("GET", "/dashboard/sso.json").catch((error) => (error.status === 404 ? {} : Promise.reject(error)));
+    sso = await request("GET", "/dashboard/sso.json");
     const { who, role, team, ssoUser } = await request("GET", "/v1/me");
     // `/v1/me` also responds to callers without a role. Other routes reject them, with the reason.
     if (role === "none") await request("GET", "/v1/cluster");

@@ -40,8 +40,7 @@ function remoteRegion({ name, url, problem, health, apps, traffic }) {
   try {
     const sum = new Traffic();
     sum.add(traffic);
-    const note = !health && "It reports no health. Regions before version 0.3 do not.";
-    return { name, url, health: health?.state && health, apps: apps.apps.length, traffic: sum, problem: note };
+    return { name, url, health: health.state && health, apps: apps.apps.length, traffic: sum };
   } catch {
     return { name, url, problem: "the server is not a Flotilla dashboard" };
   }

@@ -45,7 +45,7 @@ fn peer(words: &str) -> PeerState {
         id,
         recorded_id: Some(id),
         name: format!("n{id}"),
-        log: log(if has("newest") { 30 } else { 20 }, words).filter(|_| !has("no-store") && !has("v0.2")),
+        log: log(if has("newest") { 30 } else { 20 }, words).filter(|_| !has("no-store")),
         has_former_voter: has("former-voter"),
         last_index: 20,
         leader: (has("leads") || has("follows")).then_some(NodeId(2)),
@@ -132,7 +132,6 @@ fn a_stale_store_is_set_aside_only_for_a_live_quorum() {
     check("starts", &["2 leads", "3 follows"], "");
     check("starts", &["2 leads", "3 follows remembers"], "rejoin b");
     check("starts", &["2 leads replaced"], "rejoin b");
-    check("starts", &["2 leads remembers v0.2"], "rejoin b");
     check("follows", &["2 leads remembers"], "rejoin b");
     check("starts", &["2 remembers"], "stale alarm");
     check("stale", &[], "stale alarm");
@@ -154,7 +153,6 @@ fn a_live_quorum_is_not_disturbed_by_a_node_with_a_newer_disk() {
     check("leads", &["2", "3 remembers"], "");
     check("follows", &["2 leads", "3 remembers removed"], "");
     check("starts", &["2", "3 forked remembers removed"], "");
-    check("follows", &["2 leads remembers v0.2"], "");
 }
 
 #[test]

@@ -1,3 +1,0 @@
-//! What exists only for older leaders.
-
-pub(crate) mod older_leader;
