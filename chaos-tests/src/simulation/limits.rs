@@ -17,16 +17,14 @@ use std::{
 };
 
 use flotilla_node::{
-    proxy::{
-        config::{LimitScope, RateConfig},
-        shared_limits::{
-            SharedLimits,
-            driver::{InFlightLimit, RateLimit},
-        },
+    proxy::shared_limits::{
+        SharedLimits,
+        driver::{InFlightLimit, RateLimit},
     },
     simulated::limits::{Body, Membership, Participant, Process, Request, Response},
 };
 use flotilla_raft_store::NodeId;
+use flotilla_spec::{LimitScope, Rate};
 use tokio::{
     sync::oneshot,
     task::JoinSet,
@@ -47,7 +45,7 @@ pub struct LimitFleet {
     pub clients: Clients,
     incarnations: Random,
     size: u64,
-    rate: RateConfig,
+    rate: Rate,
     max_in_flight: usize,
     nodes: BTreeMap<u64, (Arc<LimitNode>, JoinSet<()>)>,
 }
@@ -108,9 +106,9 @@ pub struct NetworkState {
 impl LimitFleet {
     /// Starts `size` simulated nodes, and waits until they have selected the node that aggregates their usage of
     /// fleet-wide limits.
-    pub async fn start(seed: u64, size: u64, rate: RateConfig, max_in_flight: usize) -> Self {
+    pub async fn start(seed: u64, size: u64, rate: Rate, max_in_flight: usize) -> Self {
         let network = Arc::new(Network { seed, started: Instant::now(), state: Mutex::default() });
-        let rate = RateConfig { scope: LimitScope::Fleet, ..rate };
+        let rate = Rate { scope: LimitScope::Fleet, ..rate };
         let (clients, incarnations) = (Clients::default(), Random::new(seed));
         let mut fleet =
             Self { network, clients, incarnations, size, rate, max_in_flight, nodes: BTreeMap::new() };

@@ -15,7 +15,8 @@ use flotilla_chaos_tests::simulation::{
     limits::{AGGREGATOR_TIMEOUT, APP, LimitFleet, LimitNode},
     random::Random,
 };
-use flotilla_node::proxy::{config::RateConfig, shared_limits::driver};
+use flotilla_node::proxy::shared_limits::driver;
+use flotilla_spec::Rate;
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::{
     task::JoinSet,
@@ -46,12 +47,12 @@ fn simulate<T>(seed: u64, run: impl AsyncFnOnce(u64) -> T) -> T {
     runtime.unwrap().block_on(run(seed))
 }
 
-fn per_second(requests: u32, burst: u32) -> RateConfig {
-    RateConfig { per_second: requests, burst, ..RateConfig::default() }
+fn per_second(requests: u32, burst: u32) -> Rate {
+    Rate { per_second: requests, burst, ..Rate::default() }
 }
 
-fn per_hour(requests: u32) -> RateConfig {
-    RateConfig { per: SECOND * 3600, ..per_second(requests, requests) }
+fn per_hour(requests: u32) -> Rate {
+    Rate { per: SECOND * 3600, ..per_second(requests, requests) }
 }
 
 #[derive(Debug, Default)]
@@ -324,7 +325,7 @@ impl Workload {
 #[tokio::test(start_paused = true)]
 async fn a_concurrency_limit_follows_the_load_and_is_never_exceeded() {
     for size in SIZES {
-        let fleet = LimitFleet::start(size, size, RateConfig::default(), 100).await;
+        let fleet = LimitFleet::start(size, size, Rate::default(), 100).await;
         let counts = Arc::<Counts>::default();
         for (nodes, clients) in [(size..=size, 150), (1..=size, 50), (1..=1, 150), (2..=2, 150)] {
             let mut workload = Workload { counts: counts.clone(), clients: JoinSet::new() };
@@ -340,7 +341,7 @@ async fn a_concurrency_limit_follows_the_load_and_is_never_exceeded() {
 #[tokio::test(start_paused = true)]
 async fn a_concurrency_limit_below_the_number_of_nodes_starves_no_node() {
     for (size, limit) in [(3, 1), (3, 2), (9, 1), (9, 2), (9, 8)] {
-        let fleet = LimitFleet::start(size, size, RateConfig::default(), limit).await;
+        let fleet = LimitFleet::start(size, size, Rate::default(), limit).await;
         let workload = Workload::start(&fleet, &fleet.running(), 2);
         assert_eq!(workload.peak_during(SECOND * 10).await, limit as u64);
         let Counts { served, failed, .. } = &*workload.counts;
@@ -354,7 +355,7 @@ async fn a_concurrency_limit_below_the_number_of_nodes_starves_no_node() {
 async fn the_permits_of_a_dead_node_return_in_3_seconds_and_those_of_a_silent_one_in_13() {
     for size in SIZES {
         for (is_aggregator, is_silent) in [(false, false), (false, true), (true, false), (true, true)] {
-            let mut fleet = LimitFleet::start(size, size, RateConfig::default(), 100).await;
+            let mut fleet = LimitFleet::start(size, size, Rate::default(), 100).await;
             let dead = if is_aggregator { fleet.aggregator() } else { size };
             let mut lost = Workload::start(&fleet, &[dead], 150);
             assert_eq!(lost.peak_during(SECOND).await, 100);
@@ -377,7 +378,7 @@ async fn the_permits_of_a_dead_node_return_in_3_seconds_and_those_of_a_silent_on
 #[tokio::test(start_paused = true)]
 async fn a_concurrency_limit_holds_while_nodes_restart_and_old_processes_drain() {
     for size in SIZES {
-        let mut fleet = LimitFleet::start(size, size, RateConfig::default(), 20).await;
+        let mut fleet = LimitFleet::start(size, size, Rate::default(), 20).await;
         let mut workload = Workload::start(&fleet, &fleet.running(), 10);
         let mut old_processes = Vec::new();
         for _ in 0..3 {
@@ -395,7 +396,7 @@ async fn a_node_that_has_stalled_does_not_use_the_permits_that_it_has_lost() {
     for (is_aggregator, millis) in
         [false, true].into_iter().flat_map(|it| (500..4000).step_by(150).map(move |ms| (it, ms)))
     {
-        let fleet = LimitFleet::start(millis, 3, RateConfig::default(), 12).await;
+        let fleet = LimitFleet::start(millis, 3, Rate::default(), 12).await;
         let stalled = if is_aggregator { fleet.aggregator() } else { 3 };
         let resumed = Instant::now() + Duration::from_millis(millis);
         fleet.network.state().stalls.insert(stalled, resumed);
@@ -408,7 +409,7 @@ async fn a_node_that_has_stalled_does_not_use_the_permits_that_it_has_lost() {
 
 #[tokio::test(start_paused = true)]
 async fn a_concurrency_limit_holds_if_the_old_process_of_the_aggregator_is_slow_to_report() {
-    let mut fleet = LimitFleet::start(3, 3, RateConfig::default(), 12).await;
+    let mut fleet = LimitFleet::start(3, 3, Rate::default(), 12).await;
     let id = fleet.aggregator();
     let old_node = fleet.node(id);
     let held = join_all((0..12).map(|_| old_node.in_flight.acquire(PENDING_TIMEOUT))).await;
@@ -420,7 +421,7 @@ async fn a_concurrency_limit_holds_if_the_old_process_of_the_aggregator_is_slow_
 
 #[tokio::test(start_paused = true)]
 async fn a_new_process_that_is_slow_to_connect_takes_no_permits_of_its_own() {
-    let mut fleet = LimitFleet::start(3, 3, RateConfig::default(), 12).await;
+    let mut fleet = LimitFleet::start(3, 3, Rate::default(), 12).await;
     let busy = fleet.node(2);
     let held = join_all((0..12).map(|_| busy.in_flight.acquire(PENDING_TIMEOUT))).await;
     assert_eq!(held.iter().flatten().count(), 12);
@@ -432,7 +433,7 @@ async fn a_new_process_that_is_slow_to_connect_takes_no_permits_of_its_own() {
 #[tokio::test(start_paused = true)]
 async fn a_client_has_exactly_its_connections_on_all_nodes_and_can_move_one() {
     for size in SIZES {
-        let fleet = LimitFleet::start(size, size, RateConfig::default(), 1).await;
+        let fleet = LimitFleet::start(size, size, Rate::default(), 1).await;
         let connect = async |id| driver::connect(&fleet.node(id).shared, APP, CLIENT, 4).await;
         let mut open = Vec::new();
         for id in (1..=size).cycle().take(20) {

@@ -17,9 +17,10 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, Proxy, ProxyConfig,
-    config::{CheckConfig, CheckKind, PathMatch, PortConfig, Protocol, RouteConfig},
+    App, Proxy, ProxyConfig,
+    model::{PathMatch, PortSettings, Protocol, RouteSettings},
 };
+use flotilla_spec::{Check, CheckKind};
 use tokio::time::Instant;
 
 const APPS: usize = 10_000;
@@ -91,7 +92,7 @@ async fn compile_only() {
 
 /// Benchmarks a proxy that serves the given number of apps. `ports` returns each app's ports, and `what` labels that
 /// port layout in the report.
-async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortConfig>, origin: SocketAddr) {
+async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortSettings>, origin: SocketAddr) {
     let proxy = start();
     let before = resident_kib();
     let start = Instant::now();
@@ -113,7 +114,7 @@ async fn measure_serving(apps: usize, what: &str, ports: fn(usize) -> Vec<PortCo
     last.generation = 3;
     last.pools.get_mut("default").unwrap().targets[0].address = origin.to_string();
     last.pools.get_mut("default").unwrap().targets.truncate(1);
-    let address = SocketAddr::new(last.ports[0].address, last.ports[0].port);
+    let address = SocketAddr::new(last.ports[0].listen.address, last.ports[0].listen.port);
     proxy.shift(last).await.unwrap();
     let cost = thread::spawn(move || cpu_per_request(address, apps - 1)).join().unwrap();
     println!("a request among {apps} apps {what}: {cost:?} of CPU");
@@ -179,12 +180,12 @@ fn open_files_limit() -> usize {
 
 /// Benchmarks config changes: replaces the config generation of a few apps among many, one at a time, and prints the
 /// average and worst time.
-async fn change_some(proxy: &Proxy, apps: usize, ports: impl Fn(usize) -> Vec<PortConfig>) {
+async fn change_some(proxy: &Proxy, apps: usize, ports: impl Fn(usize) -> Vec<PortSettings>) {
     let mut worst = Duration::ZERO;
     let begin = Instant::now();
     for number in (0..apps).step_by(apps / CHANGES as usize).take(CHANGES as usize) {
         let start = Instant::now();
-        let config = AppConfig { generation: 2, ..app(number, ports(number)) };
+        let config = App { generation: 2, ..app(number, ports(number)) };
         proxy.prepare(config).await.unwrap();
         proxy.serve(&name(number), 2).unwrap();
         proxy.remove(&name(number), 1, None).unwrap();
@@ -201,16 +202,15 @@ fn name(number: usize) -> String {
     format!("app-{number}")
 }
 
-fn app(number: usize, ports: Vec<PortConfig>) -> AppConfig {
+fn app(number: usize, ports: Vec<PortSettings>) -> App {
     let listen = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), 1);
-    let mut app = AppConfig::http(&name(number), listen, ["127.0.0.1:9", "127.0.0.1:10"]);
+    let mut app = App::http(&name(number), listen, ["127.0.0.1:9", "127.0.0.1:10"]);
     app.ports = ports;
-    app.pools.get_mut("default").unwrap().check =
-        CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
+    app.pools.get_mut("default").unwrap().check = Check { kind: CheckKind::None, ..Check::default() };
     app.routes = (0..ROUTES_PER_APP)
-        .map(|route| RouteConfig {
-            path: Some(PathMatch::Prefix(format!("/v{route}/things"))),
-            ..RouteConfig::hosts(&format!("r{route}"), [format!("h{route}.app-{number}.test")], "default")
+        .map(|route| RouteSettings {
+            paths: vec![PathMatch::Prefix(format!("/v{route}/things"))],
+            ..RouteSettings::hosts(&format!("r{route}"), [format!("h{route}.app-{number}.test")], "default")
         })
         .collect();
     app
@@ -218,17 +218,19 @@ fn app(number: usize, ports: Vec<PortConfig>) -> AppConfig {
 
 /// Returns the listening port of a benchmark app. Each loopback address gets 1,000 ports, below the ephemeral port
 /// range.
-fn port(number: usize) -> Vec<PortConfig> {
+fn port(number: usize) -> Vec<PortSettings> {
     let address = IpAddr::V4(Ipv4Addr::new(127, 77, 0, u8::try_from(number / 1000).unwrap()));
     let port = u16::try_from(20_000 + number % 1000).unwrap();
-    vec![PortConfig::new(SocketAddr::new(address, port), Protocol::Http)]
+    vec![PortSettings::new(SocketAddr::new(address, port), Protocol::Http)]
 }
 
 /// Returns the port configuration of a benchmark app when all apps share one port, each with ten host names of its own.
-fn shared_port(number: usize) -> Vec<PortConfig> {
+fn shared_port(number: usize) -> Vec<PortSettings> {
     let listen = SocketAddr::new(Ipv4Addr::new(127, 77, 1, 0).into(), 20_000);
     let hosts = (0..ROUTES_PER_APP).map(|route| format!("h{route}.app-{number}.test")).collect();
-    vec![PortConfig { hosts, ..PortConfig::new(listen, Protocol::Http) }]
+    let mut port = PortSettings::new(listen, Protocol::Http);
+    port.listen.hosts = hosts;
+    vec![port]
 }
 
 fn report(what: &str, apps: usize, took: Duration, before_kib: u64) {

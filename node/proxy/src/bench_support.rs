@@ -12,7 +12,6 @@ use flotilla_spec::UpstreamProtocol;
 use http::Method;
 
 use crate::{
-    config::RouteConfig,
     metrics::{AppMetrics, Registry, TargetMetrics},
     model::{PoolSettings, RouteSettings},
     rules::{
@@ -63,9 +62,10 @@ const HEAD_BYTES_MAX: usize = 64 * 1024;
 /// Returns a benchmark that finds the pool for a host among `hosts` routes.
 pub fn route(hosts: usize) -> Step {
     let name = |number| format!("shop-{number}.example.com");
-    let routes: Vec<RouteConfig> =
-        (0..hosts).map(|number| RouteConfig::hosts(&name(number), [name(number)], "shops")).collect();
-    let router = Router::compile(&routes, &["shops".to_owned()], PathForm::Normalized).expect("valid routes");
+    let routes: Vec<RouteSettings> =
+        (0..hosts).map(|number| RouteSettings::hosts(&name(number), [name(number)], "shops")).collect();
+    let router =
+        Router::new(&routes, &["shops".to_owned()], PathForm::Normalized, &[]).expect("valid routes");
     let host = name(hosts / 2);
     Box::new(move || {
         let request = RouteRequest {
@@ -167,15 +167,4 @@ pub fn pool() -> Step {
 
 fn address(port: u16) -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, port))
-}
-
-impl Router {
-    /// Compiles routes without an app, for benchmarks and tests.
-    pub(crate) fn compile(
-        routes: &[RouteConfig],
-        pools: &[String],
-        form: PathForm,
-    ) -> Result<Self, crate::rules::route::CompileError> {
-        Self::new(&Vec::from_iter(routes.iter().cloned().map(RouteSettings::from)), pools, form, &[])
-    }
 }

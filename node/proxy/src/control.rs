@@ -374,8 +374,8 @@ impl ControlState {
     ) -> Result<(), PrepareError> {
         let config = &compiled.config;
         let existing = self.entry(&config.app, config.generation);
-        if existing.is_some_and(|entry| entry.generation.digest != compiled.digest) {
-            let AppSettings { app, generation, .. } = config;
+        if existing.is_some_and(|entry| entry.generation.config.digest != config.digest) {
+            let (app, generation) = (&config.app, config.generation);
             return Err(PrepareError::Invalid(format!(
                 "generation {generation} of `{app}` already exists with a different configuration"
             )));

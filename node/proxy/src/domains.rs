@@ -57,7 +57,7 @@ struct Shared {
 
 /// The domains of one app.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct AppDomains {
+pub struct AppDomains {
     pub(crate) all: Domains,
     pub(crate) app: AppName,
 }

@@ -19,7 +19,6 @@ use http::Uri;
 
 use crate::{
     auth::PathPrefixes,
-    config::AppConfig,
     metrics::LocalCounter,
     model::{Action, App, AppSettings, PortSettings, Protocol, RouteSettings},
     net::ip_rules::Networks,
@@ -80,7 +79,7 @@ pub struct SkippedRoute {
     pub unmet: Vec<&'static str>,
 }
 
-/// The route that matches the request, with its index in [`AppConfig::routes`].
+/// The route that matches the request, with its index in [`App::routes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MatchedRoute {
     pub index: usize,
@@ -138,20 +137,14 @@ struct Simulation<'a> {
     skipped: Vec<SkippedRoute>,
 }
 
-/// Simulates a request against an app's configuration, and returns the routing decisions that the proxy would make.
-pub fn explain(config: &AppConfig, request: &Request) -> Result<Explanation, ExplainError> {
-    simulate(&config.clone().into(), request)
-}
-
 impl App {
-    /// Like [`explain()`].
+    /// Simulates a request, and returns the routing decisions that the proxy would make.
     pub fn explain(&self, request: &Request) -> Result<Explanation, ExplainError> {
-        simulate(self, request)
+        simulate(&AppSettings::new(self.clone()), request)
     }
 }
 
-fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
-    let config = &app.settings;
+fn simulate(config: &AppSettings, request: &Request) -> Result<Explanation, ExplainError> {
     if let Some(explanation) = session::simulate(config, request) {
         return explanation;
     }
@@ -173,10 +166,10 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
         Ok(head) => head,
         Err(too_large) => return Ok(before_app("", FixedResponse::for_malformed_head(too_large))),
     };
-    if let Err(error) = check_host(app, port, &head)? {
+    if let Err(error) = check_host(config, port, &head)? {
         return Ok(before_app(head.path(), FixedResponse::for_path(error)));
     }
-    let router = Router::for_app(app).map_err(|error| ExplainError::Config(error.to_string()))?;
+    let router = Router::for_app(config).map_err(|error| ExplainError::Config(error.to_string()))?;
     let (policies, _) = Policies::compile(config, &PolicyState::default(), None, &Arc::default(), None)
         .map_err(ExplainError::Config)?;
     let access_rules = request.client.and_then(|_| AccessRules::compile(config, &mut None, &Arc::default()));
@@ -199,11 +192,11 @@ fn simulate(app: &App, request: &Request) -> Result<Explanation, ExplainError> {
         request.client.and(Some(&Networks::new(port.listen.forwarding_proxies()))),
         rules.client_ip_header,
     );
-    let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(app, port)).collect();
+    let claims: Vec<_> = config.ports.iter().map(|port| HostClaims::of(config, port)).collect();
     phases::check_forwarded_host(config, &claims, &mut head);
     let mut simulation = Simulation {
         rules,
-        routes: &app.routes,
+        routes: &config.routes,
         port,
         client_info,
         path: head.path().to_owned(),
@@ -261,7 +254,7 @@ fn check_host(app: &App, port: &PortSettings, head: &Head) -> Result<Result<(), 
         return Ok(Ok(()));
     }
     let mut table = HostRouter::new(port.address(), Arc::default());
-    let binding = Arc::new(PortBinding::new(&app.settings.app));
+    let binding = Arc::new(PortBinding::new(&app.app));
     claims.names.iter().for_each(|claim| table.set(claim, Some(Arc::clone(&binding))));
     let host = headers::host_of(head);
     match table.find_for_request(host, head.path()) {

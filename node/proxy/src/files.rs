@@ -6,10 +6,7 @@ use std::{io, path::Path};
 pub(crate) mod public_keys;
 pub(crate) mod validate;
 
-pub use self::{
-    public_keys::public_keys,
-    validate::{validate, validate_certificate},
-};
+pub use self::validate::validate_certificate;
 pub use crate::filesystem::MemoryDirectory;
 
 /// Reads a file that a configuration refers to from disk.

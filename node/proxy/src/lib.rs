@@ -1,7 +1,7 @@
 //! The data plane of Flotilla: an L4 and L7 proxy whose applications can be reconfigured at run time.
 //!
-//! The crate can be used as a standalone library. An [`AppConfig`], or an [`App`] from a parsed spec, is one *generation*
-//! of an application: ports, routes and pools of targets.
+//! The crate can be used as a standalone library. An [`App`] is one *generation* of an application:
+//! ports, routes and pools of targets.
 //!
 //! [`Proxy::prepare`] binds its ports and starts to resolve and health-check its targets;
 //! [`Proxy::serve`] switches all new sessions and requests on its ports to it in one atomic step. This closes no
@@ -19,7 +19,6 @@ pub mod certificate;
 mod filesystem;
 mod secret;
 
-pub mod config;
 #[doc(hidden)]
 pub mod domains;
 pub mod model;
@@ -76,7 +75,7 @@ mod traffic_shift;
 
 #[doc(hidden)]
 pub use concern::Concern;
-pub use config::AppConfig;
+
 pub use control::{
     Compiled, Drift, DriftKind, GenerationStatus, LimitKind, LimitUsage, PermitUsage, Phase, PortState,
     PortStatus, PrepareError, ProbeListenerError, RateUsage, UnknownGeneration,
@@ -107,7 +106,7 @@ pub use port::ownership::{Claim, Claimant};
 pub use proxy::{AppLoad, Changes, Extensions, ProbeListener, Proxy, TargetUsage};
 #[doc(hidden)]
 pub use rules::lending::{Lender, Lenders, LendingVersion};
-pub use rules::validate::validate;
+
 #[doc(hidden)]
 pub use static_files::FILES_POOL;
 pub use suspension::{Activity, Maintenance, Pause, Suspension};

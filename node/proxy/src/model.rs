@@ -1,7 +1,8 @@
 //! What the proxy compiles: the tables of an app spec, and what only a node knows about them. Performs no I/O.
 //!
 //! The types here hold the spec's own, so a new setting reaches the code that acts on it without a copy. A value that
-//! had to be resolved, such as a file name or a merged list, is *moved* out of the spec's table into a field beside it.
+//! had to be resolved, such as a file name or a merged list, is *moved* out of the spec's table into a field beside it,
+//! and only that field is read. Code that fills in these types itself writes host and header names in lower case.
 
 mod access;
 mod app;
@@ -9,7 +10,6 @@ mod app_headers;
 mod cache_scope;
 mod digest;
 mod filter;
-pub(crate) mod from_config;
 mod node;
 mod pool;
 mod port;
@@ -20,21 +20,20 @@ mod route_parts;
 mod sticky;
 mod summary;
 
-pub use access::AUTH_POOL_PREFIX;
-pub(crate) use access::{AccessFiles, AccessSettings, OidcClient, OidcSettings};
-pub use app::{App, LogTo};
-pub(crate) use app::{AppSettings, FilterSettings, LogSettings};
+pub use access::{AUTH_POOL_PREFIX, AccessFiles, AccessSettings, OidcClient, OidcSettings};
+pub use app::{App, FilterSettings, LogSettings, LogTo};
 pub(crate) use cache_scope::CacheScope;
 pub use filter::FilterModule;
 pub use node::NodeSettings;
-pub(crate) use pool::{PoolSettings, UpstreamTlsSettings};
-pub use port::CertificateSource;
-pub(crate) use port::{PortSettings, TlsSettings};
+pub use pool::{PoolSettings, UpstreamTlsSettings};
+pub use port::{CertificateSource, PortSettings, TlsSettings};
 pub use protocol::{Protocol, ProxyVersion, TransportProtocol};
 pub use proxy::{Http2Limits, NamesPolicy, ProxyConfig};
-pub(crate) use route::{Action, FileSource, FilesSettings, RouteSettings, edits};
+pub(crate) use route::edits;
+pub use route::{Action, FileSource, FilesSettings, RouteSettings};
 pub use route_parts::{EditConfig, FieldMatch, PathMatch, RedirectConfig, RespondConfig, SplitConfig};
 pub use sticky::{StickyCookieConfig, StickyKey};
+pub(crate) use summary::AppSettings;
 
 /// The name of the pool for requests that match no route.
 pub(crate) const DEFAULT_POOL: &str = "default";

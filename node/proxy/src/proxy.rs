@@ -32,7 +32,6 @@ use crate::{
     bans::Bans,
     cache::{Caches, Purge},
     certificate::store,
-    config::AppConfig,
     control::{
         self, Compiled, Compiler, ControlState, Drift, Effect, GenerationStatus, PROBE_WORKER, PrepareError,
         ProbeListenerError, ProbeSocket, TrafficShares, UnknownGeneration,
@@ -396,12 +395,6 @@ impl Proxy {
         self.0.ticket_keys.store(Some(Arc::new(keys)));
     }
 
-    /// Validates an app's configuration and compiles it for serving. This has no side effects, so it can run on any
-    /// thread and its result can be discarded.
-    pub fn compile(&self, app: AppConfig) -> Result<Compiled, PrepareError> {
-        self.compile_app(app.into())
-    }
-
     /// Returns the state that a hot restart passes on, by name.
     pub(crate) fn retained(&self) -> Vec<crate::auth::state::Named> {
         let auth = Arc::clone(&self.state().auth);
@@ -414,7 +407,8 @@ impl Proxy {
         &self.0.shared.filters.stores
     }
 
-    /// Like [`Proxy::compile`], for an app that may come from a parsed spec.
+    /// Validates an app and compiles it for serving. This has no side effects, so it can run on any thread and its result
+    /// can be discarded.
     pub fn compile_app(&self, app: App) -> Result<Compiled, PrepareError> {
         let shared = &self.0.shared;
         control::check(app, &shared.strategies, &shared.layers, &shared.filters, shared.heartbeats.len())
@@ -422,11 +416,11 @@ impl Proxy {
 
     /// Compiles an app's config generation, binds its ports, and starts to resolve and health-check its targets. It
     /// serves no traffic yet. Preparing the same generation again changes nothing.
-    pub async fn prepare(&self, app: AppConfig) -> Result<(), PrepareError> {
-        self.prepare_compiled(self.compile(app)?).await
+    pub async fn prepare(&self, app: App) -> Result<(), PrepareError> {
+        self.prepare_compiled(self.compile_app(app)?).await
     }
 
-    /// Prepares a config generation like [`Proxy::prepare`], from the result of [`Proxy::compile`].
+    /// Prepares a config generation like [`Proxy::prepare`], from the result of [`Proxy::compile_app`].
     pub async fn prepare_compiled(&self, app: Compiled) -> Result<(), PrepareError> {
         let mut changed = self.changed();
         let result = loop {

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    config::AppConfig,
     control::{PrepareError, UnknownGeneration},
+    model::App,
     proxy::Proxy,
     upstream::{Resolution, TargetStatus},
 };
@@ -31,7 +31,7 @@ impl Proxy {
     /// A generation is ready when each of its pools has an available endpoint. A pool also counts as ready once all its
     /// DNS lookups and health checks have finished without finding one, because waiting longer would not help. The wait
     /// is therefore bounded by the timeouts of those lookups and checks.
-    pub async fn shift(&self, config: AppConfig) -> Result<(), ShiftError> {
+    pub async fn shift(&self, config: App) -> Result<(), ShiftError> {
         let (app, generation) = (config.app.clone(), config.generation);
         let mut changed = self.changed();
         self.prepare(config).await?;

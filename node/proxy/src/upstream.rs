@@ -24,7 +24,6 @@ use self::{
 };
 use crate::{
     app_group::Membership,
-    config::PoolConfig,
     model::{PoolSettings, TransportProtocol},
     net::address::Address,
     tls::upstream::UpstreamTransport,
@@ -468,39 +467,6 @@ pub(crate) struct Exclusions {
 }
 
 impl Upstream {
-    /// Spawns a task on `tasks` that resolves and health checks the targets of an upstream pool until `stop` is
-    /// cancelled. Must be called inside a tokio runtime.
-    ///
-    /// Endpoints that are known without waiting, such as literal addresses without health checks, are published before
-    /// this returns. The `changed` callback is called from the control runtime after every later change of the endpoint
-    /// set or the target status; it must not block.
-    pub fn start(
-        pool: &PoolConfig,
-        context: PoolContext<'_>,
-        layout: Option<Layout>,
-        tasks: &TaskTracker,
-        stop: CancellationToken,
-        changed: Arc<dyn Fn() + Send + Sync>,
-    ) -> Arc<Self> {
-        let (overrides, exclusions) = (Arc::default(), Exclusions::default());
-        let pool = pool.clone().into();
-        Self::start_with(
-            PoolServices::new(Resolver::system()),
-            &pool,
-            // The released signature has no way to report invalid TLS files.
-            health_check_transport(&pool).ok().flatten(),
-            TransportProtocol::Tcp,
-            exclusions,
-            &overrides,
-            None,
-            context,
-            layout,
-            tasks,
-            stop,
-            Arc::new(move |_| changed()),
-        )
-    }
-
     /// Starts an upstream pool's DNS lookups and health checks. The `changed` callback is notified of endpoint changes,
     /// with messages that describe them.
     #[allow(clippy::too_many_arguments, reason = "all of them are needed to start a pool")]

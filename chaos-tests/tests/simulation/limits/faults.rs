@@ -1,7 +1,7 @@
 //! Random faults, and the most requests that `docs/rate-limiting.md` lets a rate limit allow during them.
 
 use flotilla_chaos_tests::simulation::{limits::LimitFleet, random::Random};
-use flotilla_node::proxy::config::RateConfig;
+use flotilla_spec::Rate;
 
 pub(super) fn inject(fleet: &mut LimitFleet, random: &Random) {
     let size = fleet.running().len() as u64;
@@ -23,7 +23,7 @@ pub(super) fn heal(fleet: &LimitFleet) {
 
 /// Asserts the bound of the section "When nodes fail": at worst, each node allows the whole limit.
 #[track_caller]
-pub(super) fn assert_within_bound(nodes: u64, allowed: u64, rate: &RateConfig, seconds: u64) {
+pub(super) fn assert_within_bound(nodes: u64, allowed: u64, rate: &Rate, seconds: u64) {
     let bound = nodes * (u64::from(rate.burst) + u64::from(rate.per_second) * seconds);
     assert!(allowed <= bound, "{allowed} requests were allowed in {seconds} s, and the bound is {bound}");
 }

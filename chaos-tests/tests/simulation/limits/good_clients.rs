@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use flotilla_chaos_tests::simulation::{limits::LimitFleet, random::Random};
-use flotilla_node::proxy::config::RateConfig;
+use flotilla_spec::Rate;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
@@ -35,7 +35,7 @@ async fn check(seed: u64) {
     let random = Random::new(seed);
     let (requests, burst) = random.pick(&[(2, 20), (20, 5), (20, 3), (100, 100), (400, 400)]);
     let (ban_for, sends_headers) = (SECOND * u32::from(random.chance(50)), random.chance(30));
-    let rate = RateConfig { ban_for, sends_headers, ..per_second(requests, burst) };
+    let rate = Rate { ban_for, headers: sends_headers, ..per_second(requests, burst) };
     let mut fleet = LimitFleet::start(seed, random.pick(&[3, 5]), rate, 1).await;
     let client = |is_active| Client { address: fleet.clients.next(), full_at: Instant::now(), is_active };
     let (mut clients, mut sent) = ([true; 3].map(client), JoinSet::new());

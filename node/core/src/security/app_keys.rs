@@ -4,7 +4,7 @@
 //! app spec could use such a file as its upstream client certificate, and the cluster port (7400) of any node as its
 //! target. Anyone who connects to the app would then act with the identity of that node or admin.
 
-use flotilla_proxy::{App, AppConfig};
+use flotilla_proxy::App;
 use flotilla_raft_store::Trust;
 
 use super::identity::digest;
@@ -24,7 +24,4 @@ pub fn check_keys(trust: &Trust, app: &App) -> Result<(), String> {
     Ok(())
 }
 
-/// Like [`check_keys`].
-pub fn check_app_keys(trust: &Trust, config: &AppConfig) -> Result<(), String> {
-    check_keys(trust, &config.clone().into())
-}
+pub use check_keys as check_app_keys;

@@ -10,7 +10,7 @@ use std::{
 
 use flotilla_http::byte_set::ByteSet;
 use flotilla_spec::{
-    LogField, LogFormat, LogValue,
+    LogField, LogFormat,
     template::{Interval, LogPart, Unit},
 };
 
@@ -55,32 +55,32 @@ enum FieldValue<'a> {
 fn field_value<'a>(record: Record<'a>, config: &'a LogSettings, field: LogField) -> FieldValue<'a> {
     let text = |text: &'a [u8]| if text.is_empty() { FieldValue::None } else { FieldValue::Text(text) };
     let plain = |text: &'a str| if text.is_empty() { FieldValue::None } else { FieldValue::Plain(text) };
-    match field.value() {
-        LogValue::Time => FieldValue::Time(record.time_micros()),
-        LogValue::App => FieldValue::Plain(record.app()),
-        LogValue::Generation => FieldValue::Number(record.generation()),
-        LogValue::Node => text(config.node.as_bytes()),
-        LogValue::Port => FieldValue::Number(record.port().into()),
-        LogValue::Client => record.client().map_or(FieldValue::None, FieldValue::Client),
-        LogValue::Method => text(record.method()),
-        LogValue::Host => text(record.host()),
-        LogValue::Path => text(record.path()),
-        LogValue::Protocol => FieldValue::Plain(record.protocol()),
-        LogValue::Status if record.status() == 0 => FieldValue::None,
-        LogValue::Status => FieldValue::Number(record.status().into()),
-        LogValue::Received => FieldValue::Number(record.received()),
-        LogValue::Sent => FieldValue::Number(record.sent()),
-        LogValue::Duration => FieldValue::Millis(record.took()),
-        LogValue::FirstByte => record.first_byte().map_or(FieldValue::None, FieldValue::Millis),
-        LogValue::Target => record.target().map_or(FieldValue::None, FieldValue::Target),
-        LogValue::Tries => FieldValue::Number(record.tries().into()),
-        LogValue::Tls => plain(record.tls()),
-        LogValue::Route => text(record.route().as_bytes()),
-        LogValue::RequestId => text(record.request_id()),
-        LogValue::TraceId => text(record.trace_id()),
-        LogValue::End => FieldValue::Plain(record.reason().word()),
-        LogValue::Cache => plain(record.cache()),
-        LogValue::Version => record.version().map_or(FieldValue::None, FieldValue::Number),
+    match field {
+        LogField::Time => FieldValue::Time(record.time_micros()),
+        LogField::App => FieldValue::Plain(record.app()),
+        LogField::Generation => FieldValue::Number(record.generation()),
+        LogField::Node => text(config.node.as_bytes()),
+        LogField::Port => FieldValue::Number(record.port().into()),
+        LogField::Client => record.client().map_or(FieldValue::None, FieldValue::Client),
+        LogField::Method => text(record.method()),
+        LogField::Host => text(record.host()),
+        LogField::Path => text(record.path()),
+        LogField::Protocol => FieldValue::Plain(record.protocol()),
+        LogField::Status if record.status() == 0 => FieldValue::None,
+        LogField::Status => FieldValue::Number(record.status().into()),
+        LogField::Received => FieldValue::Number(record.received()),
+        LogField::Sent => FieldValue::Number(record.sent()),
+        LogField::Duration => FieldValue::Millis(record.took()),
+        LogField::FirstByte => record.first_byte().map_or(FieldValue::None, FieldValue::Millis),
+        LogField::Target => record.target().map_or(FieldValue::None, FieldValue::Target),
+        LogField::Tries => FieldValue::Number(record.tries().into()),
+        LogField::Tls => plain(record.tls()),
+        LogField::Route => text(record.route().as_bytes()),
+        LogField::RequestId => text(record.request_id()),
+        LogField::TraceId => text(record.trace_id()),
+        LogField::End => FieldValue::Plain(record.reason().word()),
+        LogField::Cache => plain(record.cache()),
+        LogField::Version => record.version().map_or(FieldValue::None, FieldValue::Number),
     }
 }
 
@@ -90,7 +90,7 @@ fn fields<'a>(
     config: &'a LogSettings,
 ) -> impl Iterator<Item = (&'static str, FieldValue<'a>)> {
     let fields = if config.spec.fields.is_empty() { LogField::ALL } else { &config.spec.fields[..] };
-    let grpc_status = record.grpc_status().filter(|_| fields.iter().any(|it| it.value() == LogValue::Status));
+    let grpc_status = record.grpc_status().filter(|_| fields.contains(&LogField::Status));
     let values = fields.iter().map(move |field| (field.name(), field_value(record, config, *field)));
     let values = values.filter(|(_, value)| !matches!(value, FieldValue::None));
     values.chain(grpc_status.map(|status| ("grpc_status", FieldValue::Number(status.into()))))
@@ -449,7 +449,6 @@ mod tests {
         Batch, LogSource, Reason,
         record::{Entry, TEXT_FIELDS},
     };
-    use crate::config::{LogConfig, LogField};
 
     fn batch(
         config: LogSettings,
@@ -495,8 +494,8 @@ mod tests {
 
     #[track_caller]
     fn check(format: LogFormat, fields: &[LogField], path: &str, headers: &[(&str, &str)], expected: &str) {
-        let config = LogConfig { format, fields: fields.to_vec(), node: "n1".into(), ..LogConfig::default() };
-        let config = LogSettings::from(config);
+        let spec = flotilla_spec::Log { format, fields: fields.to_vec(), ..Default::default() };
+        let config = LogSettings { spec, node: "n1".into(), ..LogSettings::default() };
         let entry = Entry {
             client: Some("203.0.113.7".parse().unwrap()),
             port: 443,

@@ -8,7 +8,7 @@ use std::{
 };
 
 use flotilla_spec::{
-    LogFormat, LogValue, TlsVersion,
+    LogField, LogFormat, TlsVersion,
     template::{self, LogPart, Placeholder},
 };
 
@@ -230,7 +230,7 @@ impl LogSource {
             version: app.version,
             identity_headers: headers.iter().chain(of_template).filter(is_identity).cloned().collect(),
             headers,
-            generates_trace_ids: fields.iter().any(|field| field.value() == LogValue::TraceId),
+            generates_trace_ids: fields.iter().any(|field| **field == LogField::TraceId),
             template,
             samples_traces: app.trace.is_some(),
             config,
@@ -249,7 +249,7 @@ impl LogSource {
             _ if log.template.is_some() => self.template.iter().any(has_query),
             LogFormat::Common | LogFormat::Combined => true,
             LogFormat::Json | LogFormat::Logfmt => {
-                log.fields.is_empty() || log.fields.iter().any(|field| field.value() == LogValue::Path)
+                log.fields.is_empty() || log.fields.iter().any(|field| *field == LogField::Path)
             }
         }
     }

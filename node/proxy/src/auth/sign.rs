@@ -35,7 +35,7 @@ pub trait Sign: Send + Sync {
 }
 
 /// The registered request signers, which add headers to a request just before it is sent upstream. A configuration
-/// refers to one by name, see [`crate::config::AccessConfig::signer`].
+/// refers to one by name, see [`flotilla_spec::Access::signer`].
 #[derive(Clone, Default)]
 pub struct Signers(BTreeMap<String, Arc<dyn Sign>>);
 

@@ -109,14 +109,13 @@ pub struct Compiled {
     pub(crate) router: Arc<Router>,
     pub(crate) claims: Arc<[HostClaims]>,
     pub(crate) filters: Arc<[Arc<Filter>]>,
-    pub(crate) digest: [u8; 32],
 }
 
 impl Compiled {
     /// Returns the digest of an app's compiled configuration. [`super::GenerationStatus::digest`] reports the same
     /// value while the proxy serves exactly this configuration.
     pub fn digest(&self) -> [u8; 32] {
-        self.digest
+        self.config.digest
     }
 }
 
@@ -128,7 +127,7 @@ pub(crate) fn check(
     filters: &Filters,
     workers: usize,
 ) -> Result<Compiled, PrepareError> {
-    let App { settings: config, bytes, digest, .. } = &app;
+    let config = AppSettings::new(app);
     let invalid = |reason: String| Err(PrepareError::Invalid(reason));
     for (name, pool) in &config.pools {
         let strategy = pool.balance.policy.name();
@@ -139,16 +138,17 @@ pub(crate) fn check(
     if let Some(unknown) = config.layers.iter().find(|name| !layers.names().any(|known| known == *name)) {
         return invalid(format!("there is no layer `{unknown}`"));
     }
-    if *bytes > COMPILED_BYTES_MAX {
+    let bytes = config.digested_bytes;
+    if bytes > COMPILED_BYTES_MAX {
         return invalid(format!(
             "configuration is too large: {bytes} bytes, the limit is {COMPILED_BYTES_MAX}"
         ));
     }
-    let router = Arc::new(validate::compile(&app).map_err(PrepareError::Invalid)?);
-    preflight(config).map_err(PrepareError::Invalid)?;
-    let filters = filters.get_or_start(config, workers).map_err(PrepareError::Invalid)?;
-    let claims = config.ports.iter().map(|port| HostClaims::of(&app, port)).collect();
-    Ok(Compiled { digest: *digest, config: app.settings, router, claims, filters })
+    let router = Arc::new(validate::compile(&config).map_err(PrepareError::Invalid)?);
+    preflight(&config).map_err(PrepareError::Invalid)?;
+    let filters = filters.get_or_start(&config, workers).map_err(PrepareError::Invalid)?;
+    let claims = config.ports.iter().map(|port| HostClaims::of(&config, port)).collect();
+    Ok(Compiled { config: config.without_routes(), router, claims, filters })
 }
 
 /// Builds a config generation with the unique id `uid`, and starts those of its upstream pools that no other generation
@@ -160,7 +160,7 @@ pub(crate) fn compile(
     resources: AppResources,
     compiler: &Compiler<'_>,
 ) -> Result<(Arc<Generation>, Vec<Arc<RunningPool>>), String> {
-    let Compiled { config, router, claims, filters, digest } = compiled;
+    let Compiled { config, router, claims, filters } = compiled;
     let AppResources {
         connection_limit,
         membership,
@@ -220,9 +220,9 @@ pub(crate) fn compile(
     });
     let generation = Generation {
         uid,
-        config: AppSettings { pools: BTreeMap::new(), ..config.clone() },
+        config: config.clone().with_pools(BTreeMap::new()),
         router: Arc::clone(router),
-        digest: *digest,
+
         pools: pools.collect(),
         users: Arc::new(UserCount::new(compiler.workers)),
         stats: Arc::new(SharedStats::new(compiler.workers, policies.app_cache.is_some())),
@@ -309,8 +309,8 @@ impl Generation {
     /// Returns the compiled configuration of this config generation, so that it can be loaded into the proxy again.
     pub(crate) fn compiled(&self) -> Compiled {
         let pools = self.pools.iter().map(|pool| (pool.name.to_string(), PoolSettings::clone(&pool.config)));
-        let config = AppSettings { pools: pools.collect(), ..self.config.clone() };
+        let config = self.config.clone().with_pools(pools.collect());
         let (router, claims) = (Arc::clone(&self.router), Arc::clone(&self.host_claims));
-        Compiled { config, router, claims, filters: Arc::clone(&self.filters), digest: self.digest }
+        Compiled { config, router, claims, filters: Arc::clone(&self.filters) }
     }
 }

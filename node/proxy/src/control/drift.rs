@@ -108,7 +108,7 @@ impl ControlState {
     /// the config generation `entry` route traffic to that generation, this is the generation's own digest. Otherwise
     /// it is a digest of the configuration that those ports use instead.
     pub(super) fn served_digest(&self, entry: &GenerationEntry) -> [u8; 32] {
-        let own = entry.generation.digest;
+        let own = entry.generation.config.digest;
         let config = &entry.generation.config;
         let ports = || port_keys(config).map(|key| self.ports.get(&key)?.owner(&config.app));
         let routes_here = |port: Option<&super::port_owners::PortOwner>| {
@@ -121,7 +121,7 @@ impl ControlState {
         for port in ports() {
             let active = port.map(|port| port.binding.active.load());
             let digest = active.as_ref().and_then(|active| active.as_ref());
-            hash.update(digest.map_or([0; 32], |active| active.generation.digest));
+            hash.update(digest.map_or([0; 32], |active| active.generation.config.digest));
         }
         hash.finalize().into()
     }

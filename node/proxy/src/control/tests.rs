@@ -4,7 +4,7 @@ use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::{
-    config::AppConfig,
+    App,
     generation::{filters::Filters, layers::Layers},
     upstream::{balance::Strategies, pool::RunningPool},
 };
@@ -12,8 +12,8 @@ use crate::{
 static NO_SIGNERS: std::sync::LazyLock<crate::Signers> = std::sync::LazyLock::new(Default::default);
 const HORIZON: Duration = Duration::from_secs(64);
 
-fn first_port(config: &AppConfig) -> PortKey {
-    PortKey::from_config(&crate::App::from(config.clone()).settings.ports[0])
+fn first_port(config: &App) -> PortKey {
+    PortKey::from_config(&config.ports[0])
 }
 
 /// A test fixture with the proxy's port and config generation state and its dependencies, but without worker threads.
@@ -34,13 +34,13 @@ impl Fixture {
         }
     }
 
-    fn prepare(&mut self, config: &AppConfig) {
+    fn prepare(&mut self, config: &App) {
         let runtime = tokio::runtime::Handle::current();
         let compiler = compiler(&self.strategies, &self.tasks, &runtime);
         self.state
             .prepare(
                 &check(
-                    config.clone().into(),
+                    config.clone(),
                     &self.strategies,
                     &Layers::default(),
                     &Filters::new(crate::limit::memory::MemoryBudget::unlimited().into()),
@@ -53,7 +53,7 @@ impl Fixture {
         self.reconcile();
     }
 
-    fn serve(&mut self, config: &AppConfig) {
+    fn serve(&mut self, config: &App) {
         self.prepare(config);
         let runtime = tokio::runtime::Handle::current();
         let compiler = compiler(&self.strategies, &self.tasks, &runtime);
@@ -80,7 +80,7 @@ impl Fixture {
         self.reconcile()
     }
 
-    fn active_config(&self, config: &AppConfig) -> Arc<ActiveConfig> {
+    fn active_config(&self, config: &App) -> Arc<ActiveConfig> {
         let key = first_port(config);
         self.state.ports[&key].owner(&config.app).unwrap().binding.active.load_full().unwrap()
     }
@@ -113,13 +113,13 @@ fn compiler<'a>(
     }
 }
 
-fn config(app: &str) -> AppConfig {
+fn config(app: &str) -> App {
     let listen: SocketAddr = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    AppConfig::tcp(app, listen, ["127.0.0.1:1"])
+    App::tcp(app, listen, ["127.0.0.1:1"])
 }
 
-fn next_generation(config: &AppConfig) -> AppConfig {
-    AppConfig { generation: config.generation + 1, ..config.clone() }
+fn next_generation(config: &App) -> App {
+    App { generation: config.generation + 1, ..config.clone() }
 }
 
 #[tokio::test]
@@ -194,12 +194,12 @@ async fn health_checks_stop_when_a_drained_generation_is_unreachable() {
 async fn a_port_moves_to_another_app_without_closing_but_not_while_it_is_served() {
     let mut fixture = Fixture::new();
     let a = config("a");
-    let b = AppConfig { app: "b".into(), ..a.clone() };
+    let b = App { app: "b".into(), ..a.clone() };
     fixture.serve(&a);
     let runtime = tokio::runtime::Handle::current();
     let result = fixture.state.prepare(
         &check(
-            b.clone().into(),
+            b.clone(),
             &fixture.strategies,
             &Layers::default(),
             &Filters::new(crate::limit::memory::MemoryBudget::unlimited().into()),
@@ -251,7 +251,7 @@ async fn sockets_have_the_options_of_the_serving_generation() {
     };
     assert_eq!(timeout(&fixture), None);
     let mut second = next_generation(&first);
-    second.ports[0].socket.user_timeout = Duration::from_secs(7);
+    second.ports[0].listen.socket.user_timeout = Duration::from_secs(7);
     fixture.prepare(&second);
     assert_eq!(timeout(&fixture), None, "the prepared generation does not serve yet");
     fixture.serve(&second);

@@ -5,24 +5,16 @@ use std::path::Path;
 
 use crate::{
     certificate::{chain, pem::Pem},
-    config::AppConfig,
     model::{App, CertificateSource},
 };
 
-/// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that a configuration refers to by
-/// path, each with its file. Unreadable files are skipped: preparing the app reports them.
-pub fn public_keys(config: &AppConfig) -> Vec<(&Path, Vec<u8>)> {
-    let served = config.ports.iter().filter_map(|port| port.tls.as_ref()).flat_map(|tls| &tls.certificates);
-    let presented = config.pools.values().filter_map(|pool| pool.tls.as_ref()?.identity.as_ref());
-    keys_in(served.chain(presented).collect())
-}
-
 impl App {
-    /// Like [`public_keys()`].
+    /// Returns the public keys (`SubjectPublicKeyInfo` in DER) in the certificate files that the app refers to by path,
+    /// each with its file. Unreadable files are skipped: preparing the app reports them.
     pub fn public_keys(&self) -> Vec<(&Path, Vec<u8>)> {
-        let served = self.settings.ports.iter().flat_map(|port| &port.tls).flat_map(|tls| &tls.certificates);
+        let served = self.ports.iter().flat_map(|port| &port.tls).flat_map(|tls| &tls.certificates);
         let presented =
-            self.settings.pools.values().flat_map(|pool| pool.tls_settings()).flat_map(|tls| &tls.identity);
+            self.pools.values().flat_map(|pool| pool.tls_settings()).flat_map(|tls| &tls.identity);
         keys_in(served.chain(presented).collect())
     }
 }

@@ -6,35 +6,25 @@ use std::path::Path;
 use crate::{
     auth,
     certificate::{chain, pem::Pem},
-    config::AppConfig,
     filesystem::SecretValue,
     model::{AccessSettings, App, AppSettings, CertificateSource, RouteSettings, UpstreamTlsSettings},
     tls::{client_auth, upstream::server_cas},
 };
 
-/// Checks that an app can load `file` for each purpose for which the app's configuration names it, such as a
-/// certificate, a key or a CA bundle.
-///
-/// A certificate and its key are checked against each other if both are in the same directory. The same holds for a
-/// client CA and its revocation lists. No other file is read, so the result does not depend on the machine that runs
-/// the check.
-///
-/// # Errors
-///
-/// The error names the file's purpose and the problem. It contains no key or password.
-pub fn validate(config: &AppConfig, file: &Path) -> Result<(), String> {
-    App::from(config.clone()).validate_file(file).map(drop)
-}
-
 impl App {
-    /// Like [`validate()`], and returns the entries of the file that are unusable and admit nobody.
+    /// Checks that the app can load `file` for each purpose for which it names it, such as a certificate, a key or a CA
+    /// bundle. Returns the entries of the file that are unusable and admit nobody.
+    ///
+    /// A certificate and its key are checked against each other if both are in the same directory. The same holds for a
+    /// client CA and its revocation lists. No other file is read, so the result does not depend on the machine that runs
+    /// the check.
     ///
     /// # Errors
     ///
-    /// The error names the file's purpose and the problem.
+    /// The error names the file's purpose and the problem. It contains no key or password.
     pub fn validate_file(&self, file: &Path) -> Result<Vec<String>, String> {
-        let unusable = validate_tables(&self.settings, file)?;
-        let (config, mut routes) = (&self.settings, self.routes.clone());
+        let (config, mut routes) = (AppSettings::new(self.clone()), self.routes.clone());
+        let unusable = validate_tables(&config, file)?;
         let edits = config.access_configs().map(|access| &access.forward_headers);
         let headers = edits.flat_map(|edits| edits.set.iter().chain(&edits.add));
         let headers = headers.chain(config.pools.values().flat_map(|pool| &pool.check_headers));

@@ -6,8 +6,7 @@ use flotilla_http::head::Head;
 use http::Method;
 
 use crate::{
-    config::RouteConfig,
-    model::PathMatch,
+    model::{PathMatch, RouteSettings},
     rules::{
         path::{self, OriginalPath},
         rewrite::Rewrite,
@@ -19,7 +18,8 @@ use crate::{
 /// The router for request path fuzzing. Its only route sends `/admin` to a separate pool.
 static ROUTER: LazyLock<Router> = LazyLock::new(|| {
     let path = Some(PathMatch::Prefix("/admin".to_owned()));
-    let route = RouteConfig { path, ..RouteConfig::hosts("admin", ["a"], "admin") };
+    let route =
+        RouteSettings { paths: Vec::from_iter(path), ..RouteSettings::hosts("admin", ["a"], "admin") };
     let pools = ["default", "admin"].map(str::to_owned);
     Router::compile(&[route], &pools, PathForm::Normalized).expect("a valid route")
 });

@@ -6,9 +6,8 @@ use http::Method;
 use regex::bytes::RegexBuilder;
 
 use crate::{
-    config::RouteConfig,
     fuzz::Choices,
-    model::{FieldMatch, PathMatch},
+    model::{FieldMatch, PathMatch, RouteSettings},
     rules::{
         headers::host_of,
         route::{PathForm, RouteRequest, Router},
@@ -26,7 +25,7 @@ const PATTERNS: [&str; 6] = ["^/a", "b$", "1", "a|b", "^$", "(?i)V1"];
 pub fn http_route(data: &[u8]) {
     let mut choices = Choices(data);
     let count = choices.below(7);
-    let routes: Vec<RouteConfig> = (0..count).map(|number| route(number, &mut choices)).collect();
+    let routes: Vec<RouteSettings> = (0..count).map(|number| route(number, &mut choices)).collect();
     let has_default = choices.one_in(2);
     let pools = [if has_default { "default" } else { "other" }, "web"].map(str::to_owned);
     let Ok(router) = Router::compile(&routes, &pools, PathForm::Raw) else { return };
@@ -59,7 +58,8 @@ pub fn http_route(data: &[u8]) {
 /// Checks that every CEL route condition that compiles can be evaluated, whatever the result.
 pub fn route_rule(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let route = RouteConfig { expr: Some(text.to_owned()), ..RouteConfig::hosts("r", ["a"], "web") };
+    let mut route = RouteSettings::hosts("r", ["a"], "web");
+    route.spec.matches.expr = Some(text.to_owned());
     let Ok(router) = Router::compile(&[route], &["web".to_owned()], PathForm::Raw) else { return };
     let mut head = Head::default();
     let request = b"GET /v1/x?a=1&b=&a=2 HTTP/1.1\r\nHost: A:80\r\nx-beta: 1\r\nCookie: a=b\r\n\r\n";
@@ -81,7 +81,7 @@ pub fn route_rule(data: &[u8]) {
     assert_eq!(router.route(&input).is_some(), first, "routing must be deterministic");
 }
 
-fn route(number: usize, choices: &mut Choices<'_>) -> RouteConfig {
+fn route(number: usize, choices: &mut Choices<'_>) -> RouteSettings {
     let hosts: Vec<String> = (0..choices.below(3)).map(|_| host_pattern(choices)).collect();
     let path = match choices.below(5) {
         0 | 1 => None,
@@ -93,13 +93,15 @@ fn route(number: usize, choices: &mut Choices<'_>) -> RouteConfig {
     let matchers = |choices: &mut Choices<'_>| -> Vec<FieldMatch> {
         (0..choices.below(5).saturating_sub(2)).map(|_| value_match(choices)).collect()
     };
-    RouteConfig {
-        connect: path.is_none() && choices.one_in(4),
-        path,
-        methods: (0..choices.below(4).saturating_sub(1)).map(|_| choices.pick(&METHODS).to_owned()).collect(),
+    let mut route = RouteSettings::hosts(&format!("r{number}"), hosts, "web");
+    route.spec.connect = path.is_none() && choices.one_in(4);
+    route.spec.matches.methods =
+        (0..choices.below(4).saturating_sub(1)).map(|_| choices.pick(&METHODS).to_owned()).collect();
+    RouteSettings {
+        paths: Vec::from_iter(path),
         headers: matchers(choices),
         query: matchers(choices),
-        ..RouteConfig::hosts(&format!("r{number}"), hosts, "web")
+        ..route
     }
 }
 
@@ -153,12 +155,13 @@ fn request(choices: &mut Choices<'_>) -> String {
     format!("{method} {}{query} HTTP/1.1\r\nHost: {host}\r\n{header_lines}\r\n", path(choices))
 }
 
-/// Reference implementation of route matching, following the documentation of [`RouteConfig`] literally.
-fn route_matches(route: &RouteConfig, request: &RouteRequest<'_>) -> bool {
+/// Reference implementation of route matching, following the documentation of [`RouteSettings`] literally.
+fn route_matches(route: &RouteSettings, request: &RouteRequest<'_>) -> bool {
     let Some(head) = request.head else { return false };
     let host = normalize_host(host_of(head));
-    let by_host = route.hosts.is_empty() || route.hosts.iter().any(|pattern| host_matches(pattern, &host));
-    let by_path = match &route.path {
+    let flotilla_spec::Match { host: hosts, methods, .. } = &route.spec.matches;
+    let by_host = hosts.is_empty() || hosts.iter().any(|pattern| host_matches(pattern, &host));
+    let by_path = match route.paths.first() {
         None => true,
         Some(PathMatch::Exact(exact)) => request.path == exact,
         Some(PathMatch::Prefix(prefix)) => {
@@ -167,9 +170,8 @@ fn route_matches(route: &RouteConfig, request: &RouteRequest<'_>) -> bool {
         }
         Some(PathMatch::Regex(pattern)) => is_match(pattern, request.path.as_bytes()),
     };
-    let by_method = (route.methods.is_empty()
-        || route.methods.iter().any(|method| *request.method == **method))
-        && (route.connect || *request.method != Method::CONNECT);
+    let by_method = (methods.is_empty() || methods.iter().any(|method| *request.method == **method))
+        && (route.spec.connect || *request.method != Method::CONNECT);
     let header_values = |name: &str| -> Vec<Vec<u8>> {
         let named = head.iter().filter(|field| field.name.eq_ignore_ascii_case(name.as_bytes()));
         named.map(|field| field.value.to_vec()).collect()

@@ -43,8 +43,6 @@ pub(crate) struct Generation {
     /// for eleven.
     pub(crate) config: AppSettings,
     pub(crate) router: Arc<Router>,
-    /// SHA-256 digest of the app's whole configuration in this config generation.
-    pub(crate) digest: [u8; 32],
     /// The app's upstream pools, sorted by name; the router refers to them by index.
     pub(crate) pools: Vec<Pool>,
     pub(crate) users: Arc<UserCount>,

@@ -137,7 +137,8 @@ impl RateLimitId {
 
 impl RateLimiter {
     pub(crate) fn new(id: RateLimitId, config: &Rate, shared: &Arc<SharedLimits>) -> RateLimiter {
-        let quota = Quota::new(config.per_second, config.per, config.burst);
+        let burst = if config.burst == 0 { config.per_second } else { config.burst };
+        let quota = Quota::new(config.per_second, config.per, burst);
         let shard = |_| {
             Mutex::new(Shard {
                 table: Table::new((config.max_keys as usize).div_ceil(SHARDS)),

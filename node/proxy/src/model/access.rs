@@ -13,41 +13,46 @@ use super::{EditConfig, NodeSettings, PoolSettings, StickyKey, UpstreamTlsSettin
 /// colon if only some requests need the service. No pool of a spec has a colon in its name.
 pub const AUTH_POOL_PREFIX: &str = "access:";
 
+/// Address rules and authentication. A request must pass all of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct AccessSettings {
+pub struct AccessSettings {
     /// With header names in lower case.
-    pub(crate) spec: Access,
-    pub(crate) files: AccessFiles,
-    pub(crate) oidc: Option<OidcSettings>,
-    pub(crate) forward_pool: Option<String>,
-    pub(crate) ext_authz_pool: Option<String>,
+    pub spec: Access,
+    pub files: AccessFiles,
+    pub oidc: Option<OidcSettings>,
+    /// The key of [`App::pools`](super::App::pools) for `spec.forward`.
+    pub forward_pool: Option<String>,
+    /// The same for `spec.ext_authz`.
+    pub ext_authz_pool: Option<String>,
     /// For the request to the forward auth service.
-    pub(crate) forward_headers: EditConfig,
+    pub forward_headers: EditConfig,
     /// The headers that a route with claims of its own inherits from an app with claims. They read the app's.
-    pub(crate) app_headers: Vec<String>,
+    pub app_headers: Vec<String>,
 }
 
+/// The files of `basic`, `api_key` and `jwt`. They are reloaded when they change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct AccessFiles {
-    pub(crate) passwords: Option<PathBuf>,
-    pub(crate) api_keys: Option<PathBuf>,
-    pub(crate) jwks_ca: Option<PathBuf>,
+pub struct AccessFiles {
+    pub passwords: Option<PathBuf>,
+    pub api_keys: Option<PathBuf>,
+    pub jwks_ca: Option<PathBuf>,
 }
 
+/// A login with OpenID Connect, the claims that it requires, and the headers that it fills.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct OidcSettings {
-    pub(crate) client: OidcClient,
-    pub(crate) require: BTreeMap<String, Vec<String>>,
-    pub(crate) headers: BTreeMap<String, String>,
+pub struct OidcSettings {
+    pub client: OidcClient,
+    pub require: BTreeMap<String, Vec<String>>,
+    pub headers: BTreeMap<String, String>,
 }
 
 /// What all routes with the same login share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct OidcClient {
-    pub(crate) spec: Oidc,
-    pub(crate) client_secret: PathBuf,
-    pub(crate) ca: Option<PathBuf>,
-    pub(crate) key: StickyKey,
+pub struct OidcClient {
+    pub spec: Oidc,
+    pub client_secret: PathBuf,
+    pub ca: Option<PathBuf>,
+    pub key: StickyKey,
 }
 
 impl AccessSettings {

@@ -1,83 +1,82 @@
 //! One generation of an app, and how it follows from a spec.
 
-use std::{collections::BTreeMap, mem::take, path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem::take, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_spec::{
-    self as spec, AppSpec, Cache, Compression, Cors, ErrorPage, Limits, LogOutput, MetricsDetail,
+    self as spec, AppSpec, Cache, CheckKind, Compression, Cors, ErrorPage, Limits, LogOutput, MetricsDetail,
     ModuleDigest, Rate, RateKey, Retry, Timeouts, Trace, Wasm,
 };
 
 use super::{
-    AccessSettings, FilterModule, NodeSettings, PoolSettings, PortSettings, RouteSettings, app_headers,
-    digest::digest, summary::Summary,
+    AccessSettings, DEFAULT_POOL, FilterModule, NodeSettings, PoolSettings, PortSettings, Protocol,
+    RouteSettings, app_headers,
 };
 
-/// One generation of an app, ready for [`Proxy::compile_app`](crate::Proxy::compile_app).
+/// One generation of an app, as plain data for [`Proxy::prepare`](crate::Proxy::prepare).
 ///
-/// It is made from a parsed spec, which offers every setting, or from an [`AppConfig`](crate::AppConfig).
-#[derive(Clone, Debug, PartialEq)]
-pub struct App {
-    pub(crate) settings: AppSettings,
-    pub(crate) routes: Vec<RouteSettings>,
-    pub(crate) digest: [u8; 32],
-    /// The length of what `digest` covers.
-    pub(crate) bytes: usize,
-}
-
-/// What the proxy keeps of an app once its routes, which can be most of its memory, are compiled.
+/// It is made from a parsed spec, or by a constructor such as [`App::http`].
 #[derive(Clone, Debug, Default, PartialEq, Hash)]
-pub(crate) struct AppSettings {
-    pub(crate) app: Arc<str>,
-    pub(crate) generation: u64,
-    pub(crate) version: Option<u64>,
-    pub(crate) ports: Vec<PortSettings>,
-    pub(crate) pools: BTreeMap<String, PoolSettings>,
-    pub(crate) access: Arc<AccessSettings>,
-    pub(crate) filters: Vec<FilterSettings>,
-    pub(crate) log: Option<Arc<LogSettings>>,
+pub struct App {
+    /// The app's name.
+    pub app: Arc<str>,
+    /// Chosen by the caller, and never reused for the same app.
+    pub generation: u64,
+    /// The version that access logs and traces show.
+    pub version: Option<u64>,
+    pub ports: Vec<PortSettings>,
+    /// Sessions, and requests that match no route, go to the pool `default`.
+    pub pools: BTreeMap<String, PoolSettings>,
+    /// The first match wins.
+    pub routes: Vec<RouteSettings>,
+    pub access: AccessSettings,
+    pub filters: Vec<FilterSettings>,
+    pub log: Option<Arc<LogSettings>>,
     /// Added to the responses that the proxy generates, unless those have them already.
-    pub(crate) host_headers: Vec<(String, String)>,
+    pub host_headers: Vec<(String, String)>,
     /// How long sessions may outlast a port that is removed; `None` = for ever.
-    pub(crate) drain: Option<Duration>,
-    pub(crate) raw_paths: bool,
-    pub(crate) cancel_on_half_close: bool,
-    pub(crate) timeouts: Timeouts,
-    pub(crate) limits: Limits,
-    pub(crate) retry: Retry,
-    pub(crate) cors: Option<Cors>,
-    pub(crate) cache: Option<Cache>,
-    pub(crate) cache_rules: spec::CacheRules,
-    pub(crate) compression: Option<Compression>,
-    pub(crate) error_pages: Vec<ErrorPage>,
-    pub(crate) trace: Option<Trace>,
-    pub(crate) metrics: MetricsDetail,
-    pub(crate) layers: Vec<String>,
-    pub(crate) summary: Summary,
+    pub drain: Option<Duration>,
+    pub raw_paths: bool,
+    pub cancel_on_half_close: bool,
+    pub timeouts: Timeouts,
+    pub limits: Limits,
+    pub retry: Retry,
+    pub cors: Option<Cors>,
+    pub cache: Option<Cache>,
+    pub cache_rules: spec::CacheRules,
+    pub compression: Option<Compression>,
+    pub error_pages: Vec<ErrorPage>,
+    pub trace: Option<Trace>,
+    pub metrics: MetricsDetail,
+    /// The names of [`Layers`](crate::Layers), the outermost first.
+    pub layers: Vec<String>,
 }
 
+/// A WebAssembly filter.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct FilterSettings {
-    pub(crate) spec: spec::Filter,
-    pub(crate) module: FilterModule,
+pub struct FilterSettings {
+    pub spec: spec::Filter,
+    pub module: FilterModule,
     /// The plugin's configuration.
-    pub(crate) settings: Bytes,
+    pub settings: Bytes,
 }
 
-#[derive(Clone, Debug, PartialEq, Hash)]
-pub(crate) struct LogSettings {
+/// The access log of an app.
+#[derive(Clone, Debug, Default, PartialEq, Hash)]
+pub struct LogSettings {
     /// With header names in lower case.
-    pub(crate) spec: spec::Log,
-    pub(crate) to: LogTo,
-    pub(crate) node: Arc<str>,
+    pub spec: spec::Log,
+    pub to: LogTo,
+    pub node: Arc<str>,
 }
 
 /// Destination of the lines of an access log.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum LogTo {
     /// Access log lines are not written to any destination. The most recent ones can be read with
     /// [`crate::proxy::Proxy::watch_log`].
     Nowhere,
+    #[default]
     Stdout,
     /// A file to which access log lines are appended. It is reopened when it has been rotated or removed.
     File(PathBuf),
@@ -92,6 +91,40 @@ pub enum LogTo {
 }
 
 impl App {
+    /// Returns generation 1 of an app that balances HTTP requests across `targets`, each `host:port`.
+    pub fn http<T: Into<String>>(
+        name: &str,
+        listen: SocketAddr,
+        targets: impl IntoIterator<Item = T>,
+    ) -> Self {
+        Self::new(name, PortSettings::new(listen, Protocol::Http), PoolSettings::new(targets))
+    }
+
+    /// Like [`App::http`], for TCP sessions.
+    pub fn tcp<T: Into<String>>(
+        name: &str,
+        listen: SocketAddr,
+        targets: impl IntoIterator<Item = T>,
+    ) -> Self {
+        Self::new(name, PortSettings::new(listen, Protocol::Tcp), PoolSettings::new(targets))
+    }
+
+    /// Like [`App::http`], for UDP sessions.
+    pub fn udp<T: Into<String>>(
+        name: &str,
+        listen: SocketAddr,
+        targets: impl IntoIterator<Item = T>,
+    ) -> Self {
+        let mut pool = PoolSettings::new(targets);
+        pool.check.kind = CheckKind::Udp;
+        Self::new(name, PortSettings::new(listen, Protocol::Udp), pool)
+    }
+
+    fn new(name: &str, port: PortSettings, pool: PoolSettings) -> Self {
+        let pools = [(DEFAULT_POOL.to_owned(), pool)].into();
+        Self { app: name.into(), generation: 1, ports: vec![port], pools, ..Self::default() }
+    }
+
     /// Resolves a spec from `flotilla_spec::parse`. The caller chooses `generation`, and never reuses it for that app.
     pub fn from_spec(spec: &AppSpec, generation: u64, node: &NodeSettings) -> Self {
         let ports = Vec::from_iter(spec.listen.iter().map(|listen| listen.port));
@@ -107,18 +140,19 @@ impl App {
         ports: &[u16],
         modules: &BTreeMap<ModuleDigest, FilterModule>,
     ) -> Self {
-        let pools = spec.pools().map(|pool| (pool.name.to_owned(), PoolSettings::new(spec, &pool, node)));
+        let pools = spec.pools().map(|pool| (pool.name.to_owned(), PoolSettings::of_app(spec, &pool, node)));
         let mut pools = pools.collect();
-        let access = Arc::new(AccessSettings::new(spec, None, node, &mut pools));
+        let access = AccessSettings::new(spec, None, node, &mut pools);
         let routes = RouteSettings::of_app(spec, node, &mut pools);
         let mut limits = spec.limits.clone();
         limits.rate.iter_mut().chain(&mut limits.other_rates).for_each(normalize_rate);
-        let settings = AppSettings {
+        Self {
             app: spec.name.as_str().into(),
             generation,
             version: None,
             ports: PortSettings::of_app(spec, ports, node),
             pools,
+            routes,
             access,
             filters: spec.filter.iter().map(|filter| FilterSettings::new(filter.clone(), modules)).collect(),
             log: spec.log.clone().map(|log| Arc::new(LogSettings::new(log, node))),
@@ -137,44 +171,20 @@ impl App {
             trace: spec.trace.clone(),
             metrics: spec.metrics.detail,
             layers: spec.layers.clone(),
-            summary: Summary::default(),
-        };
-        Self::new(settings, routes)
-    }
-
-    /// Computes the digest and the summary. The version is left out of both: it only labels logs, and the caller may no
-    /// longer know it when it computes the digest again.
-    pub(super) fn new(mut settings: AppSettings, routes: Vec<RouteSettings>) -> Self {
-        let version = settings.version.take();
-        settings.summary = Summary::default();
-        let (digest, bytes) = digest(&(&settings, &routes));
-        settings.summary = Summary::of(&settings, &routes);
-        Self { settings, routes, digest, bytes }.with_version(version)
+        }
     }
 
     /// Sets the version that access logs and traces show.
     #[must_use]
     pub fn with_version(mut self, version: Option<u64>) -> Self {
-        self.settings.version = version;
+        self.version = version;
         self
     }
 
     /// Gives the app a name that need not be valid in a spec, and so cannot collide with one.
     #[must_use]
     pub fn with_name(self, name: &str) -> Self {
-        Self::new(AppSettings { app: name.into(), ..self.settings }, self.routes)
-    }
-}
-
-impl AppSettings {
-    /// Returns the routes that override settings of the app.
-    pub(crate) fn policies(&self) -> impl Iterator<Item = &RouteSettings> {
-        self.summary.route_policies.iter().filter_map(Option::as_deref)
-    }
-
-    /// Returns the access rules of the app, and those of its routes.
-    pub(crate) fn access_configs(&self) -> impl Iterator<Item = &AccessSettings> {
-        std::iter::once(&*self.access).chain(self.policies().filter_map(|route| route.access.as_deref()))
+        Self { app: name.into(), ..self }
     }
 
     /// Returns the access rules that apply on a route, in order.
@@ -182,7 +192,7 @@ impl AppSettings {
         &'a self,
         route: Option<&'a RouteSettings>,
     ) -> impl Iterator<Item = &'a AccessSettings> {
-        let inherited = route.is_none_or(|route| !route.skips_app_access()).then_some(&*self.access);
+        let inherited = route.is_none_or(|route| !route.skips_app_access()).then_some(&self.access);
         inherited.into_iter().chain(route.and_then(|route| route.access.as_deref()))
     }
 
@@ -224,8 +234,5 @@ impl LogSettings {
 pub(super) fn normalize_rate(rate: &mut Rate) {
     if let RateKey::Header(name) = &mut rate.key {
         name.make_ascii_lowercase();
-    }
-    if rate.burst == 0 {
-        rate.burst = rate.per_second;
     }
 }

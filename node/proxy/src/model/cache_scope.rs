@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_spec::{Override, Route, UpstreamOptions};
 
-use super::{AppSettings, PoolSettings, RouteSettings, digest::digest};
+use super::{App, PoolSettings, RouteSettings, digest::digest};
 
 /// A digest of the settings that can change what a target responds to a request, or who may be served that response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -16,14 +16,14 @@ pub(crate) struct CacheScope {
 
 impl CacheScope {
     /// A setting counts unless it is reset here, so a new one errs on the side of an empty cache.
-    pub(super) fn of(app: &AppSettings, routes: &[RouteSettings]) -> CacheScope {
+    pub(super) fn of(app: &App, routes: &[RouteSettings]) -> CacheScope {
         if app.cache.is_none() && !routes.iter().any(|route| matches!(route.spec.cache, Override::Set(_))) {
             return CacheScope::default();
         }
         let mut routes = Vec::from_iter(routes.iter().map(of_route));
         // An app's `response_headers` add such a route.
         routes.pop_if(|last| *last == RouteSettings::catch_all(&last.spec.name));
-        let relevant = AppSettings {
+        let relevant = App {
             generation: 0,
             pools: app.pools.iter().map(|(name, pool)| (name.clone(), of_pool(pool))).collect(),
             log: None,

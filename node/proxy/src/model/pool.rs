@@ -10,32 +10,34 @@ use flotilla_spec::{
 use super::{CertificateSource, DEFAULT_POOL, NodeSettings, ProxyVersion, StickyCookieConfig};
 use crate::certificate::select::Request;
 
+/// A group of targets, and how traffic is balanced across them.
 #[derive(Clone, Debug, PartialEq, Hash)]
-pub(crate) struct PoolSettings {
-    pub(crate) targets: Vec<Target>,
-    pub(crate) resolve: Resolve,
-    pub(crate) balance: Balance,
-    pub(crate) sticky_cookie: Option<StickyCookieConfig>,
-    pub(crate) outlier: Outlier,
-    pub(crate) breaker: Option<Breaker>,
-    /// Its `kind` is never `Auto`.
-    pub(crate) check: Check,
-    pub(crate) check_headers: Vec<(String, String)>,
+pub struct PoolSettings {
+    pub targets: Vec<Target>,
+    pub resolve: Resolve,
+    pub balance: Balance,
+    pub sticky_cookie: Option<StickyCookieConfig>,
+    pub outlier: Outlier,
+    pub breaker: Option<Breaker>,
+    /// The `kind` `Auto` means TCP here.
+    pub check: Check,
+    pub check_headers: Vec<(String, String)>,
     /// Resolves `check.tls`, if that is a table.
-    pub(crate) own_check_tls: Option<UpstreamTlsSettings>,
+    pub own_check_tls: Option<UpstreamTlsSettings>,
     /// Its `host` is `Target` only if that differs between the targets.
-    pub(crate) upstream: UpstreamOptions,
-    pub(crate) tls: Option<UpstreamTlsSettings>,
-    pub(crate) limits: PoolLimits,
+    pub upstream: UpstreamOptions,
+    pub tls: Option<UpstreamTlsSettings>,
+    pub limits: PoolLimits,
 }
 
+/// TLS between the proxy and its targets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct UpstreamTlsSettings {
-    pub(crate) spec: spec::UpstreamTls,
+pub struct UpstreamTlsSettings {
+    pub spec: spec::UpstreamTls,
     /// Empty for the system's trust store.
-    pub(crate) ca: PathBuf,
+    pub ca: PathBuf,
     /// The client certificate.
-    pub(crate) identity: Option<CertificateSource>,
+    pub identity: Option<CertificateSource>,
 }
 
 impl Default for PoolSettings {
@@ -58,7 +60,13 @@ impl Default for PoolSettings {
 }
 
 impl PoolSettings {
-    pub(super) fn new(app: &AppSpec, pool: &spec::PoolSettings<'_>, node: &NodeSettings) -> Self {
+    /// Returns a pool of `targets`, each `host:port`, with equal weights and a TCP health check.
+    pub fn new<T: Into<String>>(targets: impl IntoIterator<Item = T>) -> Self {
+        let targets = targets.into_iter().map(|address| Target::new(address, Target::default_weight()));
+        Self { targets: targets.collect(), ..Self::default() }
+    }
+
+    pub(super) fn of_app(app: &AppSpec, pool: &spec::PoolSettings<'_>, node: &NodeSettings) -> Self {
         let (mut check, mut upstream) = (pool.check.clone(), pool.upstream.clone());
         let host = pool.host_header().map(str::to_owned);
         match check.kind {

@@ -16,26 +16,28 @@ use crate::{
     domains::AppDomains,
 };
 
+/// A port that an app listens on.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct PortSettings {
+pub struct PortSettings {
     /// With the address and the number that are bound, and host names in lower case.
-    pub(crate) listen: Listen,
-    pub(crate) protocol: Protocol,
-    pub(crate) tls: Option<TlsSettings>,
-    pub(crate) domains: Option<AppDomains>,
+    pub listen: Listen,
+    pub protocol: Protocol,
+    pub tls: Option<TlsSettings>,
+    pub domains: Option<AppDomains>,
 }
 
+/// The TLS that a port terminates.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct TlsSettings {
-    pub(crate) spec: spec::Tls,
+pub struct TlsSettings {
+    pub spec: spec::Tls,
     /// Selected by SNI. The first is the default.
-    pub(crate) certificates: Vec<CertificateSource>,
-    pub(crate) client_ca: Option<PathBuf>,
-    pub(crate) client_crl: Option<PathBuf>,
+    pub certificates: Vec<CertificateSource>,
+    pub client_ca: Option<PathBuf>,
+    pub client_crl: Option<PathBuf>,
     /// Set if the fleet obtains certificates for them.
-    pub(crate) domains: Option<AppDomains>,
+    pub domains: Option<AppDomains>,
     /// How long a handshake waits for a domain's first certificate, if the app adds domains on demand.
-    pub(crate) on_demand_wait: Option<Duration>,
+    pub on_demand_wait: Option<Duration>,
 }
 
 /// Location of certificates and their keys. Files are reloaded when they change.
@@ -60,6 +62,21 @@ pub enum CertificateSource {
 }
 
 impl PortSettings {
+    /// Returns a port without TLS, with the defaults of a spec.
+    pub fn new(address: SocketAddr, protocol: Protocol) -> Self {
+        let listen = Listen {
+            address: address.ip(),
+            port: address.port(),
+            protocol: match protocol {
+                Protocol::Tcp => spec::Protocol::Tcp,
+                Protocol::Http | Protocol::Http3 => spec::Protocol::Http,
+                Protocol::Udp => spec::Protocol::Udp,
+            },
+            ..Listen::default()
+        };
+        Self { listen, protocol, tls: None, domains: None }
+    }
+
     /// `numbers` has the port of each listener. One with HTTP/3 becomes two ports.
     pub(super) fn of_app(app: &AppSpec, numbers: &[u16], node: &NodeSettings) -> Vec<Self> {
         let listeners = || app.listen.iter().zip(numbers.iter().copied());
@@ -92,7 +109,9 @@ impl PortSettings {
         ports
     }
 
-    fn http3(&self) -> Self {
+    /// Returns the HTTP/3 port with the number and settings of this one, which must terminate TLS.
+    #[must_use]
+    pub fn http3(&self) -> Self {
         let mut port = Self { protocol: Protocol::Http3, ..self.clone() };
         (port.listen.proxy_protocol, port.listen.redirect_https) = (ProxyMode::Off, RedirectHttps::Off);
         if let Some(tls) = &mut port.tls {

@@ -9,29 +9,31 @@ use super::{
     RedirectConfig, RespondConfig, SplitConfig, app::normalize_rate, app_headers, pool::normalize_hash_key,
 };
 
+/// A route. It matches a request that meets all of its conditions.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct RouteSettings {
+pub struct RouteSettings {
     /// With a name, and hosts in lower case. Of its `access`, only `inherit` is left.
-    pub(crate) spec: Route,
+    pub spec: Route,
     /// A request must match one of them; empty = any path.
-    pub(crate) paths: Vec<PathMatch>,
-    pub(crate) headers: Vec<FieldMatch>,
-    pub(crate) query: Vec<FieldMatch>,
-    pub(crate) action: Action,
+    pub paths: Vec<PathMatch>,
+    pub headers: Vec<FieldMatch>,
+    pub query: Vec<FieldMatch>,
+    pub action: Action,
     /// Whether the response of `action` is only recorded, and the connection is closed.
-    pub(crate) closes: bool,
+    pub closes: bool,
     /// With the app's edits.
-    pub(crate) request_headers: EditConfig,
-    pub(crate) response_headers: EditConfig,
-    pub(crate) response_rules: Vec<spec::ResponseRule>,
+    pub request_headers: EditConfig,
+    pub response_headers: EditConfig,
+    pub response_rules: Vec<spec::ResponseRule>,
     /// Applied after the app's.
-    pub(crate) access: Option<Box<AccessSettings>>,
+    pub access: Option<Box<AccessSettings>>,
     /// The later routes that get the requests which both match. Only a stored spec has any: a new one is rejected.
-    pub(crate) yields_to: Vec<usize>,
+    pub yields_to: Vec<usize>,
 }
 
+/// What happens to the requests that a route matches.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Action {
+pub enum Action {
     Pool(String),
     Split(SplitConfig),
     Respond(RespondConfig),
@@ -39,14 +41,15 @@ pub(crate) enum Action {
     Files(Box<FilesSettings>),
 }
 
+/// Static files that a route serves.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct FilesSettings {
-    pub(crate) spec: spec::Files,
-    pub(crate) source: FileSource,
+pub struct FilesSettings {
+    pub spec: spec::Files,
+    pub source: FileSource,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum FileSource {
+pub enum FileSource {
     /// `allowed_by` is the directory of the node's settings that contains the root; `None` if the node does not allow it.
     Root {
         path: String,
@@ -59,6 +62,13 @@ pub(crate) enum FileSource {
 }
 
 impl RouteSettings {
+    /// Returns a route that sends all requests for `hosts` to `pool`. Without hosts, it matches any.
+    pub fn hosts<H: Into<String>>(name: &str, hosts: impl IntoIterator<Item = H>, pool: &str) -> Self {
+        let mut route = Self { action: Action::Pool(pool.to_owned()), ..Self::catch_all(name) };
+        route.spec.matches.host = hosts.into_iter().map(Into::into).collect();
+        route
+    }
+
     /// Resolves the routes, and adds their authorization services to `pools`.
     pub(super) fn of_app(
         app: &AppSpec,

@@ -1,16 +1,28 @@
 //! Facts about a whole app that requests need, worked out once from its settings and routes.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash as _, Hasher as _},
+    mem::take,
+    ops::Deref,
     sync::Arc,
 };
 
 use flotilla_http::head::{Head, tokens};
 
-use super::{AccessSettings, AppSettings, CacheScope, EditConfig, RouteSettings};
+use super::{AccessSettings, App, CacheScope, EditConfig, PoolSettings, RouteSettings, digest::digest};
 
-#[derive(Clone, Debug, Default, PartialEq, Hash)]
+/// An app with what follows from it. The proxy drops its routes, which can be most of its memory, once they are compiled.
+#[derive(Clone, Debug)]
+pub(crate) struct AppSettings {
+    inner: App,
+    pub(crate) summary: Summary,
+    pub(crate) digest: [u8; 32],
+    /// The length of what `digest` covers.
+    pub(crate) digested_bytes: usize,
+}
+
+#[derive(Clone, Debug)]
 pub(crate) struct Summary {
     /// By index, the routes that override settings of the app; empty if none does.
     pub(crate) route_policies: Arc<[Option<Box<RouteSettings>>]>,
@@ -30,11 +42,11 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    pub(super) fn of(app: &AppSettings, routes: &[RouteSettings]) -> Self {
+    fn of(app: &App, routes: &[RouteSettings]) -> Self {
         let policies = routes.iter().map(|route| route.has_policy().then(|| Box::new(route.clone())));
         let policies = Some(policies.collect::<Arc<[_]>>()).filter(|all| all.iter().any(Option::is_some));
         let of_routes = routes.iter().filter_map(|route| route.access.as_deref());
-        let access = Vec::from_iter(of_routes.chain([&*app.access]));
+        let access = Vec::from_iter(of_routes.chain([&app.access]));
         Self {
             route_policies: policies.unwrap_or_default(),
             identity_headers: identity_headers(&access, routes),
@@ -49,7 +61,45 @@ impl Summary {
     }
 }
 
+impl Deref for AppSettings {
+    type Target = App;
+
+    #[inline]
+    fn deref(&self) -> &App {
+        &self.inner
+    }
+}
+
 impl AppSettings {
+    /// The version is left out of the digest and the summary: it only labels logs, and the caller may no longer know it
+    /// when it computes the digest again.
+    pub(crate) fn new(mut app: App) -> Self {
+        let (version, routes) = (app.version.take(), take(&mut app.routes));
+        let (digest, digested_bytes) = digest(&(&app, &routes));
+        let summary = Summary::of(&app, &routes);
+        Self { inner: App { version, routes, ..app }, summary, digest, digested_bytes }
+    }
+
+    pub(crate) fn without_routes(mut self) -> Self {
+        self.inner.routes = Vec::new();
+        self
+    }
+
+    pub(crate) fn with_pools(mut self, pools: BTreeMap<String, PoolSettings>) -> Self {
+        self.inner.pools = pools;
+        self
+    }
+
+    /// Returns the routes that override settings of the app.
+    pub(crate) fn policies(&self) -> impl Iterator<Item = &RouteSettings> {
+        self.summary.route_policies.iter().filter_map(Option::as_deref)
+    }
+
+    /// Returns the access rules of the app, and those of its routes.
+    pub(crate) fn access_configs(&self) -> impl Iterator<Item = &AccessSettings> {
+        std::iter::once(&self.access).chain(self.policies().filter_map(|route| route.access.as_deref()))
+    }
+
     /// Whether a response varies on a header that a login, forward auth or a claim fills, or on one of `others`.
     /// Unless it is public, a response need not name `Authorization` (RFC 9111 §3.5).
     pub(crate) fn varies_on_identity(
@@ -73,7 +123,7 @@ fn matches_on_address(route: &RouteSettings) -> bool {
 }
 
 /// Filters and layers count, because they may authenticate.
-fn hash_guards(app: &AppSettings, routes: &[RouteSettings]) -> Option<u64> {
+fn hash_guards(app: &App, routes: &[RouteSettings]) -> Option<u64> {
     let rules = |access: &AccessSettings| AccessSettings {
         forward_headers: EditConfig::default(),
         app_headers: Vec::new(),
@@ -84,9 +134,9 @@ fn hash_guards(app: &AppSettings, routes: &[RouteSettings]) -> Option<u64> {
         let conditions = (&route.spec.matches, &route.paths, &route.headers, &route.query);
         (own != (None, false, &None) || matches_on_address(route)).then_some((conditions, own))
     }));
-    let (AppSettings { access, filters, layers, .. }, mut hasher) = (app, DefaultHasher::new());
+    let (App { access, filters, layers, .. }, mut hasher) = (app, DefaultHasher::new());
     (rules(access), filters, layers, &routes).hash(&mut hasher);
-    (**access != AccessSettings::default() || !filters.is_empty() || !layers.is_empty() || !routes.is_empty())
+    (*access != AccessSettings::default() || !filters.is_empty() || !layers.is_empty() || !routes.is_empty())
         .then(|| hasher.finish())
 }
 
@@ -112,7 +162,7 @@ fn identity_headers(access: &[&AccessSettings], routes: &[RouteSettings]) -> Vec
 /// Most proxies pass on a client's own `Client-Cert` (RFC 9440 §4), so an app must ask for it with a placeholder. One that
 /// verifies certificates itself accepts no other.
 fn forwarded_certificate_headers(
-    app: &AppSettings,
+    app: &App,
     access: &[&AccessSettings],
     routes: &[RouteSettings],
 ) -> Vec<&'static str> {
@@ -131,7 +181,7 @@ fn headers_set_by(access: &AccessSettings) -> impl Iterator<Item = &String> {
     access.spec.forward.iter().flat_map(|forward| &forward.copy).chain(of_login)
 }
 
-fn login_claims(app: &AppSettings, routes: &[RouteSettings]) -> BTreeSet<(String, String)> {
+fn login_claims(app: &App, routes: &[RouteSettings]) -> BTreeSet<(String, String)> {
     let mut claims = BTreeSet::new();
     let of_app = || app.log.iter().flat_map(|log| &log.spec.template).chain(&app.cache_rules.key.template);
     let mut add = |access: &AccessSettings, texts: &mut dyn Iterator<Item = &String>| {

@@ -1,20 +1,19 @@
-//! Most of these compare what a spec resolves to with what the equivalent [`AppConfig`] converts to.
+//! What a spec resolves to.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use flotilla_spec::{self as spec, UpstreamHost};
 
 use super::*;
-use crate::{
-    AppConfig,
-    certificate::{select::Request, store::Store},
-    config as proxy,
-};
+use crate::certificate::{select::Request, store::Store};
 
 static STORE: std::sync::LazyLock<Store> = std::sync::LazyLock::new(Store::default);
 
+fn parsed(tables: &str) -> spec::AppSpec {
+    spec::AppSpec::from_json(format!(r#"{{"name":"web",{tables}}}"#).as_bytes()).unwrap()
+}
+
 fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> App {
-    let app = spec::AppSpec::from_json(format!(r#"{{"name":"web",{tables}}}"#).as_bytes()).unwrap();
     let node = NodeSettings {
         traffic_address: traffic_address.map(|address| address.parse().unwrap()),
         certificates: "/certificates".into(),
@@ -23,32 +22,20 @@ fn translated(tables: &str, ports: &[u16], traffic_address: Option<&str>) -> App
         node: "n1".into(),
         ..NodeSettings::with_secrets("/secrets".as_ref())
     };
-    let App { mut settings, routes, .. } = App::from_spec_with(&app, 7, &node, ports, &code());
-    // An `AppConfig` has no such time, and names all strategies alike.
-    settings.drain = None;
-    for pool in settings.pools.values_mut() {
-        pool.balance.policy = spec::Policy::Custom(pool.balance.policy.name().to_owned());
-    }
-    App::new(settings, routes)
-}
-
-fn converted(change: impl FnOnce(&mut AppConfig)) -> App {
-    let mut config = AppConfig::http("web", ([127, 0, 0, 1], 80).into(), ["a:1"]);
-    change(&mut config);
-    config.into()
+    App::from_spec_with(&parsed(tables), 7, &node, ports, &code())
 }
 
 /// Returns a set of filter modules for tests that contains one empty WebAssembly module.
-fn code() -> BTreeMap<spec::ModuleDigest, proxy::FilterModule> {
+fn code() -> BTreeMap<spec::ModuleDigest, FilterModule> {
     let module = b"\0asm\x01\0\0\0".as_slice();
-    [(spec::ModuleDigest::of(module), proxy::FilterModule::new(module))].into()
+    [(spec::ModuleDigest::of(module), FilterModule::new(module))].into()
 }
 
 /// Builds a reference to the certificate that the cluster or the node stores under `name`.
-fn named(name: &str) -> proxy::CertificateSource {
-    proxy::CertificateSource::FirstOf(vec![
-        proxy::CertificateSource::Stored { store: STORE.clone(), name: name.to_owned() },
-        proxy::CertificateSource::Named { directory: "/certificates".into(), name: name.to_owned() },
+fn named(name: &str) -> CertificateSource {
+    CertificateSource::FirstOf(vec![
+        CertificateSource::Stored { store: STORE.clone(), name: name.to_owned() },
+        CertificateSource::Named { directory: "/certificates".into(), name: name.to_owned() },
     ])
 }
 
@@ -58,8 +45,7 @@ fn millis(millis: u64) -> Duration {
 
 #[test]
 fn every_field_of_a_spec_is_translated() {
-    let app = translated(
-        r#"
+    let tables = r#"
         "listen": [
             {"port":0,"protocol":"http","max_connections":11,"proxy_protocol":"require",
              "trusted_proxies":["10.0.0.0/8"]},
@@ -90,204 +76,73 @@ fn every_field_of_a_spec_is_translated() {
                      "tls":{"server_name":"s","ca":"/ca.pem","certificate":"me","insecure_accept_any_certificate":true}},
         "route": [{"name":"api","match":{"host":["API.example"],"path_prefix":"/v1","methods":["GET"]},"pool":"api"},
                   {"name":"exact","match":{"path":"/x"},"pool":"default"}]
-        "#,
-        &[20_001, 9000],
-        Some("192.0.2.1"),
-    );
-    let pool = |targets: &[(&str, u32)]| proxy::PoolConfig {
-        sends_target_host: false,
-        sticky_cookie: None,
-        target_soft: None,
-        target_hard: None,
-        limit_scope: None,
-        targets: targets
-            .iter()
-            .map(|(address, weight)| proxy::TargetConfig {
-                zone: (*weight == 7).then(|| "z".to_owned()),
-                backup: *weight == 7,
-                ..proxy::TargetConfig::new(*address, *weight)
-            })
-            .collect(),
-        resolve: proxy::ResolveConfig {
-            mode: proxy::ResolveMode::First,
-            family: proxy::Family::V6,
-            min_ttl: Duration::from_secs(2),
-            max_ttl: Duration::from_secs(3),
-            stale: Duration::from_secs(4),
+        "#;
+    let (app, written) = (translated(tables, &[20_001, 9000], Some("192.0.2.1")), parsed(tables));
+    let pool = |targets| PoolSettings {
+        targets,
+        resolve: written.resolve.clone(),
+        balance: spec::Balance {
+            hash_on: spec::HashOn::Header("x-user".to_owned()),
+            ..written.balance.clone()
         },
-        balance: proxy::BalanceConfig {
-            strategy: "maglev".to_owned(),
-            hash_on: proxy::HashOn::Header("x-user".to_owned()),
-            slow_start: Duration::from_secs(30),
-            zone_aware: true,
-            panic_threshold: 40,
-        },
-        outlier: proxy::OutlierConfig {
-            consecutive_failures: 3,
-            status: vec![(503, 503)],
-            ejection: Duration::from_secs(7),
-            max_ejected: 20,
-        },
-        breaker: Some(proxy::BreakerConfig {
-            error_percent: 40,
-            window: Duration::from_secs(8),
-            min_requests: 9,
-            open_for: Duration::from_secs(3),
-        }),
-        check: proxy::CheckConfig {
-            kind: proxy::CheckKind::Http {
-                path: "/up".to_owned(),
-                host: Some("h.example".to_owned()),
-                expect: vec![(200, 299), (404, 404)],
+        outlier: written.outlier.clone(),
+        breaker: written.breaker.clone(),
+        check: written.check.clone(),
+        upstream: spec::UpstreamOptions { tls: None, ..written.upstream.clone() },
+        tls: Some(UpstreamTlsSettings {
+            spec: spec::UpstreamTls {
+                server_name: Some("s".to_owned()),
+                insecure_accept_any_certificate: true,
+                ..Default::default()
             },
-            port: Some(83),
-            interval: Duration::from_secs(5),
-            timeout: Duration::from_secs(6),
-            rise: 8,
-            fall: 9,
-            headers: Vec::new(),
-            body: String::new(),
-        },
-        max_idle: 20,
-        warm: 5,
-        idle_timeout: Duration::from_secs(21),
-        tcp_keepalive: proxy::TcpKeepalive {
-            idle: Duration::from_secs(22),
-            interval: Duration::from_secs(23),
-            count: 24,
-        },
-        send_proxy: Some(proxy::ProxyVersion::V2),
-        protocol: proxy::UpstreamProtocol::Http1,
-        tls: Some(proxy::UpstreamTls {
-            server_name: Some("s".to_owned()),
             ca: "/ca.pem".into(),
             identity: Some(named("me")),
         }),
-        accepts_any_certificate: true,
-        closes_sessions: true,
-        host: None,
+        ..PoolSettings::default()
     };
-    let expected = AppConfig {
-        default_filters: None,
+    let mut http = PortSettings::new("192.0.2.1:20001".parse().unwrap(), Protocol::Http);
+    (http.listen.max_connections, http.listen.proxy_protocol) = (11, spec::ProxyMode::Require);
+    http.listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+    let mut tcp = PortSettings::new("10.0.0.9:9000".parse().unwrap(), Protocol::Tcp);
+    tcp.listen.proxy_protocol = spec::ProxyMode::Accept;
+    tcp.listen.trusted_proxies = vec!["::1/128".parse().unwrap()];
+    tcp.tls = Some(TlsSettings {
+        spec: spec::Tls {
+            min_version: spec::TlsVersion::V13,
+            alpn: Vec::new(),
+            client_auth: spec::ClientAuth::Optional,
+            ..Default::default()
+        },
+        certificates: vec![named("a"), CertificateSource::Files { chain: "/c".into(), key: "/k".into() }],
+        client_ca: Some("/certificates/staff.pem".into()),
+        client_crl: Some("/secrets/crl".into()),
+        ..TlsSettings::default()
+    });
+    let mut api = RouteSettings::hosts("api", ["api.example"], "api");
+    (api.paths, api.spec.matches.methods) =
+        (vec![PathMatch::Prefix("/v1".to_owned())], vec!["GET".to_owned()]);
+    let exact =
+        RouteSettings { paths: vec![PathMatch::Exact("/x".to_owned())], ..RouteSettings::catch_all("exact") };
+    let mut limits = written.limits.clone();
+    limits.rate.iter_mut().for_each(|rate| rate.key = spec::RateKey::Header("x-key".to_owned()));
+    let pools = [
+        ("api".to_owned(), pool(vec![spec::Target::new("b.example:82", 100)])),
+        ("default".to_owned(), pool(written.targets.clone())),
+    ];
+    let expected = App {
         app: "web".into(),
         generation: 7,
-        version: None,
-        ports: vec![
-            proxy::PortConfig {
-                address: "192.0.2.1".parse().unwrap(),
-                port: 20_001,
-                max_connections: 11,
-                proxy_protocol: proxy::ProxyProtocol::Require,
-                trusted_proxies: vec!["10.0.0.0/8".parse().unwrap()],
-                ..proxy::PortConfig::new("[::]:0".parse().unwrap(), proxy::Protocol::Http)
-            },
-            proxy::PortConfig {
-                address: "10.0.0.9".parse().unwrap(),
-                port: 9000,
-                proxy_protocol: proxy::ProxyProtocol::Accept,
-                trusted_proxies: vec!["::1/128".parse().unwrap()],
-                tls: Some(proxy::TlsConfig {
-                    certificates: vec![
-                        named("a"),
-                        proxy::CertificateSource::Files { chain: "/c".into(), key: "/k".into() },
-                    ],
-                    min_version: proxy::TlsVersion::V13,
-                    alpn: Vec::new(),
-                    client_ca: Some("/certificates/staff.pem".into()),
-                    client_auth: proxy::ClientAuth::Optional,
-                    client_crl: Some("/secrets/crl".into()),
-                }),
-                ..proxy::PortConfig::new("[::]:0".parse().unwrap(), proxy::Protocol::Tcp)
-            },
-        ],
-        pools: [
-            ("api".to_owned(), pool(&[("b.example:82", 100)])),
-            ("default".to_owned(), pool(&[("a.example:80", 100), ("[::1]:81", 7)])),
-        ]
-        .into(),
-        routes: vec![
-            proxy::RouteConfig {
-                path: Some(proxy::PathMatch::Prefix("/v1".to_owned())),
-                methods: vec!["GET".to_owned()],
-                ..proxy::RouteConfig::hosts("api", ["api.example"], "api")
-            },
-            proxy::RouteConfig {
-                path: Some(proxy::PathMatch::Exact("/x".to_owned())),
-                ..proxy::RouteConfig::hosts("exact", Vec::<String>::new(), "default")
-            },
-        ],
-        retry: proxy::RetryConfig {
-            attempts: 4,
-            on: vec![
-                proxy::RetryOn::Connect,
-                proxy::RetryOn::RefusedStream,
-                proxy::RetryOn::Reset,
-                proxy::RetryOn::Timeout,
-                proxy::RetryOn::GatewayError,
-                proxy::RetryOn::ServerError,
-                proxy::RetryOn::Status(429),
-            ],
-            per_try_timeout: millis(5),
-            backoff: (millis(1), millis(2)),
-            budget_percent: 30,
-            methods: proxy::RetryMethods::All,
-            hedge: Some(proxy::HedgeConfig { after: millis(49), max: 2 }),
-        },
-        timeouts: proxy::Timeouts {
-            connect: millis(10),
-            tls_handshake: millis(9),
-            request_header: millis(11),
-            request_body: millis(53),
-            response_header: millis(12),
-            request: millis(13),
-            idle: millis(14),
-            stream_idle: millis(54),
-            tcp_idle: millis(15),
-            udp_idle: millis(56),
-            tunnel: millis(16),
-        },
-        limits: proxy::Limits {
-            buffers_requests: false,
-            other_rates: Vec::new(),
-            max_connections: 17,
-            max_connections_per_source: 25,
-            max_header_bytes: 18,
-            max_request_line_bytes: 50,
-            max_header_fields: 51,
-            max_requests_per_connection: 52,
-            max_body_bytes: 19,
-            scope: proxy::LimitScope::Node,
-            max_in_flight: 41,
-            max_pending: 42,
-            pending_timeout: millis(43),
-            target_soft: 44,
-            target_hard: 45,
-            rate: Some(proxy::RateConfig {
-                key: proxy::RateKey::Header("x-key".to_owned()),
-                per_second: 46,
-                per: Duration::from_secs(49),
-                burst: 47,
-                max_keys: 48,
-                ..proxy::RateConfig::default()
-            }),
-        },
-        compression: None,
-        raw_paths: false,
-        error_pages: Vec::new(),
-        filters: Vec::new(),
-        log: None,
-        trace: None,
-        metrics: proxy::MetricsDetail::App,
-        layers: Vec::new(),
-        access: proxy::AccessConfig {
-            allow: vec!["10.0.0.0/8".parse().unwrap()],
-            deny: vec!["10.1.0.0/16".parse().unwrap()],
-            ..proxy::AccessConfig::default()
-        },
-        cors: None,
-        cache: None,
+        ports: vec![http, tcp],
+        pools: pools.into(),
+        routes: vec![api, exact],
+        access: AccessSettings { spec: written.access, ..AccessSettings::default() },
+        drain: Some(written.rollout.drain),
+        retry: written.retry,
+        timeouts: written.timeouts,
+        limits,
+        ..App::default()
     };
-    assert_eq!(app, expected.into());
+    assert_eq!(app, expected);
 }
 
 #[test]
@@ -308,48 +163,53 @@ fn every_access_field_is_translated_and_auth_services_become_pools() {
         None,
     );
     let seconds = Duration::from_secs;
-    let expected = proxy::AccessConfig {
-        allow: Vec::new(),
-        deny: Vec::new(),
-        basic: Some(proxy::BasicConfig {
+    let rules = spec::Access {
+        basic: Some(spec::Basic {
             realm: "r".to_owned(),
             users: [("ann".to_owned(), "h".to_owned())].into(),
-            file: Some("/users".into()),
-            timeout: Duration::from_millis(1),
+            file: None,
+            timeout: millis(1),
         }),
-        jwt: Some(proxy::JwtConfig {
+        jwt: Some(spec::Jwt {
             jwks: "https://id/keys".to_owned(),
-            ca: Some("/certificates/id.pem".into()),
             issuer: Some("i".to_owned()),
             audience: vec!["x".to_owned()],
-            algorithms: vec![proxy::JwtAlgorithm::Hs256],
+            algorithms: vec![spec::JwtAlgorithm::Hs256],
             header: "x-token".to_owned(),
             leeway: seconds(2),
             refresh: seconds(3),
             refresh_floor: seconds(4),
             timeout: seconds(5),
-            cookie: None,
-            require: Default::default(),
+            ..Default::default()
         }),
-        forward: Some(proxy::ForwardAuthConfig {
-            pool: "access:forward".to_owned(),
+        forward: Some(spec::ForwardAuth {
             path: "/v".to_owned(),
             copy: vec!["x-user".to_owned()],
             timeout: seconds(6),
+            ..Default::default()
         }),
-        grpc: Some(proxy::GrpcAuthConfig { pool: "access:ext_authz".to_owned(), timeout: seconds(7) }),
+        ext_authz: Some(spec::ExtAuthz { timeout: seconds(7), ..Default::default() }),
         signer: Some("s".to_owned()),
-        api_key: None,
-        oidc: None,
+        ..Default::default()
     };
-    let app = app.settings;
-    assert_eq!(app.access, converted(|app| app.access = expected).settings.access);
+    let expected = AccessSettings {
+        spec: rules,
+        files: AccessFiles {
+            passwords: Some("/users".into()),
+            api_keys: None,
+            jwks_ca: Some("/certificates/id.pem".into()),
+        },
+        forward_pool: Some("access:forward".to_owned()),
+        ext_authz_pool: Some("access:ext_authz".to_owned()),
+        ..AccessSettings::default()
+    };
+    assert_eq!(app.access, expected);
     let forward = &app.pools["access:forward"];
-    assert_eq!(forward.targets, [proxy::TargetConfig::new("auth:2", 100)]);
-    assert_eq!(forward.upstream.protocol, proxy::UpstreamProtocol::Auto);
-    assert_eq!(forward.check, PoolSettings::from(proxy::PoolConfig::default()).check);
+    assert_eq!(forward.targets, [spec::Target::new("auth:2", 100)]);
+    assert_eq!(forward.upstream.protocol, spec::UpstreamProtocol::Auto);
+    assert_eq!(forward.check, PoolSettings::default().check);
     let grpc = &app.pools["access:ext_authz"];
-    assert_eq!(grpc.upstream.protocol, proxy::UpstreamProtocol::Http2);
+    assert_eq!(grpc.upstream.protocol, spec::UpstreamProtocol::Http2);
     assert_eq!(grpc.tls.as_ref().unwrap().ca, std::path::Path::new("/certificates/id.pem"));
 }
 
@@ -359,7 +219,7 @@ fn auth_services_have_their_own_host_and_none_of_the_settings_of_the_targets() {
         access = { forward.targets = ['b:1'], ext_authz.targets = ['c:1'] }
         route = [{ name = 'r', access.ext_authz = { targets = ['d:1'], tls.server_name = 'e' } }]";
     let services = |setting: &str| {
-        let app = translated_toml(&format!("{base}\n{setting}")).settings;
+        let app = translated_toml(&format!("{base}\n{setting}"));
         ["access:forward", "access:ext_authz", "access:ext_authz:r"].map(|name| {
             let pool = app.pools[name].clone();
             (pool.target_limits(&app.limits), pool)
@@ -380,26 +240,22 @@ fn auth_services_have_their_own_host_and_none_of_the_settings_of_the_targets() {
 
 #[test]
 fn https_defaults_to_all_certificates_of_the_node_and_both_http_versions() {
-    let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None).settings;
+    let app = translated(r#""listen":["https:443"],"targets":["a:1"]"#, &[443], None);
     let tls = app.ports[0].tls.as_ref().unwrap();
     let store = STORE.for_app(&app.app);
-    let fleet_certificates =
-        proxy::CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
-    assert_eq!(
-        tls.certificates,
-        [fleet_certificates, proxy::CertificateSource::Directory("/certificates".into())]
-    );
+    let fleet_certificates = CertificateSource::ByHost { store, request: Request::Any, hosts: [].into() };
+    assert_eq!(tls.certificates, [fleet_certificates, CertificateSource::Directory("/certificates".into())]);
     assert_eq!(tls.spec.alpn, ["h2", "http/1.1"]);
-    assert_eq!((tls.spec.min_version, &tls.client_ca), (proxy::TlsVersion::V12, &None));
+    assert_eq!((tls.spec.min_version, &tls.client_ca), (spec::TlsVersion::V12, &None));
 }
 
 #[test]
 fn http3_gets_a_separate_listener_on_the_same_port_number() {
     let listen =
         r#""listen":[{"port":443,"protocol":"http","tls":{"http3":true}},"https:444"],"targets":["a:1"]"#;
-    let app = translated(listen, &[443, 444], None).settings;
+    let app = translated(listen, &[443, 444], None);
     let ports: Vec<_> = app.ports.iter().map(|port| (port.listen.port, port.protocol)).collect();
-    let (http, http3) = (proxy::Protocol::Http, proxy::Protocol::Http3);
+    let (http, http3) = (Protocol::Http, Protocol::Http3);
     assert_eq!(ports, [(443, http), (443, http3), (444, http)]);
     assert_eq!(app.ports[1].tls.as_ref().unwrap().spec.alpn, ["h3"]);
 }
@@ -408,11 +264,7 @@ fn http3_gets_a_separate_listener_on_the_same_port_number() {
 fn the_traffic_address_replaces_only_wildcard_addresses() {
     let check = |listen: &str, traffic_address: Option<&str>, expected: &str| {
         let app = translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[80], traffic_address);
-        assert_eq!(
-            app.settings.ports[0].listen.address.to_string(),
-            expected,
-            "{listen} on {traffic_address:?}"
-        );
+        assert_eq!(app.ports[0].listen.address.to_string(), expected, "{listen} on {traffic_address:?}");
     };
     let (v6, v4) = (r#"{"port":80,"address":"::"}"#, r#"{"port":80,"address":"0.0.0.0"}"#);
     check("80", None, "::");
@@ -425,16 +277,15 @@ fn the_traffic_address_replaces_only_wildcard_addresses() {
 #[test]
 fn every_enum_value_is_translated() {
     let with = |table: &str| translated(&format!(r#""listen":[80],"targets":["a:1"],{table}"#), &[80], None);
-    let pool = |table: &str| with(table).settings.pools["default"].clone();
+    let pool = |table: &str| with(table).pools["default"].clone();
     for (check, kind) in [(r#""tcp""#, spec::CheckKind::Tcp), (r#""none""#, spec::CheckKind::None)] {
         assert_eq!(pool(&format!(r#""check":{check}"#)).check.kind, kind);
     }
-    for (family, expected) in
-        [("any", proxy::Family::Any), ("v4", proxy::Family::V4), ("v6", proxy::Family::V6)]
+    for (family, expected) in [("any", spec::Family::Any), ("v4", spec::Family::V4), ("v6", spec::Family::V6)]
     {
         assert_eq!(pool(&format!(r#""resolve":{{"family":"{family}"}}"#)).resolve.family, expected);
     }
-    for (mode, expected) in [("all", proxy::ResolveMode::All), ("first", proxy::ResolveMode::First)] {
+    for (mode, expected) in [("all", spec::ResolveMode::All), ("first", spec::ResolveMode::First)] {
         assert_eq!(pool(&format!(r#""resolve":{{"mode":"{mode}"}}"#)).resolve.mode, expected);
     }
     let strategies = crate::Strategies::default();
@@ -443,9 +294,9 @@ fn every_enum_value_is_translated() {
     }
     assert_eq!(pool(r#""balance":"custom:mine""#).balance.policy.name(), "mine");
     for (hash_on, expected) in [
-        ("client_ip", proxy::HashOn::ClientIp),
-        ("path", proxy::HashOn::Path),
-        ("cookie:Sid", proxy::HashOn::Cookie("Sid".to_owned())),
+        ("client_ip", spec::HashOn::ClientIp),
+        ("path", spec::HashOn::Path),
+        ("cookie:Sid", spec::HashOn::Cookie("Sid".to_owned())),
     ] {
         let table = format!(r#""balance":{{"policy":"maglev","hash_on":"{hash_on}"}}"#);
         assert_eq!(pool(&table).balance.hash_on, expected);
@@ -484,53 +335,56 @@ fn every_field_of_a_route_is_translated() {
         &[20_001, 81, 20_003],
         None,
     );
-    let App { settings: app, routes, .. } = app;
+
     let redirects: Vec<_> = app.ports.iter().map(PortSettings::redirect_https).collect();
     assert_eq!(redirects, [Some(20_003), Some(8443), None]);
     let types = vec!["text/html".to_owned()];
-    let codings = vec![proxy::ContentCoding::Gzip, proxy::ContentCoding::Brotli];
-    let compression = proxy::CompressionConfig { level: 5, codings, bytes_min: 2048, types };
-    let page = proxy::ErrorPageConfig {
-        statuses: vec![(404, 404), (500, 503)],
-        content_type: "text/plain".to_owned(),
+    let codings = vec![spec::ContentCoding::Gzip, spec::ContentCoding::Brotli];
+    let compression = spec::Compression { level: 5, codings, min_size: 2048, types };
+    let page = spec::ErrorPage {
+        status: vec![(404, 404), (500, 503)],
+        media_type: "text/plain".to_owned(),
         body: "sorry".into(),
-        of_endpoints: true,
+        file: None,
+        targets: true,
     };
-    let filter = proxy::FilterConfig {
-        name: "guard".into(),
+    let filter = FilterSettings {
+        spec: spec::Filter {
+            name: "guard".into(),
+            fail: spec::FilterFailure::Open,
+            timeout: millis(7),
+            max_memory: 2 << 20,
+            ..Default::default()
+        },
         module: code().into_values().next().unwrap().with_root_id("gate").with_vm_config("vm"),
         settings: "{}".into(),
-        failure: proxy::FilterFailure::Open,
-        timeout: millis(7),
-        max_memory_bytes: 2 << 20,
     };
     assert_eq!(app.filters[1].module.bytes(), b"", "a missing module is empty, so the proxy rejects it");
-    let log = proxy::LogConfig {
-        format: proxy::LogFormat::Logfmt,
-        to: proxy::LogTo::File("/logs/web.log".into()),
-        fields: vec![proxy::LogField::Status, proxy::LogField::Time],
-        headers: vec!["x-user".to_owned()],
-        sample: 0.5,
-        query: false,
+    let log = LogSettings {
+        spec: spec::Log {
+            format: spec::LogFormat::Logfmt,
+            fields: vec![spec::LogField::Status, spec::LogField::Time],
+            headers: vec!["x-user".to_owned()],
+            sample: 0.5,
+            query: false,
+            ..Default::default()
+        },
+        to: LogTo::File("/logs/web.log".into()),
         node: "n1".into(),
     };
-    assert_eq!(app.trace, Some(proxy::TraceConfig { sample: 0.5 }));
-    assert_eq!(app.metrics, proxy::MetricsDetail::Target);
-    let App { settings: expected, .. } = converted(|app| {
-        (app.compression, app.log) = (Some(compression), Some(log.into()));
-        (app.error_pages, app.filters) = (vec![page], vec![filter]);
-    });
-    assert_eq!((app.compression, app.log), (expected.compression, expected.log));
-    assert_eq!((app.error_pages, &app.filters[0]), (expected.error_pages, &expected.filters[0]));
-    let value = |name: &str, value| proxy::ValueMatch { name: name.to_owned(), value };
+    assert_eq!(app.trace, Some(spec::Trace { sample: 0.5 }));
+    assert_eq!(app.metrics, spec::MetricsDetail::Target);
+    assert_eq!((app.compression, app.log), (Some(compression), Some(log.into())));
+    assert_eq!((app.error_pages, &app.filters[0]), (vec![page], &filter));
+    let value = |name: &str, value| FieldMatch { name: name.to_owned(), value };
     let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
-    let any = |name| proxy::RouteConfig::hosts(name, Vec::<String>::new(), "");
-    let split = proxy::SplitConfig {
+    let any = RouteSettings::catch_all;
+    let split = SplitConfig {
         pools: vec![("canary".to_owned(), 5), ("default".to_owned(), 95)],
-        sticky: Some(proxy::HashOn::Header("x-user".to_owned())),
+        sticky: Some(spec::HashOn::Header("x-user".to_owned())),
     };
-    let respond = proxy::RespondConfig { status: 418, headers: vec![pair("l", "m")], body: "n".to_owned() };
-    let redirect = proxy::RedirectConfig {
+    let respond = RespondConfig { status: 418, headers: vec![pair("l", "m")], body: "n".to_owned() };
+    let redirect = RedirectConfig {
         status: 308,
         scheme: Some("https".to_owned()),
         host: Some("o".to_owned()),
@@ -538,40 +392,44 @@ fn every_field_of_a_route_is_translated() {
         path: Some("/p".to_owned()),
     };
     let expected = [
-        proxy::RouteConfig {
-            path: Some(proxy::PathMatch::Regex("^/v".to_owned())),
-            headers: vec![
-                value("a", proxy::StringMatch::Exact("b".to_owned())),
-                value("c", proxy::StringMatch::Present(false)),
-            ],
-            query: vec![value("d", proxy::StringMatch::Regex("e".to_owned()))],
-            expr: Some("true".to_owned()),
-            to: proxy::RouteTo::Split(split),
-            timeout: Some(millis(1000)),
-            rewrite: proxy::RewriteConfig {
-                strip_prefix: Some("/v1".to_owned()),
-                add_prefix: Some("/v2".to_owned()),
-                replace: None,
-                reverse: false,
+        RouteSettings {
+            spec: spec::Route {
+                name: "all".to_owned(),
+                matches: spec::Match { expr: Some("true".to_owned()), ..Default::default() },
+                timeout: Some(millis(1000)),
+                rewrite: spec::Rewrite {
+                    strip_prefix: Some("/v1".to_owned()),
+                    add_prefix: Some("/v2".to_owned()),
+                    ..Default::default()
+                },
+                mirror: Some(spec::Mirror { pool: "canary".to_owned(), percent: 10, max_body_size: 3072 }),
+                ..Default::default()
             },
-            request_headers: proxy::EditConfig {
+            paths: vec![PathMatch::Regex("^/v".to_owned())],
+            headers: vec![
+                value("a", spec::ValueMatch::Exact("b".to_owned())),
+                value("c", spec::ValueMatch::Present(false)),
+            ],
+            query: vec![value("d", spec::ValueMatch::Regex("e".to_owned()))],
+            action: Action::Split(split),
+            request_headers: EditConfig {
                 set: vec![pair("f", "g")],
                 add: vec![pair("h", "i")],
                 remove: vec!["j".to_owned()],
             },
-            response_headers: proxy::EditConfig { remove: vec!["k".to_owned()], ..Default::default() },
-            mirror: Some(proxy::MirrorConfig {
-                pool: "canary".to_owned(),
-                percent: 10,
-                body_bytes_max: 3072,
-            }),
+            response_headers: EditConfig { remove: vec!["k".to_owned()], ..Default::default() },
+
             ..any("all")
         },
-        proxy::RouteConfig { to: proxy::RouteTo::Pool("canary".to_owned()), connect: true, ..any("tunnel") },
-        proxy::RouteConfig { to: proxy::RouteTo::Respond(respond), ..any("tea") },
-        proxy::RouteConfig { to: proxy::RouteTo::Redirect(redirect), ..any("moved") },
+        RouteSettings {
+            spec: spec::Route { connect: true, ..any("tunnel").spec },
+            action: Action::Pool("canary".to_owned()),
+            ..any("tunnel")
+        },
+        RouteSettings { action: Action::Respond(respond), ..any("tea") },
+        RouteSettings { action: Action::Redirect(redirect), ..any("moved") },
     ];
-    assert_eq!(routes, expected.map(RouteSettings::from));
+    assert_eq!(app.routes, expected);
 }
 
 #[test]
@@ -581,28 +439,23 @@ fn an_app_with_only_routes_has_no_default_pool() {
         &[80],
         None,
     );
-    assert_eq!(app.settings.pools.keys().collect::<Vec<_>>(), ["api"]);
+    assert_eq!(app.pools.keys().collect::<Vec<_>>(), ["api"]);
 }
 
 /// Tests that a program that uses the proxy as a library gets the same defaults as a user who writes a spec.
 #[test]
 fn a_minimal_spec_has_the_defaults_of_the_proxy() {
-    for (protocol, listen) in [
-        (proxy::Protocol::Http, r#""http:8080""#),
-        (proxy::Protocol::Tcp, "8080"),
-        (proxy::Protocol::Udp, r#""udp:8080""#),
-    ] {
-        let mut app =
-            translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[8080], None).settings;
-        // The spec's default is a millisecond longer; its definition explains why.
-        app.timeouts.response_header -= millis(1);
+    for (protocol, listen) in
+        [(Protocol::Http, r#""http:8080""#), (Protocol::Tcp, "8080"), (Protocol::Udp, r#""udp:8080""#)]
+    {
+        let app = translated(&format!(r#""listen":[{listen}],"targets":["a:1"]"#), &[8080], None);
         let address = SocketAddr::new(app.ports[0].listen.address, 8080);
         let default = match protocol {
-            proxy::Protocol::Http | proxy::Protocol::Http3 => AppConfig::http("web", address, ["a:1"]),
-            proxy::Protocol::Tcp => AppConfig::tcp("web", address, ["a:1"]),
-            proxy::Protocol::Udp => AppConfig::udp("web", address, ["a:1"]),
+            Protocol::Http | Protocol::Http3 => App::http("web", address, ["a:1"]),
+            Protocol::Tcp => App::tcp("web", address, ["a:1"]),
+            Protocol::Udp => App::udp("web", address, ["a:1"]),
         };
-        assert_eq!(app, App::from(AppConfig { generation: 7, ..default }).settings);
+        assert_eq!(app, App { generation: 7, drain: app.drain, ..default });
     }
 }
 
@@ -648,11 +501,8 @@ fn sticky_cookies_that_reach_the_same_client_have_different_names() {
             route = [{{ match.path = '/a', pool = 'a' }}, {{ match.path = '/b', pool = 'b' }}]
             [app.pool.a]\ntargets = ['a:2']\n{a}\n[app.pool.b]\ntargets = ['a:3']\n{b}"
         ));
-        let names = config
-            .settings
-            .pools
-            .values()
-            .map(|pool| pool.sticky_cookie.as_ref().unwrap().cookie.name.as_str());
+        let names =
+            config.pools.values().map(|pool| pool.sticky_cookie.as_ref().unwrap().cookie.name.as_str());
         assert_eq!(names.collect::<Vec<_>>(), expected, "{app} {a} {b}");
     }
 }
@@ -660,7 +510,7 @@ fn sticky_cookies_that_reach_the_same_client_have_different_names() {
 #[test]
 fn a_pool_that_serves_only_udp_gets_a_udp_check() {
     let config = translated_toml("listen = [25, 53, 'udp:53', 'udp:123']\ntargets = ['a:*']");
-    let is_udp = |pool: &str| config.settings.pools[pool].check.kind == spec::CheckKind::Udp;
+    let is_udp = |pool: &str| config.pools[pool].check.kind == spec::CheckKind::Udp;
     assert_eq!(["port-25", "port-53", "port-123"].map(is_udp), [false, false, true]);
 }
 
@@ -673,7 +523,7 @@ fn targets_and_auth_services_get_the_same_identity() {
     let tables = r#""listen":["http:80"],"targets":["a:1"],"upstream":{"tls":{"internal":true}},"access":{
         "forward":{"targets":["b:1"],"tls":{"internal":true}},
         "ext_authz":{"targets":["c:1"],"tls":{"internal":true}}}"#;
-    let pools = translated(tables, &[80], None).settings.pools;
+    let pools = translated(tables, &[80], None).pools;
     for service in ["access:forward", "access:ext_authz"] {
         assert_eq!(pools[service].tls, pools["default"].tls);
     }
@@ -688,7 +538,7 @@ fn a_login_must_supply_the_claims_in_the_headers_of_its_routes() {
         [[app.route]]\nrequest_headers.set.x-user = '{claim.c}'
         access = { inherit = false, jwt = { jwks = 'https://id.example/keys', audience = ['a'] } }",
     );
-    assert!(app.settings.summary.login_claims.iter().map(|(_, name)| name).eq(["a", "b"]));
+    assert!(AppSettings::new(app).summary.login_claims.iter().map(|(_, name)| name).eq(["a", "b"]));
 }
 
 #[test]
@@ -710,7 +560,7 @@ fn only_the_routes_that_override_a_setting_are_kept() {
         let base = "listen = ['http:80']\ntargets = ['a:1']\ncache = {}\naccess.allow = ['10.0.0.0/8']
             limits.max_body_size = '1MiB'";
         let app = translated_toml(&format!("{base}\n[[app.route]]\nmatch.path = '/a'\n{setting}"));
-        assert_eq!(app.settings.policies().eq(&app.routes), is_kept, "{setting}");
+        assert_eq!(AppSettings::new(app.clone()).policies().eq(&app.routes), is_kept, "{setting}");
         assert_eq!(app.routes[0].is_security_relevant(), is_security_relevant, "{setting}");
     }
 }
@@ -719,15 +569,10 @@ fn only_the_routes_that_override_a_setting_are_kept() {
 fn the_digest_covers_password_hashes_but_not_the_version() {
     let digest = |hash: &str, version| {
         let users = [("ann".to_owned(), hash.to_owned())].into();
-        let basic = proxy::BasicConfig { users, ..Default::default() };
-        converted(|app| (app.access.basic, app.version) = (Some(basic), version)).digest
+        let mut app = App { version, ..App::default() };
+        app.access.spec.basic = Some(spec::Basic { users, ..Default::default() });
+        AppSettings::new(app).digest
     };
     assert_eq!(digest("one", None), digest("one", Some(2)));
     assert_ne!(digest("one", None), digest("two", None));
-}
-
-#[test]
-fn every_released_log_field_is_still_logged() {
-    let log = proxy::LogConfig { fields: proxy::LogField::ALL.to_vec(), ..Default::default() };
-    assert_eq!(LogSettings::from(log).spec.fields, spec::LogField::ALL[..proxy::LogField::ALL.len()]);
 }

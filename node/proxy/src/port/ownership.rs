@@ -51,7 +51,7 @@ pub(crate) struct Claims {
 }
 
 impl Claim {
-    /// `host` is written as in [`crate::config::PortConfig::hosts`].
+    /// `host` is written as in [`flotilla_spec::Listen::hosts`].
     pub fn new(host: &str) -> Self {
         Self { host: HostClaim::parse(host), reserved_on: None }
     }

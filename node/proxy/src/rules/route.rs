@@ -237,8 +237,18 @@ impl Router {
         Ok(router)
     }
 
+    /// Compiles routes without an app.
+    #[cfg(any(test, fuzzing))]
+    pub(crate) fn compile(
+        routes: &[RouteSettings],
+        pools: &[String],
+        form: PathForm,
+    ) -> Result<Self, CompileError> {
+        Self::new(routes, pools, form, &[])
+    }
+
     /// Compiles the routes of an app. Pool indexes follow the order of `config.pools`.
-    pub(crate) fn for_app(App { settings: config, routes, .. }: &App) -> Result<Self, CompileError> {
+    pub(crate) fn for_app(config @ App { routes, .. }: &App) -> Result<Self, CompileError> {
         let pools: Vec<String> = config.pools.keys().cloned().collect();
         let form = if config.raw_paths { PathForm::Raw } else { PathForm::Normalized };
         let is_limited_by_route = config.limits.rates().any(|rate| rate.key == RateKey::Route);

@@ -12,42 +12,34 @@ use super::{
 };
 use crate::{
     auth::{LoginRule, may_be_copied},
-    config::AppConfig,
     model::{App, AppSettings, Protocol},
     net::{address::is_unix_socket, port_key::PortKey},
 };
 
-/// Runs those checks of [`crate::Proxy::prepare`] that need no proxy and read no file.
-///
-/// # Errors
-///
-/// The error names the first setting that a proxy would reject.
-pub fn validate(config: AppConfig) -> Result<(), String> {
-    App::from(config).validate()
-}
-
 impl App {
-    /// Like [`validate()`].
+    /// Runs those checks of [`crate::Proxy::prepare`] that need no proxy and read no file.
     ///
     /// # Errors
     ///
     /// The error names the first setting that a proxy would reject.
     pub fn validate(&self) -> Result<(), String> {
-        compile(self)?;
-        Policies::compile(&self.settings, &PolicyState::default(), None, &Arc::default(), None).map(drop)
+        let config = AppSettings::new(self.clone());
+        compile(&config)?;
+        Policies::compile(&config, &PolicyState::default(), None, &Arc::default(), None).map(drop)
     }
 }
 
 /// Checks the settings, and compiles the routes.
-pub(crate) fn compile(app: &App) -> Result<Router, String> {
-    for (name, value) in &app.settings.host_headers {
+pub(crate) fn compile(app: &AppSettings) -> Result<Router, String> {
+    for (name, value) in &app.host_headers {
         validate_header(name, value).map_err(|error| error.to_string())?;
     }
     check_settings(app)?;
     Router::for_app(app).map_err(|error| error.to_string())
 }
 
-fn check_settings(App { settings: config, routes, .. }: &App) -> Result<(), String> {
+fn check_settings(config: &AppSettings) -> Result<(), String> {
+    let routes = &config.routes;
     let mut seen = BTreeSet::new();
     if let Some(PortKey { port, .. }) =
         config.ports.iter().map(PortKey::from_config).find(|key| !seen.insert(*key))

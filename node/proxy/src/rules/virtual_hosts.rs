@@ -71,7 +71,7 @@ pub(crate) struct HostClaims {
 impl HostClaims {
     /// Returns the host names that an app serves on a port: those configured on the port; if there are none, the hosts
     /// of its routes, provided that every request must match one of them; and otherwise the catch-all host.
-    pub(crate) fn of(App { settings: app, routes, .. }: &App, port: &PortSettings) -> HostClaims {
+    pub(crate) fn of(app @ App { routes, .. }: &App, port: &PortSettings) -> HostClaims {
         if !port.listen.hosts.is_empty() {
             let domains = port.domains.iter().map(|domains| HostClaim::Domains(domains.app.as_str().into()));
             let names = port.listen.hosts.iter().map(|host| HostClaim::parse(host)).chain(domains).collect();

@@ -529,12 +529,13 @@ impl Drop for InFlight {
 mod tests {
     use std::{net::Ipv4Addr, sync::Arc};
 
+    use flotilla_spec::{UpstreamOptions, UpstreamProtocol};
     use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
     use crate::{
-        config::{PoolConfig, UpstreamTls},
         metrics::Registry,
+        model::{PoolSettings, UpstreamTlsSettings},
     };
 
     #[tokio::test]
@@ -545,7 +546,10 @@ mod tests {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let idle_timeout = Duration::from_secs(30);
-        let pool = PoolConfig { warm: 3, idle_timeout, ..PoolConfig::default() }.into();
+        let pool = PoolSettings {
+            upstream: UpstreamOptions { warm: 3, idle_timeout, ..UpstreamOptions::default() },
+            ..PoolSettings::default()
+        };
         let endpoint = LocalEndpoint::new(
             DialKey {
                 address: address.into(),
@@ -600,10 +604,12 @@ mod tests {
             (Http2, false, [Http2, Http2, Http2]),
             (Http2, true, [Http2, Http1, Http2]),
         ] {
-            let tls = UpstreamTls { server_name: None, ca: root.path().to_owned(), identity: None };
-            let pool =
-                PoolConfig { protocol: configured, tls: is_secure.then_some(tls), ..PoolConfig::default() }
-                    .into();
+            let tls = UpstreamTlsSettings { ca: root.path().to_owned(), ..UpstreamTlsSettings::default() };
+            let pool = PoolSettings {
+                upstream: UpstreamOptions { protocol: configured, ..UpstreamOptions::default() },
+                tls: is_secure.then_some(tls),
+                ..PoolSettings::default()
+            };
             let settings =
                 EndpointSettings::new(&pool, UpstreamTransport::compile(&pool, true).unwrap().as_ref());
             let got = [Auto, Http1, Http2].map(|wanted| settings.protocol(wanted));
@@ -626,8 +632,13 @@ mod tests {
         let target_metrics = registry.add(TargetMetrics::new(&app, &Arc::from("a")));
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let settings =
-            EndpointSettings::new(&PoolConfig { max_idle: 2, ..PoolConfig::default() }.into(), None);
+        let settings = EndpointSettings::new(
+            &PoolSettings {
+                upstream: UpstreamOptions { max_idle: 2, ..UpstreamOptions::default() },
+                ..PoolSettings::default()
+            },
+            None,
+        );
         let endpoint = LocalEndpoint::new(
             DialKey { address: address.into(), target: "a:1".into(), settings },
             Rc::clone(&app_metrics),

@@ -1,10 +1,10 @@
 use std::{net::SocketAddr, time::Duration};
 
-use flotilla_spec::{Family, Outlier, Resolve, ResolveMode, Target, TcpKeepalive, UpstreamProtocol};
+use flotilla_spec::{Check, CheckKind, Family, ResolveMode, TcpKeepalive};
 use tokio::{net::TcpListener, sync::watch};
 
 use super::{resolve::tests::NameServer, *};
-use crate::config::{BalanceConfig, CheckConfig, CheckKind};
+use crate::model::PoolSettings;
 
 const POOL_CONTEXT: PoolContext<'_> =
     PoolContext { app: "app", pool: "default", zone: Some("a"), workers: 1 };
@@ -18,14 +18,14 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn start(pool: &PoolConfig, resolver: Option<Arc<Resolver>>) -> Self {
+    fn start(pool: &PoolSettings, resolver: Option<Arc<Resolver>>) -> Self {
         let (sender, changes) = watch::channel(0);
         let (tasks, stop) = (TaskTracker::new(), CancellationToken::new());
         let changed = Arc::new(move |_: &[String]| sender.send_modify(|count| *count += 1));
         let upstream = Upstream::start_with(
             PoolServices::new(resolver.unwrap_or_else(Resolver::system)),
-            &pool.clone().into(),
-            super::health_check_transport(&pool.clone().into()).unwrap(),
+            pool,
+            super::health_check_transport(pool).unwrap(),
             crate::model::TransportProtocol::Tcp,
             super::Exclusions::default(),
             &Arc::default(),
@@ -68,47 +68,14 @@ fn available(upstream: &Upstream) -> Vec<SocketAddr> {
     set.available.iter().map(address).collect()
 }
 
-fn pool(targets: &[String], kind: CheckKind) -> PoolConfig {
+fn pool(targets: &[String], kind: CheckKind) -> PoolSettings {
     let short = Duration::from_millis(20);
-    let target = |address: &String| Target::new(address, 100);
-    PoolConfig {
-        sends_target_host: false,
-        sticky_cookie: None,
-        target_soft: None,
-        target_hard: None,
-        limit_scope: None,
-        targets: targets.iter().map(target).collect(),
-        resolve: Resolve {
-            mode: ResolveMode::All,
-            family: Family::Any,
-            min_ttl: Duration::ZERO,
-            max_ttl: short,
-            stale: Duration::from_secs(600),
-        },
-        outlier: Outlier::default(),
-        breaker: None,
-        balance: BalanceConfig { panic_threshold: 0, ..BalanceConfig::default() },
-        check: CheckConfig {
-            kind,
-            port: None,
-            interval: short,
-            timeout: 50 * short,
-            rise: 2,
-            fall: 3,
-            headers: Vec::new(),
-            body: String::new(),
-        },
-        max_idle: 1,
-        warm: 0,
-        idle_timeout: short,
-        send_proxy: None,
-        protocol: UpstreamProtocol::Auto,
-        tls: None,
-        accepts_any_certificate: false,
-        closes_sessions: false,
-        tcp_keepalive: TcpKeepalive { idle: short, interval: short, count: 1 },
-        host: None,
-    }
+    let mut pool = PoolSettings::new(targets);
+    (pool.resolve.min_ttl, pool.resolve.max_ttl) = (Duration::ZERO, short);
+    pool.check = Check { kind, interval: short, timeout: 50 * short, ..Check::default() };
+    (pool.upstream.max_idle, pool.upstream.idle_timeout) = (1, short);
+    pool.upstream.tcp_keepalive = TcpKeepalive { idle: short, interval: short, count: 1 };
+    pool
 }
 
 async fn origin() -> (TcpListener, SocketAddr) {
@@ -469,7 +436,7 @@ async fn a_drained_target_gets_no_traffic_and_backups_take_over() {
     pool.outlier.consecutive_failures = 0;
     let fixture = Fixture::start(&pool, None);
     let check = |set: &[(&str, u32)], expected: &[&str]| {
-        fixture.upstream.set_overrides(&weights(set), &pool.clone().into(), POOL_CONTEXT, None);
+        fixture.upstream.set_overrides(&weights(set), &pool, POOL_CONTEXT, None);
         let available: Vec<String> = fixture.available().iter().map(ToString::to_string).collect();
         assert_eq!(available, expected, "{set:?}");
     };
@@ -490,10 +457,10 @@ async fn weight_overrides_apply_to_a_pool_with_health_checks() {
     let pool = pool(&addresses, CheckKind::Tcp);
     let mut fixture = Fixture::start(&pool, None);
     fixture.wait_until("available", |upstream| available(upstream).len() == 2).await;
-    fixture.upstream.set_overrides(&weights(&[(&addresses[0], 0)]), &pool.clone().into(), POOL_CONTEXT, None);
+    fixture.upstream.set_overrides(&weights(&[(&addresses[0], 0)]), &pool, POOL_CONTEXT, None);
     fixture.wait_until("drained", |upstream| available(upstream).len() == 1).await;
     assert_eq!(fixture.available()[0].to_string(), addresses[1]);
-    fixture.upstream.set_overrides(&Arc::default(), &pool.clone().into(), POOL_CONTEXT, None);
+    fixture.upstream.set_overrides(&Arc::default(), &pool, POOL_CONTEXT, None);
     fixture.wait_until("back", |upstream| available(upstream).len() == 2).await;
 }
 
@@ -501,10 +468,8 @@ async fn weight_overrides_apply_to_a_pool_with_health_checks() {
 async fn an_address_that_has_left_dns_keeps_its_sessions_until_it_fails_its_check() {
     let (server, (old, address)) = (NameServer::start().await, origin().await);
     server.set("db.test", "127.0.0.1");
-    let pool = PoolConfig {
-        closes_sessions: true,
-        ..pool(&[format!("db.test:{}", address.port())], CheckKind::Tcp)
-    };
+    let mut pool = pool(&[format!("db.test:{}", address.port())], CheckKind::Tcp);
+    pool.check.close_sessions = true;
     let mut fixture = Fixture::start(&pool, Some(Resolver::with_server(server.address)));
     fixture.wait_until("up", |upstream| available(upstream) == [address]).await;
     let session = fixture.upstream.set().load().endpoints[0].down_token.clone().unwrap();

@@ -14,12 +14,14 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use flotilla_proxy::{
-    AppConfig, Extensions, Proxy, ProxyConfig, Sign, Signers, UnsignedRequest,
-    config::{
-        AccessConfig, BasicConfig, ForwardAuthConfig, GrpcAuthConfig, JwtAlgorithm, JwtConfig, PoolConfig,
+    App, Extensions, Proxy, ProxyConfig, Sign, Signers, UnsignedRequest,
+    model::{
+        AccessSettings,
         Protocol::{Http, Tcp},
-        UpstreamProtocol,
     },
+};
+use flotilla_spec::{
+    Access, Basic, ExtAuthz, ForwardAuth, Jwt, JwtAlgorithm, UpstreamHost, UpstreamProtocol,
 };
 use jsonwebtoken::{Algorithm, EncodingKey, Header, encode};
 use prost::Message;
@@ -47,7 +49,7 @@ async fn head_echo_origin() -> Origin {
     .await
 }
 
-async fn serve_with_auth(change: impl FnOnce(&mut AppConfig)) -> (Proxy, Origin, SocketAddr) {
+async fn serve_with_auth(change: impl FnOnce(&mut App)) -> (Proxy, Origin, SocketAddr) {
     let (proxy, origin) = (proxy(), head_echo_origin().await);
     let (mut config, listen) = app(Http, &[origin.address]);
     change(&mut config);
@@ -66,7 +68,7 @@ async fn get_with_headers(client: &mut TcpStream, headers: &str) -> (u16, String
 async fn basic_auth_accepts_only_the_correct_password() {
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
     let (_proxy, _origin, listen) =
-        serve_with_auth(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
+        serve_with_auth(|app| app.access.spec.basic = Some(Basic { users, ..Basic::default() })).await;
     let basic = |text: &str| format!("authorization: Basic {}\r\n", STANDARD.encode(text));
     let mut client = connect(listen).await;
     for _again in 0..2 {
@@ -89,21 +91,21 @@ async fn hashes_from_a_file_are_used_and_invalid_auth_config_is_rejected() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let hash = bcrypt::hash("secret", 4).unwrap();
     std::fs::write(file.path(), format!("# staff\n\nann:{hash}\n")).unwrap();
-    let basic = BasicConfig { file: Some(file.path().to_owned()), ..BasicConfig::default() };
-    let (proxy, _origin, listen) = serve_with_auth(|app| app.access.basic = Some(basic)).await;
+    let basic = password_file(file.path());
+    let (proxy, _origin, listen) = serve_with_auth(|app| app.access = basic).await;
     let mut client = connect(listen).await;
     let field = format!("authorization: Basic {}\r\n", STANDARD.encode("ann:secret"));
     assert_eq!(get_with_headers(&mut client, &field).await.0, 200);
     let (mut other, _) = app(Http, &["127.0.0.1:1".parse().unwrap()]);
     other.app = "other".into();
     let users = [("bob".to_owned(), "secret".to_owned())].into();
-    other.access.basic = Some(BasicConfig { users, ..BasicConfig::default() });
+    other.access.spec.basic = Some(Basic { users, ..Basic::default() });
     let error = proxy.prepare(other).await.unwrap_err().to_string();
     assert!(error.contains("user `bob`: not a bcrypt hash"), "{error}");
     // HTTP access rules are rejected on a TCP port, which has no requests to apply them to.
     let (mut plain, _) = app(Tcp, &["127.0.0.1:1".parse().unwrap()]);
     plain.app = "plain".into();
-    plain.access.signer = Some("s".to_owned());
+    plain.access.spec.signer = Some("s".to_owned());
     let error = proxy.prepare(plain).await.unwrap_err().to_string();
     assert!(error.contains("authentication and signing require all ports to be HTTP"), "{error}");
 }
@@ -119,8 +121,8 @@ async fn the_password_file_is_reloaded_when_it_changes() {
     };
     let line = |name: &str, password: &str| format!("{name}:{}\n", bcrypt::hash(password, 4).unwrap());
     write(&line("ann", "old"));
-    let basic = BasicConfig { file: Some(path.clone()), ..BasicConfig::default() };
-    let (proxy, origin, listen) = serve_with_auth(|app| app.access.basic = Some(basic.clone())).await;
+    let basic = password_file(&path);
+    let (proxy, origin, listen) = serve_with_auth(|app| app.access = basic.clone()).await;
     let mut client = connect(listen).await;
     let basic_header = |text: &str| format!("authorization: Basic {}\r\n", STANDARD.encode(text));
     assert_eq!(get_with_headers(&mut client, &basic_header("ann:old")).await.0, 200);
@@ -139,7 +141,7 @@ async fn the_password_file_is_reloaded_when_it_changes() {
     // A file without a usable line admits nobody, and no new version starts with it.
     write("rubbish\n");
     let (mut app, _) = app(Http, &[origin.address]);
-    (app.generation, app.access.basic) = (2, Some(basic));
+    (app.generation, app.access) = (2, basic);
     let error = proxy.prepare(app.clone()).await.unwrap_err().to_string();
     assert!(error.contains("users:1: not `name:hash`"), "{error}");
     wait_for_status("bob:new", 401).await;
@@ -186,16 +188,16 @@ fn bearer(kid: &str, secret: &str, expires: u64) -> String {
 #[tokio::test]
 async fn jwts_are_verified_with_a_jwks_that_is_refetched_for_unknown_keys() {
     let (server, keys, fetches) = jwks_server().await;
-    let jwt = JwtConfig {
+    let jwt = Jwt {
         jwks: format!("http://{}/keys", server.address),
         issuer: Some("id".to_owned()),
         audience: vec!["web".to_owned()],
         algorithms: vec![JwtAlgorithm::Hs256],
         refresh_floor: Duration::from_millis(50),
         timeout: TIMEOUT,
-        ..JwtConfig::default()
+        ..Jwt::default()
     };
-    let (proxy, _origin, listen) = serve_with_auth(|app| app.access.jwt = Some(jwt.clone())).await;
+    let (proxy, _origin, listen) = serve_with_auth(|app| app.access.spec.jwt = Some(jwt.clone())).await;
     let mut client = connect(listen).await;
     let later = jsonwebtoken::get_current_timestamp() + 600;
     // The first request waits for the first keys.
@@ -214,7 +216,7 @@ async fn jwts_are_verified_with_a_jwks_that_is_refetched_for_unknown_keys() {
     let (mut other, listen) = app(Http, &["127.0.0.1:1".parse().unwrap()]);
     other.app = "other".into();
     let jwks = "http://127.0.0.1:1/keys".to_owned();
-    other.access.jwt = Some(JwtConfig { jwks, timeout: Duration::from_millis(200), ..jwt });
+    other.access.spec.jwt = Some(Jwt { jwks, timeout: Duration::from_millis(200), ..jwt });
     serve(&proxy, &other).await;
     let mut client = connect(listen).await;
     assert_eq!(get_with_headers(&mut client, &bearer("one", "first", later)).await.0, 503);
@@ -231,17 +233,17 @@ async fn a_jwks_file_is_loaded_before_the_first_request_and_reloaded_when_it_cha
     };
     let key =
         |kid: &str, secret: &str| json!({ "kty": "oct", "kid": kid, "k": URL_SAFE_NO_PAD.encode(secret) });
-    let jwt = JwtConfig {
+    let jwt = Jwt {
         jwks: path.to_str().unwrap().to_owned(),
         algorithms: vec![JwtAlgorithm::Hs256],
         refresh_floor: Duration::from_millis(50),
-        ..JwtConfig::default()
+        ..Jwt::default()
     };
     // Preparing an app fails if its JWKS file is missing or invalid, because no client could authenticate.
     let proxy = proxy();
     let origin = head_echo_origin().await;
     let (mut config, listen) = app(Http, &[origin.address]);
-    config.access.jwt = Some(jwt);
+    config.access.spec.jwt = Some(jwt);
     let error = proxy.prepare(config.clone()).await.unwrap_err().to_string();
     assert!(error.contains("keys.json: No such file"), "{error}");
     write("<html>");
@@ -341,14 +343,16 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
     })
     .await;
     let (_directory, known_ca) = ca.root_file();
-    let jwt = JwtConfig {
+    let jwt = Jwt {
         jwks: format!("https://{}/keys", server.address),
-        ca: Some(known_ca.clone()),
         refresh_floor: Duration::from_millis(50),
         timeout: TIMEOUT,
-        ..JwtConfig::default()
+        ..Jwt::default()
     };
-    let (proxy, origin, listen) = serve_with_auth(|app| app.access.jwt = Some(jwt.clone())).await;
+    let (proxy, origin, listen) = serve_with_auth(|app| {
+        (app.access.spec.jwt, app.access.files.jwks_ca) = (Some(jwt.clone()), Some(known_ca.clone()))
+    })
+    .await;
     let mut client = connect(listen).await;
     for (what, headers, expected) in [
         ("RS256", first.bearer("a"), 200),
@@ -378,8 +382,9 @@ async fn a_jwks_is_fetched_over_verified_https_and_keys_rotate_while_in_use() {
     let (directory, other_ca) = TestCa::new().root_file();
     let (mut other, listen) = app(Http, &[origin.address]);
     other.app = "other".into();
-    let jwt = JwtConfig { ca: Some(other_ca.clone()), timeout: Duration::from_millis(200), ..jwt };
-    other.access.jwt = Some(jwt);
+    other.access.files.jwks_ca = Some(other_ca.clone());
+    let jwt = Jwt { timeout: Duration::from_millis(200), ..jwt };
+    other.access.spec.jwt = Some(jwt);
     serve(&proxy, &other).await;
     let mut client = connect(listen).await;
     assert_eq!(get_with_headers(&mut client, &second.bearer("b")).await.0, 503);
@@ -432,16 +437,16 @@ async fn forward_auth_service() -> Origin {
 #[tokio::test]
 async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
     let service = forward_auth_service().await;
-    let forward = ForwardAuthConfig {
-        pool: "auth".to_owned(),
+    let forward = ForwardAuth {
         path: "/verify".to_owned(),
         copy: vec!["x-user".to_owned(), "x-asked".to_owned()],
         timeout: TIMEOUT,
+        ..ForwardAuth::default()
     };
     let (proxy, origin) = (proxy(), head_echo_origin().await);
     let (mut config, listen) = app(Http, &[origin.address]);
     config.pools.insert("auth".to_owned(), pool(&[service.address]));
-    config.access.forward = Some(forward);
+    config.access = forward_auth(forward);
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
     for _again in 0..2 {
@@ -457,7 +462,7 @@ async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
     // Only the silent service has a short timeout.
     for (mode, timeout) in [("silence", Duration::from_millis(200)), ("error", TIMEOUT * 3)] {
         config.generation += 1;
-        config.access.forward.as_mut().unwrap().timeout = timeout;
+        config.access.spec.forward.as_mut().unwrap().timeout = timeout;
         serve(&proxy, &config).await;
         let (status, head, _) = get_with_headers(&mut client, &format!("x-say: {mode}\r\n")).await;
         assert_eq!((status, header_value(&head, "retry-after")), (503, Some("1")), "{mode}");
@@ -469,11 +474,10 @@ async fn forward_auth_authorizes_requests_and_sets_the_user_header() {
 
 #[tokio::test]
 async fn forward_auth_fails_closed_when_the_service_is_unreachable() {
-    let forward =
-        ForwardAuthConfig { pool: "auth".to_owned(), path: "/".to_owned(), copy: vec![], timeout: TIMEOUT };
+    let forward = ForwardAuth { timeout: TIMEOUT, ..ForwardAuth::default() };
     let (proxy, origin, listen) = serve_with_auth(|app| {
         app.pools.insert("auth".to_owned(), pool(&["127.0.0.1:1".parse().unwrap()]));
-        app.access.forward = Some(forward.clone());
+        app.access = forward_auth(forward.clone());
     })
     .await;
     let mut client = connect(listen).await;
@@ -481,7 +485,7 @@ async fn forward_auth_fails_closed_when_the_service_is_unreachable() {
     assert_eq!(origin.accepted(), 0);
     let (mut other, _) = app(Http, &[origin.address]);
     other.app = "other".into();
-    other.access.forward = Some(forward);
+    other.access = forward_auth(forward);
     let error = proxy.prepare(other).await.unwrap_err().to_string();
     assert!(error.contains("pool `auth` does not exist"), "{error}");
 }
@@ -619,13 +623,13 @@ async fn ext_authz_service(host: &'static str) -> Origin {
 async fn ext_authz_authorizes_requests_over_grpc() {
     let service = ext_authz_service("authz.test").await;
     let (_proxy, _origin, listen) = serve_with_auth(|app| {
-        let grpc = PoolConfig {
-            host: Some("authz.test".to_owned()),
-            protocol: UpstreamProtocol::Http2,
-            ..pool(&[service.address])
-        };
+        let grpc = modified(pool(&[service.address]), |it| {
+            it.upstream.host = UpstreamHost::Literal("authz.test".to_owned());
+            it.upstream.protocol = UpstreamProtocol::Http2;
+        });
         app.pools.insert("authz".to_owned(), grpc);
-        app.access.grpc = Some(GrpcAuthConfig { pool: "authz".to_owned(), timeout: TIMEOUT });
+        app.access.ext_authz_pool = Some("authz".to_owned());
+        app.access.spec.ext_authz = Some(ExtAuthz { timeout: TIMEOUT, ..ExtAuthz::default() });
         app.routes.push(crate::route::route("all", "/"));
         app.routes[0].response_headers.set.push(("vary".to_owned(), "X-User".to_owned()));
     })
@@ -672,7 +676,7 @@ async fn the_cache_key_knows_what_ext_authz_sets_and_omits() {
 async fn http2_requests_are_authenticated_in_the_same_way() {
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
     let (_proxy, _origin, listen) =
-        serve_with_auth(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
+        serve_with_auth(|app| app.access.spec.basic = Some(Basic { users, ..Basic::default() })).await;
     let (send, connection) = h2::client::handshake(connect(listen).await).await.unwrap();
     let mut tasks = JoinSet::new();
     tasks.spawn(connection);
@@ -714,7 +718,10 @@ async fn a_custom_signer_signs_upstream_requests() {
     let proxy = Proxy::start_with(config, Extensions { signers, ..Extensions::default() }).unwrap();
     let origin = head_echo_origin().await;
     let (mut config, listen) = app(Http, &[origin.address]);
-    config.access = AccessConfig { signer: Some("sum".to_owned()), ..AccessConfig::default() };
+    config.access = AccessSettings {
+        spec: Access { signer: Some("sum".to_owned()), ..Access::default() },
+        ..AccessSettings::default()
+    };
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
     let (status, _, forwarded) = get_with_headers(&mut client, "x-signature: forged\r\n").await;
@@ -726,7 +733,19 @@ async fn a_custom_signer_signs_upstream_requests() {
     assert!(!forwarded.contains("forged") && !forwarded.contains("evil"), "{forwarded}");
     assert_eq!(get(&mut client, "/secret").await.0, 503);
     config.generation = 2;
-    config.access.signer = Some("nobody".to_owned());
+    config.access.spec.signer = Some("nobody".to_owned());
     let error = proxy.prepare(config).await.unwrap_err().to_string();
     assert!(error.contains("unknown signer `nobody`"), "{error}");
+}
+
+fn password_file(path: &std::path::Path) -> AccessSettings {
+    let mut access = AccessSettings::default();
+    (access.spec.basic, access.files.passwords) = (Some(Basic::default()), Some(path.to_owned()));
+    access
+}
+
+fn forward_auth(forward: ForwardAuth) -> AccessSettings {
+    let mut access = AccessSettings::default();
+    (access.spec.forward, access.forward_pool) = (Some(forward), Some("auth".to_owned()));
+    access
 }

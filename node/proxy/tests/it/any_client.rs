@@ -3,7 +3,8 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::{Buf as _, Bytes};
-use flotilla_proxy::{AppConfig, NodeSettings, Proxy, config::Protocol};
+use flotilla_proxy::{App, NodeSettings, Proxy, model::Protocol};
+use flotilla_spec::Policy;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, StreamBody};
@@ -34,7 +35,7 @@ pub(crate) const VERSIONS: [Version; 3] = [Version::Http1, Version::Http2, Versi
 /// A test proxy with one app that accepts HTTP/1.1, HTTP/2 and HTTP/3.
 pub(crate) struct Site {
     pub(crate) proxy: Proxy,
-    pub(crate) app: AppConfig,
+    pub(crate) app: App,
     pub(crate) listen: SocketAddr,
     pub(crate) ca: TestCa,
 }
@@ -42,11 +43,11 @@ pub(crate) struct Site {
 impl Site {
     /// Starts a test proxy for `targets` with round-robin balancing and one worker, so that all clients share its
     /// connection pools.
-    pub(crate) async fn new(targets: &[SocketAddr], change: impl FnOnce(&mut AppConfig)) -> Site {
+    pub(crate) async fn new(targets: &[SocketAddr], change: impl FnOnce(&mut App)) -> Site {
         let ca = TestCa::new();
         ca.issue("web", &["web.test"]);
         let (mut app, listen) = app(Protocol::Http, targets);
-        app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+        app.pools.get_mut("default").unwrap().balance.policy = Policy::RoundRobin;
         change(&mut app);
         let (proxy, app) = (proxy_with(|config| config.workers = 1), h3::with_http3(app, ca.tls(&["web"])));
         serve(&proxy, &app).await;
@@ -74,7 +75,7 @@ impl Site {
         Site { proxy, app, listen, ca }
     }
 
-    pub(crate) async fn roll_out(&mut self, change: impl FnOnce(&mut AppConfig)) {
+    pub(crate) async fn roll_out(&mut self, change: impl FnOnce(&mut App)) {
         self.app.generation += 1;
         change(&mut self.app);
         serve(&self.proxy, &self.app).await;

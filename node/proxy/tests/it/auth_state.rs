@@ -7,7 +7,8 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flotilla_proxy::config::{ApiKeyConfig, BasicConfig, JwtAlgorithm, JwtConfig, Protocol::Http};
+use flotilla_proxy::model::Protocol::Http;
+use flotilla_spec::{ApiKey, Basic, Jwt, JwtAlgorithm};
 use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
 use serde_json::json;
 
@@ -16,9 +17,9 @@ use crate::support::*;
 const KEYS: &str = r#"{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}"#;
 const NO_KEYS: &str = r#"{"keys": []}"#;
 
-fn jwt(jwks: String) -> JwtConfig {
+fn jwt(jwks: String) -> Jwt {
     let (algorithms, refresh) = (vec![JwtAlgorithm::Hs256], Duration::from_millis(100));
-    JwtConfig { jwks, algorithms, refresh, refresh_floor: refresh, ..JwtConfig::default() }
+    Jwt { jwks, algorithms, refresh, refresh_floor: refresh, ..Jwt::default() }
 }
 
 fn token() -> String {
@@ -58,9 +59,16 @@ async fn the_last_entry_of_a_file_can_be_removed() {
         let (mut config, listen) = app(Http, &[origin.address]);
         config.app = name.into();
         match name {
-            "jwks" => config.access.jwt = Some(jwt(file.display().to_string())),
-            "keys" => config.access.api_key = Some(ApiKeyConfig { file, header: "authorization".into() }),
-            _ => config.access.basic = Some(BasicConfig { file: Some(file), ..BasicConfig::default() }),
+            "jwks" => config.access.spec.jwt = Some(jwt(file.display().to_string())),
+            "keys" => {
+                config.access.files.api_keys = Some(file);
+                config.access.spec.api_key =
+                    Some(ApiKey { header: "authorization".into(), ..ApiKey::default() });
+            }
+            _ => {
+                (config.access.spec.basic, config.access.files.passwords) =
+                    (Some(Basic::default()), Some(file))
+            }
         }
         std::fs::write(&temporary, before).unwrap();
         serve(&proxy, &config).await;
@@ -89,9 +97,16 @@ async fn no_fault_of_a_file_keeps_a_removed_credential_valid() {
         let (file, (mut config, listen)) = (path.clone(), app(Http, &[origin.address]));
         config.app = kind.into();
         match kind {
-            "jwks" => config.access.jwt = Some(jwt(file.display().to_string())),
-            "keys" => config.access.api_key = Some(ApiKeyConfig { file, header: "authorization".into() }),
-            _ => config.access.basic = Some(BasicConfig { file: Some(file), ..BasicConfig::default() }),
+            "jwks" => config.access.spec.jwt = Some(jwt(file.display().to_string())),
+            "keys" => {
+                config.access.files.api_keys = Some(file);
+                config.access.spec.api_key =
+                    Some(ApiKey { header: "authorization".into(), ..ApiKey::default() });
+            }
+            _ => {
+                (config.access.spec.basic, config.access.files.passwords) =
+                    (Some(Basic::default()), Some(file))
+            }
         }
         let write = |entries: &[String]| {
             let set = format!(r#"{{"keys":[{}]}}"#, entries.join(","));
@@ -152,9 +167,9 @@ async fn fetched_keys_pass_to_the_successors_of_their_app_until_the_server_remov
     })
     .await;
     let (old, new, origin, token) = (proxy(), proxy(), Origin::http("ok").await, token());
-    let start = async |proxy, generation, jwt: &JwtConfig| {
+    let start = async |proxy, generation, jwt: &Jwt| {
         let (mut config, listen) = app(Http, &[origin.address]);
-        (config.generation, config.access.jwt) = (generation, Some(jwt.clone()));
+        (config.generation, config.access.spec.jwt) = (generation, Some(jwt.clone()));
         serve(proxy, &config).await;
         listen
     };
@@ -240,7 +255,7 @@ async fn a_token_with_a_new_key_is_rejected_only_by_a_current_key_set() {
         let (proxy, origin) = (proxy(), Origin::http("ok").await);
         let ((mut config, listen), jwks) =
             (app(Http, &[origin.address]), format!("http://{}/", server.address));
-        config.access.jwt = Some(JwtConfig { timeout, refresh: HOUR, refresh_floor, ..jwt(jwks) });
+        config.access.spec.jwt = Some(Jwt { timeout, refresh: HOUR, refresh_floor, ..jwt(jwks) });
         // The wait for keys does not count towards this.
         config.timeouts.request = long - short;
         serve(&proxy, &config).await;
@@ -291,7 +306,7 @@ async fn a_replaced_key_is_noticed_whatever_its_id_and_its_cache_headers() {
             .await;
             let (proxy, origin) = (proxy(), Origin::http("ok").await);
             let (mut config, listen) = app(Http, &[origin.address]);
-            config.access.jwt = Some(JwtConfig { refresh, ..jwt(format!("http://{}/", server.address)) });
+            config.access.spec.jwt = Some(Jwt { refresh, ..jwt(format!("http://{}/", server.address)) });
             serve(&proxy, &config).await;
             wait_for_status(listen, &signed("a", "old"), 200).await;
             *key.lock().unwrap() = (kid, "new");
@@ -305,7 +320,8 @@ async fn a_secret_is_in_use_once_a_reload_has_returned() {
     let secrets = flotilla_proxy::files::MemoryDirectory::create("secret:reloaded").unwrap();
     let (proxy, origin) = (proxy(), Origin::http("ok").await);
     let ((mut config, listen), file) = (app(Http, &[origin.address]), secrets.write("keys", "old".into()));
-    config.access.api_key = Some(ApiKeyConfig { file, header: "authorization".into() });
+    config.access.files.api_keys = Some(file);
+    config.access.spec.api_key = Some(ApiKey { header: "authorization".into(), ..ApiKey::default() });
     serve(&proxy, &config).await;
     secrets.write("keys", "new".into());
     proxy.reload_files().await;

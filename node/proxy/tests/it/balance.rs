@@ -3,13 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        BalanceConfig, CheckConfig, CheckKind, HashOn,
-        Protocol::{Http, Tcp},
-        TargetConfig,
-    },
+    App, Proxy,
+    model::Protocol::{Http, Tcp},
 };
+use flotilla_spec::{Check, CheckKind, HashOn, Policy, Target};
 use tokio::net::TcpStream;
 
 use crate::support::*;
@@ -18,8 +15,8 @@ use crate::support::*;
 /// the app's config before it is served.
 async fn serve_lettered_origins(
     count: usize,
-    change: impl FnOnce(&mut AppConfig),
-) -> (Proxy, TcpStream, Vec<Origin>, AppConfig) {
+    change: impl FnOnce(&mut App),
+) -> (Proxy, TcpStream, Vec<Origin>, App) {
     let mut origins = Vec::new();
     for letter in ["a", "b", "c", "d", "e"].into_iter().take(count) {
         origins.push(Origin::http(letter).await);
@@ -32,11 +29,11 @@ async fn serve_lettered_origins(
     (proxy, connect(listen).await, origins, config)
 }
 
-fn strategy(name: &str) -> impl FnOnce(&mut AppConfig) {
-    move |app| app.pools.get_mut("default").unwrap().balance.strategy = name.to_owned()
+fn strategy(name: &str) -> impl FnOnce(&mut App) {
+    move |app| app.pools.get_mut("default").unwrap().balance.policy = Policy::Custom(name.to_owned())
 }
 
-fn targets(app: &mut AppConfig) -> &mut Vec<TargetConfig> {
+fn targets(app: &mut App) -> &mut Vec<Target> {
     &mut app.pools.get_mut("default").unwrap().targets
 }
 
@@ -82,8 +79,7 @@ async fn requests_with_the_same_hash_key_reach_the_same_target_and_others_are_sp
     ] {
         for name in ["maglev", "ring_hash", "rendezvous"] {
             let (_proxy, mut client, _origins, _) = serve_lettered_origins(5, |app| {
-                let balance = BalanceConfig { hash_on: on.clone(), ..BalanceConfig::default() };
-                app.pools.get_mut("default").unwrap().balance = balance;
+                app.pools.get_mut("default").unwrap().balance.hash_on = on.clone();
                 strategy(name)(app);
             })
             .await;
@@ -202,10 +198,12 @@ async fn a_pool_without_healthy_endpoints_is_still_used_in_panic_mode() {
         let (mut config, listen) = app(Http, &[origin.address]);
         let pool = config.pools.get_mut("default").unwrap();
         pool.balance.panic_threshold = panic_threshold;
-        pool.check = CheckConfig {
-            kind: CheckKind::Http { path: "/check".into(), host: None, expect: vec![(200, 299)] },
+        pool.check = Check {
+            kind: CheckKind::Http,
+            path: "/check".into(),
+            expect: vec![(200, 299)],
             interval: Duration::from_millis(20),
-            ..CheckConfig::default()
+            ..Check::default()
         };
         serve(&proxy, &config).await;
         eventually("the health check fails", || {
@@ -222,7 +220,7 @@ async fn targets_added_together_get_equal_shares_during_slow_start() {
         strategy("round_robin")(app);
         let pool = app.pools.get_mut("default").unwrap();
         pool.balance.slow_start = Duration::from_secs(3600);
-        pool.check = CheckConfig { interval: Duration::from_millis(20), ..CheckConfig::default() };
+        pool.check = Check { kind: CheckKind::Tcp, interval: Duration::from_millis(20), ..Check::default() };
     })
     .await;
     let both_up = |proxy: &Proxy| {

@@ -8,9 +8,10 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, BanKey, Proxy,
-    config::{LogConfig, LogTo, Protocol, ProxyProtocol},
+    App, BanKey, Proxy,
+    model::{LogSettings, LogTo, Protocol},
 };
+use flotilla_spec::ProxyMode;
 use tokio::{
     net::{TcpStream, UdpSocket},
     task::JoinSet,
@@ -79,9 +80,9 @@ pub(crate) async fn receive_datagram(socket: &UdpSocket) -> String {
     String::from_utf8(datagram[..length].to_vec()).unwrap()
 }
 
-fn behind_proxy(mut app: AppConfig, proxy_protocol: ProxyProtocol) -> AppConfig {
-    app.ports[0].trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
-    app.ports[0].proxy_protocol = proxy_protocol;
+fn behind_proxy(mut app: App, proxy_protocol: ProxyMode) -> App {
+    app.ports[0].listen.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
+    app.ports[0].listen.proxy_protocol = proxy_protocol;
     app
 }
 
@@ -119,7 +120,7 @@ async fn a_ban_ends_requests_websockets_and_idle_connections_and_is_logged() {
     let (origin, directory, proxy) = (web_origin().await, tempfile::tempdir().unwrap(), proxy());
     let path = directory.path().join("web.log");
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.log = Some(Arc::new(LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() }));
+    app.log = Some(Arc::new(LogSettings { to: LogTo::File(path.clone()), ..LogSettings::default() }));
     serve(&proxy, &app).await;
     // With this many connections, one is parked after its first response.
     let mut silent = Vec::new();
@@ -162,7 +163,7 @@ async fn a_ban_closes_http2_and_http3_connections() {
 async fn the_address_in_a_proxy_header_is_banned_and_the_balancer_is_not() {
     let (origin, proxy) = (Origin::echo().await, proxy());
     let (app, listen) = app(Protocol::Tcp, &[origin.address]);
-    serve(&proxy, &behind_proxy(app, ProxyProtocol::Require)).await;
+    serve(&proxy, &behind_proxy(app, ProxyMode::Require)).await;
     let from = async |client: &str| {
         let mut stream = connect(listen).await;
         send(&mut stream, format!("PROXY TCP6 {client} 2001:db8::1 1000 80\r\n")).await;
@@ -182,7 +183,7 @@ async fn the_address_in_a_proxy_header_is_banned_and_the_balancer_is_not() {
 async fn behind_a_trusted_proxy_only_the_requests_of_the_banned_client_fail() {
     let (origin, proxy) = (web_origin().await, proxy());
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    serve(&proxy, &behind_proxy(app, ProxyProtocol::Off)).await;
+    serve(&proxy, &behind_proxy(app, ProxyMode::Off)).await;
     let request = |path: &str, client: &str| {
         format!("GET {path} HTTP/1.1\r\nhost: a\r\nx-forwarded-for: {client}\r\n\r\n")
     };
@@ -210,8 +211,8 @@ async fn on_a_shared_port_a_ban_from_one_app_leaves_the_others_reachable() {
     let (origin, proxy) = (web_origin().await, proxy());
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     for name in ["shop", "blog"] {
-        let mut app = AppConfig { app: name.into(), ..app.clone() };
-        app.ports[0].hosts = vec![format!("{name}.test")];
+        let mut app = App { app: name.into(), ..app.clone() };
+        app.ports[0].listen.hosts = vec![format!("{name}.test")];
         serve(&proxy, &app).await;
     }
     ban(&proxy, Some("shop"), "127.0.0.1/32");

@@ -3,10 +3,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{HashOn, Protocol, ProxyProtocol, RateConfig, RateKey, TlsConfig},
-};
+use flotilla_proxy::{App, Proxy, model::Protocol};
+use flotilla_spec::{HashOn, Policy, ProxyMode, Rate, RateKey, RedirectHttps};
 
 use crate::{support::*, tls_support::*};
 
@@ -24,8 +22,8 @@ async fn head_echo_origin() -> Origin {
     .await
 }
 
-fn trust_loopback(mut app: AppConfig) -> AppConfig {
-    app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+fn trust_loopback(mut app: App) -> App {
+    app.ports[0].listen.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
     app
 }
 
@@ -50,7 +48,7 @@ async fn forwarding_headers_are_accepted_only_from_trusted_proxies() {
         (Some("127.0.0.1"), Some("http"))
     );
     // The same connection, once its sender is trusted.
-    let app = trust_loopback(AppConfig { generation: 2, ..app });
+    let app = trust_loopback(App { generation: 2, ..app });
     serve(&proxy, &app).await;
     for (sent, from, scheme) in [
         (sent, "203.0.113.9, 127.0.0.1", "https"),
@@ -90,11 +88,11 @@ async fn allow_lists_and_limits_apply_to_the_client_address_from_a_trusted_proxy
     let proxy = proxy_with(|config| config.max_connections_per_source = 2);
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     let mut app = trust_loopback(app);
-    app.access.allow = vec!["203.0.113.0/24".parse().unwrap()];
-    app.limits.max_connections_per_source = 1;
+    app.access.spec.allow = vec!["203.0.113.0/24".parse().unwrap()];
+    app.limits.max_connections_per_ip = 1;
     let key = RateKey::ClientIp;
     app.limits.rate =
-        Some(RateConfig { key, per_second: 1, per: HOUR, burst: 2, max_keys: 100, ..RateConfig::default() });
+        Some(Rate { key, per_second: 1, per: HOUR, burst: 2, max_keys: 100, ..Rate::default() });
     serve(&proxy, &app).await;
     let mut connections = Vec::new();
     for _ in 0..5 {
@@ -121,7 +119,7 @@ async fn hashing_uses_the_forwarded_client_address_and_never_that_of_the_balance
     let (app, listen) = app(Protocol::Http, &origins.each_ref().map(|origin| origin.address));
     let mut app = trust_loopback(app);
     let balance = &mut app.pools.get_mut("default").unwrap().balance;
-    (balance.strategy, balance.hash_on) = ("maglev".to_owned(), HashOn::ClientIp);
+    (balance.policy, balance.hash_on) = (Policy::Maglev, HashOn::ClientIp);
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     for (headers, is_sticky) in [("x-forwarded-for: 203.0.113.9\r\n", true), ("", false)] {
@@ -138,14 +136,14 @@ async fn hashing_uses_the_forwarded_client_address_and_never_that_of_the_balance
 async fn serve_with_split(
     protocol: Protocol,
     percent: u8,
-    change: fn(AppConfig) -> AppConfig,
+    change: fn(App) -> App,
 ) -> (Proxy, SocketAddr, [Origin; 2]) {
     let origins = [Origin::http("old").await, Origin::http("new").await];
     let proxy = proxy();
     let (app, listen) = app(protocol, &[origins[0].address]);
     let app = change(app);
     serve(&proxy, &app).await;
-    let mut next = AppConfig { generation: 2, ..app };
+    let mut next = App { generation: 2, ..app };
     next.pools.insert("default".to_owned(), pool(&[origins[1].address]));
     proxy.prepare(next).await.unwrap();
     proxy.share("web", 2, percent, 1).unwrap();
@@ -236,8 +234,8 @@ async fn rejected_connections_are_counted_but_tcp_health_checks_are_not() {
     assert!(read_to_end(&mut client).await.unwrap().starts_with(b"HTTP/1.1 400 "));
     assert_eq!(rejected(), 1);
     // The PROXY header is required but missing.
-    app = trust_loopback(AppConfig { generation: 2, ..app });
-    app.ports[0].proxy_protocol = ProxyProtocol::Require;
+    app = trust_loopback(App { generation: 2, ..app });
+    app.ports[0].listen.proxy_protocol = ProxyMode::Require;
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
@@ -250,10 +248,10 @@ async fn rejected_connections_are_counted_but_tcp_health_checks_are_not() {
     assert_eq!(status(&read_head(&mut checked).await.unwrap()), 200);
     assert_eq!(rejected(), 1);
     // A client is rejected because its address is denied.
-    app = AppConfig { generation: 3, ..app };
-    app.ports[0].proxy_protocol = ProxyProtocol::Off;
-    app.ports[0].trusted_proxies.clear();
-    app.access.deny = vec!["127.0.0.0/8".parse().unwrap()];
+    app = App { generation: 3, ..app };
+    app.ports[0].listen.proxy_protocol = ProxyMode::Off;
+    app.ports[0].listen.trusted_proxies.clear();
+    app.access.spec.deny = vec!["127.0.0.0/8".parse().unwrap()];
     serve(&proxy, &app).await;
     assert_reset_at(listen).await;
     assert_eq!(rejected(), 1);
@@ -265,7 +263,7 @@ async fn a_balancer_reports_tls_termination_in_its_proxy_header() {
     let proxy = proxy();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     let mut app = trust_loopback(app);
-    app.ports[0].proxy_protocol = ProxyProtocol::Require;
+    app.ports[0].listen.proxy_protocol = ProxyMode::Require;
     serve(&proxy, &app).await;
     for (flags, scheme) in [(1, "https"), (0, "http")] {
         let header = [
@@ -290,7 +288,7 @@ async fn https_terminated_by_a_trusted_proxy_causes_no_redirect_loop() {
     let proxy = proxy();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     let mut app = trust_loopback(app);
-    app.ports[0].redirect_https = Some(443);
+    app.ports[0].listen.redirect_https = RedirectHttps::Port(443);
     serve(&proxy, &app).await;
     let mut balancer = connect(listen).await;
     send(&mut balancer, "GET /a HTTP/1.1\r\nhost: inside\r\nx-forwarded-host: web.test\r\n\r\n").await;
@@ -304,8 +302,8 @@ async fn a_forwarded_host_must_be_one_of_the_apps_hosts() {
     let (origin, proxy) = (head_echo_origin().await, proxy());
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     let mut app = trust_loopback(app);
-    app.ports[0].hosts = vec!["web.test".into(), "*.shop.test".into()];
-    app.ports[0].redirect_https = Some(443);
+    app.ports[0].listen.hosts = vec!["web.test".into(), "*.shop.test".into()];
+    app.ports[0].listen.redirect_https = RedirectHttps::Port(443);
     serve(&proxy, &app).await;
     let mut balancer = connect(listen).await;
     for (sent, expected) in [("a.shop.test", "a.shop.test"), ("other.test", "web.test")] {
@@ -361,7 +359,7 @@ async fn plain_http_on_an_https_port_gets_a_readable_error_response() {
     let origin = Origin::http("ok").await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.ports[0].tls = Some(TlsConfig { ..ca.tls(&["web"]) });
+    app.ports[0].tls = Some(ca.tls(&["web"]));
     app.timeouts.tls_handshake = Duration::from_secs(5);
     serve(&proxy, &app).await;
     for request in [

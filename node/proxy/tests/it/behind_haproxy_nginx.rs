@@ -6,7 +6,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use flotilla_proxy::{AppConfig, config::Protocol};
+use flotilla_proxy::{App, model::Protocol};
 use tempfile::TempDir;
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -58,8 +58,8 @@ async fn get_from(client: u8, address: SocketAddr) -> (u16, String) {
     get(&mut socket.connect(address).await.unwrap(), "/").await
 }
 
-fn trust_localhost(mut app: AppConfig) -> AppConfig {
-    app.ports[0].trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
+fn trust_localhost(mut app: App) -> App {
+    app.ports[0].listen.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
     app
 }
 
@@ -110,7 +110,7 @@ async fn a_canary_step_behind_nginx_splits_by_request_or_by_client() {
         let (app, listen) = app(Protocol::Http, &[origins[0].address]);
         let app = if is_trusted { trust_localhost(app) } else { app };
         serve(&proxy, &app).await;
-        let mut next = AppConfig { generation: 2, ..app };
+        let mut next = App { generation: 2, ..app };
         next.pools.insert("default".to_owned(), pool(&[origins[1].address]));
         proxy.prepare(next).await.unwrap();
         proxy.share("web", 2, 50, 1).unwrap();

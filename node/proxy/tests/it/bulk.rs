@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::config::Protocol::Tcp;
+use flotilla_proxy::model::Protocol::Tcp;
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},

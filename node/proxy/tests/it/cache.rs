@@ -13,12 +13,10 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
-    AppConfig, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
-    config::{
-        ApiKeyConfig, BasicConfig, CacheConfig, CompressionConfig, EditConfig, ForwardAuthConfig, Protocol,
-        RewriteConfig, RouteConfig, StickyCookieConfig, StickyKey,
-    },
+    App, GroupConfig, Networks, PURGE_LEASE, Proxy, Purge, UrlPattern,
+    model::{EditConfig, Protocol, RouteSettings, StickyCookieConfig, StickyKey},
 };
+use flotilla_spec::{ApiKey, Basic, Cache, Compression, ForwardAuth, Rewrite, UpstreamHost};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream},
@@ -101,20 +99,20 @@ fn response(status_and_headers: &str, body: &str) -> String {
 
 struct Cached {
     proxy: Proxy,
-    app: AppConfig,
+    app: App,
     listen: SocketAddr,
     target: Target,
 }
 
 impl Cached {
-    async fn new(change: impl FnOnce(&mut AppConfig)) -> Cached {
+    async fn new(change: impl FnOnce(&mut App)) -> Cached {
         Cached::on(proxy(), change).await
     }
 
-    async fn on(proxy: Proxy, change: impl FnOnce(&mut AppConfig)) -> Cached {
+    async fn on(proxy: Proxy, change: impl FnOnce(&mut App)) -> Cached {
         let target = Target::new().await;
         let (mut app, listen) = app(Protocol::Http, &[target.origin.address]);
-        app.cache = Some(CacheConfig::default());
+        app.cache = Some(Cache::default());
         change(&mut app);
         serve(&proxy, &app).await;
         Cached { proxy, app, listen, target }
@@ -164,7 +162,7 @@ fn patterns(urls: &[&str]) -> Vec<UrlPattern> {
 #[tokio::test]
 async fn clients_of_all_versions_get_a_stored_response_its_ranges_and_304() {
     let target = Target::new().await;
-    let site = Site::new(&[target.origin.address], |app| app.cache = Some(CacheConfig::default())).await;
+    let site = Site::new(&[target.origin.address], |app| app.cache = Some(Cache::default())).await;
     let fresh =
         [("x-respond", "cache-control: max-age=600"), ("x-respond", "etag: \"a\""), ("x-length", "20000")];
     let first = site.client(VERSIONS[0]).await.get("/a", &fresh).await;
@@ -233,8 +231,7 @@ async fn personal_responses_are_stored_only_if_they_are_public_and_never_with_th
 #[tokio::test]
 async fn access_checks_run_before_the_cache() {
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
-    let site =
-        Cached::new(|app| app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() })).await;
+    let site = Cached::new(|app| app.access.spec.basic = Some(Basic { users, ..Basic::default() })).await;
     let ann = format!("authorization: Basic {}\r\n", STANDARD.encode("ann:secret"));
     site.get("/", &format!("{ann}{FRESH}")).await;
     assert!(!site.is_hit("/", &format!("{ann}x-respond: cache-control: s-maxage=600\r\n")).await);
@@ -299,7 +296,7 @@ async fn a_truncated_body_is_not_stored_and_one_that_is_too_large_arrives_whole(
 
 /// Sets the cache lock timeout to a value that is short enough for a test to wait for, but too long to expire by chance
 /// on a busy machine.
-fn short_lock_timeout(app: &mut AppConfig) {
+fn short_lock_timeout(app: &mut App) {
     app.cache.as_mut().unwrap().lock_timeout = Duration::from_secs(2);
 }
 
@@ -608,7 +605,10 @@ async fn each_version_of_an_app_is_served_only_its_own_responses() {
     let (stable, canary) = (site.app.generation, site.app.generation + 1);
     assert_eq!(site.get("/", FRESH).await, "1");
     site.app.generation = canary;
-    site.app.pools.values_mut().for_each(|pool| pool.host = Some("canary.test".into()));
+    site.app
+        .pools
+        .values_mut()
+        .for_each(|pool| pool.upstream.host = UpstreamHost::Literal("canary.test".into()));
     site.proxy.prepare(site.app.clone()).await.unwrap();
     site.proxy.share("web", canary, 50, stable).unwrap();
     let mut bodies = BTreeSet::new();
@@ -626,12 +626,12 @@ async fn each_version_of_an_app_is_served_only_its_own_responses() {
 
 #[tokio::test]
 async fn a_change_that_cannot_affect_responses_keeps_the_stored_ones() {
-    type Change = fn(&mut AppConfig);
+    type Change = fn(&mut App);
     let changes: [(Change, bool); 6] = [
-        (|app| app.routes.push(RouteConfig::hosts("rest", [""; 0], "default")), true),
+        (|app| app.routes.push(RouteSettings::hosts("rest", [""; 0], "default")), true),
         (|_| (), true),
         (|app| app.pools.values_mut().for_each(|pool| pool.check.interval *= 2), true),
-        (|app| app.compression = Some(CompressionConfig::default()), true),
+        (|app| app.compression = Some(Compression::default()), true),
         (|app| app.cache.as_mut().unwrap().max_object_size = 1000, false),
         (|app| app.raw_paths = true, false),
     ];
@@ -718,7 +718,7 @@ impl Cached {
 #[tokio::test]
 async fn a_large_stored_body_and_its_ranges_reach_clients_of_all_versions() {
     let target = Target::new().await;
-    let site = Site::new(&[target.origin.address], |app| app.cache = Some(CacheConfig::default())).await;
+    let site = Site::new(&[target.origin.address], |app| app.cache = Some(Cache::default())).await;
     let (body, first) = (numbered_lines("a", (1 << 20) + 5_001), site.client(VERSIONS[0]).await);
     let respond = target.respond("200 OK\r\ncache-control: max-age=600", &body);
     tokio::join!(first.get("/", &[("x-manual", "1")]), respond);
@@ -805,16 +805,16 @@ async fn stalled_clients_keep_a_purged_body_accounted_for_and_leave_no_bytes_to_
     assert!(read_response(&mut site.begin("GET /", "").await).await.1 == other);
 }
 
-fn trust_loopback(app: &mut AppConfig) {
-    app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+fn trust_loopback(app: &mut App) {
+    app.ports[0].listen.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
 }
 
 /// Makes the app accept `Client-Cert` from the test's clients.
-fn accept_client_cert(app: &mut AppConfig) {
+fn accept_client_cert(app: &mut App) {
     trust_loopback(app);
     let set = vec![("client-cert".to_owned(), "{header.client-cert}".to_owned())];
     let request_headers = EditConfig { set, ..EditConfig::default() };
-    app.routes.insert(0, RouteConfig { request_headers, ..route("asks", "/asks") });
+    app.routes.insert(0, RouteSettings { request_headers, ..route("asks", "/asks") });
 }
 
 #[tokio::test]
@@ -823,7 +823,7 @@ async fn credentials_that_the_proxy_removes_still_keep_clients_apart() {
         let remove =
             ["accept-language", "authorization", "client-cert", "cookie", "x-token"].map(Into::into).to_vec();
         let request_headers = EditConfig { remove, ..EditConfig::default() };
-        app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+        app.routes = vec![RouteSettings { request_headers, ..route("all", "/") }];
         accept_client_cert(app);
     })
     .await;
@@ -902,9 +902,10 @@ async fn a_removed_custom_credential_header_counts_like_authorization() {
     let keys = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(keys.path(), "the-long-key-of-ann\nthe-long-key-of-bob\n").unwrap();
     let site = Cached::new(|app| {
-        app.access.api_key = Some(ApiKeyConfig { file: keys.path().to_owned(), header: "x-key".to_owned() });
+        app.access.files.api_keys = Some(keys.path().to_owned());
+        app.access.spec.api_key = Some(ApiKey { header: "x-key".to_owned(), ..ApiKey::default() });
         let request_headers = EditConfig { remove: vec!["x-key".to_owned()], ..EditConfig::default() };
-        app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+        app.routes = vec![RouteSettings { request_headers, ..route("all", "/") }];
     })
     .await;
     for (vary, is_shared) in [("authorization", false), ("x-key", false), ("accept", true)] {
@@ -918,7 +919,7 @@ async fn a_removed_custom_credential_header_counts_like_authorization() {
 
 #[tokio::test]
 async fn a_304_has_the_entity_tag_of_the_clients_copy_whether_or_not_that_is_compressed() {
-    let site = Cached::new(|app| app.compression = Some(CompressionConfig::default())).await;
+    let site = Cached::new(|app| app.compression = Some(Compression::default())).await;
     site.get("/", &format!("{FRESH}x-respond: etag: \"a\"\r\n")).await;
     for tag in ["\"a\"", "W/\"a\""] {
         let condition = format!("if-none-match: {tag}\r\n");
@@ -951,9 +952,8 @@ async fn a_304_or_206_with_another_entity_tag_removes_the_stale_response() {
 #[tokio::test]
 async fn an_unsafe_request_invalidates_its_location_as_the_client_resolves_it() {
     let site = Cached::new(|app| {
-        let rewrite =
-            RewriteConfig { strip_prefix: Some("/shop".into()), reverse: true, ..RewriteConfig::default() };
-        app.routes = vec![RouteConfig { rewrite, ..route("shop", "/shop") }];
+        let rewrite = Rewrite { strip_prefix: Some("/shop".into()), reverse: true, ..Rewrite::default() };
+        app.routes = vec![modified(route("shop", "/shop"), |it| it.spec.rewrite = rewrite)];
     })
     .await;
     for location in ["/a/b", "b", "../a/b", "//web.test/a/b"] {
@@ -971,10 +971,10 @@ async fn a_location_is_mapped_to_the_host_of_each_client_although_the_target_doe
     for is_cached in [false, true] {
         let site = Cached::new(|app| {
             let mut all = route("all", "/");
-            all.rewrite.reverse = true;
+            all.spec.rewrite.reverse = true;
             all.request_headers.remove.push("x-forwarded-host".into());
             app.routes = vec![all];
-            app.pools.get_mut("default").unwrap().host = Some("internal".into());
+            app.pools.get_mut("default").unwrap().upstream.host = UpstreamHost::Literal("internal".into());
             app.cache.take_if(|_| !is_cached);
         })
         .await;
@@ -991,9 +991,10 @@ async fn a_purge_matches_the_forwarded_host_and_an_encoded_query() {
     let site = Cached::new(|app| {
         trust_loopback(app);
         // With a service, targets do not get the forwarded host.
-        let (pool, path, mut admin) = ("default".to_owned(), "/".to_owned(), route("admin", "/admin"));
-        admin.policy.get_or_insert_default().access.forward =
-            Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+        let mut admin = route("admin", "/admin");
+        let access = admin.access.get_or_insert_default();
+        access.forward_pool = Some("default".to_owned());
+        access.spec.forward = Some(ForwardAuth { timeout: TIMEOUT, ..ForwardAuth::default() });
         app.routes = vec![admin, route("rest", "/")];
     })
     .await;

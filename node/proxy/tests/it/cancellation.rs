@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_proxy::config::{Protocol, RetryOn};
+use flotilla_proxy::model::Protocol;
+use flotilla_spec::{Backoff, RetryOn};
 use tokio::{io::Interest, net::TcpListener, sync::mpsc, time::timeout};
 
 use crate::{
@@ -64,7 +65,7 @@ async fn a_request_that_connects_or_backs_off_ends_with_its_client() {
         let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[target]));
         app.timeouts.connect = HOUR;
         (app.retry.attempts, app.retry.on, app.retry.backoff) =
-            (2, vec![RetryOn::Reset], (HOUR * 24, HOUR * 24));
+            (2, vec![RetryOn::Reset], Backoff { base: HOUR * 24, max: HOUR * 24 });
         serve(&proxy, &app).await;
         let mut client = connect(listen).await;
         send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, os::unix::fs::symlink, path::Path};
 
 use flotilla_proxy::{
     Proxy,
-    config::{CertificateSource, Protocol, TlsConfig},
+    model::{CertificateSource, Protocol, TlsSettings},
 };
 use flotilla_test_tls::Cert;
 
@@ -14,7 +14,7 @@ use crate::support::*;
 async fn start(directory: &Path) -> Proxy {
     let (proxy, (mut app, _)) = (proxy_with(|config| config.workers = 1), app(Protocol::Tcp, &[free_addr()]));
     let certificates = vec![CertificateSource::Directory(directory.to_owned())];
-    app.ports[0].tls = Some(TlsConfig { certificates, ..TlsConfig::default() });
+    app.ports[0].tls = Some(TlsSettings { certificates, ..TlsSettings::default() });
     proxy.prepare(app).await.unwrap();
     proxy
 }

@@ -8,10 +8,11 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flotilla_proxy::{
-    AppConfig, GroupConfig,
+    App, GroupConfig,
     certificate::select::Request,
-    config::{CertificateSource, ClientAuth, EditConfig, Protocol, RouteConfig, TlsConfig, TlsVersion},
+    model::{CertificateSource, EditConfig, Protocol, RouteSettings, TlsSettings},
 };
+use flotilla_spec::{ClientAuth, TlsVersion};
 use flotilla_test_tls::Params;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -42,8 +43,8 @@ impl Pki {
         Pki { staff_ca: staff.root_file(), servers, staff }
     }
 
-    fn requires_staff(&self, name: &str) -> TlsConfig {
-        TlsConfig { client_ca: Some(self.staff_ca.1.clone()), ..self.servers.tls(&[name]) }
+    fn requires_staff(&self, name: &str) -> TlsSettings {
+        TlsSettings { client_ca: Some(self.staff_ca.1.clone()), ..self.servers.tls(&[name]) }
     }
 
     fn client(&self, name: &str) -> TlsConnector {
@@ -77,15 +78,15 @@ pub(crate) async fn head_echo_origin() -> Origin {
 
 /// Builds the configuration of a test app called `name` that serves the host `name.test`. The app forwards the client
 /// certificate's SANs in the `x-san` header.
-fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsConfig) -> AppConfig {
+fn site(name: &str, listen: SocketAddr, origin: &Origin, tls: TlsSettings) -> App {
     let (mut app, _) = app(Protocol::Http, &[origin.address]);
     app.app = name.into();
     let port = &mut app.ports[0];
-    (port.address, port.port, port.hosts, port.tls) =
+    (port.listen.address, port.listen.port, port.listen.hosts, port.tls) =
         (listen.ip(), listen.port(), vec![format!("{name}.test")], Some(tls));
     let set = vec![("x-san".to_owned(), "{client_cert_san}".to_owned())];
     let request_headers = EditConfig { set, ..EditConfig::default() };
-    app.routes = vec![RouteConfig { request_headers, ..RouteConfig::hosts("all", [""; 0], "default") }];
+    app.routes = vec![RouteSettings { request_headers, ..RouteSettings::hosts("all", [""; 0], "default") }];
     app
 }
 
@@ -127,7 +128,7 @@ async fn a_removed_port_rejects_clients_once_the_app_requires_certificates_that_
         (last, pki.requires_staff("admin")),
     ];
     for (generation, (listen, tls)) in (1..).zip(generations) {
-        serve(&proxy, &AppConfig { generation, ..site("admin", listen, &origin, tls) }).await;
+        serve(&proxy, &App { generation, ..site("admin", listen, &origin, tls) }).await;
         let status = status_of(&pki.anonymous(), unverified, "admin.test", "admin.test").await;
         assert_eq!(status == Some(200), generation == 1, "{status:?}");
     }
@@ -140,7 +141,7 @@ async fn the_address_rules_of_an_app_with_a_path_prefix_do_not_close_the_other_p
     // The first prefix in alphabetical order does the TLS handshake.
     for (name, allow) in [("admin", vec!["10.0.0.0/8".parse().unwrap()]), ("blog", Vec::new())] {
         let mut app = site(name, listen, &origin, pki.servers.tls(&["web"]));
-        (app.ports[0].hosts, app.access.allow) = (vec![format!("web.test/{name}")], allow);
+        (app.ports[0].listen.hosts, app.access.spec.allow) = (vec![format!("web.test/{name}")], allow);
         serve(&proxy, &app).await;
     }
     for (path, expected) in [("/blog", 200), ("/admin", 403)] {
@@ -159,9 +160,9 @@ async fn each_app_on_a_port_has_its_own_client_auth_and_no_connection_bypasses_i
     let others = TestCa::new();
     others.issue("eve", &["ann.staff"]);
     let others_ca = others.root_file();
-    let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
-    let web = TlsConfig { client_ca: Some(others_ca.1.clone()), ..pki.servers.tls(&["web"]) };
-    let admin = TlsConfig { min_version: TlsVersion::V13, ..pki.requires_staff("admin") };
+    let optional = modified(pki.requires_staff("optional"), |it| it.spec.client_auth = ClientAuth::Optional);
+    let web = TlsSettings { client_ca: Some(others_ca.1.clone()), ..pki.servers.tls(&["web"]) };
+    let admin = modified(pki.requires_staff("admin"), |it| it.spec.min_version = TlsVersion::V13);
     for (name, tls) in
         [("admin", admin), ("open", pki.servers.tls(&["open"])), ("optional", optional), ("web", web)]
     {
@@ -195,7 +196,7 @@ async fn each_app_on_a_port_has_its_own_client_auth_and_no_connection_bypasses_i
 async fn targets_get_the_verified_identity_and_never_what_the_client_claims() {
     let (pki, origin, proxy, listen) = (Pki::new(), head_echo_origin().await, proxy(), free_addr());
     let certificate = format!(":{}:", STANDARD.encode(pki.staff.issue("ann", &["ann.staff"])));
-    let optional = TlsConfig { client_auth: ClientAuth::Optional, ..pki.requires_staff("optional") };
+    let optional = modified(pki.requires_staff("optional"), |it| it.spec.client_auth = ClientAuth::Optional);
     let mut optional = site("optional", listen, &origin, optional);
     let mut service = crate::forward_auth::Service::guard(&mut optional).await;
     serve(&proxy, &optional).await;
@@ -231,7 +232,7 @@ async fn a_revocation_ends_the_connections_and_session_tickets_of_only_that_clie
     let crl = pki.staff_ca.0.path().join("crl");
     let first = pki.staff.crl(1, &[]);
     std::fs::write(&crl, &first).unwrap();
-    let rules = TlsConfig { client_crl: Some(crl.clone()), ..pki.requires_staff("admin") };
+    let rules = TlsSettings { client_crl: Some(crl.clone()), ..pki.requires_staff("admin") };
     serve(&proxy, &site("admin", listen, &origin, rules)).await;
     let (ann, bob_client) = (pki.client("ann"), pki.client("bob"));
     let mut tunnels = Vec::new();
@@ -261,7 +262,7 @@ async fn no_fault_of_a_file_keeps_a_removed_ca_or_a_revoked_client_valid() {
         ([pki.staff_ca.1.clone(), pki.staff_ca.0.path().join("crl")], pki.staff.certificate().pem());
     std::fs::write(&ca, staff.clone() + &partners.certificate().pem()).unwrap();
     std::fs::write(&crl, pki.staff.crl(1, &[])).unwrap();
-    let rules = TlsConfig { client_crl: Some(crl.clone()), ..pki.requires_staff("admin") };
+    let rules = TlsSettings { client_crl: Some(crl.clone()), ..pki.requires_staff("admin") };
     let CertificateSource::Named { directory, .. } = &rules.certificates[0] else { panic!("{rules:?}") };
     serve(&proxy, &site("admin", listen, &origin, rules.clone())).await;
     let clients = [
@@ -308,7 +309,7 @@ async fn each_crl_applies_to_the_ca_that_signed_it_even_in_a_ca_bundle() {
     let crl = pki.staff_ca.0.path().join("crl");
     let crls = pki.staff.crl(1, &[bob, revoked.certificate().der().clone()]) + &successor.crl(2, &[eve]);
     std::fs::write(&crl, crls).unwrap();
-    let rules = TlsConfig { client_crl: Some(crl), ..pki.requires_staff("admin") };
+    let rules = TlsSettings { client_crl: Some(crl), ..pki.requires_staff("admin") };
     serve(&proxy, &site("admin", listen, &origin, rules)).await;
     let status = async |ca: &TestCa, name: &str| {
         status_of(
@@ -358,7 +359,7 @@ async fn a_new_client_ca_ends_connections_without_a_certificate_in_every_protoco
         let (mut app, listen) = app(protocol, &[origin.address]);
         app.app = format!("{protocol:?}").into();
         let alpn = vec!["h2".to_owned(), "http/1.1".to_owned()];
-        app.ports[0].tls = Some(TlsConfig { alpn, ..pki.servers.tls(&["web"]) });
+        app.ports[0].tls = Some(modified(pki.servers.tls(&["web"]), |it| it.spec.alpn = alpn));
         if protocol == Protocol::Http {
             app.ports.push(app.ports[0].http3());
         }
@@ -398,7 +399,7 @@ async fn a_new_client_ca_ends_only_the_requests_of_its_app_on_a_shared_connectio
         })
     })
     .await;
-    let open = TlsConfig { alpn: vec!["h2".to_owned()], ..pki.servers.tls(&["open"]) };
+    let open = modified(pki.servers.tls(&["open"]), |it| it.spec.alpn = vec!["h2".to_owned()]);
     for name in ["admin", "open"] {
         serve(&proxy, &site(name, listen, &endless, open.clone())).await;
     }
@@ -414,11 +415,8 @@ async fn a_new_client_ca_ends_only_the_requests_of_its_app_on_a_shared_connectio
     for body in [&mut ended, &mut kept] {
         body.data().await.unwrap().unwrap();
     }
-    serve(
-        &proxy,
-        &AppConfig { generation: 2, ..site("admin", listen, &endless, pki.requires_staff("admin")) },
-    )
-    .await;
+    serve(&proxy, &App { generation: 2, ..site("admin", listen, &endless, pki.requires_staff("admin")) })
+        .await;
     timeout(TIMEOUT, ended.data()).await.expect("the request is aborted").unwrap().unwrap_err();
     assert_eq!(get("open").await.status(), 200);
     assert_eq!(get("admin").await.status(), 421);
@@ -434,7 +432,12 @@ async fn a_client_without_sni_gets_the_app_of_its_address_or_one_without_client_
     for name in ["open", "web"] {
         serve(
             &proxy,
-            &site(name, listen, &origin, TlsConfig { alpn: alpn.clone(), ..pki.servers.tls(&[name]) }),
+            &site(
+                name,
+                listen,
+                &origin,
+                modified(pki.servers.tls(&[name]), |it| it.spec.alpn = alpn.clone()),
+            ),
         )
         .await;
     }
@@ -447,7 +450,7 @@ async fn a_client_without_sni_gets_the_app_of_its_address_or_one_without_client_
 
     pki.servers.issue("address", &[&address]);
     let mut by_address = site("address", listen, &origin, pki.servers.tls(&["web", "address"]));
-    by_address.ports[0].hosts = vec!["other.test".to_owned(), address.clone()];
+    by_address.ports[0].listen.hosts = vec!["other.test".to_owned(), address.clone()];
     serve(&proxy, &by_address).await;
     assert_eq!(status_of(&pki.anonymous(), listen, &address, &address).await, Some(200));
 }
@@ -459,7 +462,7 @@ async fn an_ipv6_address_is_a_host_in_any_spelling_and_has_its_own_certificate()
     pki.servers.issue("address", &["::1"]);
     serve(&proxy, &site("open", listen, &other, pki.servers.tls(&["open"]))).await;
     let mut by_address = site("v6", listen, &origin, pki.servers.tls(&["web", "address"]));
-    by_address.ports[0].hosts = vec!["web.test".to_owned(), "[0::1]".to_owned()];
+    by_address.ports[0].listen.hosts = vec!["web.test".to_owned(), "[0::1]".to_owned()];
     serve(&proxy, &by_address).await;
     // The client sends no server name, and verifies the address.
     let mut stream = tls(&pki.anonymous(), listen, "::1").await.unwrap();
@@ -552,8 +555,8 @@ async fn no_tls_setting_of_one_group_rejects_the_clients_of_another() {
     let settings = [
         plain.clone(),
         pki.requires_staff("wide"),
-        TlsConfig { min_version: TlsVersion::V13, ..plain.clone() },
-        TlsConfig { alpn: vec!["h2".to_owned()], ..plain },
+        modified(plain.clone(), |it| it.spec.min_version = TlsVersion::V13),
+        modified(plain, |it| it.spec.alpn = vec!["h2".to_owned()]),
         internal,
     ];
     for claim in ["*.corp.test", "a.corp.test/a", "b.corp.test"] {
@@ -564,9 +567,9 @@ async fn no_tls_setting_of_one_group_rejects_the_clients_of_another() {
             group.networks.0.push("127.0.0.0/8".parse().unwrap());
             proxy.set_groups([("web".to_owned(), group)].into());
             let mut pay = site("pay", listen, &origin, pki.servers.tls(&["pay"]));
-            pay.ports[0].hosts = vec!["a.corp.test/pay".to_owned(), "a.eu.corp.test/pay".to_owned()];
+            pay.ports[0].listen.hosts = vec!["a.corp.test/pay".to_owned(), "a.eu.corp.test/pay".to_owned()];
             let mut other = site("other", listen, &origin, settings.clone());
-            other.ports[0].hosts = vec![claim.to_owned()];
+            other.ports[0].listen.hosts = vec![claim.to_owned()];
             serve(&proxy, &pay).await;
             serve(&proxy, &other).await;
             for (host, has_sni) in [("a.corp.test", true), ("a.eu.corp.test", true), ("a.corp.test", false)] {
@@ -605,7 +608,7 @@ async fn a_path_prefix_of_another_group_changes_nothing_for_the_clients_of_a_hos
         .certificates
         .insert(0, CertificateSource::ByHost { store, request: Request::Internal, hosts: [].into() });
     let [open, expired, elsewhere] = ["valid", "expired", "web"].map(|name| pki.servers.tls(&[name]));
-    let for_partners = TlsConfig { client_ca: Some(partners_ca.1.clone()), ..open.clone() };
+    let for_partners = TlsSettings { client_ca: Some(partners_ca.1.clone()), ..open.clone() };
     let neighbours = [open.clone(), expired, elsewhere, internal, for_partners];
     for claim in [None, Some("*.corp.test"), Some("a.corp.test/pay")] {
         for own in [open.clone(), pki.requires_staff("valid")] {
@@ -615,11 +618,11 @@ async fn a_path_prefix_of_another_group_changes_nothing_for_the_clients_of_a_hos
             group.networks.0.push("127.0.0.0/8".parse().unwrap());
             proxy.set_groups([("pay".to_owned(), group)].into());
             let mut pay = site("pay", listen, &origin, own);
-            pay.ports[0].hosts = Vec::from_iter(claim.map(str::to_owned));
+            pay.ports[0].listen.hosts = Vec::from_iter(claim.map(str::to_owned));
             serve(&proxy, &pay).await;
             for (generation, settings) in (1..).zip(&neighbours) {
-                let mut api = AppConfig { generation, ..site("api", listen, &origin, settings.clone()) };
-                api.ports[0].hosts = vec![format!("{host}/api")];
+                let mut api = App { generation, ..site("api", listen, &origin, settings.clone()) };
+                api.ports[0].listen.hosts = vec![format!("{host}/api")];
                 serve(&proxy, &api).await;
                 let partner = pki.servers.client().with_client_cert(&partners, "eve").connector();
                 for (name, client) in [("ann", pki.client("ann")), ("eve", partner), ("", pki.anonymous())] {

@@ -8,9 +8,10 @@ use std::{
 
 use base64::{Engine as _, prelude::BASE64_STANDARD as STANDARD};
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{BasicConfig, Protocol::Http, RouteConfig, UpstreamProtocol},
+    App, Proxy,
+    model::{Protocol::Http, RouteSettings},
 };
+use flotilla_spec::{Basic, UpstreamProtocol};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, time::timeout};
 
 use crate::support::*;
@@ -18,11 +19,11 @@ use crate::support::*;
 const CONNECT: &str = "CONNECT a:443 HTTP/1.1\r\nHost: a:443\r\n\r\n";
 const HIDDEN: &str = "GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n";
 
-pub(crate) fn connect_route() -> RouteConfig {
-    RouteConfig { connect: true, ..RouteConfig::hosts("tunnel", ["a"], "default") }
+pub(crate) fn connect_route() -> RouteSettings {
+    modified(RouteSettings::hosts("tunnel", ["a"], "default"), |it| it.spec.connect = true)
 }
 
-async fn start_tunnel_proxy(origin: &Origin, change: impl FnOnce(&mut AppConfig)) -> (Proxy, SocketAddr) {
+async fn start_tunnel_proxy(origin: &Origin, change: impl FnOnce(&mut App)) -> (Proxy, SocketAddr) {
     let proxy = proxy();
     let (mut config, listen) = app(Http, &[origin.address]);
     config.routes = vec![connect_route()];
@@ -214,8 +215,8 @@ async fn an_ambiguous_connect_is_rejected_and_not_forwarded() {
 async fn a_connect_is_subject_to_the_authentication_of_its_app() {
     let origin = tunnel_origin().await;
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
-    let basic = BasicConfig { users, ..BasicConfig::default() };
-    let (_proxy, listen) = start_tunnel_proxy(&origin, |app| app.access.basic = Some(basic)).await;
+    let basic = Basic { users, ..Basic::default() };
+    let (_proxy, listen) = start_tunnel_proxy(&origin, |app| app.access.spec.basic = Some(basic)).await;
     let request_with = |password: &str| {
         let credentials = STANDARD.encode(format!("ann:{password}"));
         format!("CONNECT a:443 HTTP/1.1\r\nHost: a:443\r\nAuthorization: Basic {credentials}\r\n\r\n")
@@ -243,8 +244,8 @@ async fn a_connect_is_not_forwarded_to_an_http2_endpoint() {
         })
     })
     .await;
-    let http2 = |app: &mut AppConfig| {
-        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+    let http2 = |app: &mut App| {
+        app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
     };
     let (_proxy, listen) = start_tunnel_proxy(&origin, http2).await;
     let response = exchange(listen, &format!("{CONNECT}{HIDDEN}")).await;

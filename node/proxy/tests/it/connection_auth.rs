@@ -10,10 +10,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_proxy::config::{
-    ForwardAuthConfig, HedgeConfig, MirrorConfig, Protocol, RetryConfig, RetryOn, RouteConfig, RouteTo,
-    SplitConfig, UpstreamProtocol,
-};
+use flotilla_proxy::model::{Action, Protocol, RouteSettings, SplitConfig};
+use flotilla_spec::{ForwardAuth, Hedge, Mirror, Retry, RetryOn, UpstreamProtocol};
 use futures_util::future::join_all;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -138,9 +136,8 @@ async fn assert_others_are_denied(site: &Site) {
 async fn a_login_stays_with_its_client_and_closes_with_it() {
     let ((one, first), (other, second)) = (target().await, target().await);
     let site = Site::new(&[one.address, other.address], |app| {
-        let hedge = Some(HedgeConfig { after: Duration::from_millis(1), max: 1 });
-        app.retry =
-            RetryConfig { attempts: 3, on: vec![RetryOn::GatewayError], hedge, ..RetryConfig::default() };
+        let hedge = Some(Hedge { after: Duration::from_millis(1), max: 1 });
+        app.retry = Retry { attempts: 3, on: vec![RetryOn::GatewayError], hedge, ..Retry::default() };
     })
     .await;
     for version in VERSIONS {
@@ -176,8 +173,8 @@ async fn a_login_survives_a_split_and_rollouts_that_keep_its_target() {
         let mut site = Site::new(&[one.address], |app| {
             app.pools.insert("other".into(), pool(&[other.address]));
             let pools = vec![("default".to_owned(), 1), ("other".to_owned(), 1)];
-            let to = RouteTo::Split(SplitConfig { pools, sticky: None });
-            app.routes = vec![RouteConfig { to, ..crate::route::route("all", "/") }];
+            let to = Action::Split(SplitConfig { pools, sticky: None });
+            app.routes = vec![RouteSettings { action: to, ..crate::route::route("all", "/") }];
         })
         .await;
         let ann = site.client(version).await;
@@ -185,7 +182,7 @@ async fn a_login_survives_a_split_and_rollouts_that_keep_its_target() {
         site.roll_out(|app| {
             // The pools get other indexes and other settings.
             app.pools.insert("a".into(), pool(&[new.address]));
-            app.pools.values_mut().for_each(|pool| pool.max_idle = 0);
+            app.pools.values_mut().for_each(|pool| pool.upstream.max_idle = 0);
         })
         .await;
         assert_eq!(
@@ -254,8 +251,8 @@ async fn a_mirror_keeps_no_connection_that_carried_a_login() {
     let ((origin, _), (shadow, mirrored)) = (target().await, target().await);
     let site = Site::new(&[origin.address], |app| {
         app.pools.insert("shadow".into(), pool(&[shadow.address]));
-        let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
-        app.routes = vec![RouteConfig { mirror, ..crate::route::route("all", "/") }];
+        let mirror = Some(Mirror { pool: "shadow".into(), percent: 100, max_body_size: 100 });
+        app.routes = vec![modified(crate::route::route("all", "/"), |it| it.spec.mirror = mirror)];
     })
     .await;
     let ann = site.client(Version::Http1).await;
@@ -270,8 +267,9 @@ async fn a_login_at_an_auth_service_authenticates_no_other_client() {
     let (origin, (service, _)) = (Origin::http("ann").await, target().await);
     let site = Site::new(&[origin.address], |app| {
         app.pools.insert("auth".into(), pool(&[service.address]));
-        app.access.forward =
-            Some(ForwardAuthConfig { pool: "auth".into(), path: "/".into(), copy: vec![], timeout: TIMEOUT });
+        app.access.forward_pool = Some("auth".into());
+        app.access.spec.forward =
+            Some(ForwardAuth { path: "/".into(), timeout: TIMEOUT, ..ForwardAuth::default() });
     })
     .await;
     let ann = site.client(Version::Http2).await;
@@ -284,7 +282,7 @@ async fn a_login_at_an_auth_service_authenticates_no_other_client() {
 async fn the_clients_of_a_trusted_proxy_do_not_share_a_login() {
     let (origin, _) = target().await;
     let site = Site::new(&[origin.address], |app| {
-        app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]
+        app.ports[0].listen.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]
     })
     .await;
     let front = site.client(Version::Http1).await;
@@ -319,7 +317,7 @@ async fn an_http2_connection_with_a_login_is_not_shared_either() {
     })
     .await;
     let site = Site::new(&[origin.address], |app| {
-        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2
+        app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2
     })
     .await;
     assert_others_are_denied(&site).await;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::{Proxy, config::Protocol};
+use flotilla_proxy::{Proxy, model::Protocol};
 use futures_util::{StreamExt as _, future::join_all};
 use tokio::{io::AsyncWriteExt as _, sync::broadcast, task::JoinSet, time::timeout};
 

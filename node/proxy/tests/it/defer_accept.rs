@@ -3,13 +3,13 @@
 
 use std::{net::SocketAddr, process::Command};
 
-use flotilla_proxy::{AppConfig, Proxy, config::Protocol};
+use flotilla_proxy::{App, Proxy, model::Protocol};
 use tokio::net::TcpStream;
 
 use crate::peers::program;
 use crate::support::*;
 
-async fn serve_with_deferred_accept(origin: &Origin) -> (Proxy, AppConfig, SocketAddr) {
+async fn serve_with_deferred_accept(origin: &Origin) -> (Proxy, App, SocketAddr) {
     let proxy = proxy_with(|config| config.workers = 1);
     let (app, listen) = app(Protocol::Http, &[origin.address]);
     serve(&proxy, &app).await;

@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use flotilla_proxy::config::Protocol::Http;
+use flotilla_proxy::model::Protocol::Http;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::TcpStream,

@@ -2,21 +2,19 @@
 //! responses.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flotilla_proxy::config::{
-    BasicConfig, ErrorPageConfig, Limits, RateConfig, RateKey, RedirectConfig, RespondConfig, RouteConfig,
-    RouteTo,
-};
+use flotilla_proxy::model::{Action, RedirectConfig, RespondConfig, RouteSettings};
+use flotilla_spec::{Basic, ErrorPage, Limits, Rate, RateKey, RedirectHttps};
 
 use crate::{
     route::{BOTH_VERSIONS, TestRequest, echo_head, route, send_request, serve_http_app},
     support::*,
 };
 
-fn routes() -> Vec<RouteConfig> {
+fn routes() -> Vec<RouteSettings> {
     let text = RespondConfig { status: 200, headers: Vec::new(), body: "for staff".into() };
     let moved = RedirectConfig { path: Some("/new".into()), ..RedirectConfig::default() };
-    let to = |name: &str, to| RouteConfig { to, ..route(name, &format!("/{name}")) };
-    vec![to("text", RouteTo::Respond(text)), to("moved", RouteTo::Redirect(moved)), route("app", "/app")]
+    let to = |name: &str, to| RouteSettings { action: to, ..route(name, &format!("/{name}")) };
+    vec![to("text", Action::Respond(text)), to("moved", Action::Redirect(moved)), route("app", "/app")]
 }
 
 #[tokio::test]
@@ -28,8 +26,8 @@ async fn basic_auth_is_required_for_every_kind_of_response() {
         // Without a pool named `default`, requests that match no route get a 404.
         app.pools = [("own".to_owned(), default)].into();
         app.routes = routes();
-        app.routes[2].to = RouteTo::Pool("own".into());
-        app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() });
+        app.routes[2].action = Action::Pool("own".into());
+        app.access.spec.basic = Some(Basic { users, ..Basic::default() });
     })
     .await;
     let credentials = format!("Basic {}", STANDARD.encode("ann:secret"));
@@ -58,9 +56,9 @@ async fn the_https_redirect_comes_before_the_basic_auth_challenge() {
     let origin = echo_head().await;
     let users = [("ann".to_owned(), bcrypt::hash("secret", 4).unwrap())].into();
     let (_proxy, listen) = serve_http_app(&origin, |app| {
-        app.ports[0].redirect_https = Some(443);
+        app.ports[0].listen.redirect_https = RedirectHttps::Port(443);
         app.routes = routes();
-        app.access.basic = Some(BasicConfig { users, ..BasicConfig::default() });
+        app.access.spec.basic = Some(Basic { users, ..Basic::default() });
     })
     .await;
     for version in BOTH_VERSIONS {
@@ -80,14 +78,8 @@ async fn the_rate_limit_applies_to_every_kind_of_response() {
         let (_proxy, listen) = serve_http_app(&origin, |app| {
             app.pools = [("own".to_owned(), app.pools["default"].clone())].into();
             app.routes = routes();
-            app.routes[2].to = RouteTo::Pool("own".into());
-            let rate = RateConfig {
-                key: RateKey::ClientIp,
-                per_second: 1,
-                per: HOUR,
-                burst: 2,
-                ..RateConfig::default()
-            };
+            app.routes[2].action = Action::Pool("own".into());
+            let rate = Rate { key: RateKey::ClientIp, per_second: 1, per: HOUR, burst: 2, ..Rate::default() };
             app.limits = Limits { rate: Some(rate), ..Limits::default() };
         })
         .await;
@@ -106,11 +98,12 @@ async fn the_rate_limit_applies_to_every_kind_of_response() {
 
 #[tokio::test]
 async fn custom_error_pages_are_served_except_to_grpc_clients() {
-    let page = |statuses, body: &str, of_endpoints| ErrorPageConfig {
-        statuses: vec![statuses],
-        content_type: "text/html".into(),
+    let page = |statuses, body: &str, of_endpoints| ErrorPage {
+        status: vec![statuses],
+        media_type: "text/html".into(),
         body: body.into(),
-        of_endpoints,
+        targets: of_endpoints,
+        ..ErrorPage::default()
     };
     let origin = Origin::new(|mut stream| {
         Box::pin(async move {
@@ -127,7 +120,7 @@ async fn custom_error_pages_are_served_except_to_grpc_clients() {
         let default = app.pools["default"].clone();
         app.pools = [("own".to_owned(), default)].into();
         app.routes = ["/bad", "/lost"]
-            .map(|path| RouteConfig { to: RouteTo::Pool("own".into()), ..route(path, path) })
+            .map(|path| RouteSettings { action: Action::Pool("own".into()), ..route(path, path) })
             .into();
         app.error_pages =
             vec![page((500, 599), "<p>sorry</p>", true), page((400, 599), "<p>what?</p>", false)];

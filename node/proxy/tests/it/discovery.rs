@@ -4,9 +4,10 @@
 use std::{collections::BTreeSet, net::SocketAddr, pin::Pin, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, DiscoveredEndpoint, Endpoints, Extensions, Proxy, ProxyConfig, Source,
-    config::{CheckConfig, CheckKind, Limits, PoolConfig, PortConfig, Protocol},
+    App, DiscoveredEndpoint, Endpoints, Extensions, Proxy, ProxyConfig, Source,
+    model::{PoolSettings, PortSettings, Protocol},
 };
+use flotilla_spec::{Check, CheckKind, Limits};
 use tokio::{
     net::{TcpListener, UdpSocket},
     sync::watch,
@@ -47,7 +48,7 @@ impl Registry {
     }
 
     /// Starts a proxy that serves `app`, and waits until it has discovered the endpoints of every target.
-    async fn serve(&self, app: &AppConfig) -> Proxy {
+    async fn serve(&self, app: &App) -> Proxy {
         let mut extensions = Extensions::default();
         extensions.sources.register("test", self.clone());
         let proxy =
@@ -61,13 +62,13 @@ impl Registry {
     }
 }
 
-fn unchecked_pool(targets: &[&str]) -> PoolConfig {
-    let mut pool = PoolConfig::new(targets.iter().map(ToString::to_string));
-    pool.check = CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
+fn unchecked_pool(targets: &[&str]) -> PoolSettings {
+    let mut pool = PoolSettings::new(targets.iter().map(ToString::to_string));
+    pool.check = Check { kind: CheckKind::None, ..Check::default() };
     pool
 }
 
-fn tcp_app(pool: PoolConfig) -> (AppConfig, SocketAddr) {
+fn tcp_app(pool: PoolSettings) -> (App, SocketAddr) {
     let (mut config, listen) = app(Protocol::Tcp, &[]);
     config.pools.insert("default".to_owned(), pool);
     (config, listen)
@@ -116,7 +117,9 @@ async fn tcp_sessions_of_a_removed_endpoint_are_closed_only_if_configured() {
     for closes_sessions in [true, false] {
         let (old, new, registry) = (Origin::echo().await, Origin::echo().await, Registry::default());
         registry.set(&[("db/tcp", old.address)]);
-        let (config, listen) = tcp_app(PoolConfig { closes_sessions, ..unchecked_pool(&["custom:test:db"]) });
+        let (config, listen) = tcp_app(modified(unchecked_pool(&["custom:test:db"]), |it| {
+            it.check.close_sessions = closes_sessions
+        }));
         let proxy = registry.serve(&config).await;
         let mut client = connect(listen).await;
         send(&mut client, "a").await;
@@ -140,7 +143,9 @@ async fn the_udp_pool_of_a_mixed_app_moves_its_sessions_off_a_removed_endpoint()
     registry.set(&[("dns/tcp", tcp.address), ("dns/udp", old.local_addr().unwrap())]);
     let (mut config, listen) = tcp_app(unchecked_pool(&["custom:test:dns"]));
     config.pools.insert("udp".to_owned(), unchecked_pool(&["custom:test:dns"]));
-    config.ports.push(PortConfig { pool: Some("udp".to_owned()), ..PortConfig::new(listen, Protocol::Udp) });
+    config.ports.push(modified(PortSettings::new(listen, Protocol::Udp), |it| {
+        it.listen.pool = Some("udp".to_owned())
+    }));
     let _proxy = registry.serve(&config).await;
     let reaches = async |target: &UdpSocket| loop {
         client.send_to(b"x", listen).await.unwrap();
@@ -158,9 +163,8 @@ async fn the_udp_pool_of_a_mixed_app_moves_its_sessions_off_a_removed_endpoint()
 async fn an_endpoint_that_listens_late_gets_traffic_before_the_next_regular_check() {
     let (address, registry) = (free_addr(), Registry::default());
     registry.set(&[("web/tcp", address)]);
-    let check =
-        CheckConfig { kind: CheckKind::Tcp, interval: Duration::from_secs(3600), ..CheckConfig::default() };
-    let (config, _) = tcp_app(PoolConfig { check, ..unchecked_pool(&["custom:test:web"]) });
+    let check = Check { kind: CheckKind::Tcp, interval: Duration::from_secs(3600), ..Check::default() };
+    let (config, _) = tcp_app(PoolSettings { check, ..unchecked_pool(&["custom:test:web"]) });
     let proxy = registry.serve(&config).await;
     wait_until_available(&proxy, address, false).await;
     let _server = TcpListener::bind(address).await.unwrap();
@@ -171,8 +175,8 @@ async fn an_endpoint_that_listens_late_gets_traffic_before_the_next_regular_chec
 async fn a_starting_endpoint_is_reported_as_down_only_once_its_target_has_no_other() {
     let (old, new, registry) = (Origin::greeter("o").await, free_addr(), Registry::default());
     registry.set(&[("web/tcp", new)]);
-    let check = CheckConfig { kind: CheckKind::Tcp, ..CheckConfig::default() };
-    let (config, _) = tcp_app(PoolConfig { check, ..unchecked_pool(&["custom:test:web"]) });
+    let check = Check { kind: CheckKind::Tcp, ..Check::default() };
+    let (config, _) = tcp_app(PoolSettings { check, ..unchecked_pool(&["custom:test:web"]) });
     let proxy = registry.serve(&config).await;
     wait_until_available(&proxy, new, false).await;
     registry.set(&[("web/tcp", new), ("web/tcp", old.address)]);

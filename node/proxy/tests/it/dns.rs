@@ -4,12 +4,9 @@ use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
     Proxy,
-    config::{
-        CheckConfig, CheckKind,
-        Protocol::{self, Http, Tcp},
-        ResolveConfig, TargetConfig,
-    },
+    model::Protocol::{self, Http, Tcp},
 };
+use flotilla_spec::{Check, CheckKind, Policy, Resolve, Target};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::watch,
@@ -45,14 +42,14 @@ impl DnsFixture {
         Self::with_check(protocol, port, None).await
     }
 
-    async fn with_check(protocol: Protocol, port: u16, check: Option<CheckConfig>) -> DnsFixture {
+    async fn with_check(protocol: Protocol, port: u16, check: Option<Check>) -> DnsFixture {
         Self::with_backup(protocol, port, check, None).await
     }
 
     async fn with_backup(
         protocol: Protocol,
         port: u16,
-        check: Option<CheckConfig>,
+        check: Option<Check>,
         backup: Option<SocketAddr>,
     ) -> DnsFixture {
         let dns_server = NameServer::start().await;
@@ -60,15 +57,12 @@ impl DnsFixture {
         let proxy = proxy_with(|config| config.name_server = Some(dns_server.address));
         let (mut config, listen) = app(protocol, &[]);
         let pool = config.pools.get_mut("default").unwrap();
-        pool.targets = vec![TargetConfig::new(format!("web.test:{port}"), 100)];
-        pool.targets.extend(
-            backup
-                .map(|address| TargetConfig { backup: true, ..TargetConfig::new(address.to_string(), 100) }),
-        );
+        pool.targets = vec![Target::new(format!("web.test:{port}"), 100)];
+        pool.targets
+            .extend(backup.map(|address| Target { backup: true, ..Target::new(address.to_string(), 100) }));
         pool.check = check.unwrap_or(pool.check.clone());
-        pool.balance.strategy = "round_robin".to_owned();
-        pool.resolve =
-            ResolveConfig { min_ttl: Duration::ZERO, max_ttl: Duration::ZERO, ..ResolveConfig::default() };
+        pool.balance.policy = Policy::RoundRobin;
+        pool.resolve = Resolve { min_ttl: Duration::ZERO, max_ttl: Duration::ZERO, ..Resolve::default() };
         serve(&proxy, &config).await;
         let fixture = DnsFixture { proxy, listen, dns_server };
         fixture.set_addresses(FIRST).await;
@@ -216,8 +210,8 @@ async fn a_new_address_that_replaces_the_only_one_serves_before_its_first_check(
         })
     };
     let _old = origin(first, "old");
-    let kind = CheckKind::Http { path: "/".to_owned(), host: None, expect: vec![(200, 200)] };
-    let check = CheckConfig { kind, timeout: TIMEOUT * 3, ..CheckConfig::default() };
+    let check =
+        Check { kind: CheckKind::Http, expect: vec![(200, 200)], timeout: TIMEOUT * 3, ..Check::default() };
     let backup = Origin::http("backup").await;
     let fixture = DnsFixture::with_backup(Http, port, Some(check), Some(backup.address)).await;
     let endpoints = || fixture.proxy.status().remove(0).targets.remove(0).endpoints;
@@ -235,7 +229,7 @@ async fn a_new_address_that_replaces_the_only_one_serves_before_its_first_check(
 async fn an_address_that_refuses_a_client_while_dns_fails_is_not_used_until_dns_confirms_it() {
     let address = free_addr();
     let listener = TcpListener::bind(address).await.unwrap();
-    let unchecked = CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
+    let unchecked = Check { kind: CheckKind::None, ..Check::default() };
     let fixture = DnsFixture::with_check(Http, address.port(), Some(unchecked)).await;
     let target = || fixture.proxy.status().remove(0).targets.remove(0);
     fixture.dns_server.fail("web.test");
@@ -253,8 +247,7 @@ async fn an_address_that_refuses_a_client_while_dns_fails_is_not_used_until_dns_
 #[tokio::test]
 async fn a_refused_client_brings_the_next_check_forward() {
     let address = free_addr();
-    let check =
-        CheckConfig { kind: CheckKind::Tcp, interval: Duration::from_secs(3600), ..CheckConfig::default() };
+    let check = Check { kind: CheckKind::Tcp, interval: Duration::from_secs(3600), ..Check::default() };
     let fixture = DnsFixture::with_check(Http, address.port(), Some(check)).await;
     let available = || fixture.proxy.status()[0].targets[0].endpoints[0].available;
     eventually("the target is down", || available() == Some(false)).await;

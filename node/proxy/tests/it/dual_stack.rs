@@ -7,13 +7,10 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, Proxy, Resolution,
-    config::{
-        BalanceConfig,
-        Protocol::{self, Http, Tcp},
-        ResolveMode, TargetConfig,
-    },
+    App, Proxy, Resolution,
+    model::Protocol::{self, Http, Tcp},
 };
+use flotilla_spec::{Balance, Policy, ResolveMode, Target};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     time::Instant,
@@ -88,7 +85,7 @@ fn is_connecting(port: u16) -> bool {
 pub(crate) async fn start_dual_stack_proxy(
     protocol: Protocol,
     origin: SocketAddr,
-    change: impl FnOnce(&mut AppConfig),
+    change: impl FnOnce(&mut App),
 ) -> (Proxy, SocketAddr, NameServer) {
     let server = NameServer::start().await;
     server.set("web.test", "127.0.0.1 ::1");
@@ -99,7 +96,7 @@ pub(crate) async fn start_dual_stack_proxy(
     });
     let (mut config, listen) = app(protocol, &[]);
     let pool = config.pools.get_mut("default").unwrap();
-    pool.targets = vec![TargetConfig::new(format!("web.test:{}", origin.port()), 100)];
+    pool.targets = vec![Target::new(format!("web.test:{}", origin.port()), 100)];
     // Far longer than the test's timeouts, so a session that waits for the unreachable family fails the test.
     config.timeouts.connect = Duration::from_secs(120);
     change(&mut config);
@@ -112,11 +109,11 @@ pub(crate) async fn start_dual_stack_proxy(
 
 /// The ways in which the tests configure a target that has IPv4 and IPv6 addresses: using all resolved addresses, only
 /// the first, or an SRV record.
-const TARGET_FORMS: [fn(&mut AppConfig); 3] = [
+const TARGET_FORMS: [fn(&mut App); 3] = [
     |_| (),
     |app| app.pools.get_mut("default").unwrap().resolve.mode = ResolveMode::First,
     |app| {
-        let target = TargetConfig::new("srv:_app._tcp.web.test".to_owned(), 100);
+        let target = Target::new("srv:_app._tcp.web.test".to_owned(), 100);
         app.pools.get_mut("default").unwrap().targets = vec![target];
     },
 ];
@@ -149,7 +146,7 @@ async fn an_unreachable_family_delays_one_session_and_fails_none() {
     }
 }
 
-async fn check_ipv4_fallback(target_form: fn(&mut AppConfig)) {
+async fn check_ipv4_fallback(target_form: fn(&mut App)) {
     let (v4, v6) = dual_stack_listeners(1).await;
     let queued = black_hole(&v6, 1).await;
     let v4 = Origin::on(v4, greeter("four"));
@@ -203,8 +200,8 @@ async fn both_families_of_an_srv_host_are_tried_before_another_host() {
     });
     let (mut config, listen) = app(Tcp, &[]);
     let pool = config.pools.get_mut("default").unwrap();
-    pool.targets = vec![TargetConfig::new("srv:_app._tcp.test".to_owned(), 100)];
-    pool.balance = BalanceConfig { strategy: "round_robin".to_owned(), ..BalanceConfig::default() };
+    pool.targets = vec![Target::new("srv:_app._tcp.test".to_owned(), 100)];
+    pool.balance = Balance { policy: Policy::RoundRobin, ..Balance::default() };
     // Disables ejection, so the first endpoint stays the first choice although it refuses every connection.
     pool.outlier.consecutive_failures = 0;
     serve(&proxy, &config).await;

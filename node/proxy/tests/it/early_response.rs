@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_proxy::config::Protocol;
+use flotilla_proxy::model::Protocol;
+use flotilla_spec::RetryOn;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     process::Command,
@@ -162,8 +163,8 @@ async fn curl_reports_an_early_error_from_the_target_and_from_the_proxy() {
     ca.issue("web", &["web.test"]);
     for (max_body_bytes, expected) in [(0, "401 2"), (1 << 20, "413 2")] {
         let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
-        app.limits.max_body_bytes = max_body_bytes;
-        app.ports[0].tls.insert(ca.tls(&["web"])).alpn = vec!["h2".to_owned()];
+        app.limits.max_body_size = max_body_bytes;
+        app.ports[0].tls.insert(ca.tls(&["web"])).spec.alpn = vec!["h2".to_owned()];
         serve(&proxy, &app).await;
         let output = Command::new(&curl)
             .args([
@@ -268,8 +269,8 @@ async fn an_upload_arrives_intact_whichever_attempt_gets_an_early_response() {
     for (failures, response) in [(0, ""), (1, ""), (1, "done"), (2, "done")] {
         let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[target.local_addr().unwrap()]));
-        (app.retry.attempts, app.retry.on) = (3, vec![flotilla_proxy::config::RetryOn::GatewayError]);
-        (app.limits.buffers_requests, app.limits.max_body_bytes) = (true, 8 << 20);
+        (app.retry.attempts, app.retry.on) = (3, vec![RetryOn::GatewayError]);
+        (app.limits.buffer_requests, app.limits.max_body_size) = (true, 8 << 20);
         serve(&proxy, &app).await;
         let mut client = connect(listen).await;
         send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len()))

@@ -3,13 +3,14 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        BreakerConfig, CheckConfig, HedgeConfig, PoolConfig,
+    App, Proxy,
+    model::{
+        PoolSettings,
         Protocol::{self, Http, Tcp},
-        RetryOn, StickyCookieConfig, StickyKey, TargetConfig, UpstreamTls,
+        StickyCookieConfig, StickyKey, UpstreamTlsSettings,
     },
 };
+use flotilla_spec::{Breaker, Check, CheckKind, Hedge, Policy, RetryOn, Target, UpstreamHost};
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::Semaphore,
@@ -35,7 +36,7 @@ async fn scene(
     protocol: Protocol,
     addresses: &str,
     script: impl Fn(TcpStream) -> Task + Clone + Send + Sync + 'static,
-    change: impl FnOnce(&mut AppConfig),
+    change: impl FnOnce(&mut App),
 ) -> Scene {
     let (v4, v6) = dual_stack_listeners(64).await;
     let named = [Origin::on(v4, script.clone()), Origin::on(v6, script)];
@@ -43,8 +44,8 @@ async fn scene(
     names.set("web.test", addresses);
     let proxy = proxy_with(|config| (config.workers, config.name_server) = (1, Some(names.address)));
     let (mut app, listen) = app(protocol, &[other.address]);
-    pool_of(&mut app).targets.push(TargetConfig::new(format!("web.test:{}", named[0].address.port()), 100));
-    pool_of(&mut app).balance.strategy = "round_robin".to_owned();
+    pool_of(&mut app).targets.push(Target::new(format!("web.test:{}", named[0].address.port()), 100));
+    pool_of(&mut app).balance.policy = Policy::RoundRobin;
     change(&mut app);
     serve(&proxy, &app).await;
     let count = addresses.split(' ').count();
@@ -52,7 +53,7 @@ async fn scene(
     Scene { proxy, listen, named, other, _names: names }
 }
 
-fn pool_of(app: &mut AppConfig) -> &mut PoolConfig {
+fn pool_of(app: &mut App) -> &mut PoolSettings {
     app.pools.get_mut("default").unwrap()
 }
 
@@ -91,8 +92,7 @@ async fn a_busy_primary_passes_no_load_to_a_backup_or_to_its_own_other_address()
             let scene = scene(protocol, addresses, script, |app| {
                 pool_of(app).targets[0].backup = true;
                 (app.limits.target_hard, app.limits.pending_timeout) = ((!is_hedged).into(), HOUR);
-                app.retry.hedge =
-                    is_hedged.then_some(HedgeConfig { after: Duration::from_millis(1), max: 2 });
+                app.retry.hedge = is_hedged.then_some(Hedge { after: Duration::from_millis(1), max: 2 });
             })
             .await;
             let accepted = || scene.named.iter().map(Origin::accepted).sum::<usize>();
@@ -141,7 +141,7 @@ async fn a_server_is_found_under_its_address_in_another_pool() {
     let scene = scene(Http, ADDRESSES[0], reset_after(""), |app| {
         let mut pool = pool_of(app).clone();
         let address = pool.targets[1].address.replace("web.test", ADDRESSES[0]);
-        pool.targets = vec![TargetConfig::new(address, 100)];
+        pool.targets = vec![Target::new(address, 100)];
         app.pools.insert("api".to_owned(), pool);
     })
     .await;
@@ -155,7 +155,7 @@ async fn a_server_is_found_under_its_address_in_another_pool() {
 async fn a_retry_goes_to_another_server() {
     for addresses in ADDRESSES {
         let scene = scene(Http, addresses, reset_after(""), |app| {
-            (app.retry.attempts, app.retry.on, app.retry.budget_percent) = (2, vec![RetryOn::Reset], 100);
+            (app.retry.attempts, app.retry.on, app.retry.budget) = (2, vec![RetryOn::Reset], 100);
         })
         .await;
         assert_eq!(share_of("other", scene.listen).await, 100, "{addresses}");
@@ -171,8 +171,7 @@ async fn a_server_is_taken_out_at_whatever_stage_it_fails() {
                 pool_of(app).outlier.status = vec![(503, 503)];
                 if has_breaker {
                     let window = Duration::from_secs(1);
-                    let breaker =
-                        BreakerConfig { min_requests: 2, window, open_for: HOUR, ..BreakerConfig::default() };
+                    let breaker = Breaker { min_requests: 2, window, open_for: HOUR, ..Breaker::default() };
                     pool_of(app).breaker = Some(breaker);
                     pool_of(app).outlier.consecutive_failures = 0;
                 }
@@ -198,7 +197,8 @@ async fn failing_requests_do_not_hide_a_failed_check() {
     let checked = Origin::on(TcpListener::bind(free_addr()).await.unwrap(), |_| Box::pin(async {}));
     let (proxy, (mut app, listen)) = (proxy(), app(Http, &[free_addr()]));
     let (port, interval) = (Some(checked.address.port()), Duration::from_millis(20));
-    pool_of(&mut app).check = CheckConfig { port, interval, fall: u32::MAX, ..CheckConfig::default() };
+    pool_of(&mut app).check =
+        Check { kind: CheckKind::Tcp, port, interval, fall: u32::MAX, ..Check::default() };
     serve(&proxy, &app).await;
     let (endpoint, deadline) =
         (|| proxy.status()[0].targets[0].endpoints[0].clone(), Instant::now() + TIMEOUT);
@@ -218,15 +218,15 @@ async fn a_failed_check_closes_sessions_that_are_older_than_the_pool() {
     let checked = Origin::on(TcpListener::bind(free_addr()).await.unwrap(), |_| Box::pin(async {}));
     let (mut app, listen) = app(Tcp, &[origin.address]);
     let (port, interval) = (Some(checked.address.port()), Duration::from_millis(20));
-    pool_of(&mut app).check = CheckConfig { port, interval, ..CheckConfig::default() };
-    pool_of(&mut app).closes_sessions = true;
+    pool_of(&mut app).check = Check { kind: CheckKind::Tcp, port, interval, ..Check::default() };
+    pool_of(&mut app).check.close_sessions = true;
     serve(&proxy, &app).await;
     eventually("checked", || !proxy.status()[0].targets[0].has_unchecked_endpoint()).await;
     let mut client = connect(listen).await;
     send(&mut client, "a").await;
     receive(&mut client, 1).await;
     app.generation += 1;
-    pool_of(&mut app).max_idle += 1;
+    pool_of(&mut app).upstream.max_idle += 1;
     serve(&proxy, &app).await;
     proxy.remove("web", app.generation - 1, None).unwrap();
     send(&mut client, "b").await;
@@ -237,11 +237,11 @@ async fn a_failed_check_closes_sessions_that_are_older_than_the_pool() {
 
 #[tokio::test]
 async fn an_added_target_starts_slowly_through_further_changes() {
-    for check in [pool(&[]).check, CheckConfig::default()] {
+    for check in [pool(&[]).check, PoolSettings::default().check] {
         let (old, new, proxy) = (Origin::http("old").await, Origin::http("new").await, proxy());
         let (mut app, listen) = app(Http, &[old.address]);
         pool_of(&mut app).check = check;
-        pool_of(&mut app).balance.strategy = "round_robin".to_owned();
+        pool_of(&mut app).balance.policy = Policy::RoundRobin;
         for expected in [0..1, 1..20, 1..20] {
             serve(&proxy, &app).await;
             let targets = || proxy.status().into_iter().flat_map(|status| status.targets);
@@ -261,9 +261,9 @@ async fn the_order_of_targets_that_share_an_endpoint_does_not_matter() {
     for (backup, weight, expected) in [(true, 1, 45..56), (false, 0, 45..56), (false, 1, 0..5)] {
         for position in [0, 2] {
             let ((mut app, listen), proxy) = (app(Http, &[a.address, b.address]), proxy());
-            let again = TargetConfig { backup, ..TargetConfig::new(a.address.to_string(), weight) };
+            let again = Target { backup, ..Target::new(a.address.to_string(), weight) };
             pool_of(&mut app).targets.insert(position, again);
-            pool_of(&mut app).balance.strategy = "round_robin".to_owned();
+            pool_of(&mut app).balance.policy = Policy::RoundRobin;
             serve(&proxy, &app).await;
             let share = share_of("a", listen).await;
             assert!(expected.contains(&share), "{share} % with weight {weight} at {position}");
@@ -293,12 +293,12 @@ async fn names_that_are_sent_are_separate_servers_wherever_they_resolve_to() {
         names.set("b.test", addresses);
         let proxy = proxy_with(|config| (config.workers, config.name_server) = (1, Some(names.address)));
         let (mut app, listen) = app(Http, &[]);
-        (app.retry.attempts, app.retry.on, app.retry.budget_percent) = (2, vec![RetryOn::Reset], 100);
+        (app.retry.attempts, app.retry.on, app.retry.budget) = (2, vec![RetryOn::Reset], 100);
         let [a, b] = ["a", "b"].map(|name| format!("{name}.test:{}", origins[0].address.port()));
         let pool = pool_of(&mut app);
-        pool.targets = vec![TargetConfig::new(&a, 3), TargetConfig::new(&b, 1)];
-        (pool.sends_target_host, pool.outlier.consecutive_failures) = (true, 0);
-        pool.balance.strategy = "round_robin".to_owned();
+        pool.targets = vec![Target::new(&a, 3), Target::new(&b, 1)];
+        (pool.upstream.host, pool.outlier.consecutive_failures) = (UpstreamHost::Target, 0);
+        pool.balance.policy = Policy::RoundRobin;
         let cookie = flotilla_spec::StickyCookie::new("srv");
         pool.sticky_cookie = Some(StickyCookieConfig { cookie, key: StickyKey::default() });
         serve(&proxy, &app).await;
@@ -336,8 +336,8 @@ async fn an_srv_target_is_verified_against_its_domain() {
     );
     let proxy = proxy_with(|config| config.name_server = Some(names.address));
     let (mut app, listen) = app(Tcp, &[]);
-    pool_of(&mut app).targets = vec![TargetConfig::new("srv:_a._tcp.auth.test", 1)];
-    pool_of(&mut app).tls = Some(UpstreamTls { server_name: None, ca: root, identity: None });
+    pool_of(&mut app).targets = vec![Target::new("srv:_a._tcp.auth.test", 1)];
+    pool_of(&mut app).tls = Some(UpstreamTlsSettings { ca: root, ..UpstreamTlsSettings::default() });
     serve(&proxy, &app).await;
     eventually("resolved", || !proxy.status()[0].targets[0].endpoints.is_empty()).await;
     let _client = connect(listen).await;

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::config::{Protocol, RetryOn};
+use flotilla_proxy::model::Protocol;
+use flotilla_spec::{Policy, RetryOn};
 use tokio::{net::TcpListener, time::timeout};
 
 use crate::support::*;
@@ -43,7 +44,7 @@ async fn least_conn_counts_the_sessions_of_all_workers_and_generations() {
     let origins = futures_util::future::join_all((0..4).map(|_| Origin::echo())).await;
     let proxy = proxy_with(|config| config.workers = 4);
     let (mut app, listen) = app(Protocol::Tcp, &Vec::from_iter(origins.iter().map(|origin| origin.address)));
-    app.pools.get_mut("default").unwrap().balance.strategy = "least_conn".to_owned();
+    app.pools.get_mut("default").unwrap().balance.policy = Policy::LeastConn;
     let mut sessions = Vec::new();
     for round in 1..=5 {
         for _ in &origins {
@@ -65,7 +66,7 @@ async fn a_rolling_restart_fails_no_request_although_it_ejects_a_target() {
         let (mut app, listen) = app(protocol, &targets);
         let pool = app.pools.get_mut("default").unwrap();
         (pool.outlier.consecutive_failures, pool.outlier.ejection) = (1, HOUR);
-        pool.balance.strategy = "round_robin".to_owned();
+        pool.balance.policy = Policy::RoundRobin;
         serve(&proxy, &app).await;
         for running in targets {
             let server = TcpListener::bind(running).await.unwrap();

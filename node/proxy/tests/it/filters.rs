@@ -5,10 +5,11 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig, Proxy,
+    App, Proxy,
     access_log::Reason,
-    config::{FilterConfig, FilterFailure, FilterModule, HashOn, Protocol, TlsConfig},
+    model::{FilterModule, FilterSettings, Protocol, TlsSettings},
 };
+use flotilla_spec::{Filter, FilterFailure, HashOn, Policy};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::{
@@ -80,19 +81,22 @@ const REPLACE_BODY: &str = r#"
     (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32) (call $body (i32.const 0) (local.get 2)))
     (func (export "proxy_on_response_body") (param i32 i32 i32) (result i32) (call $body (i32.const 1) (local.get 2)))"#;
 
-fn filter(name: &str, functions: &str, failure: FilterFailure) -> FilterConfig {
-    FilterConfig {
-        name: name.into(),
+fn filter(name: &str, functions: &str, failure: FilterFailure) -> FilterSettings {
+    FilterSettings {
+        spec: Filter {
+            name: name.into(),
+            fail: failure,
+            timeout: TIMEOUT / 2,
+            max_memory: 1 << 20,
+            ..Filter::default()
+        },
         module: FilterModule::new(wat::parse_str(format!("(module {COMMON} {functions})")).unwrap()),
         settings: Bytes::new(),
-        failure,
-        timeout: TIMEOUT / 2,
-        max_memory_bytes: 1 << 20,
     }
 }
 
-async fn start_with_filters(origin: &Origin, filters: Vec<FilterConfig>) -> (Proxy, SocketAddr) {
-    serve_http_app(origin, |app: &mut AppConfig| app.filters = filters).await
+async fn start_with_filters(origin: &Origin, filters: Vec<FilterSettings>) -> (Proxy, SocketAddr) {
+    serve_http_app(origin, |app: &mut App| app.filters = filters).await
 }
 
 /// An origin that echoes each request body with its chunk framing, in the response body and in `X-Got`.
@@ -204,7 +208,7 @@ async fn a_module_that_is_not_a_filter_is_rejected_before_serving() {
     let proxy = proxy();
     let (mut config, _) = app(Protocol::Http, &[origin.address]);
     let module = FilterModule::new(&b"\0asm\x01\0\0\0"[..]);
-    config.filters = vec![FilterConfig { module, ..filter("guard", "", FilterFailure::Open) }];
+    config.filters = vec![FilterSettings { module, ..filter("guard", "", FilterFailure::Open) }];
     let error = proxy.prepare(config).await.unwrap_err().to_string();
     assert!(error.contains("filter `guard`: not a proxy-wasm filter"), "{error}");
 }
@@ -446,7 +450,7 @@ async fn a_filter_reads_the_properties_of_a_connection_with_mtls() {
     let (_root, client_ca) = ca.root_file();
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
-        app.ports[0].tls = Some(TlsConfig { client_ca: Some(client_ca), ..ca.tls(&["web"]) });
+        app.ports[0].tls = Some(TlsSettings { client_ca: Some(client_ca), ..ca.tls(&["web"]) });
         app.filters = vec![filter("properties", functions, FilterFailure::Closed)];
     })
     .await;
@@ -572,7 +576,7 @@ async fn no_history_of_versions_loses_a_write_or_lets_another_version_act() {
         // With one worker, no callback of a replaced version is still running when a request is served.
         let (proxy, mut random) = (proxy_with(|config| config.workers = 1), Random(seed));
         let (base, listen) = app(Protocol::Http, &[origin.address]);
-        let version = |generation, name| AppConfig { generation, filters: filters(name), ..base.clone() };
+        let version = |generation, name| App { generation, filters: filters(name), ..base.clone() };
         serve(&proxy, &version(1, b'A')).await;
         let (mut prepared, mut serving) = (vec![(1, b'A')], vec![(1, b'A')]);
         let (mut last, mut streams) = (b'-', Vec::new());
@@ -618,11 +622,11 @@ async fn no_history_of_versions_loses_a_write_or_lets_another_version_act() {
         let mut import = new.filter_stores().importer(&saved[..]);
         import().unwrap();
         let (config, listen) = app(Protocol::Http, &[origin.address]);
-        let config = AppConfig { filters: filters(b'B'), ..config };
+        let config = App { filters: filters(b'B'), ..config };
         serve(&new, &config).await;
         assert_eq!(&command(listen, "ri").await, b"ABz");
         new.forget_app("web");
-        serve(&new, &AppConfig { generation: 2, ..config }).await;
+        serve(&new, &App { generation: 2, ..config }).await;
         assert_eq!(&command(listen, "ri").await, b"BB-");
     }
 }
@@ -717,7 +721,7 @@ async fn the_cache_cuts_no_range_before_a_body_filter() {
         responding_with("HTTP/1.1 200 OK\r\ncache-control: max-age=600\r\ncontent-length: 6\r\n\r\nsecret")
             .await;
     let filters = vec![filter("masks", REPLACE_BODY, FilterFailure::Closed)];
-    let (_proxy, listen) = serve_http_app(&origin, |app: &mut AppConfig| {
+    let (_proxy, listen) = serve_http_app(&origin, |app: &mut App| {
         (app.filters, app.cache) = (filters, Some(Default::default()))
     })
     .await;
@@ -756,7 +760,7 @@ async fn a_header_that_a_filter_sets_selects_the_target() {
     let (proxy, origins) = (proxy(), [Origin::http("a").await, Origin::http("b").await]);
     let (mut config, listen) = app(Protocol::Http, &origins.each_ref().map(|origin| origin.address));
     let balance = &mut config.pools.get_mut("default").unwrap().balance;
-    (balance.strategy, balance.hash_on) = ("maglev".into(), HashOn::Header("x-word".into()));
+    (balance.policy, balance.hash_on) = (Policy::Maglev, HashOn::Header("x-word".into()));
     config.filters = vec![filter("adds", ADD_HEADER, FilterFailure::Closed)];
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
@@ -890,7 +894,7 @@ async fn the_log_has_the_size_of_a_compressed_body_without_the_head() {
     let origin =
         responding_with("HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 2\r\n\r\nhi").await;
     let (proxy, listen) = serve_http_app(&origin, |app| {
-        app.compression.insert(Default::default()).bytes_min = 0;
+        app.compression.insert(Default::default()).min_size = 0;
     })
     .await;
     let mut log = proxy.watch_log("web");

@@ -3,10 +3,8 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{Protocol, UpstreamProtocol},
-};
+use flotilla_proxy::{App, Proxy, model::Protocol};
+use flotilla_spec::UpstreamProtocol;
 use futures_util::future::join_all;
 use http::{Request, Response};
 use tokio::{
@@ -45,7 +43,7 @@ struct Server {
 }
 
 impl Server {
-    async fn new(proxy: Proxy, target: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> Server {
+    async fn new(proxy: Proxy, target: SocketAddr, change: impl FnOnce(&mut App)) -> Server {
         let ca = TestCa::new();
         ca.issue("web", &["web.test"]);
         let (mut app, listen) = app(Protocol::Http, &[target]);
@@ -162,8 +160,8 @@ async fn http2_target() -> Origin {
     .await
 }
 
-fn use_http2(app: &mut AppConfig) {
-    app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+fn use_http2(app: &mut App) {
+    app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
 }
 
 #[tokio::test]
@@ -225,7 +223,7 @@ async fn http3_buffers_little_for_a_client_that_acknowledges_nothing() {
     }
     let exporter = metrics_exporter_prometheus::PrometheusBuilder::new().install_recorder().unwrap();
     let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let set_idle = |app: &mut AppConfig| app.timeouts.stream_idle = Duration::from_secs(1);
+    let set_idle = |app: &mut App| app.timeouts.stream_idle = Duration::from_secs(1);
     let server = Server::new(proxy(), target.local_addr().unwrap(), set_idle).await;
     let (client, link) = server.connect(Version::Http3, WAN).await;
     let send_until_closed = async {
@@ -353,7 +351,7 @@ async fn check_early_success(version: Version, target_version: Version, network:
         })
     })
     .await;
-    let change = if target_version == Version::Http2 { use_http2 } else { |_: &mut AppConfig| () };
+    let change = if target_version == Version::Http2 { use_http2 } else { |_: &mut App| () };
     let server = Server::new(proxy(), target.address, change).await;
     let (client, _link) = server.connect(version, network).await;
     client.transfer(BYTES, 0).await;
@@ -389,7 +387,7 @@ async fn measure_8_mb_at_100_ms() {
             for _ in 0..3 {
                 let is_http2 = target_version == Version::Http2;
                 let link = target_network.tcp(if is_http2 { http2.address } else { http1.address });
-                let change = if is_http2 { use_http2 } else { |_: &mut AppConfig| () };
+                let change = if is_http2 { use_http2 } else { |_: &mut App| () };
                 let server = Server::new(proxy(), link.address, change).await;
                 let (client, _link) = server.connect(version, client_network).await;
                 client.transfer(0, 0).await;

@@ -3,9 +3,10 @@
 use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig,
-    config::{ForwardAuthConfig, Protocol, RouteConfig, RoutePolicy},
+    App,
+    model::{Protocol, RouteSettings},
 };
+use flotilla_spec::ForwardAuth;
 use tokio::sync::mpsc;
 
 use crate::{client_certificates::head_echo_origin, support::*};
@@ -17,7 +18,7 @@ pub(crate) struct Service {
 }
 
 impl Service {
-    pub(crate) async fn guard(app: &mut AppConfig) -> Self {
+    pub(crate) async fn guard(app: &mut App) -> Self {
         let (sender, requests) = mpsc::channel(8);
         let origin = Origin::new(move |mut stream| {
             let sender = sender.clone();
@@ -33,7 +34,8 @@ impl Service {
         .await;
         app.pools.insert("auth".to_owned(), pool(&[origin.address]));
         let (pool, path) = ("auth".to_owned(), "/verify?x".to_owned());
-        app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+        app.access.forward_pool = Some(pool);
+        app.access.spec.forward = Some(ForwardAuth { path, timeout: TIMEOUT, ..ForwardAuth::default() });
         Self { origin, requests }
     }
 
@@ -58,7 +60,7 @@ async fn the_service_gets_credentials_but_no_forged_description_and_no_precondit
     let (origin, proxy) = (head_echo_origin().await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     let (mut service, mut route) =
-        (Service::guard(&mut app).await, RouteConfig::hosts("all", ["web"], "default"));
+        (Service::guard(&mut app).await, RouteSettings::hosts("all", ["web"], "default"));
     route.request_headers.set =
         ["x-tenant", "authorization"].map(|name| (name.into(), "proxy".into())).into();
     route.request_headers.remove = vec!["x-api-key".to_owned()];
@@ -115,7 +117,7 @@ async fn the_router_the_service_and_the_target_agree_on_the_host() {
         let (origin, proxy) = (head_echo_origin().await, proxy());
         let (mut app, listen) = app(Protocol::Http, &[origin.address]);
         let mut service = Service::guard(&mut app).await;
-        app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
+        app.ports[0].listen.trusted_proxies = vec![trusted.parse().unwrap()];
         serve_with_spec(&proxy, &app, &(service.as_table() + "\nrequest_headers.set.x-host = '{host}'"))
             .await;
         let (mut client, own) = (connect(listen).await, format!(":{}", listen.port()));
@@ -148,7 +150,7 @@ async fn a_service_that_asks_for_it_gets_the_client_cert_of_a_trusted_proxy() {
         let (origin, proxy) = (head_echo_origin().await, proxy());
         let (mut app, listen) = app(Protocol::Http, &[origin.address]);
         let mut service = Service::guard(&mut app).await;
-        app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
+        app.ports[0].listen.trusted_proxies = vec![trusted.parse().unwrap()];
         let table = service.as_table() + "\nrequest_headers.set.client-cert = '{header.client-cert}'";
         serve_with_spec(&proxy, &app, &table).await;
         exchange(listen, "client-cert").await;
@@ -161,9 +163,9 @@ async fn a_second_check_gets_the_cookies_and_the_identity_from_the_first() {
     let (origin, proxy) = (head_echo_origin().await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     let mut service = Service::guard(&mut app).await;
-    app.access.forward.as_mut().unwrap().copy = vec!["x-forwarded-user".to_owned()];
-    let policy = Some(Box::new(RoutePolicy { access: app.access.clone(), ..RoutePolicy::default() }));
-    app.routes.push(RouteConfig { policy, ..RouteConfig::hosts("all", ["web"], "default") });
+    app.access.spec.forward.as_mut().unwrap().copy = vec!["x-forwarded-user".to_owned()];
+    let access = Some(Box::new(app.access.clone()));
+    app.routes.push(RouteSettings { access, ..RouteSettings::hosts("all", ["web"], "default") });
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: web\r\ncookie: a=1; c=1\r\nx-forwarded-user: eve\r\n\r\n")
@@ -200,7 +202,8 @@ async fn the_service_may_take_longer_than_the_targets() {
     .await;
     let ((mut app, listen), proxy) = (app(Protocol::Http, &[slow.address]), proxy());
     let (pool, path) = ("default".to_owned(), "/".to_owned());
-    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: TIMEOUT });
+    app.access.forward_pool = Some(pool);
+    app.access.spec.forward = Some(ForwardAuth { path, timeout: TIMEOUT, ..ForwardAuth::default() });
     app.timeouts.response_header = Duration::from_millis(100);
     app.retry.per_try_timeout = app.timeouts.response_header;
     serve(&proxy, &app).await;
@@ -214,7 +217,8 @@ async fn the_body_of_a_decision_may_take_as_long_as_its_timeout() {
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
     app.pools.insert("auth".to_owned(), pool(&[service.local_addr().unwrap()]));
     let (pool, path, timeout) = ("auth".to_owned(), "/".to_owned(), Duration::from_secs(60));
-    app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout });
+    app.access.forward_pool = Some(pool);
+    app.access.spec.forward = Some(ForwardAuth { path, timeout, ..ForwardAuth::default() });
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: web\r\n\r\n").await;
@@ -240,7 +244,9 @@ async fn a_response_that_varies_on_the_user_is_private_for_caches_in_front() {
         app.pools.insert("auth".to_owned(), pool(&[service.address]));
         let copy = vec!["authorization".to_owned(), "x-forwarded-user".to_owned()];
         let (pool, path) = ("auth".to_owned(), "/".to_owned());
-        app.access.forward = Some(ForwardAuthConfig { pool, path, copy, timeout: TIMEOUT });
+        app.access.forward_pool = Some(pool);
+        app.access.spec.forward =
+            Some(ForwardAuth { path, copy, timeout: TIMEOUT, ..ForwardAuth::default() });
         serve(&proxy, &app).await;
         let (head, _) = exchange(listen, "").await;
         let (scope, more) = if is_personal { ("private", ", Authorization, Cookie") } else { ("public", "") };

@@ -12,10 +12,8 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{
-    Proxy,
-    config::{Protocol, TlsConfig, UpstreamProtocol},
-};
+use flotilla_proxy::{App, Proxy, model::Protocol};
+use flotilla_spec::UpstreamProtocol;
 use futures_util::{Stream, stream};
 use http::uri::PathAndQuery;
 use hyper_util::rt::TokioIo;
@@ -186,7 +184,7 @@ impl Service<http::Request<Body>> for TestService {
 struct Fixture {
     service: TestService,
     proxy: Proxy,
-    app: flotilla_proxy::AppConfig,
+    app: App,
     listen: SocketAddr,
     ca: TestCa,
     is_secure: bool,
@@ -214,9 +212,9 @@ impl Fixture {
         ca.issue("web", &["web.test"]);
         let proxy = proxy();
         let (mut app, listen) = app(Protocol::Http, &[address]);
-        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+        app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
         if is_secure {
-            app.ports[0].tls = Some(TlsConfig { alpn: vec!["h2".to_owned()], ..ca.tls(&["web"]) });
+            app.ports[0].tls = Some(modified(ca.tls(&["web"]), |it| it.spec.alpn = vec!["h2".to_owned()]));
         }
         serve(&proxy, &app).await;
         Fixture { service, proxy, app, listen, ca, is_secure, _server: server }
@@ -421,7 +419,7 @@ async fn no_call_is_lost_while_generations_shift_and_the_port_drains() {
         app.generation = generation;
         let targets = if generation % 2 == 0 { pool(&[other]) } else { own.clone() };
         app.pools.insert("default".to_owned(), targets);
-        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+        app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
         serve(&fixture.proxy, &app).await;
         let before = done.load(SeqCst);
         eventually("more calls complete", || done.load(SeqCst) > before + 16).await;

@@ -3,7 +3,8 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
-use flotilla_proxy::config::{Protocol, TlsConfig, UpstreamProtocol, UpstreamTls};
+use flotilla_proxy::model::{Protocol, TlsSettings, UpstreamTlsSettings};
+use flotilla_spec::{UpstreamProtocol, UpstreamTls};
 use h2::{Reason, RecvStream, client::SendRequest};
 use http::{HeaderMap, Request, Response};
 use tokio::{
@@ -20,8 +21,8 @@ use crate::{
     tls_support::*,
 };
 
-fn https(authority: &TestCa) -> TlsConfig {
-    TlsConfig { alpn: vec!["h2".to_owned(), "http/1.1".to_owned()], ..authority.tls(&["web"]) }
+fn https(authority: &TestCa) -> TlsSettings {
+    modified(authority.tls(&["web"]), |it| it.spec.alpn = vec!["h2".to_owned(), "http/1.1".to_owned()])
 }
 
 /// An HTTP/2 client connection, driven until it is dropped.
@@ -308,7 +309,7 @@ async fn a_response_that_an_http2_origin_aborts_is_aborted_for_the_client() {
             let (origin, abort) = aborting_origin(reset).await;
             let proxy = proxy();
             let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-            app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+            app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
             serve(&proxy, &app).await;
             if is_http1 {
                 let mut client = connect(listen).await;
@@ -361,7 +362,7 @@ async fn an_http2_origin_may_respond_before_the_request_is_complete() {
     .await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+    app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
     serve(&proxy, &app).await;
     let client = Client::plain(listen).await;
     for _ in 0..20 {
@@ -512,7 +513,7 @@ async fn a_bidirectional_stream_is_proxied_in_full_duplex_over_http2() {
     let origin = h2_echo_origin().await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+    app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
     serve(&proxy, &app).await;
     let client = Client::plain(listen).await;
     let call = Request::post("http://web.test/pkg.Service/Method").header("te", "trailers");
@@ -574,10 +575,10 @@ async fn upstream_tls_verifies_the_ca_and_name_and_presents_a_client_certificate
     // The endpoint is a second proxy that requires client certificates.
     let backend = proxy();
     let (mut inner, address) = app(Protocol::Http, &[origin.address]);
-    inner.ports[0].tls = Some(TlsConfig { client_ca: Some(ca.clone()), ..https(&authority) });
+    inner.ports[0].tls = Some(TlsSettings { client_ca: Some(ca.clone()), ..https(&authority) });
     serve(&backend, &inner).await;
-    let good = UpstreamTls {
-        server_name: Some("web.test".to_owned()),
+    let good = UpstreamTlsSettings {
+        spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
         ca: ca.clone(),
         identity: Some(authority.named("me")),
     };
@@ -588,21 +589,21 @@ async fn upstream_tls_verifies_the_ca_and_name_and_presents_a_client_certificate
         (
             "wrong name",
             UpstreamProtocol::Auto,
-            UpstreamTls { server_name: Some("b.test".to_owned()), ..good.clone() },
+            modified(good.clone(), |it| it.spec.server_name = Some("b.test".to_owned())),
             502,
         ),
-        ("wrong CA", UpstreamProtocol::Auto, UpstreamTls { ca: other_ca, ..good.clone() }, 502),
+        ("wrong CA", UpstreamProtocol::Auto, UpstreamTlsSettings { ca: other_ca, ..good.clone() }, 502),
         (
             "no client certificate",
             UpstreamProtocol::Http1,
-            UpstreamTls { identity: None, ..good.clone() },
+            UpstreamTlsSettings { identity: None, ..good.clone() },
             502,
         ),
     ] {
         let front = proxy();
         let (mut outer, listen) = app(Protocol::Http, &[address]);
         let pool = outer.pools.get_mut("default").unwrap();
-        (pool.protocol, pool.tls) = (protocol, Some(tls));
+        (pool.upstream.protocol, pool.tls) = (protocol, Some(tls));
         serve(&front, &outer).await;
         let mut stream = connect(listen).await;
         for _ in 0..3 {
@@ -631,7 +632,11 @@ async fn the_upstream_ca_file_is_reloaded_when_it_changes() {
     let front = proxy();
     let (mut outer, listen) = app(Protocol::Http, &[address]);
     let pool = outer.pools.get_mut("default").unwrap();
-    pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca: ca.clone(), identity: None });
+    pool.tls = Some(UpstreamTlsSettings {
+        spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+        ca: ca.clone(),
+        ..UpstreamTlsSettings::default()
+    });
     serve(&front, &outer).await;
     let mut stream = connect(listen).await;
     assert_eq!(get(&mut stream, "/").await.0, 502, "the endpoint's certificate is not trusted yet");

@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::SeqCst},
 };
 
-use flotilla_proxy::config::Protocol;
+use flotilla_proxy::model::Protocol;
 use tokio::{sync::Semaphore, task::JoinSet};
 
 use crate::{

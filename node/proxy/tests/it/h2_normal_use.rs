@@ -1,7 +1,7 @@
 //! Normal use of HTTP/2, however long it lasts, never triggers flood protection or affects other streams on the same
 //! connection.
 
-use flotilla_proxy::config::Protocol;
+use flotilla_proxy::model::Protocol;
 
 use crate::{frames::*, network::on_each_network, support::*};
 

@@ -13,12 +13,13 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        Protocol::Http,
-        UpstreamProtocol::{self, Auto, Http2},
-        UpstreamTls,
-    },
+    App, Proxy,
+    model::{Protocol::Http, UpstreamTlsSettings},
+};
+use flotilla_spec::{
+    CheckKind, RetryOn, Target,
+    UpstreamProtocol::{self, Auto, Http2},
+    UpstreamTls,
 };
 use socket2::SockRef;
 use tokio::{
@@ -84,11 +85,11 @@ impl RawServer {
     }
 }
 
-async fn start_proxy_with(origin: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> (Proxy, SocketAddr) {
+async fn start_proxy_with(origin: SocketAddr, change: impl FnOnce(&mut App)) -> (Proxy, SocketAddr) {
     // One worker, so that there is one connection pool.
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut app, listen) = app(Http, &[origin]);
-    app.pools.get_mut("default").unwrap().protocol = Http2;
+    app.pools.get_mut("default").unwrap().upstream.protocol = Http2;
     change(&mut app);
     serve(&proxy, &app).await;
     (proxy, listen)
@@ -516,8 +517,12 @@ async fn nginx_as_a_target_loses_no_request_however_often_it_closes_a_connection
     let Some(nginx) = behind_haproxy_nginx::start("nginx", &["-c"], &config).await else { return };
     let (_proxy, listen) = start_proxy_with(nginx.address, |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        pool.protocol = Auto;
-        pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+        pool.upstream.protocol = Auto;
+        pool.tls = Some(UpstreamTlsSettings {
+            spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+            ca,
+            ..UpstreamTlsSettings::default()
+        });
     })
     .await;
     let mut clients = JoinSet::new();
@@ -594,8 +599,12 @@ async fn check_upgrades(configured: UpstreamProtocol) {
     let (origin, http2_requests) = dual_protocol_origin(&authority).await;
     let (_proxy, listen) = start_proxy_with(origin.address, |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        pool.protocol = configured;
-        pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+        pool.upstream.protocol = configured;
+        pool.tls = Some(UpstreamTlsSettings {
+            spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+            ca,
+            ..UpstreamTlsSettings::default()
+        });
     })
     .await;
     let mut plain_client = connect(listen).await;
@@ -665,7 +674,7 @@ async fn only_grpc_requests_use_cleartext_http2_automatically() {
     ] {
         let (origin, http2_requests) = cleartext_origin(supported).await;
         let (_proxy, listen) = start_proxy_with(origin.address, |app| {
-            app.pools.get_mut("default").unwrap().protocol = configured;
+            app.pools.get_mut("default").unwrap().upstream.protocol = configured;
         })
         .await;
         let mut client = connect(listen).await;
@@ -884,9 +893,13 @@ async fn a_websocket_reaches_an_http2_only_endpoint() {
         .await;
         let (_proxy, listen) = start_proxy_with(origin.address, |app| {
             let pool = app.pools.get_mut("default").unwrap();
-            pool.protocol = configured;
+            pool.upstream.protocol = configured;
             let server_name = Some("web.test".to_owned());
-            pool.tls = has_tls.then(|| UpstreamTls { server_name, ca: ca.clone(), identity: None });
+            pool.tls = has_tls.then(|| UpstreamTlsSettings {
+                spec: UpstreamTls { server_name, ..UpstreamTls::default() },
+                ca: ca.clone(),
+                ..UpstreamTlsSettings::default()
+            });
         })
         .await;
         for _ in 0..2 {
@@ -1058,8 +1071,12 @@ async fn a_target_that_requires_http_1_1_gets_the_request_again_with_its_body() 
         let (_root, ca) = authority.root_file();
         let (_proxy, listen) = start_proxy_with(origin.address, |app| {
             let pool = app.pools.get_mut("default").unwrap();
-            pool.protocol = Auto;
-            pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+            pool.upstream.protocol = Auto;
+            pool.tls = Some(UpstreamTlsSettings {
+                spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+                ca,
+                ..UpstreamTlsSettings::default()
+            });
         })
         .await;
         assert_eq!(
@@ -1079,7 +1096,7 @@ async fn a_closed_connection_is_no_evidence_of_http1() {
         tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap(),
         "POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ncontent-length: 2\r\n\r\nhi",
     );
-    let change = |app: &mut AppConfig| app.pools.get_mut("default").unwrap().protocol = Auto;
+    let change = |app: &mut App| app.pools.get_mut("default").unwrap().upstream.protocol = Auto;
     let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), change).await;
     // A port forwarder while its server restarts, an HTTP/1 server, and the forwarder again.
     let http1 = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
@@ -1125,7 +1142,7 @@ async fn a_connection_whose_window_is_used_up_is_retired() {
 #[tokio::test]
 async fn a_connection_that_does_not_reply_to_a_ping_gets_no_more_requests() {
     let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let change = |app: &mut AppConfig| app.timeouts.response_header = Duration::from_millis(500);
+    let change = |app: &mut App| app.timeouts.response_header = Duration::from_millis(500);
     let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), change).await;
     let requests = async {
         loop {
@@ -1144,7 +1161,7 @@ async fn a_connection_that_does_not_reply_to_a_ping_gets_no_more_requests() {
 async fn a_call_that_times_out_during_the_handshake_is_not_sent() {
     let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (_proxy, listen) = start_proxy_with(target.local_addr().unwrap(), |app| {
-        app.pools.get_mut("default").unwrap().protocol = Auto;
+        app.pools.get_mut("default").unwrap().upstream.protocol = Auto;
         app.timeouts.request = Duration::from_millis(300);
     })
     .await;
@@ -1213,7 +1230,8 @@ async fn a_connection_carries_the_requests_of_one_client_at_a_time() {
 async fn max_idle_applies_to_http2() {
     let (origin, _) = cleartext_origin(Auto).await;
     let (_proxy, listen) =
-        start_proxy_with(origin.address, |app| app.pools.get_mut("default").unwrap().max_idle = 0).await;
+        start_proxy_with(origin.address, |app| app.pools.get_mut("default").unwrap().upstream.max_idle = 0)
+            .await;
     let mut client = connect(listen).await;
     for requests in 1..3 {
         assert_eq!((get(&mut client, "/").await.0, origin.accepted()), (200, requests));
@@ -1246,8 +1264,12 @@ async fn a_grpc_health_check_over_tls_has_the_https_scheme() {
     let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (_proxy, _) = start_proxy_with(target.local_addr().unwrap(), |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        pool.tls = Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
-        pool.check.kind = flotilla_proxy::config::CheckKind::Grpc { service: String::new() };
+        pool.tls = Some(UpstreamTlsSettings {
+            spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+            ca,
+            ..UpstreamTlsSettings::default()
+        });
+        pool.check.kind = CheckKind::Grpc;
         pool.check.timeout = TIMEOUT;
     })
     .await;
@@ -1260,7 +1282,6 @@ async fn a_grpc_health_check_over_tls_has_the_https_scheme() {
 
 #[tokio::test]
 async fn a_body_of_any_framing_ends_after_a_retry_from_http1_to_http2() {
-    use flotilla_proxy::config::{RetryOn, TargetConfig};
     let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     let (_root, ca) = authority.root_file();
@@ -1291,13 +1312,12 @@ async fn a_body_of_any_framing_ends_after_a_retry_from_http1_to_http2() {
         let (_proxy, listen) = start_proxy_with(first.address, |app| {
             (app.retry.attempts, app.retry.on) = (2, [RetryOn::GatewayError].into());
             let pool = app.pools.get_mut("default").unwrap();
-            pool.targets
-                .push(TargetConfig { backup: true, ..TargetConfig::new(second.address.to_string(), 1) });
-            pool.protocol = Auto;
-            pool.tls = Some(UpstreamTls {
-                server_name: Some("web.test".to_owned()),
+            pool.targets.push(Target { backup: true, ..Target::new(second.address.to_string(), 1) });
+            pool.upstream.protocol = Auto;
+            pool.tls = Some(UpstreamTlsSettings {
+                spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
                 ca: ca.clone(),
-                identity: None,
+                ..UpstreamTlsSettings::default()
             });
         })
         .await;

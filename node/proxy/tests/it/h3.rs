@@ -13,9 +13,10 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::{Buf, Bytes};
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{AccessConfig, Protocol, TlsConfig},
+    App, Proxy,
+    model::{AccessSettings, Protocol, TlsSettings},
 };
+use flotilla_spec::Access;
 use flotilla_test_tls::http3;
 use h3::error::StreamError;
 use http::{HeaderMap, Request, Response};
@@ -31,8 +32,8 @@ use crate::{
 };
 
 /// Enables TLS on the app's TCP port, and adds HTTP/3 on the UDP port with the same number.
-pub(crate) fn with_http3(mut app: AppConfig, tls: TlsConfig) -> AppConfig {
-    app.ports[0].tls = Some(TlsConfig { alpn: vec!["h2".to_owned(), "http/1.1".to_owned()], ..tls });
+pub(crate) fn with_http3(mut app: App, tls: TlsSettings) -> App {
+    app.ports[0].tls = Some(modified(tls, |it| it.spec.alpn = vec!["h2".to_owned(), "http/1.1".to_owned()]));
     let http3 = app.ports[0].http3();
     app.ports.push(http3);
     app
@@ -167,7 +168,7 @@ async fn echo_request_origin() -> Origin {
 
 #[tokio::test]
 async fn a_client_behind_a_layer_4_balancer_has_neither_its_trust_nor_its_address() {
-    use flotilla_proxy::config::ProxyProtocol::{Accept, Off, Require};
+    use flotilla_spec::ProxyMode::{Accept, Off, Require};
     let (ca, origin) = (TestCa::new(), echo_request_origin().await);
     ca.issue("web", &["web.test"]);
     for (mode, trusted, allow, expected) in [
@@ -178,8 +179,9 @@ async fn a_client_behind_a_layer_4_balancer_has_neither_its_trust_nor_its_addres
         (Accept, "10.0.0.0/8", Some("127.0.0.0/8"), 200),
     ] {
         let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[origin.address]));
-        (app.ports[0].proxy_protocol, app.ports[0].trusted_proxies) = (mode, vec![trusted.parse().unwrap()]);
-        app.access.allow = allow.iter().map(|network| network.parse().unwrap()).collect();
+        (app.ports[0].listen.proxy_protocol, app.ports[0].listen.trusted_proxies) =
+            (mode, vec![trusted.parse().unwrap()]);
+        app.access.spec.allow = allow.iter().map(|network| network.parse().unwrap()).collect();
         serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
         let (client, mut request) = (Client::new(&ca, listen).await, request("GET", "/"));
         request.headers_mut().insert("x-forwarded-for", "192.0.2.1".parse().unwrap());
@@ -234,7 +236,7 @@ async fn alt_svc_is_sent_only_while_http3_is_enabled() {
     assert_eq!(alt_svc("web.test:8443").await.as_deref(), Some("h3=\":8443\"; ma=86400"));
     let (mut without, _) = app(Protocol::Http, &[origin.address]);
     without.generation = 2;
-    without.ports[0].port = listen.port();
+    without.ports[0].listen.port = listen.port();
     without.ports[0].tls = Some(ca.tls(&["web"]));
     serve(&proxy, &without).await;
     assert_eq!(alt_svc("web.test").await, None);
@@ -329,7 +331,7 @@ async fn a_client_that_reads_the_response_only_after_its_upload_gets_an_early_41
     ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.limits.max_body_bytes = 10;
+    app.limits.max_body_size = 10;
     serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
     on_each_network(async |network| {
         let link = network.udp(listen);
@@ -459,7 +461,7 @@ async fn a_traffic_shift_and_a_new_certificate_close_no_connection() {
     let client = Client::new(&ca, listen).await;
     assert_eq!(client.get("/").await, (200, "one".into()));
     assert!(connect_quic(ca.client(), listen, "new.test").await.is_err(), "new.test has no certificate yet");
-    let mut next = AppConfig { generation: 2, ..app.clone() };
+    let mut next = App { generation: 2, ..app.clone() };
     next.pools.insert("default".into(), pool(&[two.address]));
     next.ports.truncate(1);
     let next = with_http3(next, ca.tls(&["new"]));
@@ -527,7 +529,7 @@ async fn a_hot_restart_passes_the_sockets_and_the_old_process_keeps_its_connecti
     let next = proxy();
     next.await_sockets();
     let (mut app, _) = app(Protocol::Http, &[two.address]);
-    app.ports[0].port = listen.port();
+    app.ports[0].listen.port = listen.port();
     next.prepare(with_http3(app, ca.tls(&["web"]))).await.unwrap();
     next.inherit(old.hand_off_sockets().unwrap()).unwrap();
     next.serve("web", 1).unwrap();
@@ -582,7 +584,7 @@ async fn a_request_for_an_app_without_http3_does_not_fall_to_the_app_with_the_wh
     for (name, host) in [("front", "a.test"), ("api", "a.test/api")] {
         let (mut app, _) = app(Protocol::Http, &[origin.address]);
         app.app = name.into();
-        (app.ports[0].port, app.ports[0].hosts) = (listen.port(), vec![host.to_owned()]);
+        (app.ports[0].listen.port, app.ports[0].listen.hosts) = (listen.port(), vec![host.to_owned()]);
         let mut app = with_http3(app, ca.tls(&["a"]));
         app.ports.retain(|port| name == "front" || port.protocol != Protocol::Http3);
         serve(&proxy, &app).await;
@@ -604,7 +606,7 @@ async fn apps_share_a_port_by_sni() {
         ca.issue(name, &[&host]);
         let (mut app, _) = app(Protocol::Http, &[origin.address]);
         app.app = name.into();
-        (app.ports[0].port, app.ports[0].hosts) = (listen.port(), vec![host]);
+        (app.ports[0].listen.port, app.ports[0].listen.hosts) = (listen.port(), vec![host]);
         serve(&proxy, &with_http3(app, ca.tls(&[name]))).await;
     }
     for name in ["a", "b"] {
@@ -631,7 +633,7 @@ async fn an_app_with_mtls_requires_a_client_certificate() {
     let (_directory, root) = staff.root_file();
     let proxy = proxy();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    let tls = TlsConfig { client_ca: Some(root), ..ca.tls(&["web"]) };
+    let tls = TlsSettings { client_ca: Some(root), ..ca.tls(&["web"]) };
     serve(&proxy, &with_http3(app, tls)).await;
     let trusted = connect_quic(ca.client().with_client_cert(&staff, "me"), listen, "web.test").await.unwrap();
     assert_eq!(Client::over(trusted).await.get("/").await, (200, "in".into()));
@@ -649,16 +651,19 @@ async fn limits_and_access_rules_of_an_app_apply_to_http3() {
     ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.limits.max_body_bytes = 10;
+    app.limits.max_body_size = 10;
     let app = with_http3(app, ca.tls(&["web"]));
     serve(&proxy, &app).await;
     let client = Client::new(&ca, listen).await;
     assert_eq!(client.get("/").await.0, 200);
     let post = Request::post("https://web.test/").header("content-length", "11").body(()).unwrap();
     assert_eq!(client.send_request(post, b"eleven byte").await.unwrap().0.status(), 413);
-    let denied = AppConfig {
+    let denied = App {
         generation: 2,
-        access: AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() },
+        access: AccessSettings {
+            spec: Access { deny: vec!["127.0.0.0/8".parse().unwrap()], ..Access::default() },
+            ..AccessSettings::default()
+        },
         ..app
     };
     serve(&proxy, &denied).await;
@@ -697,7 +702,7 @@ async fn chromium_loads_a_page_and_gets_an_early_413() {
     let certificate = ca.issue("web", &["web.test"]);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.limits.max_body_bytes = 1 << 20;
+    app.limits.max_body_size = 1 << 20;
     serve(&proxy, &with_http3(app, ca.tls(&["web"]))).await;
     let (_, parsed) = x509_parser::parse_x509_certificate(&certificate).unwrap();
     let key = STANDARD.encode(Sha256::digest(parsed.public_key().raw));

@@ -2,7 +2,7 @@
 
 use std::{net::UdpSocket, time::Duration};
 
-use flotilla_proxy::config::Protocol;
+use flotilla_proxy::model::Protocol;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream, VarInt};
 use tokio::time::timeout;
 

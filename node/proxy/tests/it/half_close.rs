@@ -4,13 +4,13 @@
 use std::{io, io::Read, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        CompressionConfig,
+    App, Proxy,
+    model::{
         Protocol::{self, Http, Tcp},
-        TlsConfig,
+        TlsSettings,
     },
 };
+use flotilla_spec::Compression;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -30,7 +30,7 @@ const SETTLE_TIME: Duration = Duration::from_millis(50);
 async fn start_proxy_with(
     protocol: Protocol,
     origin: &Origin,
-    change: impl FnOnce(&mut AppConfig),
+    change: impl FnOnce(&mut App),
 ) -> (Proxy, std::net::SocketAddr) {
     let proxy = proxy();
     let (mut config, listen) = app(protocol, &[origin.address]);
@@ -117,7 +117,7 @@ async fn a_tls_client_may_half_close_with_and_without_close_notify() {
     let body = random_bytes(1 << 20, 22);
     let origin = slow_origin(body.clone()).await;
     for protocol in [Http, Tcp] {
-        let config: TlsConfig = ca.tls(&["web"]);
+        let config: TlsSettings = ca.tls(&["web"]);
         let (_proxy, listen) =
             start_proxy_with(protocol, &origin, |app| app.ports[0].tls = Some(config)).await;
         for sends_close_notify in [true, false] {
@@ -233,8 +233,7 @@ async fn data_that_an_origin_sent_before_aborting_arrives_before_the_error() {
         ] {
             let origin = Origin::respond_once(response, after).await;
             let (_proxy, listen) =
-                start_proxy_with(Http, &origin, |app| app.compression = Some(CompressionConfig::default()))
-                    .await;
+                start_proxy_with(Http, &origin, |app| app.compression = Some(Compression::default())).await;
             let mut client = connect(listen).await;
             send(&mut client, request).await;
             // The client starts reading only after the origin has closed.

@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use flotilla_proxy::config::Protocol;
+use flotilla_proxy::model::Protocol;
 
 use crate::{namespace, support::*};
 
@@ -16,7 +16,7 @@ async fn a_socket_that_is_left_behind_takes_no_more_clients() {
     let (before, after) = (Origin::http("old").await, Origin::http("new").await);
     let ((mut app, listen), old, new) = (app(Protocol::Http, &[before.address]), proxy(), proxy());
     serve(&old, &app).await;
-    app.ports[0].address = Ipv4Addr::UNSPECIFIED.into();
+    app.ports[0].listen.address = Ipv4Addr::UNSPECIFIED.into();
     app.pools.insert("default".into(), pool(&[after.address]));
     new.await_sockets();
     new.prepare(app.clone()).await.unwrap();

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use flotilla_proxy::{
-    AppConfig,
-    config::{MirrorConfig, PathMatch, Protocol::Http, RouteConfig},
+    App,
+    model::{EditConfig, PathMatch, Protocol::Http, RouteSettings},
 };
+use flotilla_spec::Mirror;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -34,7 +35,7 @@ async fn send_via_proxy(
 
 async fn connect_to_new_proxy(
     origin: &Origin,
-    change: impl FnOnce(&mut AppConfig),
+    change: impl FnOnce(&mut App),
 ) -> (flotilla_proxy::Proxy, TcpStream) {
     let proxy = proxy();
     let (mut config, listen) = app(Http, &[origin.address]);
@@ -82,9 +83,9 @@ async fn routes_select_the_pool_and_unmatched_requests_get_404() {
         let default = app.pools.remove("default").unwrap();
         app.pools.insert("web".into(), default);
         app.pools.insert("api".into(), pool(&[api.address]));
-        let route = |name: &str, path: &str| RouteConfig {
-            path: Some(PathMatch::Prefix(path.into())),
-            ..RouteConfig::hosts(name, Vec::<String>::new(), name)
+        let route = |name: &str, path: &str| RouteSettings {
+            paths: vec![PathMatch::Prefix(path.into())],
+            ..RouteSettings::hosts(name, Vec::<String>::new(), name)
         };
         app.routes = vec![route("api", "/api"), route("web", "/web")];
     })
@@ -311,9 +312,10 @@ async fn pipelined_uploads_arrive_intact_whether_spliced_or_copied() {
     for is_mirrored in [false, true] {
         if is_mirrored {
             app.generation += 1;
-            let mirror = MirrorConfig { pool: "default".to_owned(), percent: 100, body_bytes_max: 8 << 20 };
-            app.routes =
-                vec![RouteConfig { mirror: Some(mirror), ..RouteConfig::hosts("all", ["a"], "default") }];
+            let mirror = Mirror { pool: "default".to_owned(), percent: 100, max_body_size: 8 << 20 };
+            app.routes = vec![modified(RouteSettings::hosts("all", ["a"], "default"), |it| {
+                it.spec.mirror = Some(mirror)
+            })];
             serve(&proxy, &app).await;
         }
         let mut client = connect(listen).await;
@@ -513,7 +515,7 @@ async fn a_body_over_the_limit_is_rejected_with_or_without_content_length() {
         "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 11\r\n\r\n",
         "PUT / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\nb\r\n01234567890\r\n0\r\n\r\n",
     ] {
-        let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.limits.max_body_bytes = 10).await;
+        let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.limits.max_body_size = 10).await;
         send(&mut client, request).await;
         assert_eq!(status(&read_response(&mut client).await.0), 413, "{request:?}");
         assert_eq!(read_to_end(&mut client).await.unwrap(), b"");
@@ -523,7 +525,7 @@ async fn a_body_over_the_limit_is_rejected_with_or_without_content_length() {
 #[tokio::test]
 async fn a_client_that_reads_only_after_its_upload_still_gets_the_413() {
     let origin = Origin::new(|stream| Box::pin(hold(stream))).await;
-    let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.limits.max_body_bytes = 10).await;
+    let (_proxy, mut client) = connect_to_new_proxy(&origin, |app| app.limits.max_body_size = 10).await;
     let body = vec![b'x'; 32 * MIB];
     send(&mut client, format!("PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", body.len())).await;
     send(&mut client, body).await;
@@ -740,7 +742,6 @@ async fn a_default_response_header_yields_to_that_of_the_target() {
 
 #[tokio::test]
 async fn response_rules_apply_to_interim_responses_and_host_headers_to_errors() {
-    use flotilla_proxy::config::{EditConfig, RouteConfig};
     let upgrade = "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: chat\r\n\r\n";
     let set = vec![("x-frame-options".to_owned(), "DENY".to_owned())];
     for (request, response, expected) in [
@@ -752,8 +753,8 @@ async fn response_rules_apply_to_interim_responses_and_host_headers_to_errors() 
         let (_proxy, listen) = crate::route::serve_http_app(&origin, |app| {
             let response_headers =
                 EditConfig { set: set.clone(), add: vec![], remove: vec!["x-internal".into()] };
-            let all = RouteConfig { response_headers, ..crate::route::route("all", "/") };
-            app.routes = vec![all, RouteConfig::host_headers(set.clone())];
+            let all = RouteSettings { response_headers, ..crate::route::route("all", "/") };
+            (app.routes, app.host_headers) = (vec![all], set.clone());
         })
         .await;
         let mut client = connect(listen).await;
@@ -803,7 +804,7 @@ async fn an_idle_connection_is_closed_as_the_target_announces() {
     })
     .await;
     let (_proxy, listen) = crate::route::serve_http_app(&origin, |app| {
-        app.pools.values_mut().for_each(|pool| pool.idle_timeout = 100 * TIMEOUT);
+        app.pools.values_mut().for_each(|pool| pool.upstream.idle_timeout = 100 * TIMEOUT);
     })
     .await;
     assert_eq!(get(&mut connect(listen).await, "/").await.0, 200);
@@ -889,7 +890,7 @@ async fn a_connection_that_is_not_reused_ends_cleanly_and_frees_its_port() {
         let target = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (proxy, (mut app, listen)) =
             (proxy_with(|config| config.workers = 1), app(Http, &[target.local_addr().unwrap()]));
-        app.pools.get_mut("default").unwrap().max_idle = max_idle;
+        app.pools.get_mut("default").unwrap().upstream.max_idle = max_idle;
         serve(&proxy, &app).await;
         let exchange = async || {
             let mut client = connect(listen).await;

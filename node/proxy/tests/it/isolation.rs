@@ -16,13 +16,11 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig,
+    App,
     access_log::Record,
-    config::{
-        CompressionConfig, ErrorPageConfig, LogConfig, LogFormat, LogTo, PathMatch, PoolConfig, PortConfig,
-        Protocol, RouteConfig, TraceConfig, UpstreamProtocol,
-    },
+    model::{LogSettings, LogTo, PathMatch, PortSettings, Protocol, RouteSettings},
 };
+use flotilla_spec::{Compression, ErrorPage, Log, LogFormat, Trace, UpstreamProtocol};
 use futures_util::future::join_all;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -228,17 +226,17 @@ async fn http2_target(stream: TcpStream, received: Received) {
     }
 }
 
-struct App {
+struct Tenant {
     name: &'static str,
-    config: AppConfig,
+    config: App,
     plain: SocketAddr,
     secure: SocketAddr,
     received: Received,
     _targets: [Origin; 2],
 }
 
-impl App {
-    async fn new(name: &'static str, format: LogFormat, log: &Path, ca: &TestCa) -> App {
+impl Tenant {
+    async fn new(name: &'static str, format: LogFormat, log: &Path, ca: &TestCa) -> Tenant {
         let received = Received::default();
         let (one, two) = (Arc::clone(&received), Arc::clone(&received));
         let http1 = Origin::new(move |stream| Box::pin(http1_target(stream, Arc::clone(&one)))).await;
@@ -246,24 +244,31 @@ impl App {
         let (config, secure) = app(Protocol::Http, &[http1.address]);
         let (mut config, plain) = (with_http3(config, ca.tls(&["web"])), free_addr());
         config.app = name.into();
-        config.ports.push(PortConfig::new(plain, Protocol::Http));
-        config
-            .pools
-            .insert("h2".into(), PoolConfig { protocol: UpstreamProtocol::Http2, ..pool(&[http2.address]) });
+        config.ports.push(PortSettings::new(plain, Protocol::Http));
+        config.pools.insert(
+            "h2".into(),
+            modified(pool(&[http2.address]), |it| it.upstream.protocol = UpstreamProtocol::Http2),
+        );
         let path = Some(PathMatch::Prefix("/h2".into()));
-        config.routes = vec![RouteConfig { path, ..RouteConfig::hosts("h2", [""; 0], "h2") }];
+        config.routes =
+            vec![RouteSettings { paths: Vec::from_iter(path), ..RouteSettings::hosts("h2", [""; 0], "h2") }];
         let headers = ["user-agent", "referer", "cookie"].map(str::to_owned).to_vec();
         let to = LogTo::File(log.join(name));
-        config.log = Some(Arc::new(LogConfig { format, to, headers, ..LogConfig::default() }));
-        config.trace = Some(TraceConfig { sample: 1.0 });
-        config.compression = Some(CompressionConfig { bytes_min: 0, ..CompressionConfig::default() });
-        config.error_pages = vec![ErrorPageConfig {
-            statuses: vec![(400, 599)],
-            content_type: "text/plain".into(),
-            body: format!("error page of {name}").into(),
-            of_endpoints: true,
+        config.log = Some(Arc::new(LogSettings {
+            spec: Log { format, headers, ..Log::default() },
+            to,
+            ..LogSettings::default()
+        }));
+        config.trace = Some(Trace { sample: 1.0 });
+        config.compression = Some(Compression { min_size: 0, ..Compression::default() });
+        config.error_pages = vec![ErrorPage {
+            status: vec![(400, 599)],
+            media_type: "text/plain".into(),
+            body: format!("error page of {name}"),
+            targets: true,
+            ..ErrorPage::default()
         }];
-        App { name, config, plain, secure, received, _targets: [http1, http2] }
+        Tenant { name, config, plain, secure, received, _targets: [http1, http2] }
     }
 
     /// Runs one test client: sends its requests through the proxy and checks the responses.
@@ -319,8 +324,8 @@ async fn no_output_contains_data_from_another_request() {
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut tap, mut traces) = (proxy.watch_log(""), proxy.traces());
     let apps = [
-        App::new(APPS[0], LogFormat::Combined, logs.path(), &ca).await,
-        App::new(APPS[1], LogFormat::Json, logs.path(), &ca).await,
+        Tenant::new(APPS[0], LogFormat::Combined, logs.path(), &ca).await,
+        Tenant::new(APPS[1], LogFormat::Json, logs.path(), &ca).await,
     ];
     let mut clients = Vec::new();
     for app in &apps {

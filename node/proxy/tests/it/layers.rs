@@ -12,9 +12,9 @@ use std::{
 use ::http::{HeaderValue, Request, Response, StatusCode};
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig, Extensions, Layers, Proxy, ProxyConfig,
-    config::Protocol,
+    App, Extensions, Layers, Proxy, ProxyConfig,
     layers::{LayerBody, Next},
+    model::Protocol,
 };
 use tower::{
     Layer, Service,
@@ -83,7 +83,7 @@ async fn start_with_layers(origin: &Origin, layers: Layers, names: &[&str]) -> (
     let config = ProxyConfig { workers: 2, ..ProxyConfig::default() };
     let proxy = Proxy::start_with(config, Extensions { layers, ..Extensions::default() }).unwrap();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    let app = AppConfig { layers: names.iter().map(|name| (*name).to_owned()).collect(), ..app };
+    let app = App { layers: names.iter().map(|name| (*name).to_owned()).collect(), ..app };
     serve(&proxy, &app).await;
     (proxy, listen)
 }
@@ -180,6 +180,6 @@ async fn a_layer_may_respond_directly_and_a_failing_layer_causes_a_500() {
 async fn an_unregistered_layer_is_rejected_before_serving() {
     let proxy = proxy();
     let (app, _) = app(Protocol::Http, &[free_addr()]);
-    let error = proxy.prepare(AppConfig { layers: vec!["geo".into()], ..app }).await.unwrap_err().to_string();
+    let error = proxy.prepare(App { layers: vec!["geo".into()], ..app }).await.unwrap_err().to_string();
     assert!(error.contains("there is no layer `geo`"), "{error}");
 }

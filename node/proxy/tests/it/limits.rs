@@ -12,12 +12,10 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        AccessConfig, Http2Limits, Limits, Protocol, ProxyProtocol, RateConfig, RateKey, RetryConfig,
-        RouteConfig,
-    },
+    App, Proxy,
+    model::{AccessSettings, Http2Limits, Protocol, RouteSettings, StickyCookieConfig, StickyKey},
 };
+use flotilla_spec::{Access, Limits, ProxyMode, Rate, RateKey, Retry};
 use tokio::{
     io::AsyncReadExt,
     net::TcpStream,
@@ -84,7 +82,7 @@ impl GatedOrigin {
     }
 }
 
-async fn start_with_limits(origins: &[&GatedOrigin], limits: Limits) -> (Proxy, AppConfig, SocketAddr) {
+async fn start_with_limits(origins: &[&GatedOrigin], limits: Limits) -> (Proxy, App, SocketAddr) {
     let proxy = proxy();
     let addresses: Vec<_> = origins.iter().map(|gated| gated.origin.address).collect();
     let (mut config, listen) = app(Protocol::Http, &addresses);
@@ -249,9 +247,8 @@ async fn each_client_has_its_own_rate_limit() {
     let origin = Origin::http("fine").await;
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
-    let rate = |key| {
-        Some(RateConfig { key, per_second: 1, per: HOUR, burst: 3, max_keys: 1000, ..RateConfig::default() })
-    };
+    let rate =
+        |key| Some(Rate { key, per_second: 1, per: HOUR, burst: 3, max_keys: 1000, ..Rate::default() });
     config.limits.rate = rate(RateKey::Header("x-key".to_owned()));
     serve(&proxy, &config).await;
     let mut client = connect(listen).await;
@@ -274,12 +271,12 @@ async fn each_client_has_its_own_rate_limit() {
     assert_eq!(keyless.each_ref().map(|head| status(head)), [200, 200, 200, 429]);
     // A new generation with the same rate limit keeps the counters.
     config.generation = 2;
-    config.retry = RetryConfig { attempts: 2, ..RetryConfig::default() };
+    config.retry = Retry { attempts: 2, ..Retry::default() };
     serve(&proxy, &config).await;
     assert_eq!(status(&send_with("y: e").await), 429);
     // With a per-route rate limit, all clients of a route share one counter.
     config.generation = 3;
-    config.routes = vec![RouteConfig::hosts("a", ["a"], "default")];
+    config.routes = vec![RouteSettings::hosts("a", ["a"], "default")];
     config.limits.rate = rate(RateKey::Route);
     serve(&proxy, &config).await;
     let routed = [
@@ -300,7 +297,10 @@ async fn a_new_deny_rule_closes_existing_connections() {
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.0, 200);
     config.generation = 2;
-    config.access = AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() };
+    config.access = AccessSettings {
+        spec: Access { deny: vec!["127.0.0.0/8".parse().unwrap()], ..Access::default() },
+        ..AccessSettings::default()
+    };
     serve(&proxy, &config).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
     let head = read_response(&mut client).await.0;
@@ -318,9 +318,9 @@ async fn the_client_hello_and_proxy_header_timeouts_are_configurable() {
             config.hello_timeout = hello_timeout;
         });
         let (mut config, listen) = app(Protocol::Tcp, &[origin.address]);
-        config.ports[0].proxy_protocol = ProxyProtocol::Accept;
-        config.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
-        config.routes = vec![RouteConfig::hosts("a", ["a.test"], "default")];
+        config.ports[0].listen.proxy_protocol = ProxyMode::Accept;
+        config.ports[0].listen.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+        config.routes = vec![RouteSettings::hosts("a", ["a.test"], "default")];
         serve(&proxy, &config).await;
         (proxy, listen)
     };
@@ -388,12 +388,11 @@ async fn each_worker_releases_memory_while_idle() {
     eventually("both workers release memory", || WORKERS.lock().unwrap().len() == 2).await;
 }
 
-fn make_sticky(config: &mut AppConfig) {
-    config.pools.get_mut("default").unwrap().sticky_cookie =
-        Some(flotilla_proxy::config::StickyCookieConfig {
-            cookie: flotilla_spec::StickyCookie::new("srv"),
-            key: flotilla_proxy::config::StickyKey::default(),
-        });
+fn make_sticky(config: &mut App) {
+    config.pools.get_mut("default").unwrap().sticky_cookie = Some(StickyCookieConfig {
+        cookie: flotilla_spec::StickyCookie::new("srv"),
+        key: StickyKey::default(),
+    });
 }
 
 #[tokio::test]
@@ -403,7 +402,7 @@ async fn a_request_that_waits_for_a_sticky_target_holds_no_place_of_the_app() {
     config.limits = Limits { max_in_flight: 2, target_hard: 1, pending_timeout: HOUR, ..Limits::default() };
     make_sticky(&mut config);
     config.pools.insert("quick".to_owned(), pool(&[quick.address]));
-    config.routes = vec![RouteConfig::hosts("quick", ["test"], "quick")];
+    config.routes = vec![RouteSettings::hosts("quick", ["test"], "quick")];
     serve(&proxy, &config).await;
     let mut clients = [connect(listen).await, connect(listen).await];
     for (client, requests) in clients.iter_mut().zip(1..) {
@@ -424,9 +423,9 @@ async fn a_request_that_has_waited_for_a_sticky_target_gets_the_next_place_of_th
     let (mut config, listen) = app(Protocol::Http, &[sticky.origin.address]);
     config.limits = Limits { max_in_flight: 2, pending_timeout: HOUR, ..Limits::default() };
     make_sticky(&mut config);
-    config.pools.get_mut("default").unwrap().target_hard = Some(1);
+    config.pools.get_mut("default").unwrap().limits.target_hard = Some(1);
     config.pools.insert("other".to_owned(), pool(&[other.origin.address]));
-    config.routes = vec![RouteConfig::hosts("other", ["other"], "other")];
+    config.routes = vec![RouteSettings::hosts("other", ["other"], "other")];
     serve(&proxy, &config).await;
     let mut clients = Vec::new();
     // The second request waits for its target, and the last two for the app.

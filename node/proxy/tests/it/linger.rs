@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use flotilla_proxy::{AppConfig, config::Protocol};
+use flotilla_proxy::{App, model::Protocol};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpSocket, TcpStream},
@@ -36,8 +36,8 @@ async fn download_origin() -> Origin {
     Origin::respond_once(response_of(SIZE), AfterResponse::Close).await
 }
 
-fn with_send_buffer((mut app, listen): (AppConfig, SocketAddr), bytes: usize) -> (AppConfig, SocketAddr) {
-    app.ports[0].socket.send_buffer = bytes;
+fn with_send_buffer((mut app, listen): (App, SocketAddr), bytes: usize) -> (App, SocketAddr) {
+    app.ports[0].listen.socket.send_buffer = bytes as u64;
     (app, listen)
 }
 
@@ -329,7 +329,7 @@ async fn the_queued_end_of_a_response_outlasts_the_timeout_of_a_lingering_close(
     let proxy = proxy();
     let (mut app, listen) = with_send_buffer(app(Protocol::Http, &[origin.address]), 4 << 10);
     app.timeouts.idle = Duration::from_secs(1);
-    app.pools.get_mut("default").unwrap().max_idle = 0;
+    app.pools.get_mut("default").unwrap().upstream.max_idle = 0;
     serve(&proxy, &app).await;
     // With one of these sizes, the last write is the first that does not fit into the socket buffers.
     let mut clients = Vec::new();

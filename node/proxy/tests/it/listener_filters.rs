@@ -4,12 +4,10 @@
 use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig,
-    config::{
-        AccessConfig, PortConfig, Protocol, ProxyProtocol, ProxyVersion, RespondConfig, RouteConfig, RouteTo,
-        TlsConfig, TlsVersion,
-    },
+    App,
+    model::{AccessSettings, Action, PortSettings, Protocol, RespondConfig, RouteSettings, TlsSettings},
 };
+use flotilla_spec::{Access, ProxyMode, SendProxy, TlsVersion};
 use rustls::{ProtocolVersion, SupportedProtocolVersion};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -17,7 +15,7 @@ use crate::{support::*, tls_support::*};
 
 const V12: &[&SupportedProtocolVersion] = &[&rustls::version::TLS12];
 
-fn with_tls(mut app: AppConfig, tls: TlsConfig) -> AppConfig {
+fn with_tls(mut app: App, tls: TlsSettings) -> App {
     app.ports[0].tls = Some(tls);
     app
 }
@@ -42,7 +40,7 @@ async fn tls_termination_forwards_data_and_eof_in_both_directions() {
     let origin = Origin::echo().await;
     let proxy = proxy();
     let (app, listen) = app(Protocol::Tcp, &[origin.address]);
-    let config = TlsConfig { alpn: vec!["echo".to_owned()], ..ca.tls(&["web"]) };
+    let config = modified(ca.tls(&["web"]), |it| it.spec.alpn = vec!["echo".to_owned()]);
     serve(&proxy, &with_tls(app, config)).await;
     for (versions, want) in
         [(rustls::ALL_VERSIONS, ProtocolVersion::TLSv1_3), (V12, ProtocolVersion::TLSv1_2)]
@@ -135,7 +133,7 @@ async fn a_tls_session_is_resumed_on_any_worker_and_after_a_traffic_shift() {
             assert!(is_resumed(&next));
         }
         app.generation += 1;
-        app.ports[0].tls.as_mut().unwrap().alpn.push(format!("unused-{}", app.generation));
+        app.ports[0].tls.as_mut().unwrap().spec.alpn.push(format!("unused-{}", app.generation));
         serve(&proxy, &app).await;
         let mut after = tls(&connector, listen, "web.test").await.unwrap();
         assert_eq!(round_trip(&mut after, "x").await, "x");
@@ -153,8 +151,9 @@ async fn the_minimum_version_and_client_certificates_are_enforced() {
     let origin = Origin::echo().await;
     let proxy = proxy();
     let (app, listen) = app(Protocol::Tcp, &[origin.address]);
-    let tls_config =
-        TlsConfig { min_version: TlsVersion::V13, client_ca: Some(client_ca), ..ca.tls(&["web"]) };
+    let tls_config = modified(TlsSettings { client_ca: Some(client_ca), ..ca.tls(&["web"]) }, |it| {
+        it.spec.min_version = TlsVersion::V13
+    });
     serve(&proxy, &with_tls(app, tls_config)).await;
     let old = ca.client().with_versions(V12).with_client_cert(&ca, "friend").connector();
     assert!(tls(&old, listen, "web.test").await.is_err());
@@ -208,8 +207,8 @@ async fn an_unusable_certificate_is_reported_before_traffic_shifts() {
     }
 }
 
-fn host_route(name: &str, host: &str, pool: &str) -> RouteConfig {
-    RouteConfig::hosts(name, [host], pool)
+fn host_route(name: &str, host: &str, pool: &str) -> RouteSettings {
+    RouteSettings::hosts(name, [host], pool)
 }
 
 #[tokio::test]
@@ -269,9 +268,9 @@ async fn raw_echo_origin() -> Origin {
     .await
 }
 
-fn enable_proxy_protocol(app: &mut AppConfig, mode: ProxyProtocol) {
-    app.ports[0].proxy_protocol = mode;
-    app.ports[0].trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
+fn enable_proxy_protocol(app: &mut App, mode: ProxyMode) {
+    app.ports[0].listen.proxy_protocol = mode;
+    app.ports[0].listen.trusted_proxies = vec!["127.0.0.1/32".parse().unwrap()];
 }
 
 async fn exchange(listen: SocketAddr, sent: &[u8]) -> std::io::Result<String> {
@@ -286,8 +285,8 @@ async fn the_client_address_from_a_trusted_proxy_is_forwarded() {
     let origin = raw_echo_origin().await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Require);
-    app.pools.get_mut("default").unwrap().send_proxy = Some(ProxyVersion::V1);
+    enable_proxy_protocol(&mut app, ProxyMode::Require);
+    app.pools.get_mut("default").unwrap().upstream.send_proxy = SendProxy::V1;
     serve(&proxy, &app).await;
     let line = "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\n";
     assert_eq!(exchange(listen, format!("{line}hi!").as_bytes()).await.unwrap(), format!("{line}hi"));
@@ -310,10 +309,10 @@ async fn the_client_address_from_a_trusted_proxy_is_forwarded() {
 
 #[tokio::test]
 async fn a_generation_without_the_proxy_protocol_knows_that_headers_still_arrive() {
-    for mode in [ProxyProtocol::Accept, ProxyProtocol::Require] {
+    for mode in [ProxyMode::Accept, ProxyMode::Require] {
         let (origin, proxy) = (raw_echo_origin().await, proxy());
         let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-        let plain = AppConfig { generation: 2, ..app.clone() };
+        let plain = App { generation: 2, ..app.clone() };
         enable_proxy_protocol(&mut app, mode);
         serve(&proxy, &app).await;
         proxy.prepare(plain).await.unwrap();
@@ -332,8 +331,8 @@ async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
     let origin = raw_echo_origin().await;
     let proxy = proxy_with(|config| config.proxy_header_timeout = TIMEOUT * 3);
     let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
-    app.pools.get_mut("default").unwrap().send_proxy = Some(ProxyVersion::V1);
+    enable_proxy_protocol(&mut app, ProxyMode::Accept);
+    app.pools.get_mut("default").unwrap().upstream.send_proxy = SendProxy::V1;
     serve(&proxy, &app).await;
     let line = "PROXY TCP4 192.0.2.7 198.51.100.1 1234 80\r\n";
     assert_eq!(exchange(listen, format!("{line}hi!").as_bytes()).await.unwrap(), format!("{line}hi"));
@@ -353,7 +352,7 @@ async fn accept_mode_serves_connections_with_and_without_a_proxy_header() {
     let greeter = Origin::greeter("220 ready").await;
     let proxy = proxy_with(|config| config.proxy_header_timeout = Duration::from_millis(300));
     let (mut app, listen) = crate::support::app(Protocol::Tcp, &[greeter.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
+    enable_proxy_protocol(&mut app, ProxyMode::Accept);
 
     serve(&proxy, &app).await;
     assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"220 ready");
@@ -364,7 +363,7 @@ async fn a_late_optional_proxy_header_is_not_read_as_a_request() {
     let (origin, timeout) = (Origin::http("ok").await, Duration::from_millis(50));
     let proxy = proxy_with(|config| config.proxy_header_timeout = timeout);
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
+    enable_proxy_protocol(&mut app, ProxyMode::Accept);
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     // A silent connection may be accepted only after a second.
@@ -377,12 +376,11 @@ async fn a_late_optional_proxy_header_is_not_read_as_a_request() {
 async fn a_proxy_header_from_an_untrusted_peer_is_not_parsed() {
     let origin = raw_echo_origin().await;
     let proxy = proxy();
-    for (mode, want) in [(ProxyProtocol::Accept, Some("PROXY UNKNOWN\r\nhi")), (ProxyProtocol::Require, None)]
-    {
+    for (mode, want) in [(ProxyMode::Accept, Some("PROXY UNKNOWN\r\nhi")), (ProxyMode::Require, None)] {
         let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
         enable_proxy_protocol(&mut app, mode);
         app.app = format!("{mode:?}").into();
-        app.ports[0].trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+        app.ports[0].listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
         serve(&proxy, &app).await;
         let got = exchange(listen, b"PROXY UNKNOWN\r\nhi!").await.ok();
         assert_eq!(got.as_deref(), want, "{mode:?}");
@@ -393,12 +391,14 @@ async fn a_proxy_header_from_an_untrusted_peer_is_not_parsed() {
 async fn an_http_port_skips_the_proxy_header_of_an_untrusted_peer() {
     let (origin, proxy) = (raw_echo_origin().await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
-    app.ports[0].trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
-    app.access.deny = vec!["192.0.2.1/32".parse().unwrap()];
+    enable_proxy_protocol(&mut app, ProxyMode::Accept);
+    app.ports[0].listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+    app.access.spec.deny = vec!["192.0.2.1/32".parse().unwrap()];
     let pong = RespondConfig { status: 200, headers: Vec::new(), body: "pong".to_owned() };
-    app.routes =
-        vec![RouteConfig { to: RouteTo::Respond(pong), ..RouteConfig::hosts("all", ["a"], "default") }];
+    app.routes = vec![RouteSettings {
+        action: Action::Respond(pong),
+        ..RouteSettings::hosts("all", ["a"], "default")
+    }];
     serve(&proxy, &app).await;
     let mut stream = connect(listen).await;
     send(&mut stream, "PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\nGET / HTTP/1.0\r\nHost: a\r\n\r\n").await;
@@ -410,7 +410,7 @@ async fn a_proxy_that_sends_no_header_in_time_is_reset() {
     let origin = raw_echo_origin().await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Accept);
+    enable_proxy_protocol(&mut app, ProxyMode::Accept);
     serve(&proxy, &app).await;
     let mut slow = connect(listen).await;
     send(&mut slow, "PROXY TCP4 192").await;
@@ -423,8 +423,8 @@ async fn limits_and_access_lists_apply_to_the_client_and_not_to_the_load_balance
     let origin = Origin::echo().await;
     let proxy = proxy_with(|config| config.max_connections_per_source = 2);
     let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-    enable_proxy_protocol(&mut app, ProxyProtocol::Require);
-    app.access.deny = vec!["192.0.2.0/25".parse().unwrap()];
+    enable_proxy_protocol(&mut app, ProxyMode::Require);
+    app.access.spec.deny = vec!["192.0.2.0/25".parse().unwrap()];
     serve(&proxy, &app).await;
     let from = |client: &str| format!("PROXY TCP4 {client} 198.51.100.1 1234 80\r\nx");
     let open = |client: &'static str| async move {
@@ -453,10 +453,13 @@ async fn only_allowed_clients_are_admitted_and_access_lists_update_in_place() {
         ("10.0.0.0/8", None, false),
         ("0.0.0.0/0", Some("10.0.0.0/8"), true),
     ] {
-        app.access = AccessConfig {
-            allow: vec![allow.parse().unwrap()],
-            deny: deny.into_iter().map(|deny| deny.parse().unwrap()).collect(),
-            ..AccessConfig::default()
+        app.access = AccessSettings {
+            spec: Access {
+                allow: vec![allow.parse().unwrap()],
+                deny: deny.into_iter().map(|deny| deny.parse().unwrap()).collect(),
+                ..Access::default()
+            },
+            ..AccessSettings::default()
         };
         serve(&proxy, &app).await;
         app.generation += 1;
@@ -474,7 +477,7 @@ async fn the_per_source_connection_limit_spans_all_generations_of_an_app() {
     let origin = Origin::echo().await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Tcp, &[origin.address]);
-    app.limits.max_connections_per_source = 2;
+    app.limits.max_connections_per_ip = 2;
     serve(&proxy, &app).await;
     let mut first = connect(listen).await;
     assert_eq!(round_trip(&mut first, "x").await, "x");
@@ -492,8 +495,9 @@ async fn the_per_source_connection_limit_spans_all_generations_of_an_app() {
 #[tokio::test]
 async fn proxy_protocol_without_trusted_proxies_is_rejected() {
     let (mut app, listen) = app(Protocol::Tcp, &["127.0.0.1:1".parse().unwrap()]);
-    app.ports =
-        vec![PortConfig { proxy_protocol: ProxyProtocol::Accept, ..PortConfig::new(listen, Protocol::Tcp) }];
+    app.ports = vec![modified(PortSettings::new(listen, Protocol::Tcp), |it| {
+        it.listen.proxy_protocol = ProxyMode::Accept
+    })];
     let error = proxy().prepare(app).await.unwrap_err();
     assert!(error.to_string().contains("has no trusted proxies"), "{error}");
 }
@@ -570,8 +574,8 @@ async fn a_denied_client_gets_an_acme_challenge_and_nothing_else() {
     ca.issue("web", &["web.test"]);
     let certificate = ca.issue("challenge", &["web.test"]);
     let (mut app, plain) = app(Protocol::Http, &[origin.address]);
-    app.ports.push(PortConfig { tls: Some(ca.tls(&["web"])), ..PortConfig::new(secure, Protocol::Http) });
-    app.access.allow = vec!["10.0.0.0/8".parse().unwrap()];
+    app.ports.push(PortSettings { tls: Some(ca.tls(&["web"])), ..PortSettings::new(secure, Protocol::Http) });
+    app.access.spec.allow = vec!["10.0.0.0/8".parse().unwrap()];
     serve(&proxy, &app).await;
     let challenges = flotilla_proxy::AcmeChallenges {
         http: [("token".to_owned(), "proof".to_owned())].into(),

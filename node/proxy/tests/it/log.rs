@@ -3,10 +3,11 @@
 use std::{fs, path::Path, process::Stdio, sync::Arc, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
+    App, Proxy,
     access_log::{Kind, Reason},
-    config::{LogConfig, LogField, LogFormat, LogTo, Protocol},
+    model::{LogSettings, LogTo, Protocol},
 };
+use flotilla_spec::{Log, LogField, LogFormat, RedirectHttps, Trace};
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::{
@@ -17,8 +18,8 @@ use tokio::{
 
 use crate::{peers::program, support::*};
 
-fn with_log(app: AppConfig, log: LogConfig) -> AppConfig {
-    AppConfig { log: Some(Arc::new(log)), ..app }
+fn with_log(app: App, log: LogSettings) -> App {
+    App { log: Some(Arc::new(log)), ..app }
 }
 
 fn lines(path: &Path) -> Vec<String> {
@@ -32,7 +33,7 @@ fn json(path: &Path) -> Vec<Value> {
 async fn start_with_log(
     protocol: Protocol,
     origin: &Origin,
-    log: LogConfig,
+    log: LogSettings,
 ) -> (Proxy, std::net::SocketAddr) {
     let proxy = proxy();
     let (app, listen) = app(protocol, &[origin.address]);
@@ -44,11 +45,11 @@ async fn start_with_log(
 async fn each_request_is_logged_with_its_outcome() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
     let path = directory.path().join("logs/web.log");
-    let log = LogConfig {
+    let log = LogSettings {
+        spec: Log { headers: vec!["x-user".into()], ..Log::default() },
         to: LogTo::File(path.clone()),
-        headers: vec!["x-user".into()],
         node: "n1".into(),
-        ..LogConfig::default()
+        ..LogSettings::default()
     };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
@@ -87,7 +88,7 @@ async fn each_request_is_logged_with_its_outcome() {
 async fn a_request_whose_client_disconnects_during_a_pause_is_logged() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
     let path = directory.path().join("web.log");
-    let log = LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() };
+    let log = LogSettings { to: LogTo::File(path.clone()), ..LogSettings::default() };
     let (proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     crate::suspension::pause(&proxy, HOUR, 0);
     let mut client = connect(listen).await;
@@ -118,7 +119,11 @@ async fn request_and_trace_ids_are_kept_or_generated() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("web.log");
     let fields = vec![LogField::RequestId, LogField::TraceId];
-    let log = LogConfig { to: LogTo::File(path.clone()), fields, ..LogConfig::default() };
+    let log = LogSettings {
+        spec: Log { fields, ..Log::default() },
+        to: LogTo::File(path.clone()),
+        ..LogSettings::default()
+    };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
@@ -146,7 +151,11 @@ async fn request_and_trace_ids_are_kept_or_generated() {
 async fn a_tcp_session_is_logged_when_it_ends() {
     let (directory, echo) = (TempDir::new().unwrap(), Origin::echo().await);
     let path = directory.path().join("tcp.log");
-    let log = LogConfig { format: LogFormat::Logfmt, to: LogTo::File(path.clone()), ..LogConfig::default() };
+    let log = LogSettings {
+        spec: Log { format: LogFormat::Logfmt, ..Log::default() },
+        to: LogTo::File(path.clone()),
+        ..LogSettings::default()
+    };
     let (proxy, listen) = start_with_log(Protocol::Tcp, &echo, log.clone()).await;
     let mut client = connect(listen).await;
     send(&mut client, "hello").await;
@@ -204,7 +213,7 @@ async fn a_tunnel_is_logged_once_with_all_its_bytes() {
     .await;
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("web.log");
-    let log = LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() };
+    let log = LogSettings { to: LogTo::File(path.clone()), ..LogSettings::default() };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET /chat HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: x\r\n\r\n").await;
@@ -224,8 +233,11 @@ async fn a_tunnel_is_logged_once_with_all_its_bytes() {
 async fn a_log_file_is_reopened_after_a_rename() {
     let (directory, origin) = (TempDir::new().unwrap(), Origin::http("hello").await);
     let (path, old) = (directory.path().join("web.log"), directory.path().join("web.log.1"));
-    let log =
-        LogConfig { format: LogFormat::Combined, to: LogTo::File(path.clone()), ..LogConfig::default() };
+    let log = LogSettings {
+        spec: Log { format: LogFormat::Combined, ..Log::default() },
+        to: LogTo::File(path.clone()),
+        ..LogSettings::default()
+    };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     get(&mut client, "/before").await;
@@ -254,8 +266,11 @@ async fn syslog_messages_arrive_over_udp_and_tcp() {
     let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let fields = vec![LogField::Path];
-    let log =
-        |to| LogConfig { format: LogFormat::Logfmt, to, fields: fields.clone(), ..LogConfig::default() };
+    let log = |to| LogSettings {
+        spec: Log { format: LogFormat::Logfmt, fields: fields.clone(), ..Log::default() },
+        to,
+        ..LogSettings::default()
+    };
     let assert_syslog = |message: &str, end: &str| {
         let [priority, time, host, program, process, kind, data, text] =
             message.splitn(8, ' ').collect::<Vec<_>>().try_into().unwrap_or_else(|_| panic!("{message}"));
@@ -302,7 +317,7 @@ async fn rsyslog_parses_the_program_and_the_message_on_its_local_socket() {
     let _rsyslogd = command.spawn().unwrap();
     eventually("rsyslog listens", || socket.exists()).await;
     let (to, fields) = (LogTo::SyslogUnix(socket), vec![LogField::Path]);
-    let log = LogConfig { to, fields, ..LogConfig::default() };
+    let log = LogSettings { spec: Log { fields, ..Log::default() }, to, ..LogSettings::default() };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     get(&mut connect(listen).await, "/local").await;
     eventually("a message", || !lines(&received).is_empty()).await;
@@ -313,10 +328,10 @@ async fn rsyslog_parses_the_program_and_the_message_on_its_local_socket() {
 async fn no_line_is_lost_to_a_local_syslog_daemon_that_has_restarted() {
     let (origin, directory) = (Origin::http("hello").await, TempDir::new().unwrap());
     let path = directory.path().join("log.sock");
-    let log = LogConfig {
+    let log = LogSettings {
+        spec: Log { fields: vec![LogField::Path], ..Log::default() },
         to: LogTo::SyslogUnix(path.clone()),
-        fields: vec![LogField::Path],
-        ..LogConfig::default()
+        ..LogSettings::default()
     };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     for request in ["/before", "/after"] {
@@ -340,8 +355,12 @@ async fn a_stalled_syslog_server_does_not_slow_requests() {
     let proxy = proxy();
     // The proxy responds directly, with a redirect.
     let (mut app, listen) = app(Protocol::Http, &[free_addr()]);
-    app.ports[0].redirect_https = Some(443);
-    serve(&proxy, &with_log(app, LogConfig { to, headers, ..LogConfig::default() })).await;
+    app.ports[0].listen.redirect_https = RedirectHttps::Port(443);
+    serve(
+        &proxy,
+        &with_log(app, LogSettings { spec: Log { headers, ..Log::default() }, to, ..LogSettings::default() }),
+    )
+    .await;
     let mut client = connect(listen).await;
     let request = format!("GET / HTTP/1.1\r\nhost: a\r\n{long}\r\n");
     for _ in 0..400 {
@@ -354,7 +373,11 @@ async fn a_stalled_syslog_server_does_not_slow_requests() {
 async fn failed_requests_are_logged_regardless_of_sampling() {
     let directory = TempDir::new().unwrap();
     let path = directory.path().join("web.log");
-    let log = LogConfig { to: LogTo::File(path.clone()), sample: 0.0, query: false, ..LogConfig::default() };
+    let log = LogSettings {
+        spec: Log { sample: 0.0, query: false, ..Log::default() },
+        to: LogTo::File(path.clone()),
+        ..LogSettings::default()
+    };
     let origin = Origin::http("hello").await;
     let (proxy, listen) = start_with_log(Protocol::Http, &origin, log.clone()).await;
     get(&mut connect(listen).await, "/fine").await;
@@ -393,8 +416,18 @@ async fn an_app_without_a_log_is_recorded_only_while_it_has_a_subscriber() {
 #[tokio::test]
 async fn a_sampled_log_without_an_output_keeps_its_failures() {
     let ((app, listen), proxy) = (app(Protocol::Http, &[free_addr()]), proxy());
-    serve(&proxy, &with_log(app, LogConfig { to: LogTo::Nowhere, sample: 0.5, ..LogConfig::default() }))
-        .await;
+    serve(
+        &proxy,
+        &with_log(
+            app,
+            LogSettings {
+                spec: Log { sample: 0.5, ..Log::default() },
+                to: LogTo::Nowhere,
+                ..LogSettings::default()
+            },
+        ),
+    )
+    .await;
     get(&mut connect(listen).await, "/").await;
     let (_, batch) = timeout(TIMEOUT, proxy.watch_log("other").next()).await.unwrap().unwrap();
     assert_eq!(batch.records().next().unwrap().status(), 502);
@@ -404,7 +437,11 @@ async fn a_sampled_log_without_an_output_keeps_its_failures() {
 async fn a_log_without_queries_has_none_in_the_referer() {
     let (file, origin) = (tempfile::NamedTempFile::new().unwrap(), Origin::http("").await);
     let to = LogTo::File(file.path().into());
-    let log = LogConfig { to, format: LogFormat::Combined, query: false, ..LogConfig::default() };
+    let log = LogSettings {
+        spec: Log { format: LogFormat::Combined, query: false, ..Log::default() },
+        to,
+        ..LogSettings::default()
+    };
     let (_proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\nreferer: http://a/b?secret\r\n\r\n").await;
@@ -413,20 +450,22 @@ async fn a_log_without_queries_has_none_in_the_referer() {
 
 #[tokio::test]
 async fn an_unlogged_route_leaves_no_record_or_span_in_whichever_phase_its_request_ends() {
-    use flotilla_proxy::config::{RouteConfig, RoutePolicy, TraceConfig};
-
     const PARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let (directory, origin) = (TempDir::new().unwrap(), crate::route::echo_head().await);
     for expected in [200, 308] {
         // One worker keeps the records in order.
         let (proxy, path) = (proxy_with(|it| it.workers = 1), directory.path().join(expected.to_string()));
         let (_traces, (mut app, listen)) = (proxy.traces(), app(Protocol::Http, &[origin.address]));
-        let policy = Some(Box::new(RoutePolicy { skips_log: true, ..RoutePolicy::default() }));
-        app.routes = vec![RouteConfig { policy, ..crate::route::route("reset", "/reset") }];
-        app.trace = Some(TraceConfig { sample: 1.0 });
-        app.ports[0].redirect_https = (expected == 308).then_some(443);
-        serve(&proxy, &with_log(app, LogConfig { to: LogTo::File(path.clone()), ..LogConfig::default() }))
-            .await;
+
+        app.routes = vec![modified(crate::route::route("reset", "/reset"), |it| it.spec.log = Some(false))];
+        app.trace = Some(Trace { sample: 1.0 });
+        app.ports[0].listen.redirect_https =
+            if expected == 308 { RedirectHttps::Port(443) } else { RedirectHttps::Off };
+        serve(
+            &proxy,
+            &with_log(app, LogSettings { to: LogTo::File(path.clone()), ..LogSettings::default() }),
+        )
+        .await;
         for target in ["/reset/token", "/%72eset/token", "/other"] {
             let mut client = connect(listen).await;
             send(&mut client, format!("GET {target} HTTP/1.1\r\nhost: a\r\ntraceparent: {PARENT}\r\n\r\n"))
@@ -467,7 +506,7 @@ async fn a_span_has_only_the_parameters_that_the_log_has() {
 #[tokio::test]
 async fn a_replaced_process_keeps_its_lines_for_a_destination_that_is_unavailable() {
     let (origin, address) = (Origin::http("hello").await, free_addr());
-    let log = LogConfig { to: LogTo::SyslogTcp(address.to_string()), ..LogConfig::default() };
+    let log = LogSettings { to: LogTo::SyslogTcp(address.to_string()), ..LogSettings::default() };
     let (proxy, listen) = start_with_log(Protocol::Http, &origin, log).await;
     assert_eq!(get(&mut connect(listen).await, "/kept").await.0, 200);
     let mut stopped = Box::pin(proxy.shutdown_with_idle_timeout(HOUR, Duration::ZERO));

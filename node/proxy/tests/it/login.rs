@@ -2,7 +2,11 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
-use flotilla_proxy::config::{OidcClientConfig, OidcConfig, Protocol, RouteConfig, RoutePolicy, StickyKey};
+use flotilla_proxy::{
+    App,
+    model::{OidcClient, OidcSettings, Protocol, StickyKey},
+};
+use flotilla_spec::Oidc;
 use jsonwebtoken::{EncodingKey, Header, encode, get_current_timestamp};
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -105,19 +109,20 @@ fn client_secret() -> NamedTempFile {
     secret
 }
 
-fn login(provider: &Origin, secret: &NamedTempFile, path: &str) -> OidcConfig {
-    OidcConfig {
-        client: OidcClientConfig {
-            issuer: format!("http://{}", provider.address),
-            client_id: "web".to_owned(),
+fn login(provider: &Origin, secret: &NamedTempFile, path: &str) -> OidcSettings {
+    OidcSettings {
+        client: OidcClient {
+            spec: Oidc {
+                issuer: format!("http://{}", provider.address),
+                client_id: "web".to_owned(),
+                scopes: Vec::new(),
+                path: path.to_owned(),
+                session_lifetime: HOUR,
+                userinfo: false,
+                ..Oidc::default()
+            },
             client_secret: secret.path().to_owned(),
             ca: None,
-            scopes: Vec::new(),
-            params: BTreeMap::new(),
-            path: path.to_owned(),
-            session_lifetime: HOUR,
-            logout_redirect: None,
-            uses_userinfo: false,
             key: StickyKey::default(),
         },
         require: BTreeMap::new(),
@@ -132,12 +137,12 @@ async fn a_browser_has_one_user_in_the_whole_app() {
     let login = |path: &str| login(&provider, &secret, path);
     let ((mut config, listen), admin) = (app(Protocol::Http, &[origin.address]), login("/second"));
     config.access.oidc = Some(login("/first"));
-    config.ports[0].hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
+    config.ports[0].listen.hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
     for prefix in PREFIXES {
-        let mut policy = RoutePolicy { skips_app_access: true, ..RoutePolicy::default() };
-        policy.access.oidc = Some(admin.clone());
-        let route = route(&prefix[1..], &format!("{prefix}/admin"));
-        config.routes.push(RouteConfig { policy: Some(Box::new(policy)), ..route });
+        let mut route = route(&prefix[1..], &format!("{prefix}/admin"));
+        route.spec.access.inherit = false;
+        route.access.get_or_insert_default().oidc = Some(admin.clone());
+        config.routes.push(route);
     }
     serve(&proxy, &config).await;
 
@@ -190,10 +195,10 @@ async fn a_browser_has_one_user_in_the_whole_app() {
     let (mut browser, mut open) = (Browser { listen, cookies: BTreeMap::new() }, config.clone());
     let form = browser.get("/app/", "text/html").await.0;
     (open.generation, open.access.oidc, open.routes) = (config.generation + 1, None, Vec::new());
-    let with_login = flotilla_proxy::AppConfig { generation: open.generation + 1, ..config };
+    let with_login = App { generation: open.generation + 1, ..config };
     serve(&proxy, &open).await;
     proxy.prepare(with_login.clone()).await.unwrap();
-    let mut with_another = flotilla_proxy::AppConfig { generation: with_login.generation + 1, ..open };
+    let mut with_another = App { generation: with_login.generation + 1, ..open };
     with_another.access.oidc = Some(login("/third"));
     proxy.prepare(with_another).await.unwrap();
     let (head, _) = browser.get(&next_path(&form, "bob", false).unwrap(), "text/html").await;
@@ -209,7 +214,7 @@ async fn a_logout_ends_the_sessions_of_all_tabs() {
     let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
     let ((mut config, listen), secret) = (app(Protocol::Http, &[origin.address]), client_secret());
     config.access.oidc = Some(login(&provider, &secret, "/first"));
-    config.ports[0].hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
+    config.ports[0].listen.hosts = PREFIXES.map(|prefix| format!("web.test{prefix}")).into();
     serve(&proxy, &config).await;
     for tabs in [2, 3] {
         let (mut browser, mut forms, mut copies) =
@@ -233,7 +238,7 @@ async fn a_logout_ends_the_sessions_of_all_tabs() {
 async fn login_cookies_are_forwarded_again_once_the_generation_with_the_login_is_removed() {
     let (proxy, origin, provider) = (proxy(), head_echo_origin().await, provider().await);
     let ((open, listen), secret) = (app(Protocol::Http, &[origin.address]), client_secret());
-    let mut with_login = flotilla_proxy::AppConfig { generation: open.generation + 1, ..open.clone() };
+    let mut with_login = App { generation: open.generation + 1, ..open.clone() };
     with_login.access.oidc = Some(login(&provider, &secret, "/first"));
     serve(&proxy, &open).await;
     proxy.prepare(with_login.clone()).await.unwrap();

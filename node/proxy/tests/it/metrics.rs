@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use flotilla_proxy::{
-    config::{
-        CheckConfig, CheckKind, CompressionConfig, MirrorConfig,
-        Protocol::{Http, Tcp},
-        RouteConfig, TargetConfig,
-    },
     metrics,
+    model::{
+        Protocol::{Http, Tcp},
+        RouteSettings,
+    },
 };
+use flotilla_spec::{Check, CheckKind, Compression, Mirror, Target};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::{
@@ -31,11 +31,11 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     serve(&proxy, &tcp).await;
     let (mut routed, routed_listen) = app(Http, &[web.address]);
     routed.app = "counted-routes".into();
-    let any = |name| RouteConfig::hosts(name, Vec::<String>::new(), "default");
-    let mirror = Some(MirrorConfig { pool: "default".into(), percent: 100, body_bytes_max: 0 });
+    let any = |name| RouteSettings::hosts(name, Vec::<String>::new(), "default");
+    let mirror = Some(Mirror { pool: "default".into(), percent: 100, max_body_size: 0 });
     routed.routes = vec![
-        RouteConfig { expr: Some("int(request.host) == 1".into()), ..any("rule") },
-        RouteConfig { mirror, ..any("mirror") },
+        modified(any("rule"), |it| it.spec.matches.expr = Some("int(request.host) == 1".into())),
+        modified(any("mirror"), |it| it.spec.mirror = mirror),
     ];
     serve(&proxy, &routed).await;
     let mut client = connect(routed_listen).await;
@@ -60,7 +60,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     .await;
     let (mut zipped, zipped_listen) = app(Http, &[pages.address]);
     zipped.app = "counted-gzip".into();
-    zipped.compression = Some(CompressionConfig::default());
+    zipped.compression = Some(Compression::default());
     serve(&proxy, &zipped).await;
     for (path, accept_encoding, coding) in [
         ("/", "gzip", Some("gzip")),
@@ -96,7 +96,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
     file.app = "counted-file".into();
     file.timeouts.connect = TIMEOUT;
     let gone = "unix:/nonexistent/app.sock";
-    file.pools.get_mut("default").unwrap().targets = vec![TargetConfig::new(gone, 100)];
+    file.pools.get_mut("default").unwrap().targets = vec![Target::new(gone, 100)];
     serve(&proxy, &file).await;
     assert_reset_at(file_listen).await;
 
@@ -107,7 +107,7 @@ async fn a_scrape_reports_the_traffic_and_every_metric_has_help_text() {
         app.app = "counted-dual".into();
         let pool = app.pools.get_mut("default").unwrap();
         let interval = Duration::from_secs(3600);
-        pool.check = CheckConfig { kind: CheckKind::Tcp, interval, ..CheckConfig::default() };
+        pool.check = Check { kind: CheckKind::Tcp, interval, ..Check::default() };
         pool.outlier.consecutive_failures = 1;
     })
     .await;

@@ -3,13 +3,13 @@
 use std::{net::SocketAddr, time::Duration};
 
 use flotilla_proxy::{
-    AppConfig, GroupConfig, Networks, Proxy,
-    config::{
-        MirrorConfig,
+    App, GroupConfig, Networks, Proxy,
+    model::{
         Protocol::{Http, Tcp},
-        RouteConfig,
+        RouteSettings,
     },
 };
+use flotilla_spec::Mirror;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::{
@@ -25,13 +25,13 @@ async fn an_app_under_a_path_prefix_has_its_own_connection_limit_over_tls() {
     for version in VERSIONS {
         let mut site = Site::new(&[web.address], |_| ()).await;
         site.roll_out(|app| {
-            app.ports.iter_mut().for_each(|port| port.hosts = vec!["web.test".into()]);
+            app.ports.iter_mut().for_each(|port| port.listen.hosts = vec!["web.test".into()]);
             app.limits.max_connections = 1;
         })
         .await;
         site.proxy.remove("web", 1, None).unwrap();
-        let mut app = AppConfig { app: "api".into(), ..site.app.clone() };
-        app.ports.iter_mut().for_each(|port| port.hosts = vec!["web.test/api".into()]);
+        let mut app = App { app: "api".into(), ..site.app.clone() };
+        app.ports.iter_mut().for_each(|port| port.listen.hosts = vec!["web.test/api".into()]);
         app.pools.insert("default".into(), pool(&[api.address]));
         serve(&site.proxy, &app).await;
 
@@ -83,8 +83,8 @@ async fn a_hung_shadow_stops_only_the_mirroring_of_its_own_app() {
     for (name, shadow) in [("a", &hung), ("b", &shadow)] {
         let mut app = app_for_hosts(name, Http, listen, &[name], origin.address);
         app.pools.insert("shadow".into(), pool(&[shadow.address]));
-        let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
-        app.routes = vec![RouteConfig { mirror, ..crate::route::route("all", "/") }];
+        let mirror = Some(Mirror { pool: "shadow".into(), percent: 100, max_body_size: 100 });
+        app.routes = vec![modified(crate::route::route("all", "/"), |it| it.spec.mirror = mirror)];
         serve(&proxy, &app).await;
     }
     let mut client = connect(listen).await;
@@ -100,8 +100,8 @@ async fn a_hung_shadow_leaves_the_queue_to_the_clients() {
     let (proxy, (mut app, listen)) = (proxy_with(|config| config.workers = 1), app(Http, &[origin.address]));
     (app.limits.target_hard, app.limits.max_pending) = (1, 3);
     app.pools.insert("shadow".into(), pool(&[hung.address]));
-    let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
-    app.routes = vec![RouteConfig { mirror, ..crate::route::route("all", "/") }];
+    let mirror = Some(Mirror { pool: "shadow".into(), percent: 100, max_body_size: 100 });
+    app.routes = vec![modified(crate::route::route("all", "/"), |it| it.spec.mirror = mirror)];
     serve(&proxy, &app).await;
     let (mut one, mut other) = (connect(listen).await, connect(listen).await);
     for _ in 0..20 {
@@ -237,7 +237,7 @@ async fn the_only_app_of_a_tcp_port_gets_no_host_of_another_owner_through_its_ro
     proxy.set_claims(owners.map(|(owner, host)| (owner, [Claim::new(host)].into())).into());
     let mut app = app_for_hosts("mail", Tcp, listen, &[], origin.address);
     app.pools = [("imap".to_owned(), app.pools["default"].clone())].into();
-    app.routes = vec![RouteConfig::hosts("all", ["*.a.test"], "imap")];
+    app.routes = vec![RouteSettings::hosts("all", ["*.a.test"], "imap")];
     app.ports[0].tls = Some(ca.tls(&["all"]));
     serve(&proxy, &app).await;
     for (host, is_served) in [("www.a.test", true), ("pay.a.test", false), ("login.a.test", false)] {
@@ -275,7 +275,7 @@ async fn the_pool_of_a_trusted_proxy_counts_for_an_app_only_during_its_requests(
     let proxy = proxy_with(|config| config.workers = 1);
     for name in ["a", "b"] {
         let mut app = app_for_hosts(name, Http, listen, &[name], origin.address);
-        (app.ports[0].trusted_proxies, app.limits.max_connections) =
+        (app.ports[0].listen.trusted_proxies, app.limits.max_connections) =
             (vec!["127.0.0.0/8".parse().unwrap()], 1);
         serve(&proxy, &app).await;
     }

@@ -2,10 +2,8 @@
 
 use std::{io::ErrorKind, net::SocketAddr, time::Duration};
 
-use flotilla_proxy::{
-    Proxy,
-    config::{AppConfig, CacheConfig, Protocol, UpstreamProtocol},
-};
+use flotilla_proxy::{App, Proxy, model::Protocol};
+use flotilla_spec::{Cache, UpstreamProtocol};
 use h2::Reason;
 use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
@@ -18,7 +16,7 @@ fn one_worker() -> Proxy {
     proxy_with(|config| config.workers = 1)
 }
 
-async fn serve_http(proxy: &Proxy, target: SocketAddr, change: impl FnOnce(&mut AppConfig)) -> SocketAddr {
+async fn serve_http(proxy: &Proxy, target: SocketAddr, change: impl FnOnce(&mut App)) -> SocketAddr {
     let (mut config, listen) = app(Protocol::Http, &[target]);
     change(&mut config);
     serve(proxy, &config).await;
@@ -119,7 +117,7 @@ async fn a_panic_in_an_upstream_http2_connection_ends_its_requests() {
     let (origin, back, front) = (Origin::http("ok").await, proxy(), one_worker());
     let target = serve_http(&back, origin.address, |_| ()).await;
     let use_http2 =
-        |app: &mut AppConfig| app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+        |app: &mut App| app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
     let listen = serve_http(&front, target, use_http2).await;
     let mut client = connect(listen).await;
     assert_eq!(get(&mut client, "/").await.0, 200);
@@ -134,7 +132,7 @@ async fn a_panic_in_a_download_into_the_cache_ends_its_response_and_stores_nothi
     let response =
         "HTTP/1.1 200 OK\r\ncache-control: max-age=60\r\nconnection: close\r\ncontent-length: 2\r\n\r\nok";
     let (origin, proxy) = (Origin::respond_once(response, AfterResponse::Close).await, one_worker());
-    let listen = serve_http(&proxy, origin.address, |app| app.cache = Some(CacheConfig::default())).await;
+    let listen = serve_http(&proxy, origin.address, |app| app.cache = Some(Cache::default())).await;
     proxy.arm_failpoint(0, "cache download").await;
     let mut client = connect(listen).await;
     send(&mut client, GET).await;

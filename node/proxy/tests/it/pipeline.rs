@@ -5,12 +5,13 @@ use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig, Extensions, Layers, Proxy, ProxyConfig,
-    config::{
-        EditConfig, FilterConfig, FilterFailure, FilterModule, ForwardAuthConfig, PathMatch, Protocol,
-        RateConfig, RateKey, RedirectConfig, RespondConfig, RewriteConfig, RouteConfig, RouteTo,
+    App, Extensions, Layers, Proxy, ProxyConfig,
+    model::{
+        Action, EditConfig, FilterModule, FilterSettings, PathMatch, Protocol, RedirectConfig, RespondConfig,
+        RouteSettings,
     },
 };
+use flotilla_spec::{Filter, FilterFailure, ForwardAuth, Rate, RateKey, Rewrite};
 use tokio::{task::JoinSet, time::timeout};
 use tower::util::MapRequestLayer;
 
@@ -56,65 +57,71 @@ const BODY_FILTER: &str = r#"(module
         (drop (call $set (i32.const 1) (i32.const 0) (i32.const 3) (i32.const 64) (i32.const 3)))
         i32.const 0))"#;
 
-fn filter(name: &str, text: &str) -> FilterConfig {
-    FilterConfig {
-        name: name.into(),
+fn filter(name: &str, text: &str) -> FilterSettings {
+    FilterSettings {
+        spec: Filter {
+            name: name.into(),
+            fail: FilterFailure::Closed,
+            timeout: Duration::from_secs(5),
+            max_memory: 1 << 20,
+            ..Filter::default()
+        },
         module: FilterModule::new(wat::parse_str(text).unwrap()),
         settings: Bytes::new(),
-        failure: FilterFailure::Closed,
-        timeout: Duration::from_secs(5),
-        max_memory_bytes: 1 << 20,
     }
 }
 
-fn respond(status: u16, body: &str) -> RouteTo {
-    RouteTo::Respond(RespondConfig { status, headers: Vec::new(), body: body.into() })
+fn respond(status: u16, body: &str) -> Action {
+    Action::Respond(RespondConfig { status, headers: Vec::new(), body: body.into() })
 }
 
-fn prefixes(strip: &str, add: &str) -> RewriteConfig {
-    RewriteConfig {
+fn prefixes(strip: &str, add: &str) -> Rewrite {
+    Rewrite {
         strip_prefix: Some(strip.into()),
         add_prefix: Some(add.into()),
-        replace: None,
         reverse: false,
+        ..Rewrite::default()
     }
 }
 
-fn routes() -> Vec<RouteConfig> {
-    let forbidden = |route| RouteConfig { to: respond(403, ""), ..route };
-    let regex = |name, pattern: &str| RouteConfig {
-        path: Some(PathMatch::Regex(pattern.into())),
+fn routes() -> Vec<RouteSettings> {
+    let forbidden = |route| RouteSettings { action: respond(403, ""), ..route };
+    let regex = |name, pattern: &str| RouteSettings {
+        paths: vec![PathMatch::Regex(pattern.into())],
         ..route(name, "/")
     };
-    let regex_rewrite = |pattern: &str, text: &str| RewriteConfig {
-        replace: Some((pattern.into(), text.into())),
-        ..RewriteConfig::default()
+    let regex_rewrite = |pattern: &str, text: &str| Rewrite {
+        regex: Some(pattern.into()),
+        replace: text.into(),
+        ..Rewrite::default()
     };
     vec![
         forbidden(route("admin", "/admin")),
         forbidden(route("staff", "/@staff")),
         forbidden(regex("php", r"\.php$")),
-        forbidden(RouteConfig { expr: Some("request.path == '/rule'".into()), ..route("rule", "/") }),
-        forbidden(RouteConfig {
-            expr: Some("request.path.startsWith('/q%2f')".into()),
-            ..route("spelled", "/")
-        }),
+        forbidden(modified(route("rule", "/"), |it| {
+            it.spec.matches.expr = Some("request.path == '/rule'".into())
+        })),
+        forbidden(modified(route("spelled", "/"), |it| {
+            it.spec.matches.expr = Some("request.path.startsWith('/q%2f')".into())
+        })),
         forbidden(regex("tea", r"^/th%c3%a9|^/café|^/m\[1\]")),
         forbidden(regex("tilde", r"^/%7Ebob|^/%7eeve%2fx|^/x%2ey")),
-        forbidden(RouteConfig {
-            expr: Some("request.path == '/%7Erule'".into()),
-            ..route("tilde-rule", "/")
+        forbidden(modified(route("tilde-rule", "/"), |it| {
+            it.spec.matches.expr = Some("request.path == '/%7Erule'".into())
+        })),
+        modified(regex("home", "^/%7Eann/"), |it| {
+            it.spec.rewrite = regex_rewrite("^/%7Eann/(.*)", "/home/$1")
         }),
-        RouteConfig { rewrite: regex_rewrite("^/%7Eann/(.*)", "/home/$1"), ..regex("home", "^/%7Eann/") },
-        RouteConfig { timeout: Some(TIMEOUT), ..route("slow", "/slow") },
-        RouteConfig { rewrite: prefixes("/", "/top"), ..regex("top", "^/t-[^/;]+$") },
+        modified(route("slow", "/slow"), |it| it.spec.timeout = Some(TIMEOUT)),
+        modified(regex("top", "^/t-[^/;]+$"), |it| it.spec.rewrite = prefixes("/", "/top")),
         forbidden(route("below", "/t-admin")),
-        RouteConfig { rewrite: prefixes("/s", "/"), ..route("strip", "/s") },
-        RouteConfig { rewrite: regex_rewrite("^/@me/(.*)", "/users/me/$1"), ..route("me", "/@me") },
-        RouteConfig { rewrite: prefixes("/v1", "/app"), ..route("v1", "/v1") },
-        RouteConfig { rewrite: prefixes("/", "/one"), ..route("project", "/p/group%2Fname") },
-        RouteConfig { rewrite: prefixes("/", "/npm"), ..regex("npm", "^/@corp%2f") },
-        RouteConfig { rewrite: regex_rewrite("^/img(.*)", "/files/$1"), ..regex("img", "^/img") },
+        modified(route("strip", "/s"), |it| it.spec.rewrite = prefixes("/s", "/")),
+        modified(route("me", "/@me"), |it| it.spec.rewrite = regex_rewrite("^/@me/(.*)", "/users/me/$1")),
+        modified(route("v1", "/v1"), |it| it.spec.rewrite = prefixes("/v1", "/app")),
+        modified(route("project", "/p/group%2Fname"), |it| it.spec.rewrite = prefixes("/", "/one")),
+        modified(regex("npm", "^/@corp%2f"), |it| it.spec.rewrite = prefixes("/", "/npm")),
+        modified(regex("img", "^/img"), |it| it.spec.rewrite = regex_rewrite("^/img(.*)", "/files/$1")),
     ]
 }
 
@@ -221,8 +228,8 @@ async fn a_target_gets_no_path_that_leaves_the_root() {
 #[tokio::test]
 async fn a_path_with_trailing_parameters_gets_the_response_headers_of_the_bare_path() {
     let origin = echo_head().await;
-    let setting = |pattern: &str, names: &[&str]| RouteConfig {
-        path: Some(PathMatch::Regex(pattern.into())),
+    let setting = |pattern: &str, names: &[&str]| RouteSettings {
+        paths: vec![PathMatch::Regex(pattern.into())],
         response_headers: EditConfig {
             set: names.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect(),
             ..EditConfig::default()
@@ -235,9 +242,9 @@ async fn a_path_with_trailing_parameters_gets_the_response_headers_of_the_bare_p
         app.routes = vec![
             setting(r"\.css$", &["x-all", "x-cached"]),
             setting(r"\.png$", &["x-cached"]),
-            RouteConfig { request_headers, ..setting(r"\.js$", &["x-all"]) },
-            RouteConfig { rewrite: prefixes("/", "/app"), ..setting(r"\.svg$", &["x-all"]) },
-            RouteConfig { to: RouteTo::Pool("other".into()), ..setting(r"\.gif$", &["x-all"]) },
+            RouteSettings { request_headers, ..setting(r"\.js$", &["x-all"]) },
+            modified(setting(r"\.svg$", &["x-all"]), |it| it.spec.rewrite = prefixes("/", "/app")),
+            RouteSettings { action: Action::Pool("other".into()), ..setting(r"\.gif$", &["x-all"]) },
             setting("^/", &["x-all"]),
         ];
     })
@@ -275,7 +282,7 @@ async fn no_path_encoding_bypasses_the_rate_limit_of_a_route() {
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.routes = vec![route("login", "/login")];
-        app.limits.rate = Some(RateConfig { key: RateKey::Route, ..RateConfig::default() });
+        app.limits.rate = Some(Rate { key: RateKey::Route, ..Rate::default() });
     })
     .await;
     let cases = [("/login;x", "400"), ("/login%2Fx", "400"), ("/login", "/login"), ("/cart;x", "/cart;x")];
@@ -287,7 +294,7 @@ async fn http3_handles_paths_the_same_way() {
     let (origin, ca, proxy) = (echo_head().await, TestCa::new(), proxy());
     ca.issue("web", &["web.test"]);
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    serve(&proxy, &h3::with_http3(AppConfig { routes: routes(), ..app }, ca.tls(&["web"]))).await;
+    serve(&proxy, &h3::with_http3(App { routes: routes(), ..app }, ca.tls(&["web"]))).await;
     let client = h3::Client::new(&ca, listen).await;
     for (path, expected) in PATH_CASES {
         let (status, body) = client.get(path).await;
@@ -316,8 +323,9 @@ async fn filters_see_the_normalized_path_before_the_rewrite() {
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.filters = vec![filter("guard", AUTH_FILTER)];
-        app.routes =
-            ["/admin", "/v1"].map(|at| RouteConfig { rewrite: prefixes(at, "/"), ..route(at, at) }).into();
+        app.routes = ["/admin", "/v1"]
+            .map(|at| modified(route(at, at), |it| it.spec.rewrite = prefixes(at, "/")))
+            .into();
     })
     .await;
     let cases = [
@@ -349,10 +357,10 @@ async fn filters_see_local_responses() {
             vec![filter("first", AUTH_FILTER), filter("second", AUTH_FILTER), filter("body", BODY_FILTER)];
         let moved = RedirectConfig { host: Some("new.test".into()), ..RedirectConfig::default() };
         app.routes = vec![
-            RouteConfig { to: respond(200, "old text"), ..route("text", "/text") },
-            RouteConfig { to: respond(200, "secret"), ..route("admin", "/admin") },
-            RouteConfig { to: RouteTo::Redirect(moved), ..route("moved", "/moved") },
-            RouteConfig { to: RouteTo::Pool("down".into()), ..route("down", "/down") },
+            RouteSettings { action: respond(200, "old text"), ..route("text", "/text") },
+            RouteSettings { action: respond(200, "secret"), ..route("admin", "/admin") },
+            RouteSettings { action: Action::Redirect(moved), ..route("moved", "/moved") },
+            RouteSettings { action: Action::Pool("down".into()), ..route("down", "/down") },
         ];
     })
     .await;
@@ -397,7 +405,7 @@ async fn layers_see_the_normalized_path_and_their_headers_cannot_be_forged() {
     let config = ProxyConfig { workers: 1, ..ProxyConfig::default() };
     let proxy = Proxy::start_with(config, Extensions { layers, ..Extensions::default() }).unwrap();
     let (app, listen) = app(Protocol::Http, &[origin.address]);
-    serve(&proxy, &AppConfig { layers: vec!["tag".into()], ..app }).await;
+    serve(&proxy, &App { layers: vec!["tag".into()], ..app }).await;
     let received =
         send_request(Version::Http1, listen, TestRequest::get("/%61//b").with_headers(&[("x_seen", "boss")]))
             .await;
@@ -425,11 +433,12 @@ async fn serve_with_forward_auth(origin: &Origin) -> (Proxy, SocketAddr, Origin)
     let (proxy, listen) = serve_http_app(origin, |app| {
         app.pools.insert("auth".to_owned(), pool(&[service.address]));
         let copy = ["x-user", "x-role", "x-uri"].map(str::to_owned).into();
-        app.access.forward =
-            Some(ForwardAuthConfig { pool: "auth".into(), path: "/".into(), copy, timeout: TIMEOUT });
+        app.access.forward_pool = Some("auth".into());
+        app.access.spec.forward =
+            Some(ForwardAuth { path: "/".into(), copy, timeout: TIMEOUT, ..ForwardAuth::default() });
         let set = vec![("x-tier".into(), "free".into())];
         let request_headers = EditConfig { set, remove: vec!["x-internal".into()], add: Vec::new() };
-        app.routes = vec![RouteConfig { request_headers, ..route("all", "/") }];
+        app.routes = vec![RouteSettings { request_headers, ..route("all", "/") }];
     })
     .await;
     (proxy, listen, service)

@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use flotilla_proxy::{
-    DriftKind, ProbeListenerError,
-    config::{AppConfig, PathMatch, Protocol, RouteConfig},
+    App, DriftKind, ProbeListenerError,
+    model::{PathMatch, Protocol, RouteSettings},
 };
 
 use crate::support::*;
 
-fn next_generation(app: &AppConfig, target: std::net::SocketAddr) -> AppConfig {
+fn next_generation(app: &App, target: std::net::SocketAddr) -> App {
     let mut next = app.clone();
     next.generation += 1;
     next.pools.insert("default".into(), pool(&[target]));
@@ -25,9 +25,9 @@ async fn a_probe_listener_uses_the_routes_of_a_generation_that_does_not_serve_ye
     serve(&proxy, &first).await;
     let mut second = next_generation(&first, two.address);
     second.pools.insert("api".into(), pool(&[api.address]));
-    second.routes.push(RouteConfig {
-        path: Some(PathMatch::Prefix("/api".to_owned())),
-        ..RouteConfig::hosts("api", Vec::<String>::new(), "api")
+    second.routes.push(RouteSettings {
+        paths: vec![PathMatch::Prefix("/api".to_owned())],
+        ..RouteSettings::hosts("api", Vec::<String>::new(), "api")
     });
     proxy.prepare(second.clone()).await.unwrap();
 
@@ -124,7 +124,7 @@ async fn a_misrouted_port_changes_the_digest_and_is_repaired() {
         let status = proxy.status();
         status.iter().find(|status| status.generation == number).unwrap().digest
     };
-    let expected = proxy.compile(second.clone()).unwrap().digest();
+    let expected = proxy.compile_app(second.clone()).unwrap().digest();
     assert_eq!(digest(2), expected);
     assert_eq!(proxy.audit().await, []);
 
@@ -163,19 +163,19 @@ async fn the_drift_check_restarts_a_worker_listener_that_stopped_accepting() {
 async fn equal_configurations_have_equal_digests_and_changed_ones_differ() {
     let (base, _) = app(Protocol::Http, &["127.0.0.1:1".parse().unwrap()]);
     let proxy = proxy();
-    let digest = |config: &AppConfig| proxy.compile(config.clone()).unwrap().digest();
+    let digest = |config: &App| proxy.compile_app(config.clone()).unwrap().digest();
     assert_eq!(digest(&base), digest(&base.clone()));
     let mut changed = base.clone();
-    changed.limits.max_body_bytes = 1;
+    changed.limits.max_body_size = 1;
     assert_ne!(digest(&base), digest(&changed));
     let mut huge = base;
     huge.routes = (0..100_000)
         .map(|number| {
             let host = format!("{number}.{}", "x".repeat(200));
-            RouteConfig::hosts("all", [host], "default")
+            RouteSettings::hosts("all", [host], "default")
         })
         .collect();
-    let error = proxy.compile(huge).err().expect("too large").to_string();
+    let error = proxy.compile_app(huge).err().expect("too large").to_string();
     assert!(error.contains("configuration is too large"), "{error}");
 }
 

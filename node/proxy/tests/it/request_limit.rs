@@ -2,7 +2,10 @@
 
 use std::net::SocketAddr;
 
-use flotilla_proxy::{Proxy, config::Protocol};
+use flotilla_proxy::{
+    Proxy,
+    model::{Action, Protocol, RespondConfig},
+};
 
 use crate::{frames::*, h3, support::*, tls_support::TestCa};
 
@@ -83,13 +86,9 @@ async fn an_http3_connection_drains_at_its_limit() {
 #[tokio::test]
 async fn the_default_limit_does_not_apply_to_http2() {
     let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[free_addr()]));
-    let respond = flotilla_proxy::config::RespondConfig {
-        status: 204,
-        headers: Default::default(),
-        body: String::new(),
-    };
+    let respond = RespondConfig { status: 204, headers: Default::default(), body: String::new() };
     app.routes = vec![crate::route::route("all", "/")];
-    app.routes[0].to = flotilla_proxy::config::RouteTo::Respond(respond);
+    app.routes[0].action = Action::Respond(respond);
     serve(&proxy, &app).await;
     let client = crate::h2::Client::over(connect(listen).await).await;
     let get = async || {

@@ -8,12 +8,10 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        BreakerConfig, CheckConfig, CheckKind, HedgeConfig, OutlierConfig, Protocol::Http, RetryConfig,
-        RetryMethods, RetryOn, UpstreamProtocol,
-    },
+use flotilla_proxy::{App, Proxy, model::Protocol::Http};
+use flotilla_spec::{
+    Backoff, Breaker, Check, CheckKind, Hedge, Outlier, Policy, Retry, RetryMethods, RetryOn,
+    UpstreamProtocol,
 };
 use tokio::net::TcpStream;
 
@@ -49,12 +47,12 @@ async fn origin(status: &Arc<AtomicUsize>, name: &'static str) -> (Origin, Arc<A
     (origin, requests)
 }
 
-async fn serve_and_connect(origins: &[&Origin], change: impl FnOnce(&mut AppConfig)) -> (Proxy, TcpStream) {
+async fn serve_and_connect(origins: &[&Origin], change: impl FnOnce(&mut App)) -> (Proxy, TcpStream) {
     // Each worker keeps its own counters, so use only one.
     let proxy = proxy_with(|config| config.workers = 1);
     let addresses: Vec<_> = origins.iter().map(|origin| origin.address).collect();
     let (mut config, listen) = app(Http, &addresses);
-    config.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+    config.pools.get_mut("default").unwrap().balance.policy = Policy::RoundRobin;
     // Ejection would mask the effect of retries and circuit breakers.
     config.pools.get_mut("default").unwrap().outlier.consecutive_failures = 0;
     change(&mut config);
@@ -62,10 +60,14 @@ async fn serve_and_connect(origins: &[&Origin], change: impl FnOnce(&mut AppConf
     (proxy, connect(listen).await)
 }
 
-fn retry(on: &[RetryOn], change: impl FnOnce(&mut RetryConfig)) -> RetryConfig {
+fn retry(on: &[RetryOn], change: impl FnOnce(&mut Retry)) -> Retry {
     let delay = Duration::from_millis(1);
-    let mut retry =
-        RetryConfig { attempts: 3, on: on.to_vec(), backoff: (delay, delay), ..RetryConfig::default() };
+    let mut retry = Retry {
+        attempts: 3,
+        on: on.to_vec(),
+        backoff: Backoff { base: delay, max: delay },
+        ..Retry::default()
+    };
     change(&mut retry);
     retry
 }
@@ -82,13 +84,9 @@ async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() 
     let ((one, requests), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        pool.check = CheckConfig { kind: CheckKind::Tcp, ..CheckConfig::default() };
-        pool.outlier = OutlierConfig {
-            consecutive_failures: 3,
-            ejection: timer,
-            max_ejected: 50,
-            status: vec![(503, 503)],
-        };
+        pool.check = Check { kind: CheckKind::Tcp, ..Check::default() };
+        pool.outlier =
+            Outlier { consecutive_failures: 3, ejection: timer, max_ejected: 50, status: vec![(503, 503)] };
     })
     .await;
     // Once both endpoints have received requests, both have passed their first health check.
@@ -119,8 +117,7 @@ async fn an_endpoint_is_ejected_after_consecutive_failures_and_later_restored() 
 async fn a_status_that_is_not_listed_ejects_no_endpoint() {
     let (bad, good) = (Arc::new(AtomicUsize::new(503)), Arc::new(AtomicUsize::new(200)));
     let ((one, requests), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
-    let defaults =
-        |app: &mut AppConfig| app.pools.get_mut("default").unwrap().outlier = OutlierConfig::default();
+    let defaults = |app: &mut App| app.pools.get_mut("default").unwrap().outlier = Outlier::default();
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], defaults).await;
     for _ in 0..200 {
         request_status(&mut client, "GET").await;
@@ -135,7 +132,7 @@ async fn a_circuit_opens_on_errors_and_closes_after_successful_trial_requests() 
     let (one, requests) = origin(&status, "one").await;
     let (_proxy, mut client) = serve_and_connect(&[&one], |app| {
         app.pools.get_mut("default").unwrap().breaker =
-            Some(BreakerConfig { error_percent: 50, window: timer * 2, min_requests: 5, open_for: timer });
+            Some(Breaker { error_percent: 50, window: timer * 2, min_requests: 5, open_for: timer });
     })
     .await;
     let deadline = tokio::time::Instant::now() + TIMEOUT + timer * 3;
@@ -164,7 +161,7 @@ async fn a_retryable_status_is_retried_on_another_endpoint() {
     let (bad, good) = (Arc::new(AtomicUsize::new(503)), Arc::new(AtomicUsize::new(200)));
     let ((one, requests), (other, _)) = (origin(&bad, "one").await, origin(&good, "other").await);
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
-        app.retry = retry(&[RetryOn::GatewayError], |retry| retry.budget_percent = 100);
+        app.retry = retry(&[RetryOn::GatewayError], |retry| retry.budget = 100);
     })
     .await;
     for _ in 0..20 {
@@ -204,7 +201,7 @@ async fn the_retry_budget_limits_retries_during_an_overload() {
     let bad = Arc::new(AtomicUsize::new(503));
     let (one, requests) = origin(&bad, "one").await;
     let (_proxy, mut client) = serve_and_connect(&[&one], |app| {
-        app.retry = retry(&[RetryOn::GatewayError], |retry| retry.budget_percent = 10);
+        app.retry = retry(&[RetryOn::GatewayError], |retry| retry.budget = 10);
     })
     .await;
     for _ in 0..100 {
@@ -249,7 +246,7 @@ async fn a_body_that_an_http2_target_has_read_is_retried_only_if_its_method_is_i
     .await;
     let (_proxy, mut client) = serve_and_connect(&[&origin], |app| {
         app.retry = retry(&[RetryOn::Reset], |retry| retry.methods = RetryMethods::All);
-        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+        app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
     })
     .await;
     for (method, body, attempts) in [("POST", "", 3), ("PUT", "abc", 3), ("POST", "abc", 1)] {
@@ -326,7 +323,7 @@ async fn a_refused_stream_is_retried_regardless_of_the_method() {
         let (origin, left) = refusing_origin(refused).await;
         let (_proxy, mut client) = serve_and_connect(&[&origin], |app| {
             app.retry = retry(std::slice::from_ref(&on), |_| ());
-            app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+            app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
         })
         .await;
         let statuses = [request_status(&mut client, "POST").await, request_status(&mut client, "GET").await];
@@ -341,8 +338,8 @@ async fn a_slow_request_is_hedged_and_the_first_response_wins() {
     let ((one, requests), (other, _)) = (origin(&silent, "one").await, origin(&good, "other").await);
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
         app.retry = retry(&[], |retry| {
-            retry.hedge = Some(HedgeConfig { after: Duration::from_millis(30), max: 1 });
-            retry.budget_percent = 100;
+            retry.hedge = Some(Hedge { after: Duration::from_millis(30), max: 1 });
+            retry.budget = 100;
         });
         app.timeouts.response_header = timer;
     })
@@ -384,8 +381,8 @@ async fn a_hedge_that_gets_a_server_error_does_not_cancel_the_first_attempt() {
     let (one, other) = (target().await, target().await);
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
         app.retry = retry(&[], |retry| {
-            retry.hedge = Some(HedgeConfig { after: Duration::from_millis(30), max: 1 });
-            retry.budget_percent = 100;
+            retry.hedge = Some(Hedge { after: Duration::from_millis(30), max: 1 });
+            retry.budget = 100;
         });
     })
     .await;
@@ -401,8 +398,8 @@ async fn the_retry_budget_also_limits_hedges() {
     let (_proxy, mut client) = serve_and_connect(&[&one, &other], |app| {
         app.retry = retry(&[], |retry| {
             retry.attempts = 1;
-            retry.hedge = Some(HedgeConfig { after: Duration::from_millis(1), max: 1 });
-            retry.budget_percent = 0;
+            retry.hedge = Some(Hedge { after: Duration::from_millis(1), max: 1 });
+            retry.budget = 0;
         });
         app.timeouts.response_header = timer;
     })
@@ -423,8 +420,7 @@ async fn a_closed_pooled_connection_does_not_use_up_the_last_attempt() {
     let (busy, _) = origin(&Arc::new(AtomicUsize::new(503)), "busy").await;
     let closing = Origin::close_at_second_request().await;
     let (_proxy, mut client) = serve_and_connect(&[&busy, &closing], |app| {
-        app.retry =
-            retry(&[RetryOn::GatewayError], |retry| (retry.attempts, retry.budget_percent) = (2, 100));
+        app.retry = retry(&[RetryOn::GatewayError], |retry| (retry.attempts, retry.budget) = (2, 100));
     })
     .await;
     for _ in 0..8 {
@@ -467,7 +463,7 @@ async fn each_attempt_is_resent_once_after_a_pooled_http2_connection_fails() {
         .await;
         let (_proxy, mut client) = serve_and_connect(&[&origin], |app| {
             app.retry = retry(&[RetryOn::GatewayError], |retry| retry.attempts = 2);
-            app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+            app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
         })
         .await;
         let status = request_status(&mut client, "GET").await;
@@ -480,8 +476,8 @@ async fn hedges_leave_the_queue_to_clients() {
     let (silent, requests) = origin(&Arc::new(AtomicUsize::new(1)), "").await;
     let (_proxy, mut first) = serve_and_connect(&[&silent], |app| {
         (app.limits.target_hard, app.limits.max_pending, app.limits.pending_timeout) = (1, 2, 6 * TIMEOUT);
-        app.retry.hedge = Some(HedgeConfig { after: Duration::from_millis(1), max: 1 });
-        app.retry.budget_percent = 100;
+        app.retry.hedge = Some(Hedge { after: Duration::from_millis(1), max: 1 });
+        app.retry.budget = 100;
     })
     .await;
     send(&mut first, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
@@ -510,7 +506,7 @@ async fn a_target_that_rejects_grpc_calls_as_unavailable_is_ejected() {
     let (not_found, unavailable) = (target(5).await, target(14).await);
     let (proxy, mut client) = serve_and_connect(&[&not_found, &unavailable], |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        (pool.protocol, pool.outlier.consecutive_failures) = (UpstreamProtocol::Http2, 2);
+        (pool.upstream.protocol, pool.outlier.consecutive_failures) = (UpstreamProtocol::Http2, 2);
         pool.outlier.status = vec![(503, 503)];
     })
     .await;

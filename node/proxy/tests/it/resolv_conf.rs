@@ -12,10 +12,8 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::{
-    Proxy,
-    config::{Protocol, ResolveConfig, TargetConfig},
-};
+use flotilla_proxy::{Proxy, model::Protocol};
+use flotilla_spec::{Resolve, Target};
 
 use crate::{
     namespace::{self, run},
@@ -154,9 +152,9 @@ async fn run_in_namespace() {
     let proxy = proxy();
     let (mut app, _) = app(Protocol::Tcp, &[]);
     let pool = app.pools.get_mut("default").unwrap();
-    pool.targets = NAMES.iter().map(|name| TargetConfig::new(format!("{name}:80"), 100)).collect();
+    pool.targets = NAMES.iter().map(|name| Target::new(format!("{name}:80"), 100)).collect();
     let zero = Duration::ZERO;
-    pool.resolve = ResolveConfig { min_ttl: zero, max_ttl: zero, stale: zero, ..ResolveConfig::default() };
+    pool.resolve = Resolve { min_ttl: zero, max_ttl: zero, stale: zero, ..Resolve::default() };
     serve(&proxy, &app).await;
     for (hosts, servers) in FILES {
         replace_etc_file("hosts", hosts);

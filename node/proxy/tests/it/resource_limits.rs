@@ -11,13 +11,12 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, ProxyConfig,
+    App, ProxyConfig,
     access_log::Reason,
-    config::{
-        Http2Limits, Limits, Protocol, ProxyProtocol, RateConfig, RateKey, RetryConfig, RouteConfig, Timeouts,
-    },
     metrics,
+    model::{Http2Limits, Protocol, RouteSettings, UpstreamTlsSettings},
 };
+use flotilla_spec::{Limits, ProxyMode, Rate, RateKey, Retry, Timeouts, UpstreamTls};
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -70,17 +69,12 @@ fn every_limit_is_enabled_by_default() {
         settings: 100,
     };
     assert_eq!(proxy.http2, http2);
-    let Limits {
-        max_header_bytes,
-        max_request_line_bytes,
-        max_header_fields,
-        max_requests_per_connection,
-        ..
-    } = limits;
-    assert_eq!((max_header_bytes, max_request_line_bytes, max_header_fields), (64 << 10, 16 << 10, 100));
+    let Limits { max_header_size, max_request_line, max_header_fields, max_requests_per_connection, .. } =
+        limits;
+    assert_eq!((max_header_size, max_request_line, max_header_fields), (64 << 10, 16 << 10, 100));
     assert_eq!((max_requests_per_connection, limits.max_pending), (10_000, 1_000));
     assert_eq!(limits.pending_timeout, seconds(2));
-    assert_eq!(RateConfig::default().max_keys, 65_536);
+    assert_eq!(Rate::default().max_keys, 65_536);
     assert_eq!(
         (timeouts.request_header, timeouts.request_body, timeouts.idle),
         (seconds(10), seconds(30), seconds(60))
@@ -89,15 +83,15 @@ fn every_limit_is_enabled_by_default() {
         (timeouts.connect, timeouts.tls_handshake, timeouts.tunnel),
         (seconds(2), seconds(5), seconds(3600))
     );
-    let retry = RetryConfig::default();
-    assert_eq!((retry.attempts, retry.budget_percent, retry.hedge), (1, 20, None));
+    let retry = Retry::default();
+    assert_eq!((retry.attempts, retry.budget, retry.hedge), (1, 20, None));
 }
 
 /// A test case that drives the proxy to a resource limit: a configuration, a number of connections, and the bytes that
 /// each connection sends.
 struct Case {
     limit: &'static str,
-    configure_app: fn(&mut AppConfig),
+    configure_app: fn(&mut App),
     configure_proxy: fn(&mut ProxyConfig),
     connections: usize,
     payload: Vec<u8>,
@@ -105,7 +99,7 @@ struct Case {
 
 fn case(
     limit: &'static str,
-    configure_app: fn(&mut AppConfig),
+    configure_app: fn(&mut App),
     connections: usize,
     payload: impl Into<Vec<u8>>,
 ) -> Case {
@@ -146,7 +140,7 @@ fn cases() -> Vec<Case> {
         case("request_line", |_| (), 1, format!("GET /{} HTTP/1.1\r\n", "a".repeat(17 << 10))),
         case(
             "request_line",
-            |app| app.limits.max_request_line_bytes = 20,
+            |app| app.limits.max_request_line = 20,
             1,
             "GET /aaaaaaaaaaaaaaaaaaa HTTP/1.1\r\nhost: a\r\n\r\n",
         ),
@@ -168,7 +162,7 @@ fn cases() -> Vec<Case> {
         ),
         case(
             "body_bytes",
-            |app| app.limits.max_body_bytes = 1,
+            |app| app.limits.max_body_size = 1,
             1,
             "PUT / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nab",
         ),
@@ -199,8 +193,7 @@ fn cases() -> Vec<Case> {
             "rate_keys",
             |app| {
                 let key = RateKey::Header("x-key".to_owned());
-                app.limits.rate =
-                    Some(RateConfig { key, per_second: 1, burst: 1, max_keys: 1, ..RateConfig::default() });
+                app.limits.rate = Some(Rate { key, per_second: 1, burst: 1, max_keys: 1, ..Rate::default() });
             },
             1,
             all,
@@ -210,8 +203,8 @@ fn cases() -> Vec<Case> {
             ..case(
                 "proxy_header_timeout",
                 |app| {
-                    app.ports[0].proxy_protocol = ProxyProtocol::Accept;
-                    app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+                    app.ports[0].listen.proxy_protocol = ProxyMode::Accept;
+                    app.ports[0].listen.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
                 },
                 1,
                 "PROX",
@@ -223,7 +216,7 @@ fn cases() -> Vec<Case> {
                 "tls_handshake_timeout",
                 |app| {
                     app.ports[0].protocol = Protocol::Tcp;
-                    app.routes = vec![RouteConfig::hosts("a", ["a.test"], "default")];
+                    app.routes = vec![RouteSettings::hosts("a", ["a.test"], "default")];
                 },
                 1,
                 b"\x16",
@@ -508,8 +501,8 @@ async fn a_session_for_which_no_descriptor_is_left_is_logged_as_busy() {
         let (proxy, (mut app, listen), mut client) = (proxy(), app(protocol, &[origin.address]), None);
         // The PROXY header delays the connection to the target until the descriptors are gone.
         if protocol == Protocol::Tcp {
-            app.ports[0].proxy_protocol = ProxyProtocol::Require;
-            app.ports[0].trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
+            app.ports[0].listen.proxy_protocol = ProxyMode::Require;
+            app.ports[0].listen.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()];
         }
         serve(&proxy, &app).await;
         if protocol == Protocol::Tcp {
@@ -533,10 +526,7 @@ async fn a_session_for_which_no_descriptor_is_left_is_logged_as_busy() {
 
 #[tokio::test]
 async fn a_request_to_an_http2_target_reserves_its_stream_window() {
-    use flotilla_proxy::config::{
-        UpstreamProtocol::{Auto, Http1, Http2},
-        UpstreamTls,
-    };
+    use flotilla_spec::UpstreamProtocol::{Auto, Http1, Http2};
     use tokio_util::either::Either;
     const BALLAST: usize = 256 << 20;
     if passed_in_own_process().await {
@@ -575,8 +565,12 @@ async fn a_request_to_an_http2_target_reserves_its_stream_window() {
         app.app = name.into();
         let pool = app.pools.get_mut("default").unwrap();
         let server_name = Some("web.test".to_owned());
-        pool.protocol = protocol;
-        pool.tls = alpn.map(|_| UpstreamTls { server_name, ca: ca_file.clone(), identity: None });
+        pool.upstream.protocol = protocol;
+        pool.tls = alpn.map(|_| UpstreamTlsSettings {
+            spec: UpstreamTls { server_name, ..UpstreamTls::default() },
+            ca: ca_file.clone(),
+            ..UpstreamTlsSettings::default()
+        });
         serve(&proxy, &app).await;
         let mut clients = Vec::new();
         for _ in 0..=admitted {
@@ -635,7 +629,7 @@ async fn streams_of_every_kind_are_reset_if_they_stall_without_memory() {
             app(if kind.starts_with("tcp") { Protocol::Tcp } else { Protocol::Http }, &[origin.address]);
         app.app = kind.into();
         app.ports[0].tls = kind.ends_with("tls").then(|| ca.tls(&["web"]));
-        app.ports[0].socket.send_buffer = 16 << 10;
+        app.ports[0].listen.socket.send_buffer = 16 << 10;
         serve(&proxy, &app).await;
         let request = format!(
             "GET / HTTP/1.1\r\nhost: web.test\r\n{}",

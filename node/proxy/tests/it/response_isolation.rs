@@ -13,11 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig,
-    config::{
-        HedgeConfig, MirrorConfig, PoolConfig, Protocol, RetryConfig, RetryOn, RouteConfig, UpstreamProtocol,
-    },
+    App,
+    model::{Protocol, RouteSettings},
 };
+use flotilla_spec::{Backoff, Hedge, Mirror, Retry, RetryOn, UpstreamHost, UpstreamProtocol};
 use h2::{RecvStream, client::SendRequest, server::SendResponse};
 use http::{Request, Response};
 use tokio::{
@@ -368,21 +367,21 @@ async fn run_stream(mut send: SendRequest<Bytes>, nonce: String, cancels: bool, 
     counts.record(&nonce, status, echoed_nonce.as_deref(), bytes.as_deref());
 }
 
-fn enable_retries(app: &mut AppConfig) {
-    app.retry = RetryConfig {
+fn enable_retries(app: &mut App) {
+    app.retry = Retry {
         attempts: 2,
         on: vec![RetryOn::Connect, RetryOn::Reset],
-        backoff: (Duration::from_millis(1), Duration::from_millis(1)),
-        ..RetryConfig::default()
+        backoff: Backoff { base: Duration::from_millis(1), max: Duration::from_millis(1) },
+        ..Retry::default()
     };
 }
 
-fn enable_hedging(app: &mut AppConfig) {
-    app.retry = RetryConfig {
+fn enable_hedging(app: &mut App) {
+    app.retry = Retry {
         attempts: 1,
-        hedge: Some(HedgeConfig { after: SLOW / 4, max: 1 }),
-        budget_percent: 100,
-        ..RetryConfig::default()
+        hedge: Some(Hedge { after: SLOW / 4, max: 1 }),
+        budget: 100,
+        ..Retry::default()
     };
 }
 
@@ -408,21 +407,18 @@ async fn responses_are_never_mixed_up_with_http2_hedging() {
 
 /// Checks that clients receive only their own responses. The app under test also mirrors every request to a second
 /// origin, whose responses must never reach a client.
-async fn check_response_isolation(
-    protocol: UpstreamProtocol,
-    configure: fn(&mut AppConfig),
-    requests: usize,
-) {
+async fn check_response_isolation(protocol: UpstreamProtocol, configure: fn(&mut App), requests: usize) {
     let (received, copies) = (Arc::new(OriginRequests::default()), Arc::new(OriginRequests::default()));
     let (one, two) = (origin(1, protocol, &received).await, origin(2, protocol, &received).await);
     let shadow = origin(3, protocol, &copies).await;
-    let pool = |targets: &[SocketAddr]| PoolConfig { protocol, ..pool(targets) };
+    let pool = |targets: &[SocketAddr]| modified(pool(targets), |it| it.upstream.protocol = protocol);
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[]);
     app.pools.insert("default".to_owned(), pool(&[one.address, two.address]));
     app.pools.insert("shadow".to_owned(), pool(&[shadow.address]));
-    let mirror = MirrorConfig { pool: "shadow".to_owned(), percent: 100, body_bytes_max: 64 << 10 };
-    app.routes = vec![RouteConfig { mirror: Some(mirror), ..RouteConfig::hosts("all", ["a"], "default") }];
+    let mirror = Mirror { pool: "shadow".to_owned(), percent: 100, max_body_size: 64 << 10 };
+    app.routes =
+        vec![modified(RouteSettings::hosts("all", ["a"], "default"), |it| it.spec.mirror = Some(mirror))];
     configure(&mut app);
     serve(&proxy, &app).await;
     let (counts, stop) = (Arc::new(ResponseCounts::default()), AtomicBool::new(false));
@@ -466,10 +462,11 @@ async fn a_mirror_does_not_get_the_host_of_another_pool() {
     let (main, shadow) =
         (Origin::http("ok").await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
     let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[main.address]));
-    app.pools.get_mut("default").unwrap().host = Some("main.internal".into());
+    app.pools.get_mut("default").unwrap().upstream.host = UpstreamHost::Literal("main.internal".into());
     app.pools.insert("shadow".to_owned(), pool(&[shadow.local_addr().unwrap()]));
-    let mirror = MirrorConfig { pool: "shadow".to_owned(), percent: 100, body_bytes_max: 1024 };
-    app.routes = vec![RouteConfig { mirror: Some(mirror), ..RouteConfig::hosts("all", ["a"], "default") }];
+    let mirror = Mirror { pool: "shadow".to_owned(), percent: 100, max_body_size: 1024 };
+    app.routes =
+        vec![modified(RouteSettings::hosts("all", ["a"], "default"), |it| it.spec.mirror = Some(mirror))];
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;

@@ -1,6 +1,7 @@
 //! Tests that the counters which a rollout compares include failures without a 5xx response.
 
-use flotilla_proxy::config::{LogConfig, LogTo, Protocol, UpstreamProtocol};
+use flotilla_proxy::model::{LogSettings, LogTo, Protocol};
+use flotilla_spec::{Log, UpstreamProtocol};
 use http::{HeaderMap, HeaderName, Response};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
@@ -28,10 +29,16 @@ async fn a_grpc_server_error_counts_in_the_head_and_in_the_trailers() {
     .await;
     let proxy = proxy();
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
+    app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
     let log = tempfile::NamedTempFile::new().unwrap();
-    app.log =
-        Some(LogConfig { to: LogTo::File(log.path().into()), sample: 0.0, ..LogConfig::default() }.into());
+    app.log = Some(
+        LogSettings {
+            spec: Log { sample: 0.0, ..Log::default() },
+            to: LogTo::File(log.path().into()),
+            ..LogSettings::default()
+        }
+        .into(),
+    );
     serve(&proxy, &app).await;
     let client = Client::plain(listen).await;
     let calls = [("/trailers/0", 0), ("/head/5", 0), ("/head/13", 1), ("/trailers/14", 2), ("/head/0", 2)];

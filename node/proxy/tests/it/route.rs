@@ -8,12 +8,13 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
-        CompressionConfig, EditConfig, HashOn, MirrorConfig, PathMatch, Protocol, RedirectConfig,
-        RespondConfig, RewriteConfig, RouteConfig, RouteTo, SplitConfig, StringMatch, ValueMatch,
+    App, Proxy,
+    model::{
+        Action, EditConfig, FieldMatch, PathMatch, Protocol, RedirectConfig, RespondConfig, RouteSettings,
+        SplitConfig,
     },
 };
+use flotilla_spec::{Compression, HashOn, Mirror, RedirectHttps, Rewrite, ValueMatch};
 use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 
 use crate::support::*;
@@ -154,10 +155,7 @@ pub(crate) async fn echo_head() -> Origin {
     .await
 }
 
-pub(crate) async fn serve_http_app(
-    origin: &Origin,
-    change: impl FnOnce(&mut AppConfig),
-) -> (Proxy, SocketAddr) {
+pub(crate) async fn serve_http_app(origin: &Origin, change: impl FnOnce(&mut App)) -> (Proxy, SocketAddr) {
     let proxy = proxy();
     let (mut config, listen) = app(Protocol::Http, &[origin.address]);
     change(&mut config);
@@ -165,10 +163,10 @@ pub(crate) async fn serve_http_app(
     (proxy, listen)
 }
 
-pub(crate) fn route(name: &str, prefix: &str) -> RouteConfig {
-    RouteConfig {
-        path: Some(PathMatch::Prefix(prefix.to_owned())),
-        ..RouteConfig::hosts(name, Vec::<String>::new(), "default")
+pub(crate) fn route(name: &str, prefix: &str) -> RouteSettings {
+    RouteSettings {
+        paths: vec![PathMatch::Prefix(prefix.to_owned())],
+        ..RouteSettings::hosts(name, Vec::<String>::new(), "default")
     }
 }
 
@@ -181,28 +179,34 @@ async fn routes_match_on_path_regex_headers_and_query_parameters() {
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         let respond =
-            |status| RouteTo::Respond(RespondConfig { status, headers: Vec::new(), body: String::new() });
-        let matcher = |name: &str, value| vec![ValueMatch { name: name.to_owned(), value }];
-        let any = || RouteConfig::hosts("any", Vec::<String>::new(), "default");
+            |status| Action::Respond(RespondConfig { status, headers: Vec::new(), body: String::new() });
+        let matcher = |name: &str, value| vec![FieldMatch { name: name.to_owned(), value }];
+        let any = || RouteSettings::hosts("any", Vec::<String>::new(), "default");
         app.routes = vec![
-            RouteConfig {
-                name: "pattern".into(),
-                path: Some(PathMatch::Regex("^/v[0-9]+$".into())),
-                to: respond(501),
-                ..any()
-            },
-            RouteConfig {
-                name: "field".into(),
-                headers: matcher("X-Beta", StringMatch::Exact("1".into())),
-                to: respond(502),
-                ..any()
-            },
-            RouteConfig {
-                name: "query".into(),
-                query: matcher("v", StringMatch::Regex("^2".into())),
-                to: respond(503),
-                ..any()
-            },
+            modified(
+                RouteSettings {
+                    paths: vec![PathMatch::Regex("^/v[0-9]+$".into())],
+                    action: respond(501),
+                    ..any()
+                },
+                |it| it.spec.name = "pattern".into(),
+            ),
+            modified(
+                RouteSettings {
+                    headers: matcher("X-Beta", ValueMatch::Exact("1".into())),
+                    action: respond(502),
+                    ..any()
+                },
+                |it| it.spec.name = "field".into(),
+            ),
+            modified(
+                RouteSettings {
+                    query: matcher("v", ValueMatch::Regex("^2".into())),
+                    action: respond(503),
+                    ..any()
+                },
+                |it| it.spec.name = "query".into(),
+            ),
         ];
     })
     .await;
@@ -225,24 +229,28 @@ async fn routes_match_on_path_regex_headers_and_query_parameters() {
 async fn a_route_rewrites_the_path_and_the_request_and_response_headers() {
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
-        app.routes = vec![RouteConfig {
-            rewrite: RewriteConfig {
-                strip_prefix: Some("/v1".into()),
-                add_prefix: Some("/app".into()),
-                ..RewriteConfig::default()
+        app.routes = vec![modified(
+            RouteSettings {
+                request_headers: EditConfig {
+                    set: pairs(&[("x-forwarded-app", "web")]),
+                    add: pairs(&[("x-more", "2")]),
+                    remove: vec!["X-Internal".into()],
+                },
+                response_headers: EditConfig {
+                    set: pairs(&[("strict-transport-security", "max-age=1")]),
+                    add: pairs(&[("x-up", "2")]),
+                    remove: vec!["server".into()],
+                },
+                ..route("v1", "/v1")
             },
-            request_headers: EditConfig {
-                set: pairs(&[("x-forwarded-app", "web")]),
-                add: pairs(&[("x-more", "2")]),
-                remove: vec!["X-Internal".into()],
+            |it| {
+                it.spec.rewrite = Rewrite {
+                    strip_prefix: Some("/v1".into()),
+                    add_prefix: Some("/app".into()),
+                    ..Rewrite::default()
+                }
             },
-            response_headers: EditConfig {
-                set: pairs(&[("strict-transport-security", "max-age=1")]),
-                add: pairs(&[("x-up", "2")]),
-                remove: vec!["server".into()],
-            },
-            ..route("v1", "/v1")
-        }];
+        )];
     })
     .await;
     let headers = [("x-internal", "secret"), ("x-more", "1"), ("x-forwarded-app", "forged")];
@@ -279,20 +287,24 @@ async fn a_direct_response_keeps_the_connection_open() {
     let origin = echo_head().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.routes = vec![
-            RouteConfig {
-                to: RouteTo::Respond(RespondConfig {
+            RouteSettings {
+                action: Action::Respond(RespondConfig {
                     status: 418,
                     headers: pairs(&[("x-pot", "tea")]),
                     body: "short and stout\n".into(),
                 }),
                 ..route("teapot", "/tea")
             },
-            RouteConfig {
-                to: RouteTo::Respond(RespondConfig { status: 204, headers: Vec::new(), body: String::new() }),
+            RouteSettings {
+                action: Action::Respond(RespondConfig {
+                    status: 204,
+                    headers: Vec::new(),
+                    body: String::new(),
+                }),
                 ..route("nothing", "/nothing")
             },
-            RouteConfig {
-                to: RouteTo::Redirect(RedirectConfig {
+            RouteSettings {
+                action: Action::Redirect(RedirectConfig {
                     status: 301,
                     path: Some("/new".into()),
                     ..RedirectConfig::default()
@@ -342,7 +354,7 @@ async fn a_route_can_override_the_request_timeout() {
     let silent = Origin::new(|stream| Box::pin(hold(stream))).await;
     let (_proxy, listen) = serve_http_app(&silent, |app| {
         let short = Some(std::time::Duration::from_millis(200));
-        app.routes = vec![RouteConfig { timeout: short, ..route("short", "/short") }];
+        app.routes = vec![modified(route("short", "/short"), |it| it.spec.timeout = short)];
         app.timeouts.request = std::time::Duration::from_secs(3600);
         app.timeouts.response_header = std::time::Duration::ZERO;
     })
@@ -356,7 +368,9 @@ async fn a_route_can_override_the_request_timeout() {
 async fn a_port_redirects_every_request_to_https_and_preserves_the_method() {
     let origin = echo_head().await;
     for (port, expected) in [(443, "https://web.test/a?b=c"), (8443, "https://web.test:8443/a?b=c")] {
-        let (_proxy, listen) = serve_http_app(&origin, |app| app.ports[0].redirect_https = Some(port)).await;
+        let (_proxy, listen) =
+            serve_http_app(&origin, |app| app.ports[0].listen.redirect_https = RedirectHttps::Port(port))
+                .await;
         for version in BOTH_VERSIONS {
             let body: &[u8] = if version == Version::Http1 { b"secret" } else { b"" };
             let posted = TestRequest { method: "POST", body, ..TestRequest::get("/a?b=c") };
@@ -374,7 +388,7 @@ async fn a_port_redirects_every_request_to_https_and_preserves_the_method() {
 async fn a_header_value_with_a_line_break_is_rejected_at_prepare() {
     let proxy = proxy();
     let (mut app, _) = app(Protocol::Http, &[free_addr()]);
-    app.routes = vec![RouteConfig {
+    app.routes = vec![RouteSettings {
         response_headers: EditConfig { set: pairs(&[("x", "a\r\nset-cookie: b")]), ..EditConfig::default() },
         ..route("split", "/")
     }];
@@ -408,15 +422,15 @@ async fn a_split_distributes_requests_by_weight_and_sticky_key() {
         app.pools.insert("canary".into(), pool(&[canary.address]));
         let split = |weight, sticky| {
             let pools = vec![("default".to_owned(), 50), ("canary".to_owned(), weight)];
-            RouteTo::Split(SplitConfig { pools, sticky })
+            Action::Split(SplitConfig { pools, sticky })
         };
         app.routes = vec![
-            RouteConfig {
-                to: split(50, Some(HashOn::Header("x-user".into()))),
+            RouteSettings {
+                action: split(50, Some(HashOn::Header("x-user".into()))),
                 ..route("sticky", "/sticky")
             },
-            RouteConfig { to: split(50, None), ..route("any", "/any") },
-            RouteConfig { to: split(0, None), ..route("none", "/none") },
+            RouteSettings { action: split(50, None), ..route("any", "/any") },
+            RouteSettings { action: split(0, None), ..route("none", "/none") },
         ];
     })
     .await;
@@ -449,11 +463,14 @@ async fn a_mirror_receives_copies_without_affecting_the_client() {
     let (shadow, copied) = recording_origin().await;
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.pools.insert("shadow".into(), pool(&[shadow.address]));
-        let mirror = |percent| Some(MirrorConfig { pool: "shadow".into(), percent, body_bytes_max: 100 });
-        let rewrite = RewriteConfig { strip_prefix: Some("/all".into()), ..RewriteConfig::default() };
+        let mirror = |percent| Some(Mirror { pool: "shadow".into(), percent, max_body_size: 100 });
+        let rewrite = Rewrite { strip_prefix: Some("/all".into()), ..Rewrite::default() };
         app.routes = vec![
-            RouteConfig { mirror: mirror(100), rewrite, ..route("all", "/all") },
-            RouteConfig { mirror: mirror(0), ..route("none", "/none") },
+            modified(route("all", "/all"), |it| {
+                it.spec.mirror = mirror(100);
+                it.spec.rewrite = rewrite;
+            }),
+            modified(route("none", "/none"), |it| it.spec.mirror = mirror(0)),
         ];
     })
     .await;
@@ -488,8 +505,8 @@ async fn an_unreachable_or_unresponsive_mirror_does_not_delay_clients() {
     for shadow in [silent.address, free_addr()] {
         let (_proxy, listen) = serve_http_app(&origin, |app| {
             app.pools.insert("shadow".into(), pool(&[shadow]));
-            let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
-            app.routes = vec![RouteConfig { mirror, ..route("all", "/") }];
+            let mirror = Some(Mirror { pool: "shadow".into(), percent: 100, max_body_size: 100 });
+            app.routes = vec![modified(route("all", "/"), |it| it.spec.mirror = mirror)];
         })
         .await;
         // This exceeds the limit on concurrent mirrored requests, so the rest are not mirrored.
@@ -535,7 +552,7 @@ async fn text_is_compressed_for_clients_that_accept_it() {
     })
     .await;
     let (_proxy, listen) =
-        serve_http_app(&origin, |app| app.compression = Some(CompressionConfig::default())).await;
+        serve_http_app(&origin, |app| app.compression = Some(Compression::default())).await;
     let accept_encoding = [("accept-encoding", "deflate, gzip")];
     for version in BOTH_VERSIONS {
         for path in ["/", "/chunked"] {
@@ -635,7 +652,7 @@ async fn a_compressed_event_stream_is_flushed_after_each_event() {
     })
     .await;
     let (_proxy, listen) =
-        serve_http_app(&origin, |app| app.compression = Some(CompressionConfig::default())).await;
+        serve_http_app(&origin, |app| app.compression = Some(Compression::default())).await;
     let mut client = connect(listen).await;
     send(&mut client, "GET / HTTP/1.1\r\nhost: web.test\r\naccept-encoding: gzip\r\n\r\n").await;
     assert_eq!(header_value(&read_head(&mut client).await.unwrap(), "content-encoding"), Some("gzip"));
@@ -664,7 +681,7 @@ async fn a_compressed_event_stream_is_flushed_after_each_event() {
 #[tokio::test]
 async fn a_method_with_lower_case_letters_is_rejected() {
     let origin = Origin::http("").await;
-    let (_proxy, listen) = serve_http_app(&origin, |_: &mut AppConfig| ()).await;
+    let (_proxy, listen) = serve_http_app(&origin, |_: &mut App| ()).await;
     for (method, expected) in [("DELETE", 200), ("M-SEARCH", 200), ("delete", 400), ("Get", 400)] {
         let mut client = connect(listen).await;
         send(&mut client, format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n")).await;
@@ -676,7 +693,7 @@ async fn a_method_with_lower_case_letters_is_rejected() {
 async fn a_route_matches_the_scheme_that_only_a_trusted_proxy_can_report() {
     for (trusted, expected) in [("127.0.0.0/8", [201, 202, 201]), ("192.0.2.0/24", [201; 3])] {
         let (proxy, (mut app, listen)) = (proxy(), app(Protocol::Http, &[free_addr()]));
-        app.ports[0].trusted_proxies = vec![trusted.parse().unwrap()];
+        app.ports[0].listen.trusted_proxies = vec![trusted.parse().unwrap()];
         let routes = "route = [{ match.scheme = 'https', respond.status = 202 }, { match.scheme = 'http', respond.status = 201 }]";
         serve_with_spec(&proxy, &app, routes).await;
         let mut client = connect(listen).await;

@@ -1,7 +1,7 @@
 //! Tests response rules, error pages of routes, requests without a body or headers, and `respond.close`.
 
 use bytes::Bytes;
-use flotilla_proxy::config::Protocol;
+use flotilla_proxy::model::Protocol;
 use tokio::sync::mpsc;
 
 use crate::{

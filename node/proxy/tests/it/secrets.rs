@@ -3,31 +3,30 @@
 use std::{net::SocketAddr, process::Command};
 
 use flotilla_proxy::{
-    AppConfig,
-    config::{
-        BasicConfig, JwtConfig, Protocol::Http, RespondConfig, RouteConfig, RouteTo, StringMatch, ValueMatch,
-    },
-    files::{self, MemoryDirectory},
+    App,
+    files::MemoryDirectory,
+    model::{Action, FieldMatch, Protocol::Http, RespondConfig, RouteSettings},
 };
+use flotilla_spec::{Basic, Jwt, ValueMatch};
 
 use crate::support::*;
 
 /// Returns a test app that sets request and response headers to the value of the secret that `reference` names. If a
 /// request's `x-key` header equals the secret, the proxy responds without forwarding it, and puts the secret in a
 /// response header.
-fn app_with(reference: &str, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
+fn app_with(reference: &str, targets: &[SocketAddr]) -> (App, SocketAddr) {
     let header = |name: &str| vec![(name.to_owned(), reference.to_owned())];
-    let route = |name| RouteConfig::hosts(name, Vec::<String>::new(), "default");
+    let route = |name| RouteSettings::hosts(name, Vec::<String>::new(), "default");
     let (mut matched, mut forwarded) = (route("matched"), route("forwarded"));
     matched.headers =
-        vec![ValueMatch { name: "x-key".to_owned(), value: StringMatch::Exact(reference.to_owned()) }];
-    matched.to =
-        RouteTo::Respond(RespondConfig { status: 202, headers: header("x-fixed"), body: String::new() });
+        vec![FieldMatch { name: "x-key".to_owned(), value: ValueMatch::Exact(reference.to_owned()) }];
+    matched.action =
+        Action::Respond(RespondConfig { status: 202, headers: header("x-fixed"), body: String::new() });
     forwarded.request_headers.set = header("authorization");
     forwarded.request_headers.add = vec![("x-method".to_owned(), "{method}".to_owned())];
     forwarded.response_headers.add = header("x-added");
     let (config, address) = app(Http, targets);
-    (AppConfig { routes: vec![matched, forwarded], ..config }, address)
+    (App { routes: vec![matched, forwarded], ..config }, address)
 }
 
 #[tokio::test]
@@ -80,7 +79,7 @@ async fn a_missing_or_invalid_secret_is_rejected_without_leaking_its_content() {
         [("lines", "secret `lines` is not one line"), ("none", "there is no secret `none`")]
     {
         let (config, _) = app_with(&format!("secret:rejects/{name}"), &[free_addr()]);
-        assert_eq!(files::validate(&config, &file).is_err(), name == "lines");
+        assert_eq!(config.validate_file(&file).is_err(), name == "lines");
         let error = proxy.prepare(config).await.unwrap_err().to_string();
         assert!(error.contains(expected) && !error.contains("MARKER"), "{error}");
     }
@@ -94,8 +93,9 @@ async fn a_pipe_or_a_device_in_place_of_a_file_is_rejected() {
     let proxy = proxy();
     for path in [pipe, "/dev/zero".into()] {
         let (mut passwords, mut keys) = (app(Http, &[free_addr()]).0, app(Http, &[free_addr()]).0);
-        keys.access.jwt = Some(JwtConfig { jwks: path.display().to_string(), ..JwtConfig::default() });
-        passwords.access.basic = Some(BasicConfig { file: Some(path), ..BasicConfig::default() });
+        keys.access.spec.jwt = Some(Jwt { jwks: path.display().to_string(), ..Jwt::default() });
+        passwords.access.files.passwords = Some(path);
+        passwords.access.spec.basic = Some(Basic::default());
         for config in [passwords, keys] {
             let error = proxy.prepare(config).await.unwrap_err().to_string();
             assert!(error.contains("not a regular file"), "{error}");

@@ -10,9 +10,10 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{CheckConfig, CheckKind, PoolConfig, Protocol, ProxyVersion, UpstreamTls},
+    App, Proxy,
+    model::{PoolSettings, Protocol, UpstreamTlsSettings},
 };
+use flotilla_spec::{Check, CheckKind, SendProxy, UpstreamTls};
 use tokio::{io::AsyncWriteExt as _, net::UdpSocket, task::JoinSet, time::Instant};
 
 use crate::{support::*, tls_support::TestCa};
@@ -21,19 +22,23 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// A health check interval longer than any test, so that each pool gets only its first check result.
 const NEVER: Duration = Duration::from_secs(3600);
 
-fn http(path: &str) -> CheckKind {
-    CheckKind::Http { path: path.to_owned(), host: None, expect: vec![(200, 200)] }
+fn http(path: &str) -> Check {
+    Check { kind: CheckKind::Http, path: path.to_owned(), expect: vec![(200, 200)], ..Check::default() }
 }
 
-fn checked(target: SocketAddr, kind: CheckKind, interval: Duration) -> PoolConfig {
-    let check = CheckConfig { kind, interval, timeout: TIMEOUT, ..CheckConfig::default() };
-    PoolConfig { check, ..pool(&[target]) }
+fn tcp() -> Check {
+    Check { kind: CheckKind::Tcp, ..Check::default() }
 }
 
-async fn start(proxy: &Proxy, name: &str, pool: PoolConfig) {
+fn checked(target: SocketAddr, check: Check, interval: Duration) -> PoolSettings {
+    let check = Check { interval, timeout: TIMEOUT, ..check };
+    PoolSettings { check, ..pool(&[target]) }
+}
+
+async fn start(proxy: &Proxy, name: &str, pool: PoolSettings) {
     let (mut config, _) = app(Protocol::Tcp, &[]);
     config.pools.insert("default".to_owned(), pool);
-    serve(proxy, &AppConfig { app: name.into(), ..config }).await;
+    serve(proxy, &App { app: name.into(), ..config }).await;
 }
 
 fn available(proxy: &Proxy, app: &str) -> Option<bool> {
@@ -95,16 +100,18 @@ async fn two_proxies_in_one_process_share_no_check() {
 
 #[tokio::test]
 async fn fifty_apps_share_one_check_of_each_kind() {
-    let grpc = CheckKind::Grpc { service: String::new() };
-    let udp = CheckKind::Udp { send: "ping".to_owned(), expect: "ping".to_owned() };
-    for kind in [CheckKind::Tcp, http("/"), grpc, udp] {
+    let grpc = Check { kind: CheckKind::Grpc, ..Check::default() };
+    let udp =
+        Check { kind: CheckKind::Udp, send: "ping".to_owned(), body: "ping".to_owned(), ..Check::default() };
+    for check in [tcp(), http("/"), grpc, udp] {
+        let kind = check.kind;
         let (proxy, datagrams, mut tasks) = (proxy(), Arc::new(AtomicUsize::new(0)), JoinSet::new());
         let origin = match kind {
-            CheckKind::Http { .. } => Origin::http("ok").await,
+            CheckKind::Http => Origin::http("ok").await,
             _ => Origin::greeter("not HTTP/2").await,
         };
         let (socket, count) = (UdpSocket::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&datagrams));
-        let is_udp = matches!(kind, CheckKind::Udp { .. });
+        let is_udp = kind == CheckKind::Udp;
         let target = if is_udp { socket.local_addr().unwrap() } else { origin.address };
         tasks.spawn(async move {
             while let Ok((_, from)) = socket.recv_from(&mut [0; 16]).await {
@@ -114,17 +121,17 @@ async fn fifty_apps_share_one_check_of_each_kind() {
         });
         for number in 0..50 {
             // The origin does not see a TCP check that sends nothing.
-            let send_proxy = (kind == CheckKind::Tcp).then_some(flotilla_proxy::config::ProxyVersion::V1);
+            let send_proxy = if kind == CheckKind::Tcp { SendProxy::V1 } else { SendProxy::Off };
             start(
                 &proxy,
                 &format!("app{number}"),
-                PoolConfig { send_proxy, ..checked(target, kind.clone(), INTERVAL) },
+                modified(checked(target, check.clone(), INTERVAL), |it| it.upstream.send_proxy = send_proxy),
             )
             .await;
         }
         for number in 0..50 {
             let is_available = first_result(&proxy, &format!("app{number}")).await;
-            assert_eq!(is_available, !matches!(kind, CheckKind::Grpc { .. }), "{kind:?}");
+            assert_eq!(is_available, kind != CheckKind::Grpc, "{kind:?}");
         }
         assert_one_check_per_interval(|| origin.accepted() + datagrams.load(SeqCst)).await;
     }
@@ -149,30 +156,26 @@ async fn checks_that_differ_keep_their_own_results() {
     let ca = TestCa::new();
     let (_directory, root) = ca.root_file();
     let good = checked(origin.address, http("/ok"), INTERVAL);
-    let with = |change: &dyn Fn(&mut PoolConfig)| {
+    let with = |change: &dyn Fn(&mut PoolSettings)| {
         let mut pool = good.clone();
         change(&mut pool);
         pool
     };
-    let kind = |host: Option<&str>, status| CheckKind::Http {
-        path: "/ok".to_owned(),
-        host: host.map(str::to_owned),
-        expect: vec![(status, status)],
-    };
+
     let failing = [
-        ("path", with(&|pool| pool.check.kind = http("/other"))),
-        ("host", with(&|pool| pool.check.kind = kind(Some("other"), 200))),
-        ("status", with(&|pool| pool.check.kind = kind(None, 204))),
+        ("path", with(&|pool| pool.check.path = "/other".to_owned())),
+        ("host", with(&|pool| pool.check.host = Some("other".to_owned()))),
+        ("status", with(&|pool| pool.check.expect = vec![(204, 204)])),
         ("target", with(&|pool| pool.targets[0].address = format!("localhost:{}", origin.address.port()))),
-        ("headers", with(&|pool| pool.check.headers = vec![("x-fail".to_owned(), "1".to_owned())])),
+        ("headers", with(&|pool| pool.check_headers = vec![("x-fail".to_owned(), "1".to_owned())])),
         ("body", with(&|pool| pool.check.body = "other".to_owned())),
         ("port", with(&|pool| pool.check.port = Some(free_addr().port()))),
         ("timeout", with(&|pool| pool.check.timeout = Duration::from_millis(1))),
-        ("proxy", with(&|pool| pool.send_proxy = Some(ProxyVersion::V1))),
+        ("proxy", with(&|pool| pool.upstream.send_proxy = SendProxy::V1)),
         (
             "tls",
             with(&|pool| {
-                pool.tls = Some(UpstreamTls { server_name: None, ca: root.clone(), identity: None });
+                pool.tls = Some(UpstreamTlsSettings { ca: root.clone(), ..UpstreamTlsSettings::default() });
                 pool.check.timeout = INTERVAL;
             }),
         ),
@@ -201,10 +204,17 @@ async fn tls_checks_are_shared_only_with_the_same_name_verification_and_ca() {
     })
     .await;
     let ((_directory, root), (_other_directory, other_root)) = (ca.root_file(), other.root_file());
-    let with_tls = |name: &str, ca: &std::path::Path, accepts_any_certificate| PoolConfig {
-        tls: Some(UpstreamTls { server_name: Some(name.to_owned()), ca: ca.to_owned(), identity: None }),
-        accepts_any_certificate,
-        ..checked(origin.address, CheckKind::Tcp, INTERVAL)
+    let with_tls = |name: &str, ca: &std::path::Path, accepts_any_certificate| PoolSettings {
+        tls: Some(UpstreamTlsSettings {
+            spec: UpstreamTls {
+                server_name: Some(name.to_owned()),
+                insecure_accept_any_certificate: accepts_any_certificate,
+                ..UpstreamTls::default()
+            },
+            ca: ca.to_owned(),
+            ..UpstreamTlsSettings::default()
+        }),
+        ..checked(origin.address, tcp(), INTERVAL)
     };
     let proxy = proxy();
     for number in 0..20 {
@@ -309,7 +319,7 @@ async fn an_app_whose_checks_hang_does_not_delay_those_of_another_app() {
     let mut small = checked(shared.address, http("/"), INTERVAL);
     small.check.timeout = NEVER;
     let all: Vec<_> = [&shared].into_iter().chain(&others).map(|origin| origin.address).collect();
-    start(&proxy, "large", PoolConfig { check: small.check.clone(), ..pool(&all) }).await;
+    start(&proxy, "large", PoolSettings { check: small.check.clone(), ..pool(&all) }).await;
     assert!(first_result(&proxy, "large").await);
     start(&proxy, "small", small).await;
     assert!(first_result(&proxy, "small").await);
@@ -353,7 +363,7 @@ async fn remove(proxy: &Proxy, app: &str) {
 async fn a_check_on_demand_needs_each_of_its_targets() {
     let (origin, closed, proxy) = (Origin::echo().await, free_addr(), proxy());
     let targets = pool(&[origin.address, closed]).targets;
-    start(&proxy, "mail", PoolConfig { targets, ..checked(closed, CheckKind::Tcp, NEVER) }).await;
+    start(&proxy, "mail", PoolSettings { targets, ..checked(closed, tcp(), NEVER) }).await;
     assert!(first_result(&proxy, "mail").await);
     assert_eq!(proxy.check_targets("mail", &[origin.address.to_string()].into()).await, Ok(()));
     let both = [origin.address.to_string(), closed.to_string()].into();
@@ -390,11 +400,11 @@ async fn a_failed_check_on_demand_marks_a_target_down_if_it_was_drained_or_pause
     for state in ["in use", "drained", "paused"] {
         let ((origin, is_healthy), (other, _)) = (switchable_origin().await, switchable_origin().await);
         let ((mut config, _), proxy) = (app(Protocol::Tcp, &[]), proxy());
-        for (name, kind) in [("default", http("/")), ("ws", CheckKind::Tcp)] {
+        for (name, check) in [("default", http("/")), ("ws", tcp())] {
             let targets = pool(&[origin.address, other.address]).targets;
             config
                 .pools
-                .insert(name.to_owned(), PoolConfig { targets, ..checked(origin.address, kind, NEVER) });
+                .insert(name.to_owned(), PoolSettings { targets, ..checked(origin.address, check, NEVER) });
         }
         serve(&proxy, &config).await;
         let is_checked = || proxy.status()[0].targets.iter().all(|one| !one.has_unchecked_endpoint());

@@ -10,13 +10,14 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, PortState, PrepareError, Proxy,
-    config::{
-        AccessConfig, NamesPolicy,
+    App, PortState, PrepareError, Proxy,
+    model::{
+        AccessSettings, NamesPolicy,
         Protocol::{self, Http, Tcp},
-        ProxyProtocol, RouteConfig, TlsConfig,
+        RouteSettings,
     },
 };
+use flotilla_spec::{Access, ProxyMode};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -33,16 +34,16 @@ pub(crate) fn app_for_hosts(
     listen: SocketAddr,
     hosts: &[&str],
     target: SocketAddr,
-) -> AppConfig {
+) -> App {
     let (mut app, _) = app(protocol, &[target]);
     app.app = name.into();
-    app.ports[0].address = listen.ip();
-    app.ports[0].port = listen.port();
-    app.ports[0].hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+    app.ports[0].listen.address = listen.ip();
+    app.ports[0].listen.port = listen.port();
+    app.ports[0].listen.hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
     app
 }
 
-fn next_generation(app: &AppConfig, target: SocketAddr) -> AppConfig {
+fn next_generation(app: &App, target: SocketAddr) -> App {
     let mut next = app.clone();
     next.generation += 1;
     next.pools.insert("default".into(), pool(&[target]));
@@ -73,7 +74,7 @@ async fn each_request_goes_to_the_app_of_its_host_and_unknown_hosts_get_a_404() 
     let pool = routed.pools.remove("default").unwrap();
     routed.pools.insert("b".into(), pool);
     routed.routes =
-        vec![RouteConfig::hosts("one", ["b.test"], "b"), RouteConfig::hosts("two", ["b2.test"], "b")];
+        vec![RouteSettings::hosts("one", ["b.test"], "b"), RouteSettings::hosts("two", ["b2.test"], "b")];
     serve(&proxy, &routed).await;
     // An existing connection reaches the new app too.
     for (host, app) in [("a.test", "a"), ("b.test", "b"), ("X.A.test:80", "a"), ("b2.test", "b")] {
@@ -96,7 +97,7 @@ fn has_app(proxy: &Proxy, app: &str) -> bool {
     proxy.status().iter().any(|status| &*status.app == app)
 }
 
-async fn conflict_error(proxy: &Proxy, app: AppConfig) -> String {
+async fn conflict_error(proxy: &Proxy, app: App) -> String {
     match proxy.prepare(app).await {
         Err(PrepareError::Taken(reason)) => reason,
         other => panic!("{other:?}"),
@@ -125,8 +126,8 @@ async fn a_conflict_between_two_apps_is_rejected_with_its_reason() {
         conflict_error(&proxy, secure).await.ends_with("one terminates TLS there and the other does not")
     );
     let mut proxied = new_app("b", &["b.test"]);
-    proxied.ports[0].proxy_protocol = ProxyProtocol::Accept;
-    proxied.ports[0].trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
+    proxied.ports[0].listen.proxy_protocol = ProxyMode::Accept;
+    proxied.ports[0].listen.trusted_proxies = vec!["10.0.0.0/8".parse().unwrap()];
     assert!(conflict_error(&proxy, proxied).await.contains("they differ in `proxy_protocol`"));
     serve(&proxy, &new_app("rest", &[])).await;
     let reason = conflict_error(&proxy, new_app("b", &[])).await;
@@ -138,7 +139,7 @@ async fn a_conflict_between_two_apps_is_rejected_with_its_reason() {
     assert!(!has_app(&proxy, "b"));
     // The next generation of an app may have the same hosts. A host that it drops becomes free once the old generation
     // is removed.
-    serve(&proxy, &AppConfig { generation: 2, ..new_app("a", &["a.test"]) }).await;
+    serve(&proxy, &App { generation: 2, ..new_app("a", &["a.test"]) }).await;
     proxy.remove("a", 1, None).unwrap();
     serve(&proxy, &new_app("b", &["*.a.test"])).await;
 }
@@ -203,7 +204,7 @@ async fn an_app_shifts_rolls_back_and_is_removed_while_another_serves_on_the_sam
     let on_a = start_load(listen, "a.test", &["a", "a2"], &stop);
     let on_b = start_load(listen, "b.test", &["b"], &stop_b);
     for generation in 2..12 {
-        let second = AppConfig { generation, ..next_generation(&first, a2.address) };
+        let second = App { generation, ..next_generation(&first, a2.address) };
         proxy.prepare(second).await.unwrap();
         proxy.share("a", generation, 50, 1).unwrap();
         on_a.wait_for_progress().await;
@@ -223,7 +224,7 @@ async fn an_app_shifts_rolls_back_and_is_removed_while_another_serves_on_the_sam
     assert_eq!(get_host_once(listen, "a.test").await.0, 404);
     assert!(proxy.status().iter().all(|status| status.ports[0].state == PortState::Listening));
     // The app is added again.
-    serve(&proxy, &AppConfig { generation: 20, ..first }).await;
+    serve(&proxy, &App { generation: 20, ..first }).await;
     assert_eq!(get_host_once(listen, "a.test").await, (200, "a".into()));
     stop_b.store(true, SeqCst);
     assert!(requests + on_b.assert_no_failures().await > 1_000);
@@ -233,7 +234,7 @@ async fn an_app_shifts_rolls_back_and_is_removed_while_another_serves_on_the_sam
 async fn a_host_moves_from_one_app_to_another_without_a_failed_request() {
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
     let (proxy, listen) = (proxy(), free_addr());
-    let new_app = |name: &str, generation: u64, hosts: &[&str], origin: &Origin| AppConfig {
+    let new_app = |name: &str, generation: u64, hosts: &[&str], origin: &Origin| App {
         generation,
         ..app_for_hosts(name, Http, listen, hosts, origin.address)
     };
@@ -263,7 +264,7 @@ async fn a_host_moves_from_one_app_to_another_without_a_failed_request() {
             "one of the two apps owns the host"
         );
         proxy.remove(&new_owner.app, generation, None).unwrap();
-        proxy.prepare(AppConfig { generation: generation + 1, ..new_owner.clone() }).await.unwrap();
+        proxy.prepare(App { generation: generation + 1, ..new_owner.clone() }).await.unwrap();
         proxy.serve(&new_owner.app, generation + 1).unwrap();
         let owner = if moves_to_b { "b" } else { "a" };
         assert_eq!(get_host_once(listen, "x.test").await, (200, owner.into()));
@@ -297,7 +298,7 @@ async fn a_host_claimed_by_two_apps_goes_to_the_newest_serving_generation() {
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
     let proxy = proxy_with(|config| config.names = NamesPolicy::NewestGeneration);
     let listen = free_addr();
-    let new_app = |name: &str, generation: u64, hosts: &[&str], origin: &Origin| AppConfig {
+    let new_app = |name: &str, generation: u64, hosts: &[&str], origin: &Origin| App {
         generation,
         ..app_for_hosts(name, Http, listen, hosts, origin.address)
     };
@@ -391,8 +392,10 @@ async fn access_lists_are_per_app() {
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
     let (proxy, listen) = (proxy(), free_addr());
     let mut restricted = app_for_hosts("a", Http, listen, &["a.test"], a.address);
-    restricted.access =
-        AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() };
+    restricted.access = AccessSettings {
+        spec: Access { deny: vec!["127.0.0.0/8".parse().unwrap()], ..Access::default() },
+        ..AccessSettings::default()
+    };
     serve(&proxy, &restricted).await;
     serve(&proxy, &app_for_hosts("b", Http, listen, &["b.test"], b.address)).await;
     assert_eq!(get_host_once(listen, "a.test").await.0, 403);
@@ -407,7 +410,7 @@ async fn sni_selects_the_app_and_its_certificates() {
     let [a_cert, b_cert] = [("a", "a.test"), ("b", "b.test")].map(|(file, name)| ca.issue(file, &[name]));
     let (a, b) = (Origin::http("a").await, Origin::http("b").await);
     let (proxy, listen) = (proxy(), free_addr());
-    let tls_of = |name| Some(TlsConfig { alpn: vec!["http/1.1".into()], ..ca.tls(&[name]) });
+    let tls_of = |name| Some(modified(ca.tls(&[name]), |it| it.spec.alpn = vec!["http/1.1".into()]));
     let mut first = app_for_hosts("a", Http, listen, &["a.test"], a.address);
     first.ports[0].tls = tls_of("a");
     let mut second = app_for_hosts("b", Http, listen, &["b.test"], b.address);
@@ -506,11 +509,10 @@ async fn the_newest_generation_has_the_settings_of_the_port_whichever_rollouts_f
             (proxy_with(|config| config.names = NamesPolicy::NewestGeneration), free_addr());
         for (generation, balancer) in [(1, "127.0.0.0/8"), (2, "10.0.0.0/8")] {
             for (name, hosts) in apps {
-                let mut app =
-                    AppConfig { generation, ..app_for_hosts(name, Http, listen, hosts, origin.address) };
-                app.ports[0].proxy_protocol = ProxyProtocol::Accept;
-                app.ports[0].trusted_proxies = vec![balancer.parse().unwrap()];
-                app.access.allow = vec!["192.0.2.0/24".parse().unwrap()];
+                let mut app = App { generation, ..app_for_hosts(name, Http, listen, hosts, origin.address) };
+                app.ports[0].listen.proxy_protocol = ProxyMode::Accept;
+                app.ports[0].listen.trusted_proxies = vec![balancer.parse().unwrap()];
+                app.access.spec.allow = vec!["192.0.2.0/24".parse().unwrap()];
                 serve(&proxy, &app).await;
             }
         }

@@ -5,7 +5,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::SeqCst},
 };
 
-use flotilla_proxy::config::Protocol::Http;
+use flotilla_proxy::model::Protocol::Http;
 use tokio::{io::AsyncReadExt, net::TcpStream};
 
 use crate::{frames::*, support::*};

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-use flotilla_proxy::{FILES_POOL, NodeSettings, Proxy, Resolution, config::Protocol};
+use flotilla_proxy::{FILES_POOL, NodeSettings, Proxy, Resolution, model::Protocol};
 use futures_util::StreamExt as _;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;

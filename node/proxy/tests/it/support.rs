@@ -13,11 +13,14 @@ use std::{
     time::Duration,
 };
 
-pub(crate) use flotilla_panics::{free_addr, free_addr_at};
 use flotilla_proxy::{
-    AppConfig, NodeSettings, Proxy, ProxyConfig,
-    config::{CheckConfig, CheckKind, PoolConfig, Protocol},
+    App,
+    model::{PoolSettings, Protocol},
 };
+use flotilla_spec::{Check, CheckKind};
+
+pub(crate) use flotilla_panics::{free_addr, free_addr_at};
+use flotilla_proxy::{NodeSettings, Proxy, ProxyConfig};
 use socket2::SockRef;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -43,37 +46,42 @@ pub(crate) fn proxy() -> Proxy {
 
 /// Returns the configuration and address of a test app that listens on a free port and forwards to `targets`, without
 /// health checks.
-pub(crate) fn app(protocol: Protocol, targets: &[SocketAddr]) -> (AppConfig, SocketAddr) {
+pub(crate) fn app(protocol: Protocol, targets: &[SocketAddr]) -> (App, SocketAddr) {
     let listen = free_addr();
     let targets: Vec<String> = targets.iter().map(ToString::to_string).collect();
     let mut app = match protocol {
-        Protocol::Tcp => AppConfig::tcp("web", listen, targets),
-        Protocol::Http | Protocol::Http3 => AppConfig::http("web", listen, targets),
-        Protocol::Udp => AppConfig::udp("web", listen, targets),
+        Protocol::Tcp => App::tcp("web", listen, targets),
+        Protocol::Http | Protocol::Http3 => App::http("web", listen, targets),
+        Protocol::Udp => App::udp("web", listen, targets),
     };
-    app.pools.get_mut("default").unwrap().check =
-        CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
+    app.pools.get_mut("default").unwrap().check = Check { kind: CheckKind::None, ..Check::default() };
     (app, listen)
 }
 
-pub(crate) fn pool(targets: &[SocketAddr]) -> PoolConfig {
-    let check = CheckConfig { kind: CheckKind::None, ..CheckConfig::default() };
-    PoolConfig { check, ..PoolConfig::new(targets.iter().map(ToString::to_string)) }
+pub(crate) fn pool(targets: &[SocketAddr]) -> PoolSettings {
+    let check = Check { kind: CheckKind::None, ..Check::default() };
+    PoolSettings { check, ..PoolSettings::new(targets.iter().map(ToString::to_string)) }
 }
 
-pub(crate) async fn serve(proxy: &Proxy, app: &AppConfig) {
+/// Returns `value` after `change`: the struct update syntax for nested fields.
+pub(crate) fn modified<T>(mut value: T, change: impl FnOnce(&mut T)) -> T {
+    change(&mut value);
+    value
+}
+
+pub(crate) async fn serve(proxy: &Proxy, app: &App) {
     proxy.prepare(app.clone()).await.unwrap();
     proxy.serve(&app.app, app.generation).unwrap();
 }
 
 /// Serves a spec with the ports, default targets and generation of `app`, no health checks, and the lines `settings`.
-pub(crate) async fn serve_with_spec(proxy: &Proxy, app: &AppConfig, settings: &str) {
+pub(crate) async fn serve_with_spec(proxy: &Proxy, app: &App, settings: &str) {
     let listen = Vec::from_iter(app.ports.iter().map(|port| {
-        let (protocol, address) = (format!("{:?}", port.protocol).to_lowercase(), port.address);
-        let trusted = Vec::from_iter(port.trusted_proxies.iter().map(ToString::to_string));
+        let (protocol, address) = (format!("{:?}", port.protocol).to_lowercase(), port.listen.address);
+        let trusted = Vec::from_iter(port.listen.trusted_proxies.iter().map(ToString::to_string));
         format!(
             "{{ protocol = '{protocol}', address = '{address}', port = {}, trusted_proxies = {trusted:?} }}",
-            port.port
+            port.listen.port
         )
     }));
     let targets = Vec::from_iter(app.pools["default"].targets.iter().map(|target| &target.address));

@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use flotilla_proxy::{
-    Activity, Maintenance, Pause, Proxy, Suspension,
-    config::{ErrorPageConfig, Protocol, RateConfig},
-};
+use flotilla_proxy::{Activity, Maintenance, Pause, Proxy, Suspension, model::Protocol};
+use flotilla_spec::{ErrorPage, Rate};
 use futures_util::future::join_all;
 use tokio::{
     io::AsyncWriteExt as _,
@@ -77,7 +75,7 @@ async fn held_requests_of_all_versions_reach_the_targets_that_the_app_has_when_i
 async fn held_requests_count_against_a_rate_limit() {
     let (origin, proxy) = (Origin::http("ok").await, proxy());
     let (mut app, listen) = app(Protocol::Http, &[origin.address]);
-    app.limits.rate = Some(RateConfig { per_second: 2, burst: 2, per: HOUR, ..RateConfig::default() });
+    app.limits.rate = Some(Rate { per_second: 2, burst: 2, per: HOUR, ..Rate::default() });
     serve(&proxy, &app).await;
     pause(&proxy, HOUR, 0);
     let requests = join_all((0..5).map(async |_| get(&mut connect(listen).await, "/").await.0));
@@ -203,7 +201,13 @@ async fn maintenance_responds_with_503_except_to_allowed_clients_and_probes() {
     assert_eq!(get(&mut connect(probe.address()).await, "/").await.0, 200);
 
     let (content_type, body) = ("text/html".to_owned(), "<h1>Soon</h1>".into());
-    let page = ErrorPageConfig { statuses: vec![(503, 503)], content_type, body, of_endpoints: false };
+    let page = ErrorPage {
+        status: vec![(503, 503)],
+        media_type: content_type,
+        body,
+        targets: false,
+        ..ErrorPage::default()
+    };
     site.roll_out(|app| app.error_pages = vec![page]).await;
     let client = site.client(VERSIONS[0]).await;
     let response = client.get("/", &[]).await;

@@ -9,10 +9,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_proxy::config::{
-    CheckConfig, CheckKind, HashOn, Protocol, RouteConfig, RouteTo, SplitConfig, UpstreamProtocol,
-    UpstreamTls,
-};
+use flotilla_proxy::model::{Action, Protocol, RouteSettings, SplitConfig, UpstreamTlsSettings};
+use flotilla_spec::{Check, CheckKind, HashOn, Policy, UpstreamProtocol, UpstreamTls};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader},
     sync::mpsc,
@@ -32,8 +30,12 @@ fn body_of(length: usize) -> mpsc::Receiver<Bytes> {
     chunks
 }
 
-fn tls_with(ca: &std::path::Path) -> Option<UpstreamTls> {
-    Some(UpstreamTls { server_name: Some("target.test".into()), ca: ca.to_owned(), identity: None })
+fn tls_with(ca: &std::path::Path) -> Option<UpstreamTlsSettings> {
+    Some(UpstreamTlsSettings {
+        spec: UpstreamTls { server_name: Some("target.test".into()), ..UpstreamTls::default() },
+        ca: ca.to_owned(),
+        ..UpstreamTlsSettings::default()
+    })
 }
 
 async fn skip_head<S: AsyncRead + Unpin>(stream: S) -> BufReader<S> {
@@ -286,7 +288,7 @@ async fn a_stalled_upload_is_a_504_if_the_target_stalls_and_a_408_if_the_client_
         [(http1.await, UpstreamProtocol::Http1, LARGE), (http2.await, UpstreamProtocol::Http2, MIB)]
     {
         let mut site = Site::new(&[origin.address], |app| {
-            app.pools.get_mut("default").unwrap().protocol = protocol;
+            app.pools.get_mut("default").unwrap().upstream.protocol = protocol;
             app.timeouts.response_header = Duration::from_millis(300);
         })
         .await;
@@ -363,9 +365,13 @@ async fn unhealthy_targets_get_no_traffic_even_if_the_only_healthy_one_fails_req
     }
     let addresses: Vec<_> = servers.iter().map(|server| server.address).collect();
     let site = Site::new(&addresses, |app| {
-        let kind = CheckKind::Http { path: "/check".into(), host: None, expect: vec![(200, 200)] };
-        app.pools.get_mut("default").unwrap().check =
-            CheckConfig { kind, timeout: TIMEOUT, ..CheckConfig::default() };
+        app.pools.get_mut("default").unwrap().check = Check {
+            kind: CheckKind::Http,
+            path: "/check".into(),
+            expect: vec![(200, 200)],
+            timeout: TIMEOUT,
+            ..Check::default()
+        };
         app.pools.get_mut("default").unwrap().outlier.status = vec![(503, 503)];
     })
     .await;
@@ -426,8 +432,8 @@ async fn a_new_session_sticks_to_its_pool_on_every_node_until_the_pool_has_weigh
         Site::new(&[old.address], |app| {
             app.pools.insert("canary".into(), pool(&[new.address]));
             let pools = vec![("default".to_owned(), 50), ("canary".to_owned(), weight)];
-            let to = RouteTo::Split(SplitConfig { pools, sticky: Some(HashOn::Cookie("sid".into())) });
-            app.routes = vec![RouteConfig { to, ..crate::route::route("all", "/") }];
+            let to = Action::Split(SplitConfig { pools, sticky: Some(HashOn::Cookie("sid".into())) });
+            app.routes = vec![RouteSettings { action: to, ..crate::route::route("all", "/") }];
         })
         .await
     };
@@ -455,11 +461,11 @@ async fn a_new_session_sticks_to_its_pool_on_every_node_until_the_pool_has_weigh
 #[tokio::test]
 async fn an_undrained_target_starts_slowly() {
     let (a, b, proxy) = (Origin::http("a").await, Origin::http("b").await, proxy());
-    let (mut app, listen) = app(flotilla_proxy::config::Protocol::Http, &[a.address, b.address]);
+    let (mut app, listen) = app(Protocol::Http, &[a.address, b.address]);
     serve(&proxy, &app).await;
     // Both targets inherit their full weight.
     let balance = &mut app.pools.get_mut("default").unwrap().balance;
-    (balance.strategy, balance.slow_start) = ("round_robin".to_owned(), HOUR);
+    (balance.policy, balance.slow_start) = (Policy::RoundRobin, HOUR);
     app.generation += 1;
     serve(&proxy, &app).await;
     let mut client = connect(listen).await;
@@ -498,8 +504,11 @@ async fn a_tcp_session_negotiates_no_http_version_although_its_app_has_an_http_p
     .await;
     let (proxy, (mut both, listen)) = (proxy(), app(Protocol::Tcp, &[origin.address]));
     both.ports.extend(app(Protocol::Http, &[origin.address]).0.ports);
-    both.pools.get_mut("default").unwrap().tls =
-        Some(UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None });
+    both.pools.get_mut("default").unwrap().tls = Some(UpstreamTlsSettings {
+        spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+        ca,
+        ..UpstreamTlsSettings::default()
+    });
     serve(&proxy, &both).await;
     assert_eq!(receive(&mut connect(listen).await, 2).await, b"no");
 }

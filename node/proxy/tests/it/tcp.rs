@@ -5,7 +5,8 @@ use std::{
     time::Duration,
 };
 
-use flotilla_proxy::config::{CheckConfig, CheckKind, Protocol::Tcp};
+use flotilla_proxy::model::Protocol::Tcp;
+use flotilla_spec::{Check, CheckKind};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -210,13 +211,14 @@ async fn sessions_to_an_unhealthy_target_are_closed_only_if_configured() {
         let proxy = proxy();
         let (mut config, listen) = app(Tcp, &[origin.address]);
         let pool = config.pools.get_mut("default").unwrap();
-        pool.closes_sessions = closes_sessions;
+
         pool.balance.panic_threshold = 30;
-        pool.check = CheckConfig {
+        pool.check = Check {
             kind: CheckKind::Tcp,
+            close_sessions: closes_sessions,
             port: Some(health.local_addr().unwrap().port()),
             interval: Duration::from_millis(20),
-            ..CheckConfig::default()
+            ..Check::default()
         };
         serve(&proxy, &config).await;
         let is_up = |expected: bool| {
@@ -249,7 +251,7 @@ async fn an_app_whose_target_is_itself_does_not_connect_to_itself() {
         let listen = SocketAddr::new(LOCALHOST, port);
         let (mut app, _) = app(Tcp, &[listen]);
         app.generation = generation;
-        (app.ports[0].address, app.ports[0].port) = (address, port);
+        (app.ports[0].listen.address, app.ports[0].listen.port) = (address, port);
         serve(&proxy, &app).await;
         assert_reset_at(listen).await;
         let status = proxy.status_of(["web"]).into_iter().find(|status| status.generation == app.generation);

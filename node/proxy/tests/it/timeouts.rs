@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use flotilla_proxy::{
-    AppConfig,
-    config::{
-        CacheConfig, CheckKind, ForwardAuthConfig, GrpcAuthConfig, HedgeConfig, JwtConfig, Protocol,
-        RouteConfig, UpstreamProtocol,
-    },
+    App,
+    model::{Protocol, RouteSettings},
 };
+use flotilla_spec::{Cache, CheckKind, ExtAuthz, ForwardAuth, Hedge, Jwt, UpstreamProtocol};
 use futures_util::future::join_all;
 use tokio::{
     io::AsyncReadExt as _,
@@ -46,7 +44,7 @@ async fn stalling_origin() -> Origin {
 }
 
 /// Sends `request` at several points between two ticks of the worker, and waits until the proxy ends the connection.
-async fn check(name: &str, request: &str, change: impl FnOnce(&mut AppConfig)) {
+async fn check(name: &str, request: &str, change: impl FnOnce(&mut App)) {
     let (origin, proxy) = (stalling_origin().await, proxy_with(|config| config.workers = 1));
     let (mut app, listen) =
         app(if name == "tcp_idle" { Protocol::Tcp } else { Protocol::Http }, &[origin.address]);
@@ -201,30 +199,33 @@ async fn no_timeout_of_a_connection_is_early() {
     .await;
     check("forward.timeout", GET, |app| {
         let (pool, path) = ("default".to_owned(), "/".to_owned());
-        app.access.forward = Some(ForwardAuthConfig { pool, path, copy: Vec::new(), timeout: SETTING });
+        app.access.forward_pool = Some(pool);
+        app.access.spec.forward = Some(ForwardAuth { path, timeout: SETTING, ..ForwardAuth::default() });
     })
     .await;
     check("ext_authz.timeout", GET, |app| {
-        app.pools.get_mut("default").unwrap().protocol = UpstreamProtocol::Http2;
-        app.access.grpc = Some(GrpcAuthConfig { pool: "default".to_owned(), timeout: SETTING });
+        app.pools.get_mut("default").unwrap().upstream.protocol = UpstreamProtocol::Http2;
+        app.access.ext_authz_pool = Some("default".to_owned());
+        app.access.spec.ext_authz = Some(ExtAuthz { timeout: SETTING, ..ExtAuthz::default() });
     })
     .await;
     let with_credentials = |value: &str| GET.replace("host", &format!("authorization: {value}\r\nhost"));
     check("jwt.timeout", &with_credentials("Bearer a.b.c"), |app| {
         let jwks = format!("http://{}/", app.pools["default"].targets[0].address);
-        app.access.jwt = Some(JwtConfig { jwks, timeout: SETTING, ..JwtConfig::default() });
+        app.access.spec.jwt = Some(Jwt { jwks, timeout: SETTING, ..Jwt::default() });
     })
     .await;
     // The password of `ann:a` takes longer to verify than all attempts.
     check("basic.timeout", &with_credentials("Basic YW5uOmE="), |app| {
         let hash = "$2y$14$abcdefghijklmnopqrstuuWCvIbyPfdFOLPmGfQ8dkYoJMN6i3X8u";
-        let basic = app.access.basic.insert(Default::default());
+        let basic = app.access.spec.basic.insert(Default::default());
         (basic.users, basic.timeout) = ([("ann".to_owned(), hash.to_owned())].into(), SETTING);
     })
     .await;
     check("route.timeout", GET, |app| {
-        app.routes
-            .push(RouteConfig { timeout: Some(SETTING), ..RouteConfig::hosts("all", ["a"], "default") });
+        app.routes.push(modified(RouteSettings::hosts("all", ["a"], "default"), |it| {
+            it.spec.timeout = Some(SETTING)
+        }));
     })
     .await;
 }
@@ -234,10 +235,10 @@ async fn no_second_request_to_a_silent_target_is_early() {
     for (phase, name) in (0..).zip(["hedge.after", "cache.lock_timeout"].repeat(3)) {
         let (origins, proxy) = ([stalling_origin().await, stalling_origin().await], proxy());
         let (mut app, listen) = app(Protocol::Http, &origins.each_ref().map(|origin| origin.address));
-        (app.retry.attempts, app.retry.budget_percent) = (2, 100);
+        (app.retry.attempts, app.retry.budget) = (2, 100);
         match name {
-            "hedge.after" => app.retry.hedge = Some(HedgeConfig { after: SETTING, ..HedgeConfig::default() }),
-            _ => app.cache = Some(CacheConfig { lock_timeout: SETTING, ..CacheConfig::default() }),
+            "hedge.after" => app.retry.hedge = Some(Hedge { after: SETTING, ..Hedge::default() }),
+            _ => app.cache = Some(Cache { lock_timeout: SETTING, ..Cache::default() }),
         }
         serve(&proxy, &app).await;
         let mut clients = [connect(listen).await, connect(listen).await];
@@ -256,7 +257,7 @@ async fn the_timeout_of_a_health_check_is_not_early() {
     let (target, proxy) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), proxy());
     let (mut app, _) = app(Protocol::Http, &[target.local_addr().unwrap()]);
     let check = &mut app.pools.get_mut("default").unwrap().check;
-    (check.kind, check.timeout) = (CheckKind::Grpc { service: String::new() }, SETTING);
+    (check.kind, check.timeout) = (CheckKind::Grpc, SETTING);
     let start = Instant::now();
     serve(&proxy, &app).await;
     timeout(TIMEOUT, hold(target.accept().await.unwrap().0)).await.unwrap();

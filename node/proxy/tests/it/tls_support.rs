@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
-use flotilla_proxy::config::{CertificateSource, TlsConfig};
+use flotilla_proxy::model::{CertificateSource, TlsSettings};
 use flotilla_test_tls::{Cert, Params, provider, roots};
 use rustls::{
     ClientConfig, ClientConnection, HandshakeKind, ProtocolVersion, RootCertStore, ServerConfig,
@@ -73,10 +73,11 @@ impl TestCa {
     }
 
     /// TLS settings for a listener that presents the named certificates.
-    pub(crate) fn tls(&self, names: &[&str]) -> TlsConfig {
-        TlsConfig {
+    pub(crate) fn tls(&self, names: &[&str]) -> TlsSettings {
+        TlsSettings {
+            spec: flotilla_spec::Tls { alpn: Vec::new(), ..Default::default() },
             certificates: names.iter().map(|name| self.named(name)).collect(),
-            ..TlsConfig::default()
+            ..TlsSettings::default()
         }
     }
 

@@ -11,18 +11,19 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, Phase, PortState, PrepareError, Proxy,
-    config::{
-        PortConfig,
+    App, Phase, PortState, PrepareError, Proxy,
+    model::{
+        PortSettings,
         Protocol::{self, Http, Tcp},
     },
 };
+use flotilla_spec::Policy;
 use tokio::{io::AsyncWriteExt as _, net::TcpStream, task::JoinSet, time::Instant};
 
 use crate::support::*;
 
 /// Returns a copy of the test app config `app` with the next generation number and the given upstream targets.
-fn next_generation(app: &AppConfig, targets: &[SocketAddr]) -> AppConfig {
+fn next_generation(app: &App, targets: &[SocketAddr]) -> App {
     let mut next = app.clone();
     next.generation += 1;
     next.pools.insert("default".into(), pool(targets));
@@ -129,7 +130,7 @@ async fn a_port_of_only_one_generation_is_not_split() {
     let proxy = proxy();
     let (first, old_listen) = app(Http, &[one.address]);
     let (other, new_listen) = app(Http, &[two.address]);
-    let second = AppConfig { generation: 2, ..other };
+    let second = App { generation: 2, ..other };
     serve(&proxy, &first).await;
     proxy.prepare(second).await.unwrap();
     proxy.share("web", 2, 50, 1).unwrap();
@@ -276,10 +277,10 @@ async fn a_shift_closes_only_the_ports_its_generation_does_not_have() {
     let proxy = proxy_with(|config| config.close_horizon = Some(timer));
     let (mut first, keep_alive) = app(Tcp, &[origin.address]);
     let (dropped, added) = (free_addr(), free_addr());
-    first.ports.push(PortConfig::new(dropped, Tcp));
+    first.ports.push(PortSettings::new(dropped, Tcp));
     serve(&proxy, &first).await;
     let mut second = next_generation(&first, &[origin.address]);
-    second.ports[1] = PortConfig::new(added, Tcp);
+    second.ports[1] = PortSettings::new(added, Tcp);
     proxy.prepare(second).await.unwrap();
     assert!(is_refused(added).await, "bound, and not yet listening");
     proxy.serve("web", 2).unwrap();
@@ -303,7 +304,7 @@ async fn a_removed_port_has_the_policy_of_the_serving_generation_until_it_closes
     let proxy = proxy_with(|config| config.close_horizon = Some(Duration::from_secs(3600)));
     let (mut first, _) = app(Http, &[one.address]);
     let (http, tcp) = (free_addr(), free_addr());
-    first.ports.extend([PortConfig::new(http, Http), PortConfig::new(tcp, Tcp)]);
+    first.ports.extend([PortSettings::new(http, Http), PortSettings::new(tcp, Tcp)]);
     serve(&proxy, &first).await;
     let request = async |address| {
         let mut client = TcpStream::connect(address).await?;
@@ -320,7 +321,7 @@ async fn a_removed_port_has_the_policy_of_the_serving_generation_until_it_closes
     assert_eq!(get(&mut connect(tcp).await, "/").await.1, "one", "a TCP port keeps its targets");
 
     let mut third = next_generation(&second, &[two.address]);
-    third.access.allow = vec!["10.0.0.0/8".parse().unwrap()];
+    third.access.spec.allow = vec!["10.0.0.0/8".parse().unwrap()];
     serve(&proxy, &third).await;
     assert_eq!(get(&mut open, "/").await.0, 403);
     assert!(request(http).await.is_err() && request(tcp).await.is_err());
@@ -343,12 +344,12 @@ async fn between_any_two_versions_a_request_is_served_only_if_one_of_them_alone_
     );
     let config = |generation, (hosts, is_guarded): (Option<&[&str]>, bool), public| {
         let (mut config, _) = app(Http, &[origin.address]);
-        config.access.allow = Vec::from_iter(is_guarded.then(|| "192.0.2.0/24".parse().unwrap()));
+        config.access.spec.allow = Vec::from_iter(is_guarded.then(|| "192.0.2.0/24".parse().unwrap()));
         if let Some(hosts) = hosts {
             let hosts = hosts.iter().map(ToString::to_string).collect();
-            config.ports = vec![PortConfig { hosts, ..PortConfig::new(public, Http) }];
+            config.ports = vec![modified(PortSettings::new(public, Http), |it| it.listen.hosts = hosts)];
         }
-        AppConfig { generation, ..config }
+        App { generation, ..config }
     };
     let served = async |public: SocketAddr| {
         let mut served = std::collections::BTreeSet::new();
@@ -372,8 +373,8 @@ async fn between_any_two_versions_a_request_is_served_only_if_one_of_them_alone_
         let proxy = proxy_with(|config| config.close_horizon = Some(HOUR));
         for (number, (new, by_new)) in alone.iter().enumerate() {
             let (name, public) = (format!("app{number}"), free_addr());
-            serve(&proxy, &AppConfig { app: name.as_str().into(), ..config(1, *old, public) }).await;
-            proxy.prepare(AppConfig { app: name.as_str().into(), ..config(2, *new, public) }).await.unwrap();
+            serve(&proxy, &App { app: name.as_str().into(), ..config(1, *old, public) }).await;
+            proxy.prepare(App { app: name.as_str().into(), ..config(2, *new, public) }).await.unwrap();
             for percent in [1, 99, 100] {
                 match percent {
                     100 => proxy.serve(&name, 2).unwrap(),
@@ -393,7 +394,7 @@ async fn a_port_in_use_fails_prepare_and_the_other_ports_are_released() {
     let proxy = proxy();
     let (mut config, listen) = app(Tcp, &[free_addr()]);
     let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    config.ports.push(PortConfig::new(other.local_addr().unwrap(), Tcp));
+    config.ports.push(PortSettings::new(other.local_addr().unwrap(), Tcp));
     match proxy.prepare(config).await {
         Err(error @ PrepareError::Bind { .. }) => {
             assert!(error.to_string().contains("is in use by"), "{error}")
@@ -406,11 +407,14 @@ async fn a_port_in_use_fails_prepare_and_the_other_ports_are_released() {
 
 #[tokio::test]
 async fn an_invalid_config_is_rejected_before_any_port_is_bound() {
-    type Change = fn(&mut AppConfig);
+    type Change = fn(&mut App);
     for (change, want) in [
         ((|app| app.ports.push(app.ports[0].clone())) as Change, "listed twice"),
-        (|app| app.ports[0].port = 0, "cannot listen on port 0"),
-        (|app| app.pools.get_mut("default").unwrap().balance.strategy = "dice".into(), "`dice`"),
+        (|app| app.ports[0].listen.port = 0, "cannot listen on port 0"),
+        (
+            |app| app.pools.get_mut("default").unwrap().balance.policy = Policy::Custom("dice".into()),
+            "`dice`",
+        ),
         (|app| app.pools.clear(), "needs the pool"),
     ] {
         let proxy = proxy();
@@ -461,7 +465,7 @@ async fn the_ipv6_wildcard_address_listens_on_both_families() {
     let (mut config, mut listen) = app(Tcp, &[origin.address]);
     let has_ipv6 = std::net::TcpListener::bind("[::1]:0").is_ok();
     listen.set_port(free_addr_at(if has_ipv6 { "::" } else { "0.0.0.0" }.parse().unwrap()).port());
-    (config.ports[0].address, config.ports[0].port) = ("::".parse().unwrap(), listen.port());
+    (config.ports[0].listen.address, config.ports[0].listen.port) = ("::".parse().unwrap(), listen.port());
     serve(&proxy, &config).await;
     let mut addresses = vec![listen];
     if has_ipv6 {
@@ -613,13 +617,13 @@ async fn a_port_moves_from_the_wildcard_address_to_a_specific_one_and_back() {
     let wildcard = "0.0.0.0".parse().unwrap();
     listen.set_port(free_addr_at(wildcard).port());
     let other_addr = SocketAddr::from(([127, 0, 0, 2], listen.port()));
-    (app.ports[0].address, app.ports[0].port) = (wildcard, listen.port());
+    (app.ports[0].listen.address, app.ports[0].listen.port) = (wildcard, listen.port());
     serve(&proxy, &app).await;
     let mut keep_alive = connect(other_addr).await;
     assert_eq!(get(&mut keep_alive, "/").await.1, "one");
     for (generation, address) in [(2, listen.ip()), (3, wildcard)] {
         app.generation = generation;
-        app.ports[0].address = address;
+        app.ports[0].listen.address = address;
         proxy.prepare(app.clone()).await.unwrap();
         proxy.serve("web", generation).unwrap();
         proxy.remove("web", generation - 1, None).unwrap();
@@ -642,9 +646,9 @@ async fn a_change_of_socket_options_closes_nothing() {
     let mut keep_alive = connect(listen).await;
     assert_eq!(get(&mut keep_alive, "/").await.1, "one");
     app.generation = 2;
-    app.ports[0].socket.backlog = 1;
-    app.ports[0].socket.user_timeout = Duration::from_secs(5);
-    app.ports[0].socket.send_buffer = 16 * 1024;
+    app.ports[0].listen.socket.backlog = 1;
+    app.ports[0].listen.socket.user_timeout = Duration::from_secs(5);
+    app.ports[0].listen.socket.send_buffer = 16 * 1024;
     serve(&proxy, &app).await;
     assert_eq!(get(&mut keep_alive, "/").await.1, "one");
     assert_eq!(get(&mut connect(listen).await, "/").await.1, "one");

@@ -11,9 +11,10 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, PortState, PrepareError,
-    config::{AccessConfig, CheckConfig, CheckKind, LogConfig, LogFormat, LogTo, Protocol},
+    App, PortState, PrepareError,
+    model::{AccessSettings, LogSettings, LogTo, Protocol},
 };
+use flotilla_spec::{Access, Check, CheckKind, Log, LogFormat, Policy, Rate, RateKey};
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
 
 use crate::{namespace, support::*};
@@ -61,9 +62,9 @@ impl Target {
 
 /// Returns a UDP app on a free port in front of `targets`, without health checks. `responses` is the number of response
 /// datagrams expected per request; with 0, all datagrams of a client share one session.
-fn udp(targets: &[SocketAddr], responses: u32) -> (AppConfig, SocketAddr) {
+fn udp(targets: &[SocketAddr], responses: u32) -> (App, SocketAddr) {
     let (mut app, listen) = app(Protocol::Udp, targets);
-    app.ports[0].answers = responses;
+    app.ports[0].listen.answers = responses;
     (app, listen)
 }
 
@@ -114,7 +115,7 @@ async fn a_client_has_one_session_until_the_idle_timeout() {
 async fn a_session_ends_with_its_last_response_and_the_next_request_is_balanced_again() {
     let (a, b) = (Target::with_responses("a:", 2).await, Target::with_responses("b:", 2).await);
     let (mut app, listen) = udp(&[a.address, b.address], 2);
-    app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+    app.pools.get_mut("default").unwrap().balance.policy = Policy::RoundRobin;
     let proxy = proxy();
     serve(&proxy, &app).await;
     let client = client(listen).await;
@@ -153,10 +154,10 @@ async fn a_datagram_that_cannot_be_sent_does_not_end_its_session() {
     let (mut app, listen) = udp(&[target.address], 0);
     // IPv6 carries datagrams that are 20 bytes longer than those of IPv4.
     let Ok(client) = UdpSocket::bind("[::1]:0").await else { return };
-    app.ports[0].address = client.local_addr().unwrap().ip();
+    app.ports[0].listen.address = client.local_addr().unwrap().ip();
     let proxy = proxy();
     serve(&proxy, &app).await;
-    client.connect((app.ports[0].address, listen.port())).await.unwrap();
+    client.connect((app.ports[0].listen.address, listen.port())).await.unwrap();
     assert_eq!(round_trip(&client, "1").await, "a1");
     client.send(&vec![0; 65_520]).await.unwrap();
     assert_eq!(round_trip(&client, "2").await, "a2");
@@ -217,7 +218,7 @@ async fn senders_leave_a_target_that_a_router_cannot_reach() {
     for gone in ["198.51.100.1:514", "198.51.100.2:514"] {
         let (target, proxy) = (Target::new("here:").await, proxy_with(|config| config.workers = 1));
         let (mut app, listen) = udp(&[gone.parse().unwrap(), target.address], 0);
-        app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+        app.pools.get_mut("default").unwrap().balance.policy = Policy::RoundRobin;
         serve(&proxy, &app).await;
         for sender in [client(listen).await, client(listen).await] {
             assert_eq!(round_trip(&sender, "1").await, "here:1", "{gone}");
@@ -230,11 +231,7 @@ async fn assert_check_fails(gone: SocketAddr) {
     let target = Target::new("here:").await;
     let (mut app, listen) = udp(&[gone, target.address], 1);
     let pool = app.pools.get_mut("default").unwrap();
-    pool.check = CheckConfig {
-        kind: CheckKind::Udp { send: String::new(), expect: String::new() },
-        interval: Duration::from_millis(50),
-        ..CheckConfig::default()
-    };
+    pool.check = Check { kind: CheckKind::Udp, interval: Duration::from_millis(50), ..Check::default() };
     let proxy = proxy();
     serve(&proxy, &app).await;
     let is_unhealthy = || {
@@ -274,7 +271,7 @@ async fn a_shift_loses_no_datagram_and_applies_to_requests_immediately() {
     for generation in 2..12 {
         let target = if generation % 2 == 0 { &new } else { &old };
         let pools = [("default".to_owned(), pool(&[target.address]))].into();
-        let next = AppConfig { generation, pools, ..first.clone() };
+        let next = App { generation, pools, ..first.clone() };
         serve(&proxy, &next).await;
         let before = target.received.load(SeqCst);
         eventually("the new target receives requests", || target.received.load(SeqCst) > before + 8).await;
@@ -299,7 +296,7 @@ async fn a_session_stays_on_its_generation_until_it_is_aborted() {
     let early = client(listen).await;
     assert_eq!(round_trip(&early, "1").await, "old:1");
     let pools = [("default".to_owned(), pool(&[new.address]))].into();
-    serve(&proxy, &AppConfig { generation: 2, pools, ..first.clone() }).await;
+    serve(&proxy, &App { generation: 2, pools, ..first.clone() }).await;
     assert_eq!(round_trip(&early, "2").await, "old:2");
     assert_eq!(round_trip(&client(listen).await, "3").await, "new:3");
     proxy.remove("web", 1, Some(timer)).unwrap();
@@ -352,7 +349,7 @@ async fn an_app_that_is_added_again_does_not_wait_for_its_old_sessions() {
         port.is_none_or(|port| port.state == PortState::Closing { left: Duration::ZERO })
     };
     eventually("the port waits for its session", is_past_horizon).await;
-    timeout(TIMEOUT, serve(&proxy, &AppConfig { generation: 2, ..app })).await.unwrap();
+    timeout(TIMEOUT, serve(&proxy, &App { generation: 2, ..app })).await.unwrap();
     assert_eq!(round_trip(&existing, "2").await, "a:2");
 }
 
@@ -362,12 +359,12 @@ async fn tcp_and_udp_ports_with_the_same_number_may_belong_to_different_apps() {
     let (app, listen) = udp(&[target.address], 0);
     let proxy = proxy();
     serve(&proxy, &app).await;
-    let mut other = AppConfig::tcp("other", listen, [origin.address.to_string()]);
+    let mut other = App::tcp("other", listen, [origin.address.to_string()]);
     other.pools.insert("default".to_owned(), pool(&[origin.address]));
     serve(&proxy, &other).await;
     assert_eq!(round_trip(&client(listen).await, "1").await, "udp:1");
     assert_eq!(read_to_end(&mut connect(listen).await).await.unwrap(), b"tcp");
-    let same = AppConfig { app: "third".into(), ..app };
+    let same = App { app: "third".into(), ..app };
     let taken = proxy.prepare(same).await.unwrap_err();
     assert!(
         matches!(&taken, PrepareError::Taken(reason) if reason.contains("belongs to app `web`")),
@@ -379,14 +376,17 @@ async fn tcp_and_udp_ports_with_the_same_number_may_belong_to_different_apps() {
 async fn the_limits_and_the_access_list_of_an_app_apply_to_udp_sessions() {
     let target = Target::new("a:").await;
     let (mut app, listen) = udp(&[target.address], 0);
-    app.limits.max_connections_per_source = 1;
+    app.limits.max_connections_per_ip = 1;
     let proxy = proxy();
     serve(&proxy, &app).await;
     assert_eq!(round_trip(&client(listen).await, "1").await, "a:1");
     client(listen).await.send(b"2").await.unwrap();
     eventually("the second session is rejected", || proxy.status()[0].tally.rejected == 1).await;
-    let access = AccessConfig { deny: vec!["127.0.0.0/8".parse().unwrap()], ..AccessConfig::default() };
-    serve(&proxy, &AppConfig { generation: 2, access, ..app }).await;
+    let access = AccessSettings {
+        spec: Access { deny: vec!["127.0.0.0/8".parse().unwrap()], ..Access::default() },
+        ..AccessSettings::default()
+    };
+    serve(&proxy, &App { generation: 2, access, ..app }).await;
     client(listen).await.send(b"3").await.unwrap();
     eventually("the client is rejected", || proxy.status()[1].tally.rejected == 1).await;
     eventually("its older session has ended", || proxy.connections() == 0).await;
@@ -401,7 +401,8 @@ async fn a_missing_response_is_logged_as_a_target_timeout() {
     let directory = tempfile::TempDir::new().unwrap();
     let path = directory.path().join("udp.log");
     let (format, to) = (LogFormat::Logfmt, LogTo::File(path.clone()));
-    app.log = Some(Arc::new(LogConfig { format, to, ..LogConfig::default() }));
+    app.log =
+        Some(Arc::new(LogSettings { spec: Log { format, ..Log::default() }, to, ..LogSettings::default() }));
     let proxy = proxy();
     serve(&proxy, &app).await;
     client(listen).await.send(b"anybody?").await.unwrap();
@@ -415,12 +416,12 @@ async fn a_missing_response_is_logged_as_a_target_timeout() {
 #[tokio::test]
 async fn settings_that_udp_does_not_support_are_rejected() {
     let proxy = proxy();
-    let compile_error = |change: fn(&mut AppConfig)| {
+    let compile_error = |change: fn(&mut App)| {
         let (mut app, _) = udp(&[free_addr()], 0);
         change(&mut app);
-        proxy.compile(app).err().expect("the config is rejected").to_string()
+        proxy.compile_app(app).err().expect("the config is rejected").to_string()
     };
-    let hosts = compile_error(|app| app.ports[0].hosts = vec!["a.test".to_owned()]);
+    let hosts = compile_error(|app| app.ports[0].listen.hosts = vec!["a.test".to_owned()]);
     assert!(hosts.ends_with("is UDP, which does not support TLS, hosts or redirects"), "{hosts}");
     let file =
         compile_error(|app| app.pools.get_mut("default").unwrap().targets[0].address = "unix:/a".to_owned());
@@ -429,13 +430,15 @@ async fn settings_that_udp_does_not_support_are_rejected() {
 
 #[tokio::test]
 async fn the_common_log_format_names_the_protocol_of_a_session() {
-    use flotilla_proxy::config::{LogConfig, LogFormat, LogTo};
-
     let target = Target::new("a").await;
     let directory = tempfile::TempDir::new().unwrap();
     let path = directory.path().join("access.log");
     let (mut app, listen) = udp(&[target.address], 1);
-    let log = LogConfig { format: LogFormat::Common, to: LogTo::File(path.clone()), ..LogConfig::default() };
+    let log = LogSettings {
+        spec: Log { format: LogFormat::Common, ..Log::default() },
+        to: LogTo::File(path.clone()),
+        ..LogSettings::default()
+    };
     app.log = Some(Arc::new(log));
     let proxy = proxy();
     serve(&proxy, &app).await;
@@ -478,7 +481,7 @@ async fn a_steady_sender_leaves_a_target_that_is_down() {
     let (mut app, listen) = udp(&[targets[0].address, targets[1].address], 0);
     let interval = Duration::from_millis(100);
     app.pools.get_mut("default").unwrap().check =
-        CheckConfig { kind: CheckKind::Tcp, interval, ..CheckConfig::default() };
+        Check { kind: CheckKind::Tcp, interval, ..Check::default() };
     serve(&proxy, &app).await;
     let sender = client(listen).await;
     let has_sent_to = |index: usize| sender.try_send(b"a").is_ok() && targets[index].clients() > 0;
@@ -508,7 +511,7 @@ async fn a_steady_sender_leaves_a_backup() {
 async fn per_datagram_spreads_a_steady_sender_that_already_has_a_session() {
     let (a, b) = (Target::with_responses("a:", 0).await, Target::with_responses("b:", 0).await);
     let ((mut app, listen), proxy) = (udp(&[a.address, b.address], 0), proxy());
-    app.pools.get_mut("default").unwrap().balance.strategy = "round_robin".to_owned();
+    app.pools.get_mut("default").unwrap().balance.policy = Policy::RoundRobin;
     serve(&proxy, &app).await;
     let (sender, counts) = (client(listen).await, || [&a, &b].map(|target| target.received.load(SeqCst)));
     let deliver = async |count: usize| {
@@ -617,17 +620,11 @@ async fn accepted_one_way_traffic_ends_a_series_of_failures() {
 
 #[tokio::test]
 async fn the_rate_limit_counts_each_request_whatever_the_target_responds() {
-    use flotilla_proxy::config::{RateConfig, RateKey};
     for responses in 0..=2 {
         let (target, proxy) = (UdpSocket::bind(ANY).await.unwrap(), proxy_with(|config| config.workers = 1));
         let (mut app, listen) = udp(&[target.local_addr().unwrap()], 2);
-        app.limits.rate = Some(RateConfig {
-            key: RateKey::ClientIp,
-            per_second: 1,
-            per: HOUR,
-            burst: 2,
-            ..RateConfig::default()
-        });
+        app.limits.rate =
+            Some(Rate { key: RateKey::ClientIp, per_second: 1, per: HOUR, burst: 2, ..Rate::default() });
         serve(&proxy, &app).await;
         let client = client(listen).await;
         for _ in 0..2 {

@@ -10,13 +10,13 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, GenerationStats, Resolution,
-    config::{
-        CheckConfig, CheckKind,
+    App, GenerationStats, Resolution,
+    model::{
         Protocol::{self, Http, Tcp},
-        UpstreamProtocol, UpstreamTls,
+        UpstreamTlsSettings,
     },
 };
+use flotilla_spec::{Check, CheckKind, Target, UpstreamProtocol, UpstreamTls};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tempfile::TempDir;
 use tokio::{
@@ -172,9 +172,9 @@ fn temp_socket_path() -> (TempDir, PathBuf) {
     (directory, path)
 }
 
-fn unix_socket_app(protocol: Protocol, path: &Path) -> (AppConfig, std::net::SocketAddr) {
+fn unix_socket_app(protocol: Protocol, path: &Path) -> (App, std::net::SocketAddr) {
     let (mut config, listen) = app(protocol, &[]);
-    let target = flotilla_proxy::config::TargetConfig::new(target(path), 100);
+    let target = Target::new(target(path), 100);
     config.pools.get_mut("default").unwrap().targets = vec![target];
     (config, listen)
 }
@@ -316,7 +316,11 @@ async fn the_certificate_of_a_unix_socket_target_is_verified() {
     let body = random_bytes(1 << 20, 15);
     let (_directory, path) = temp_socket_path();
     let origin = UnixOrigin::https(&path, authority.acceptor("web"), body.clone());
-    let good = UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None };
+    let good = UpstreamTlsSettings {
+        spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+        ca,
+        ..UpstreamTlsSettings::default()
+    };
     const UNVERIFIED: &str = "wrong name and CA, with verification disabled";
     for (what, protocol, tls, want) in [
         ("negotiated by ALPN", UpstreamProtocol::Auto, good.clone(), 200),
@@ -324,23 +328,37 @@ async fn the_certificate_of_a_unix_socket_target_is_verified() {
         (
             "wrong name",
             UpstreamProtocol::Auto,
-            UpstreamTls { server_name: Some("b.test".to_owned()), ..good.clone() },
+            modified(good.clone(), |it| it.spec.server_name = Some("b.test".to_owned())),
             502,
         ),
-        ("wrong CA", UpstreamProtocol::Auto, UpstreamTls { ca: other_ca.clone(), ..good.clone() }, 502),
+        (
+            "wrong CA",
+            UpstreamProtocol::Auto,
+            UpstreamTlsSettings { ca: other_ca.clone(), ..good.clone() },
+            502,
+        ),
         (
             UNVERIFIED,
             UpstreamProtocol::Auto,
-            UpstreamTls { server_name: Some("b.test".to_owned()), ca: other_ca, identity: None },
+            UpstreamTlsSettings {
+                spec: UpstreamTls { server_name: Some("b.test".to_owned()), ..UpstreamTls::default() },
+                ca: other_ca,
+                ..UpstreamTlsSettings::default()
+            },
             200,
         ),
-        ("no server name", UpstreamProtocol::Auto, UpstreamTls { server_name: None, ..good.clone() }, 502),
+        (
+            "no server name",
+            UpstreamProtocol::Auto,
+            modified(good.clone(), |it| it.spec.server_name = None),
+            502,
+        ),
     ] {
         let proxy = proxy_with(|config| config.workers = 1);
         let (mut config, listen) = unix_socket_app(Http, &path);
         let pool = config.pools.get_mut("default").unwrap();
-        (pool.protocol, pool.tls) = (protocol, Some(tls));
-        pool.accepts_any_certificate = what == UNVERIFIED;
+        (pool.upstream.protocol, pool.tls) = (protocol, Some(tls));
+        pool.tls.as_mut().unwrap().spec.insecure_accept_any_certificate = what == UNVERIFIED;
         serve(&proxy, &config).await;
         let before = origin.accepted();
         let mut client = connect(listen).await;
@@ -366,7 +384,11 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
     let authority = TestCa::new();
     authority.issue("web", &["web.test"]);
     let (_root, ca) = authority.root_file();
-    let tls = UpstreamTls { server_name: Some("web.test".to_owned()), ca, identity: None };
+    let tls = UpstreamTlsSettings {
+        spec: UpstreamTls { server_name: Some("web.test".to_owned()), ..UpstreamTls::default() },
+        ca,
+        ..UpstreamTlsSettings::default()
+    };
     let http2 = || authority.acceptor_with("web", &["h2"]);
     for (what, protocol, acceptor) in [
         ("cleartext", UpstreamProtocol::Http2, None),
@@ -379,7 +401,7 @@ async fn requests_share_one_http2_connection_to_a_unix_socket() {
         let proxy = proxy_with(|config| config.workers = 1);
         let (mut config, listen) = unix_socket_app(Http, &path);
         let pool = config.pools.get_mut("default").unwrap();
-        (pool.protocol, pool.tls) = (protocol, is_secure.then(|| tls.clone()));
+        (pool.upstream.protocol, pool.tls) = (protocol, is_secure.then(|| tls.clone()));
         serve(&proxy, &config).await;
         // The first request opens the connection that the others share.
         let check_request = async |number: u64, bytes: usize| {
@@ -434,18 +456,22 @@ async fn health_checks_of_a_unix_socket_use_tls_as_requests_do() {
     let (_root, ca) = authority.root_file();
     let (_directory, path) = temp_socket_path();
     let _origin = UnixOrigin::https(&path, authority.acceptor("web"), Vec::new());
-    let http = CheckKind::Http { path: "/".to_owned(), host: None, expect: vec![(200, 299)] };
+
     for (kind, name, want) in [
-        (http.clone(), "web.test", true),
-        (http, "b.test", false),
+        (CheckKind::Http, "web.test", true),
+        (CheckKind::Http, "b.test", false),
         (CheckKind::Tcp, "web.test", true),
         (CheckKind::Tcp, "b.test", false),
     ] {
         let proxy = proxy();
         let (mut config, _) = unix_socket_app(Http, &path);
         let pool = config.pools.get_mut("default").unwrap();
-        pool.tls = Some(UpstreamTls { server_name: Some(name.to_owned()), ca: ca.clone(), identity: None });
-        pool.check = CheckConfig { kind, fall: 1, rise: 1, ..CheckConfig::default() };
+        pool.tls = Some(UpstreamTlsSettings {
+            spec: UpstreamTls { server_name: Some(name.to_owned()), ..UpstreamTls::default() },
+            ca: ca.clone(),
+            ..UpstreamTlsSettings::default()
+        });
+        pool.check = Check { kind, expect: vec![(200, 299)], fall: 1, rise: 1, ..Check::default() };
         serve(&proxy, &config).await;
         let checked = || proxy.status()[0].targets[0].endpoints[0].clone();
         eventually("the health check has run", || checked().available == Some(want)).await;
@@ -488,14 +514,21 @@ async fn a_target_whose_socket_file_is_missing_is_unreachable() {
 #[tokio::test]
 async fn health_checks_pass_only_while_the_socket_file_exists() {
     let short_interval = Duration::from_millis(20);
-    let web = CheckKind::Http { path: "/healthz".to_owned(), host: None, expect: vec![(200, 299)] };
-    for kind in [CheckKind::Tcp, web] {
+
+    for kind in [CheckKind::Tcp, CheckKind::Http] {
         let (_directory, path) = temp_socket_path();
         let proxy = proxy();
         let (mut config, listen) = unix_socket_app(Http, &path);
         let pool = config.pools.get_mut("default").unwrap();
-        pool.check =
-            CheckConfig { kind, interval: short_interval, fall: 1, rise: 1, ..CheckConfig::default() };
+        pool.check = Check {
+            kind,
+            path: "/healthz".to_owned(),
+            expect: vec![(200, 299)],
+            interval: short_interval,
+            fall: 1,
+            rise: 1,
+            ..Check::default()
+        };
         // Otherwise panic mode would use the only target although it is unhealthy.
         pool.balance.panic_threshold = 0;
         serve(&proxy, &config).await;
@@ -533,8 +566,9 @@ async fn an_http_health_check_uses_localhost_unless_a_host_is_configured() {
         let proxy = proxy();
         let (mut config, _) = unix_socket_app(Http, &path);
         let host = named.map(str::to_owned);
-        let kind = CheckKind::Http { path: "/".to_owned(), host, expect: vec![(200, 299)] };
-        config.pools.get_mut("default").unwrap().check = CheckConfig { kind, ..CheckConfig::default() };
+
+        config.pools.get_mut("default").unwrap().check =
+            Check { kind: CheckKind::Http, host, expect: vec![(200, 299)], ..Check::default() };
         serve(&proxy, &config).await;
         let head =
             timeout(TIMEOUT, receiver.recv()).await.expect("timed out waiting for a health check").unwrap();

@@ -9,12 +9,13 @@ use std::{
 };
 
 use flotilla_proxy::{
-    AppConfig, Proxy,
-    config::{
+    App, Proxy,
+    model::{
         Protocol::{Http, Tcp},
-        UpstreamProtocol, UpstreamTls,
+        UpstreamTlsSettings,
     },
 };
+use flotilla_spec::{UpstreamProtocol, UpstreamTls};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     sync::watch,
@@ -62,14 +63,11 @@ impl CountingOrigin {
     }
 }
 
-async fn prepare_warm_app(
-    origin: &Origin,
-    change: impl FnOnce(&mut AppConfig),
-) -> (Proxy, std::net::SocketAddr) {
+async fn prepare_warm_app(origin: &Origin, change: impl FnOnce(&mut App)) -> (Proxy, std::net::SocketAddr) {
     // Warm connections are per worker, so use only one.
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut config, listen) = app(Http, &[origin.address]);
-    config.pools.get_mut("default").unwrap().warm = 3;
+    config.pools.get_mut("default").unwrap().upstream.warm = 3;
     change(&mut config);
     proxy.prepare(config.clone()).await.unwrap();
     (proxy, listen)
@@ -102,7 +100,7 @@ async fn each_worker_keeps_warm_connections_to_each_target() {
     let (one, other) = (CountingOrigin::start().await, CountingOrigin::start().await);
     let proxy = proxy();
     let (mut config, _) = app(Http, &[one.origin.address, other.origin.address]);
-    config.pools.get_mut("default").unwrap().warm = 2;
+    config.pools.get_mut("default").unwrap().upstream.warm = 2;
     serve(&proxy, &config).await;
     eventually("each of the two workers has two connections", || one.open() == 4 && other.open() == 4).await;
 }
@@ -128,7 +126,7 @@ async fn closed_or_expired_warm_connections_are_reopened() {
 
     let counting = CountingOrigin::start().await;
     let (_proxy, _) = prepare_warm_app(&counting.origin, |app| {
-        app.pools.get_mut("default").unwrap().idle_timeout = Duration::from_millis(1_500);
+        app.pools.get_mut("default").unwrap().upstream.idle_timeout = Duration::from_millis(1_500);
     })
     .await;
     eventually("the connections are reopened twice", || counting.origin.accepted() >= 9).await;
@@ -142,8 +140,8 @@ async fn warm_connections_survive_a_shift_with_the_same_pool_and_close_with_the_
     proxy.serve("web", 1).unwrap();
     eventually("three connections are open", || counting.open() == 3).await;
     let (mut next, _) = app(Http, &[counting.origin.address]);
-    (next.generation, next.ports[0].port) = (2, listen.port());
-    next.pools.get_mut("default").unwrap().warm = 3;
+    (next.generation, next.ports[0].listen.port) = (2, listen.port());
+    next.pools.get_mut("default").unwrap().upstream.warm = 3;
     serve(&proxy, &next).await;
     proxy.remove("web", 1, None).unwrap();
     eventually("the first generation is removed", || proxy.status().len() == 1).await;
@@ -166,7 +164,7 @@ async fn warm_connections_open_when_the_origin_starts_late() {
     let address = free_addr();
     let proxy = proxy_with(|config| config.workers = 1);
     let (mut config, _) = app(Http, &[address]);
-    config.pools.get_mut("default").unwrap().warm = 3;
+    config.pools.get_mut("default").unwrap().upstream.warm = 3;
     serve(&proxy, &config).await;
     // This is long enough for a first attempt to fail, but the test also holds if none has been made.
     tokio::time::sleep(Duration::from_millis(700)).await;
@@ -211,7 +209,11 @@ async fn warm_connections_complete_the_tls_handshake_in_advance() {
     let (proxy, listen) = prepare_warm_app(&origin, |app| {
         let pool = app.pools.get_mut("default").unwrap();
         let server_name = Some("web.test".to_owned());
-        pool.tls = Some(UpstreamTls { server_name, ca: ca_file, identity: None });
+        pool.tls = Some(UpstreamTlsSettings {
+            spec: UpstreamTls { server_name, ..UpstreamTls::default() },
+            ca: ca_file,
+            ..UpstreamTlsSettings::default()
+        });
     })
     .await;
     eventually("three handshakes are complete", || finished.load(SeqCst) == 3).await;
@@ -239,8 +241,8 @@ async fn http2_keeps_warm_connections_past_the_idle_timeout() {
     .await;
     let (proxy, listen) = prepare_warm_app(&relay, |app| {
         let pool = app.pools.get_mut("default").unwrap();
-        pool.protocol = UpstreamProtocol::Http2;
-        pool.idle_timeout = Duration::from_millis(100);
+        pool.upstream.protocol = UpstreamProtocol::Http2;
+        pool.upstream.idle_timeout = Duration::from_millis(100);
     })
     .await;
     eventually("three connections are open", || relay.accepted() == 3).await;
@@ -258,7 +260,7 @@ async fn http2_keeps_warm_connections_past_the_idle_timeout() {
 async fn warm_connections_are_rejected_for_tcp_ports() {
     let proxy = proxy();
     let (mut config, _) = app(Tcp, &[free_addr()]);
-    config.pools.get_mut("default").unwrap().warm = 1;
+    config.pools.get_mut("default").unwrap().upstream.warm = 1;
     let error = proxy.prepare(config).await.unwrap_err().to_string();
     assert!(error.contains("warm connections require an HTTP port"), "{error}");
 }

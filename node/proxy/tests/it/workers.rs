@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use flotilla_proxy::{Proxy, config::Protocol};
+use flotilla_proxy::{Proxy, model::Protocol};
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 

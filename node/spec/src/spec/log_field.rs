@@ -1,24 +1,19 @@
 //! The fields of an access log line. The manual lists them with the comments that they have here.
 
-/// The name of a field in a JSON or logfmt access log line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct LogField(LogValue);
-
 macro_rules! fields {
     ($($(#[$doc:meta])* $name:ident $word:literal,)*) => {
-        /// What a [`LogField`] holds. Only for the proxy: it gains variants.
-        #[doc(hidden)]
+        /// A field of a JSON or logfmt access log line.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-        pub enum LogValue { $($(#[$doc])* $name,)* }
+        pub enum LogField { $($(#[$doc])* $name,)* }
 
         impl LogField {
             /// All fields, in their default order.
-            pub const ALL: &'static [Self] = &[$(Self(LogValue::$name),)*];
+            pub const ALL: &'static [Self] = &[$(Self::$name,)*];
             /// The names of all fields.
             pub const WORDS: [&'static str; Self::ALL.len()] = [$($word,)*];
 
             pub fn name(self) -> &'static str {
-                match self.0 { $(LogValue::$name => $word,)* }
+                match self { $(Self::$name => $word,)* }
             }
         }
     };
@@ -79,13 +74,14 @@ fields! {
     Version "version",
 }
 
+pub(crate) use LogField as LogValue;
+
 impl LogField {
-    pub fn parse(name: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|field| field.name() == name)
+    pub(crate) fn value(self) -> Self {
+        self
     }
 
-    #[doc(hidden)]
-    pub fn value(self) -> LogValue {
-        self.0
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|field| field.name() == name)
     }
 }

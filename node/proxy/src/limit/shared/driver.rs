@@ -3,15 +3,13 @@
 
 use std::{net::IpAddr, sync::Arc, task::Poll, time::Duration};
 
+use flotilla_spec::Rate;
 use tokio::time::{Instant, timeout};
 
 use super::{SharedLimits, lease::Resource};
-use crate::{
-    config::RateConfig,
-    limit::{
-        rate_limit::{Check, Key, RateLimitId, RateLimiter},
-        semaphore::{self, Semaphore},
-    },
+use crate::limit::{
+    rate_limit::{Check, Key, RateLimitId, RateLimiter},
+    semaphore::{self, Semaphore},
 };
 
 /// The rate limiter of one proxy, for simulations of a rate limit that several proxies share.
@@ -27,8 +25,7 @@ pub struct InFlightLimit {
 pub struct Permit(#[expect(dead_code, reason = "the permit is released on drop")] semaphore::Permit);
 
 impl RateLimit {
-    pub fn new(shared: &Arc<SharedLimits>, app: &str, config: &RateConfig) -> Self {
-        let config = &crate::model::from_config::rate(config.clone());
+    pub fn new(shared: &Arc<SharedLimits>, app: &str, config: &Rate) -> Self {
         Self(RateLimiter::new(RateLimitId::new(&app.into(), "", config, &[]), config, shared))
     }
 

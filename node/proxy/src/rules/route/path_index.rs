@@ -133,7 +133,7 @@ mod tests {
         super::{PathForm, Router},
         *,
     };
-    use crate::{config::RouteConfig, model::PathMatch};
+    use crate::model::{PathMatch, RouteSettings};
 
     const PATH: &str = "(/[abc]){1,3}/?|/";
 
@@ -148,9 +148,9 @@ mod tests {
             last in prop::option::of(PATH.prop_map(PathMatch::Prefix)),
             paths in prop::collection::vec("(/[abcd]){1,4}/?|/", 20),
         ) {
-            let base = RouteConfig::hosts("r", Vec::<String>::new(), "p");
-            let routes = conditions.into_iter().map(|other_paths| RouteConfig { other_paths, ..base.clone() });
-            let routes: Vec<_> = routes.chain([RouteConfig { path: last, ..base.clone() }]).collect();
+            let base = RouteSettings::hosts("r", Vec::<String>::new(), "p");
+            let routes = conditions.into_iter().map(|paths| RouteSettings { paths, ..base.clone() });
+            let routes: Vec<_> = routes.chain([RouteSettings { paths: Vec::from_iter(last), ..base.clone() }]).collect();
             let Router { rules, any_host, .. } = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
             prop_assert!(any_host.index.is_some());
             for path in &paths {

@@ -1,11 +1,10 @@
 use flotilla_http::head::Head;
-use flotilla_spec::ValueMatch;
+use flotilla_spec::{Mirror, ValueMatch};
 
 use super::*;
 use crate::{
-    config::{MirrorConfig, RouteConfig, RouteTo},
     metrics::LocalCounter,
-    model::{FieldMatch, RespondConfig, SplitConfig},
+    model::{Action, FieldMatch, PathMatch, RespondConfig, RouteSettings, SplitConfig},
     rules::headers::ClientInfo,
 };
 
@@ -26,17 +25,19 @@ fn router(lines: &[&str]) -> TestRouter {
     for line in lines {
         let words: Vec<&str> = line.split(' ').collect();
         pools.push(words[0].to_owned());
-        routes.push(RouteConfig {
-            path: match words[2] {
-                "-" => None,
-                path => Some(match path.strip_suffix('*') {
-                    Some(prefix) => PathMatch::Prefix(prefix.to_owned()),
-                    None => PathMatch::Exact(path.to_owned()),
+        routes.push(modified(
+            RouteSettings {
+                paths: Vec::from_iter(match words[2] {
+                    "-" => None,
+                    path => Some(match path.strip_suffix('*') {
+                        Some(prefix) => PathMatch::Prefix(prefix.to_owned()),
+                        None => PathMatch::Exact(path.to_owned()),
+                    }),
                 }),
+                ..RouteSettings::hosts(words[0], list(words[1]), words[0])
             },
-            methods: list(words.get(3).copied().unwrap_or("-")),
-            ..RouteConfig::hosts(words[0], list(words[1]), words[0])
-        });
+            |it| it.spec.matches.methods = list(words.get(3).copied().unwrap_or("-")),
+        ));
     }
     TestRouter {
         router: Router::compile(&routes, &pools, PathForm::Normalized).unwrap(),
@@ -102,7 +103,7 @@ fn hosts_match_exactly_or_by_whole_labels_at_either_end() {
 #[test]
 fn a_host_pattern_with_an_empty_label_is_rejected() {
     for host in ["a..*", ".a.*", ".*", "*..a", "*.", "a..b", ".a", "a..", ""] {
-        let route = RouteConfig::hosts("r", [host], "web");
+        let route = RouteSettings::hosts("r", [host], "web");
         let result = Router::compile(&[route], &["web".to_owned()], PathForm::Normalized);
         assert!(matches!(result, Err(CompileError::Host { .. })), "{host}: {result:?}");
         assert!(!is_host_pattern(host), "{host}");
@@ -207,7 +208,7 @@ fn routing_is_equivalent_to_trying_every_route_in_order() {
 
 #[test]
 fn without_a_default_pool_an_unmatched_request_has_no_route() {
-    let route = RouteConfig::hosts("r", ["h"], "p");
+    let route = RouteSettings::hosts("r", ["h"], "p");
     let router = Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap();
     let route = router.route(&RouteRequest::from_server_name("h")).unwrap();
     assert_eq!((route.index, route.pool()), (Some(0), Some(0)));
@@ -228,7 +229,8 @@ fn a_regex_matches_anywhere_in_the_path_unless_it_is_anchored() {
         (r"^/\w+$", "/ä", false),
     ] {
         let path_is = Some(PathMatch::Regex(pattern.to_owned()));
-        let routes = [RouteConfig { path: path_is, ..RouteConfig::hosts("r", ["h"], "p") }];
+        let routes =
+            [RouteSettings { paths: Vec::from_iter(path_is), ..RouteSettings::hosts("r", ["h"], "p") }];
         let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let found = router.route(&RouteRequest { path, ..RouteRequest::from_server_name("h") }).is_some();
         assert_eq!(found, should_match, "{pattern} {path}");
@@ -280,10 +282,10 @@ fn headers_and_query_parameters_narrow_a_route() {
         ("a=1", "v=2", "/?v=2", "a: 2", false),
     ] {
         let list = |text: &str| text.split_whitespace().map(parse_condition).collect::<Vec<_>>();
-        let routes = [RouteConfig {
+        let routes = [RouteSettings {
             headers: list(headers),
             query: list(query),
-            ..RouteConfig::hosts("r", ["h"], "p")
+            ..RouteSettings::hosts("r", ["h"], "p")
         }];
         let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let mut head = Head::default();
@@ -305,9 +307,12 @@ fn headers_and_query_parameters_narrow_a_route() {
 #[test]
 fn neither_a_repeated_value_nor_an_error_gets_past_a_guard() {
     let to =
-        RouteTo::Respond(crate::model::RespondConfig { status: 403, headers: Vec::new(), body: "".into() });
+        Action::Respond(crate::model::RespondConfig { status: 403, headers: Vec::new(), body: "".into() });
     let expr = Some(r#"request.headers.a == "bad" || int(request.query.n) > 5"#.to_owned());
-    let routes = [RouteConfig { expr, to, ..RouteConfig::hosts("r", Vec::<String>::new(), "p") }];
+    let routes = [modified(
+        RouteSettings { action: to, ..RouteSettings::hosts("r", Vec::<String>::new(), "p") },
+        |it| it.spec.matches.expr = expr,
+    )];
     let router = Router::compile(&routes, &[], PathForm::Normalized).unwrap();
     for (query, headers, is_refused) in [
         ("n=1&n=2", "A: ok\r\na: ok\r\n", false),
@@ -357,10 +362,9 @@ fn an_expression_matches_when_true_and_evaluation_errors_are_counted() {
         (r#"request.body == """#, false, 1),
         (r#"path == "/""#, false, 1),
     ] {
-        let routes = [RouteConfig {
-            expr: Some(expression.to_owned()),
-            ..RouteConfig::hosts("r", Vec::<String>::new(), "p")
-        }];
+        let routes = [modified(RouteSettings::hosts("r", Vec::<String>::new(), "p"), |it| {
+            it.spec.matches.expr = Some(expression.to_owned())
+        })];
         let router = Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap();
         let mut head = Head::default();
         let text = "GET /a/b?v=3&w=%20&v=4 HTTP/1.1\r\nHost: H.example:80\r\nX-Beta: 1\r\nX-Twice: 1\r\n\
@@ -372,10 +376,9 @@ fn an_expression_matches_when_true_and_evaluation_errors_are_counted() {
         assert_eq!((found, count.pending()), (should_match, failed), "{expression}");
     }
     for expression in ["(", "", "request.path ==", &"x".repeat(2000)] {
-        let routes = [RouteConfig {
-            expr: Some(expression.to_owned()),
-            ..RouteConfig::hosts("r", Vec::<String>::new(), "p")
-        }];
+        let routes = [modified(RouteSettings::hosts("r", Vec::<String>::new(), "p"), |it| {
+            it.spec.matches.expr = Some(expression.to_owned())
+        })];
         let error =
             Router::compile(&routes, &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string();
         assert!(error.starts_with("route `r`: invalid expression: "), "{error}");
@@ -385,15 +388,20 @@ fn an_expression_matches_when_true_and_evaluation_errors_are_counted() {
 #[test]
 fn connect_matches_only_routes_that_accept_it() {
     let pools = ["default".to_owned(), "p".to_owned()];
-    let any = RouteConfig::hosts("any", Vec::<String>::new(), "p");
-    let tunnel = RouteConfig { connect: true, ..RouteConfig::hosts("tunnel", ["a", "*.a"], "p") };
-    let only = RouteConfig {
-        methods: vec!["CONNECT".to_owned()],
-        ..RouteConfig { name: "only".to_owned(), hosts: vec!["b".to_owned()], ..tunnel.clone() }
-    };
-    let narrow =
-        RouteConfig { methods: vec!["GET".to_owned()], hosts: vec!["c".to_owned()], ..tunnel.clone() };
-    let path = RouteConfig { path: Some(PathMatch::Prefix("/".to_owned())), ..any.clone() };
+    let any = RouteSettings::hosts("any", Vec::<String>::new(), "p");
+    let tunnel = modified(RouteSettings::hosts("tunnel", ["a", "*.a"], "p"), |it| it.spec.connect = true);
+    let only = modified(
+        modified(tunnel.clone(), |it| {
+            it.spec.name = "only".to_owned();
+            it.spec.matches.host = vec!["b".to_owned()];
+        }),
+        |it| it.spec.matches.methods = vec!["CONNECT".to_owned()],
+    );
+    let narrow = modified(tunnel.clone(), |it| {
+        it.spec.matches.methods = vec!["GET".to_owned()];
+        it.spec.matches.host = vec!["c".to_owned()];
+    });
+    let path = RouteSettings { paths: vec![PathMatch::Prefix("/".to_owned())], ..any.clone() };
     let with = [path.clone(), only, narrow, tunnel.clone(), any.clone()];
     let without = [path.clone(), any.clone()];
     for (routes, request, want) in [
@@ -418,15 +426,15 @@ fn connect_matches_only_routes_that_accept_it() {
         let found = router.route(&RouteRequest::new(&head, &method, &client_info, &failed));
         assert_eq!(found.map(|route| route.index), want.map(Some), "{request}");
     }
-    let respond = RouteTo::Respond(RespondConfig { status: 200, headers: Vec::new(), body: String::new() });
-    let mirror = Some(MirrorConfig { pool: "p".to_owned(), percent: 1, body_bytes_max: 0 });
+    let respond = Action::Respond(RespondConfig { status: 200, headers: Vec::new(), body: String::new() });
+    let mirror = Some(Mirror { pool: "p".to_owned(), percent: 1, max_body_size: 0 });
     for route in [
-        RouteConfig { connect: true, ..path },
-        RouteConfig { to: respond, ..tunnel.clone() },
-        RouteConfig { mirror, ..tunnel },
+        modified(path, |it| it.spec.connect = true),
+        RouteSettings { action: respond, ..tunnel.clone() },
+        modified(tunnel, |it| it.spec.mirror = mirror),
     ] {
         let error = Router::compile(std::slice::from_ref(&route), &pools, PathForm::Normalized).unwrap_err();
-        assert_eq!(error, CompileError::Connect { route: route.name });
+        assert_eq!(error, CompileError::Connect { route: route.spec.name });
     }
     // Routing a TLS session by SNI is not a CONNECT request.
     assert!(
@@ -442,9 +450,9 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
     let pools = ["a".to_owned(), "b".to_owned(), "c".to_owned()];
     let split = |weights: &[(&str, u32)]| {
         let pools_of = weights.iter().map(|(name, weight)| ((*name).to_owned(), *weight)).collect();
-        let to = RouteTo::Split(SplitConfig { pools: pools_of, sticky: None });
+        let to = Action::Split(SplitConfig { pools: pools_of, sticky: None });
         Router::compile(
-            &[RouteConfig { to, ..RouteConfig::hosts("r", ["h"], "") }],
+            &[RouteSettings { action: to, ..RouteSettings::hosts("r", ["h"], "") }],
             &pools,
             PathForm::Normalized,
         )
@@ -480,26 +488,26 @@ fn a_split_gives_each_pool_its_share_and_equal_keys_the_same_pool() {
 
 #[test]
 fn compile_errors_name_the_route_and_the_cause() {
-    let good = RouteConfig::hosts("r", Vec::<String>::new(), "p");
-    let compile_error = |route: RouteConfig| {
+    let good = RouteSettings::hosts("r", Vec::<String>::new(), "p");
+    let compile_error = |route: RouteSettings| {
         Router::compile(&[route], &["p".to_owned()], PathForm::Normalized).unwrap_err().to_string()
     };
-    let pool = RouteConfig { to: RouteTo::Pool("q".to_owned()), ..good.clone() };
+    let pool = RouteSettings { action: Action::Pool("q".to_owned()), ..good.clone() };
     assert_eq!(compile_error(pool), "route `r`: unknown pool `q`");
-    let method = RouteConfig { methods: vec!["GE T".to_owned()], ..good.clone() };
+    let method = modified(good.clone(), |it| it.spec.matches.methods = vec!["GE T".to_owned()]);
     assert_eq!(compile_error(method), "route `r`: `GE T` is not an HTTP method");
     for path in [PathMatch::Prefix("v1".to_owned()), PathMatch::Exact("v1".to_owned())] {
-        let path = RouteConfig { path: Some(path), ..good.clone() };
+        let path = RouteSettings { paths: vec![path], ..good.clone() };
         assert_eq!(compile_error(path), "route `r`: the path `v1` does not start with `/`");
     }
     let long = "a".repeat(2000);
     for pattern in ["(", "a{9999}{9999}", &long] {
-        let path = RouteConfig { path: Some(PathMatch::Regex(pattern.to_owned())), ..good.clone() };
+        let path = RouteSettings { paths: vec![PathMatch::Regex(pattern.to_owned())], ..good.clone() };
         let error = compile_error(path);
         assert!(error.starts_with(&format!("route `r`: invalid regex `{pattern}`: ")), "{error}");
     }
     for host in ["", "*", "*.", ".*", "a..b", "a b", "*.a.*", "a*", "*.*.b", "a:80", "[::1", "http://a"] {
-        let route = RouteConfig { hosts: vec![host.to_owned()], ..good.clone() };
+        let route = modified(good.clone(), |it| it.spec.matches.host = vec![host.to_owned()]);
         assert_eq!(
             compile_error(route),
             format!("route `r`: invalid host `{host}`: expected a host name, `*.NAME` or `NAME.*`")
@@ -512,27 +520,28 @@ fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
     use flotilla_spec::ValueMatch;
 
     use crate::model::{FieldMatch, RespondConfig};
-    let open = || RouteConfig::hosts("r", Vec::<String>::new(), "p");
-    let refusing = |route: RouteConfig| RouteConfig {
-        to: RouteTo::Respond(RespondConfig { status: 403, headers: Vec::new(), body: "".into() }),
+    let open = || RouteSettings::hosts("r", Vec::<String>::new(), "p");
+    let refusing = |route: RouteSettings| RouteSettings {
+        action: Action::Respond(RespondConfig { status: 403, headers: Vec::new(), body: "".into() }),
         ..route
     };
-    let restricted = |route: RouteConfig| {
-        let mut policy = crate::config::RoutePolicy::default();
-        policy.access.basic.get_or_insert_default();
-        RouteConfig { policy: Some(Box::new(policy)), ..route }
+    let restricted = |route: RouteSettings| {
+        let mut access = crate::model::AccessSettings::default();
+        access.spec.basic.get_or_insert_default();
+        RouteSettings { access: Some(Box::new(access)), ..route }
     };
     for kind in ["query", "expr", "header", "header expr"] {
         let matching = |value: &str| {
             let list = vec![FieldMatch { name: "x-do".into(), value: ValueMatch::Exact(value.into()) }];
             match kind {
-                "query" => RouteConfig { query: list, ..open() },
-                "expr" => RouteConfig { expr: Some(format!("request.query['x-do'] == '{value}'")), ..open() },
-                "header expr" => RouteConfig {
-                    expr: Some(format!("request.headers['x-do'].endsWith('{value}')")),
-                    ..open()
-                },
-                _ => RouteConfig { headers: list, ..open() },
+                "query" => RouteSettings { query: list, ..open() },
+                "expr" => modified(open(), |it| {
+                    it.spec.matches.expr = Some(format!("request.query['x-do'] == '{value}'"))
+                }),
+                "header expr" => modified(open(), |it| {
+                    it.spec.matches.expr = Some(format!("request.headers['x-do'].endsWith('{value}')"))
+                }),
+                _ => RouteSettings { headers: list, ..open() },
             }
         };
         let spellings = match kind {
@@ -571,11 +580,18 @@ fn no_spelling_or_repetition_of_a_value_gets_past_a_guard() {
 fn a_guard_for_get_also_matches_head() {
     for (status, matches_head) in [(403, true), (200, false)] {
         let to =
-            RouteTo::Respond(crate::model::RespondConfig { status, headers: Vec::new(), body: "".into() });
-        let route =
-            RouteConfig { methods: vec!["GET".to_owned()], to, ..RouteConfig::hosts("r", ["a"], "p") };
+            Action::Respond(crate::model::RespondConfig { status, headers: Vec::new(), body: "".into() });
+        let route = modified(RouteSettings { action: to, ..RouteSettings::hosts("r", ["a"], "p") }, |it| {
+            it.spec.matches.methods = vec!["GET".to_owned()]
+        });
         let router = Router::compile(&[route], &[], PathForm::Normalized).unwrap();
         let request = RouteRequest { method: &Method::HEAD, ..RouteRequest::from_server_name("a") };
         assert_eq!(router.route(&request).is_some(), matches_head, "{status}");
     }
+}
+
+/// Returns `value` after `change`: the struct update syntax for nested fields.
+fn modified<T>(mut value: T, change: impl FnOnce(&mut T)) -> T {
+    change(&mut value);
+    value
 }

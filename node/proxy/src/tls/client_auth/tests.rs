@@ -1,9 +1,10 @@
+use flotilla_spec::ClientAuth;
 use flotilla_test_tls::{Cert, Params};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::pki_types::pem::PemObject as _;
 
 use super::*;
-use crate::{AppConfig, config::TlsConfig, files::validate};
+use crate::{App, model::TlsSettings};
 
 fn ca_params(name: &str) -> Params {
     Params::ca(name).serial(7)
@@ -79,11 +80,11 @@ fn the_crl_of_an_intermediate_that_clients_send_is_applied() {
 fn a_new_ca_or_crl_is_validated_together_with_the_other() {
     let directory = tempfile::tempdir().unwrap();
     let [ca, list] = ["ca", "crl"].map(|name| directory.path().join(name));
-    let mut app = AppConfig::http("web", ([127, 0, 0, 1], 443).into(), ["a:1"]);
-    app.ports[0].tls = Some(TlsConfig {
+    let mut app = App::http("web", ([127, 0, 0, 1], 443).into(), ["a:1"]);
+    app.ports[0].tls = Some(TlsSettings {
         client_ca: Some(ca.clone()),
         client_crl: Some(list.clone()),
-        ..TlsConfig::default()
+        ..TlsSettings::default()
     });
     let staff = root("staff");
     std::fs::write(&ca, staff.pem()).unwrap();
@@ -94,9 +95,9 @@ fn a_new_ca_or_crl_is_validated_together_with_the_other() {
     let unrelated = root("other").crl(1, &[]).into_bytes();
     for (content, expected) in [(own, ""), (delta, "UnsupportedDeltaCrl"), (unrelated, "no CRL is signed")] {
         std::fs::write(&list, content).unwrap();
-        check("the CRL", validate(&app, &list), expected);
+        check("the CRL", app.validate_file(&list).map(drop), expected);
     }
-    check("the CA", validate(&app, &ca), "no CRL is signed");
+    check("the CA", app.validate_file(&ca).map(drop), "no CRL is signed");
 }
 
 #[test]

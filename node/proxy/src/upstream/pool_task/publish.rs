@@ -139,7 +139,7 @@ impl PoolTask {
                 });
             }
         }
-        let mut selection = select::select(&candidates, self.config.balance.panic_threshold);
+        let mut selection = select::select(&candidates, self.config.balance.effective_panic_threshold());
         selection.reserve.splice(0..0, fallbacks);
         (endpoints, selection)
     }

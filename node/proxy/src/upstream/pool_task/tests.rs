@@ -2,16 +2,17 @@
 
 use std::net::IpAddr;
 
+use flotilla_spec::ResolveMode;
 use tokio_util::task::TaskTracker;
 
 use super::*;
 use crate::{
-    config::PoolConfig,
-    model::{StickyCookieConfig, StickyKey},
+    model::{PoolSettings, StickyCookieConfig, StickyKey, TransportProtocol},
     upstream::{
+        Exclusions, PoolServices,
         health::CheckError,
         life_cycle::{Answer, Report},
-        resolve::{ResolvedAddress, SrvData},
+        resolve::{ResolvedAddress, Resolver, SrvData},
     },
 };
 
@@ -23,18 +24,24 @@ fn address(port: u16) -> NamedAddress {
 }
 
 fn with_backup(target: &str) -> PoolTask {
-    let mut config = PoolConfig::new([target.to_owned(), address(BACKUP).to_string()]);
+    let mut config = PoolSettings::new([target.to_owned(), address(BACKUP).to_string()]);
     config.targets[1].backup = true;
     let context = PoolContext { app: "app", pool: "default", zone: None, workers: 1 };
-    let upstream = Upstream::start(
+    let upstream = Upstream::start_with(
+        PoolServices::new(Resolver::system()),
         &config,
+        None,
+        TransportProtocol::Tcp,
+        Exclusions::default(),
+        &Arc::default(),
+        None,
         context,
         None,
         &TaskTracker::new(),
         CancellationToken::new(),
-        Arc::new(|| ()),
+        Arc::new(|_| ()),
     );
-    let mut task = PoolTask::new(upstream, context, &config.into(), None, None);
+    let mut task = PoolTask::new(upstream, context, &config, None, None);
     task.record_health(&address(BACKUP), Ok(None), 1);
     task
 }

@@ -8,7 +8,7 @@ pub(in crate::upstream) use name_server::NameServer;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn query() -> Query {
-    let config = ResolveConfig {
+    let config = flotilla_spec::Resolve {
         mode: ResolveMode::All,
         family: Family::Any,
         min_ttl: SECOND,

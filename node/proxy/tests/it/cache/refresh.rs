@@ -73,7 +73,7 @@ async fn refreshes_shed_no_client_and_each_page_has_at_most_one() {
         let (limits, pages) =
             ([random.pick(&[0_usize, 3, 8]), random.pick(&[0, 4, 12])], random.pick(&[1, 5, 16]));
         let site = Cached::new(|app| {
-            [app.limits.max_in_flight, app.limits.target_hard] = limits;
+            [app.limits.max_in_flight, app.limits.target_hard] = limits.map(|it| u32::try_from(it).unwrap());
             app.cache.as_mut().unwrap().lock_timeout = random.pick(&[Duration::from_millis(1), HOUR]);
         })
         .await;

@@ -1,11 +1,17 @@
 //! Tests that a client gets what it would get without the cache, also from a target that has its own idea of conditions
 //! and ranges.
 
+use flotilla_proxy::{
+    App,
+    model::{RouteSettings, StickyCookieConfig, StickyKey},
+};
+
 use super::*;
+use crate::support::modified;
 
 const DATE: &str = "Sun, 06 Nov 1994 08:49:37 GMT";
 
-fn default_ttl(app: &mut AppConfig) {
+fn default_ttl(app: &mut App) {
     app.cache.as_mut().unwrap().default_ttl = HOUR;
 }
 
@@ -71,7 +77,7 @@ async fn a_part_with_status_200_is_not_taken_for_the_whole() {
 async fn a_joined_client_outlasts_the_timeout_of_the_first() {
     let site = Cached::new(|app| {
         app.cache.as_mut().unwrap().lock_timeout = HOUR;
-        app.routes = vec![RouteConfig { timeout: Some(Duration::from_secs(5)), ..route("all", "/") }];
+        app.routes = vec![modified(route("all", "/"), |it| it.spec.timeout = Some(Duration::from_secs(5)))];
     })
     .await;
     let mut first = site.begin("GET /", MANUAL).await;
@@ -147,7 +153,7 @@ async fn a_request_has_its_whole_timeout_however_its_wait_for_another_ends() {
     let check = async |first: Option<&str>, lock_timeout: Duration, is_answered: bool| {
         let site = Cached::new(|app| {
             app.cache.as_mut().unwrap().lock_timeout = lock_timeout;
-            app.routes = vec![RouteConfig { timeout: Some(timeout), ..route("all", "/") }];
+            app.routes = vec![modified(route("all", "/"), |it| it.spec.timeout = Some(timeout))];
         })
         .await;
         let (_first, (_, mut upstream)) =
@@ -268,15 +274,17 @@ async fn only_a_200_is_validated_and_signed_conditions_are_forwarded() {
 async fn a_stale_response_is_sent_whole_after_the_timeout_that_caused_it() {
     let site = Cached::new(|app| {
         let timeout = Some(Duration::from_millis(100));
-        app.routes = vec![RouteConfig { timeout, ..RouteConfig::hosts("all", ["web.test"], "default") }];
+        app.routes = vec![modified(RouteSettings::hosts("all", ["web.test"], "default"), |it| {
+            it.spec.timeout = timeout
+        })];
     })
     .await;
-    let untimed = RouteConfig { timeout: None, ..site.app.routes[0].clone() };
-    serve(&site.proxy, &AppConfig { generation: 2, routes: vec![untimed], ..site.app.clone() }).await;
+    let untimed = modified(site.app.routes[0].clone(), |it| it.spec.timeout = None);
+    serve(&site.proxy, &App { generation: 2, routes: vec![untimed], ..site.app.clone() }).await;
     let (head, body) =
         ("200 OK\r\nage: 20\r\ncache-control: max-age=10, stale-if-error=600", "x".repeat(900_000));
     tokio::join!(site.get("/", MANUAL), site.target.respond(head, &body));
-    serve(&site.proxy, &AppConfig { generation: 3, ..site.app.clone() }).await;
+    serve(&site.proxy, &App { generation: 3, ..site.app.clone() }).await;
     let socket = TcpSocket::new_v4().unwrap();
     socket.set_recv_buffer_size(4096).unwrap();
     let mut client = socket.connect(site.listen).await.unwrap();

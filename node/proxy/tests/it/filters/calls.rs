@@ -5,7 +5,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use flotilla_proxy::config::PoolConfig;
+use flotilla_proxy::{
+    App,
+    model::{FilterSettings, PoolSettings, Protocol},
+};
+use flotilla_spec::FilterFailure;
 
 use super::*;
 
@@ -27,7 +31,7 @@ const DELAY: Duration = Duration::from_millis(20);
 /// The filter's name and the service's number, for each call that was still waiting when its response was due.
 type Calls = Arc<Mutex<Vec<(char, usize)>>>;
 
-fn calling(name: char, functions: &str) -> Vec<FilterConfig> {
+fn calling(name: char, functions: &str) -> Vec<FilterSettings> {
     vec![filter("calls", &(FETCH.replace("NAME", &name.to_string()) + functions), FilterFailure::Closed)]
 }
 
@@ -69,7 +73,7 @@ async fn in_any_history_of_versions_a_filter_calls_the_pools_of_the_stable_one_t
         let (proxy, mut random) = (proxy(), Random(seed));
         let (base, listen) = app(Protocol::Http, &[origin.address]);
         let version = |generation, (name, number): (char, usize)| {
-            let mut config = AppConfig { generation, filters: calling(name, functions), ..base.clone() };
+            let mut config = App { generation, filters: calling(name, functions), ..base.clone() };
             config.pools.insert("svc".into(), pool(&[services[number].address]));
             config
         };
@@ -104,7 +108,7 @@ async fn each_worker_makes_its_first_call_before_the_version_serves_and_with_its
     let slow = service(0, 25 * DELAY, &calls).await;
     let (mut config, _) = app(Protocol::Http, &[slow.address]);
     // This pool has no endpoint until its name is resolved and checked.
-    config.pools.insert("svc".into(), PoolConfig::new([format!("localhost:{}", slow.address.port())]));
+    config.pools.insert("svc".into(), PoolSettings::new([format!("localhost:{}", slow.address.port())]));
     (config.filters, config.timeouts.response_header) = (calling('A', AT_START), DELAY);
     proxy.prepare(config).await.unwrap();
     eventually("both workers get a response", || calls.lock().unwrap().len() == 2).await;
@@ -131,7 +135,7 @@ async fn a_superseded_filter_keeps_running_until_its_version_drains() {
     let (mut base, _) = app(Protocol::Http, &[rules.address]);
     base.pools.insert("svc".into(), pool(&[rules.address]));
     for (generation, name) in [(1, 'A'), (2, 'B')] {
-        serve(&proxy, &AppConfig { generation, filters: calling(name, TIMER), ..base.clone() }).await;
+        serve(&proxy, &App { generation, filters: calling(name, TIMER), ..base.clone() }).await;
     }
     // The first period may still have calls from before the shift.
     for step in ["after the shift", "during the bake"] {
@@ -147,9 +151,9 @@ async fn a_version_with_the_filter_of_a_draining_one_waits_for_its_first_calls()
     let rules = service(0, DELAY, &calls).await;
     let (mut base, _) = app(Protocol::Http, &[rules.address]);
     base.pools.insert("svc".into(), pool(&[rules.address]));
-    let filtered = |generation| AppConfig { generation, filters: calling('A', AT_START), ..base.clone() };
+    let filtered = |generation| App { generation, filters: calling('A', AT_START), ..base.clone() };
     proxy.shift(filtered(1)).await.unwrap();
-    serve(&proxy, &AppConfig { generation: 2, ..base.clone() }).await;
+    serve(&proxy, &App { generation: 2, ..base.clone() }).await;
     proxy.drain("web", 1).unwrap();
     proxy.prepare(filtered(3)).await.unwrap();
     // The service runs on this thread, so it cannot have responded yet.

@@ -1,9 +1,13 @@
 //! Tests that the other features of an app treat a body the same whichever filters it passes through.
 
-use flotilla_proxy::config::{MirrorConfig, RouteConfig, RoutePolicy, StringMatch, ValueMatch};
+use flotilla_proxy::{
+    App,
+    model::{FieldMatch, FilterModule, FilterSettings, Protocol, RouteSettings},
+};
+use flotilla_spec::{FilterFailure, Mirror, ValueMatch};
 
 use super::*;
-use crate::route::route;
+use crate::{route::route, support::modified};
 
 /// Has a body callback that does nothing, like a module built with an SDK.
 const STREAMS: &str =
@@ -47,7 +51,7 @@ async fn no_chain_of_passive_filters_changes_caching_or_ejection() {
                 Origin::respond_once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nh", AfterResponse::Close)
                     .await;
             let (proxy, (config, listen)) = (proxy(), app(Protocol::Http, &[good.address, cuts.address]));
-            serve(&proxy, &AppConfig { filters, ..config }).await;
+            serve(&proxy, &App { filters, ..config }).await;
             let is_ejected = || proxy.status()[0].targets[1].endpoints[0].ejected;
             let requests = async {
                 while !is_ejected() {
@@ -69,8 +73,8 @@ async fn a_request_that_is_denied_for_its_body_is_not_mirrored() {
         (Origin::http("").await, tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap());
     let (_proxy, listen) = serve_http_app(&origin, |app| {
         app.pools.insert("shadow".into(), pool(&[shadow.local_addr().unwrap()]));
-        let mirror = Some(MirrorConfig { pool: "shadow".into(), percent: 100, body_bytes_max: 100 });
-        app.routes = vec![RouteConfig { mirror, ..route("all", "/") }];
+        let mirror = Some(Mirror { pool: "shadow".into(), percent: 100, max_body_size: 100 });
+        app.routes = vec![modified(route("all", "/"), |it| it.spec.mirror = mirror)];
         app.filters = vec![filter("denies", &denies, FilterFailure::Closed)];
     })
     .await;
@@ -131,12 +135,12 @@ async fn no_second_value_takes_a_request_past_a_filter_wherever_it_is_enabled() 
     let lists = [None, Some(Vec::new()), Some(vec!["guard".to_owned()])];
     for case in 0..27 {
         let [of_app, first, second] = [1, 3, 9].map(|unit| lists[case / unit % 3].clone());
-        let matching = |value: &str, filters| RouteConfig {
-            headers: vec![ValueMatch { name: "x-do".into(), value: StringMatch::Exact(value.into()) }],
-            policy: Some(Box::new(RoutePolicy { filters, ..RoutePolicy::default() })),
-            ..route(value, "/")
+        let matching = |value: &str, filters| RouteSettings {
+            headers: vec![FieldMatch { name: "x-do".into(), value: ValueMatch::Exact(value.into()) }],
+            ..modified(route(value, "/"), |it| it.spec.filter = filters)
         };
-        (config.default_filters, config.routes) = (of_app, vec![matching("a", first), matching("b", second)]);
+        config.filters[0].spec.enabled = of_app.is_none_or(|names| !names.is_empty());
+        config.routes = vec![matching("a", first), matching("b", second)];
         config.generation += 1;
         serve(&proxy, &config).await;
         let passes = async |lines: String| {
@@ -173,9 +177,11 @@ async fn a_module_is_compiled_only_if_its_code_fits_the_memory_budget() {
     for section in [small_code; 8].into_iter().chain([large_code, large_custom]) {
         let mut bytes = vec![0; 13 + (4 << 20)];
         bytes[..13].copy_from_slice(&[&b"\0asm\x01\0\0\0"[..], &section].concat());
-        let filters =
-            vec![FilterConfig { module: FilterModule::new(bytes), ..filter("a", "", FilterFailure::Closed) }];
-        let error = proxy.prepare(AppConfig { filters, ..config.clone() }).await.unwrap_err().to_string();
+        let filters = vec![FilterSettings {
+            module: FilterModule::new(bytes),
+            ..filter("a", "", FilterFailure::Closed)
+        }];
+        let error = proxy.prepare(App { filters, ..config.clone() }).await.unwrap_err().to_string();
         assert_eq!(error.contains("not enough free memory"), section == large_code, "{error}");
     }
 }
@@ -195,8 +201,7 @@ async fn idle_event_streams_take_little_of_the_memory_budget() {
     let origin = responding_with("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\n:\r\n").await;
     let proxy = proxy_with(|config| config.memory_budget = Some(anon_memory_kib() * 1024 + (64 << 20)));
     let (config, listen) = app(Protocol::Http, &[origin.address]);
-    serve(&proxy, &AppConfig { filters: vec![filter("streams", STREAMS, FilterFailure::Closed)], ..config })
-        .await;
+    serve(&proxy, &App { filters: vec![filter("streams", STREAMS, FilterFailure::Closed)], ..config }).await;
     let mut streams = Vec::new();
     for number in 0..700 {
         let mut stream = connect(listen).await;
